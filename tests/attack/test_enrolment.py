@@ -25,7 +25,7 @@ from rostra.server.run import Server
 from rostra.wire.errors import Conflict, Denied, NoLeader, RostraError
 from rostra.wire.feature_level import LEVEL
 from rostra.wire.rpc import RpcClient, hello
-from tests.support.cores import Cluster
+from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.cluster
@@ -35,23 +35,23 @@ def identity_of(cluster: Cluster, name: str, directory: str) -> NodeIdentity:
     return NodeIdentity.open(cluster.directory / directory, name, parse_secrets([cluster.secret]))
 
 
-async def enter(core: Server, identity: NodeIdentity) -> RpcClient:
+async def enter(server: Server, identity: NodeIdentity) -> RpcClient:
     """The session of a node that answers no probe. Raises what it is refused with."""
     said = {"name": identity.node_name, "node_id": identity.node_id, "address": "127.0.0.1", "serf_port": 1}
     connection, _, _ = await dial(
-        "127.0.0.1", core.rpc_port, identity.client_context(), hello("rpc", **said), key_hash=None, timeout_s=30.0
+        "127.0.0.1", server.rpc_port, identity.client_context(), hello("rpc", **said), key_hash=None, timeout_s=30.0
     )
     caller = RpcClient(connection)
     connection.on_frame, connection.on_lost = caller.on_frame, caller.on_lost
     return caller
 
 
-async def comes_in(core: Server, identity: NodeIdentity) -> None:
+async def comes_in(server: Server, identity: NodeIdentity) -> None:
     """It is let in in the end; what it was refused with is remembered for a second."""
 
     async def is_in() -> bool:
         with contextlib.suppress(Conflict):
-            return (await enter(core, identity)).open
+            return (await enter(server, identity)).open
         return False
 
     await eventually(is_in, 20)
@@ -74,24 +74,24 @@ async def pinging(caller: RpcClient) -> AsyncIterator[None]:
         task.cancel()
 
 
-def row(core: Server, name: str) -> Any:
-    return core.node.store.tables.members.get(name)
+def row(server: Server, name: str) -> Any:
+    return server.node.store.tables.members.get(name)
 
 
 async def fails(cluster: Cluster, name: str) -> None:
     """Nobody hears it, it answers no probe, and every server has applied that it has failed."""
 
     def is_silent() -> bool:
-        core = cluster.leader()
-        assert core is not None
-        return core._leader._liveness.silence_s(
-            row(core, name), core.node.clock()
+        server = cluster.leader()
+        assert server is not None
+        return server._leader._liveness.silence_s(
+            row(server, name), server.node.clock()
         ) > failure_detector.BACK_S and not any(
-            name in dict(c._endpoint.agents.heard()) for c in cluster.cores.values()
+            name in dict(c._endpoint.agents.heard()) for c in cluster.servers.values()
         )
 
     await eventually(is_silent, 20)
-    await eventually(lambda: all(row(c, name).status == "failed" for c in cluster.cores.values()), 20)
+    await eventually(lambda: all(row(c, name).status == "failed" for c in cluster.servers.values()), 20)
 
 
 @pytest.fixture(autouse=True)
@@ -113,10 +113,10 @@ async def test_the_name_of_a_failed_node_is_not_free_while_any_server_has_a_conn
         victim, thief = identity_of(cluster, "c2", "victim"), identity_of(cluster, "c2", "thief")
         session = await enter(second, victim)  # and it says nothing more: its loop stands still
         await fails(cluster, "c2")
-        for core in (first, second, third):
+        for server in (first, second, third):
             name = second.settings.node_name
             with pytest.raises(Conflict, match=f"and that node has a connection to server {name}: choose another"):
-                await enter(core, thief)
+                await enter(server, thief)
         assert session.open
         assert row(first, "c2").key_hash == victim.key_hash
         async with pinging(session):
@@ -142,9 +142,9 @@ async def test_a_name_that_goes_to_another_key_takes_the_session_of_the_old_one_
             await session.call("write", ("c", 1, 1), "kv.set", {"key": "k", "value": b"x"}, "")
         assert dict(second._endpoint.agents.heard()).get("c2") is None
         async with pinging(stolen):
-            for core in (first, second):
+            for server in (first, second):
                 with pytest.raises(Conflict, match=r"'c2' went to another node key .* run `rostra force-leave c2`"):
-                    await enter(core, victim)
+                    await enter(server, victim)
         said = [json.loads(line) if line.startswith("{") else line for line in capsys.readouterr().err.splitlines()]
         audit = next(str(line) for line in said if "node name reassigned to another key" in str(line))
         assert victim.key_hash in audit
@@ -163,29 +163,29 @@ async def test_a_name_that_goes_to_another_key_takes_the_session_of_the_old_one_
 
 async def test_a_join_token_for_the_name_does_not_wait_for_the_end_of_a_silent_connection(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 2) as cluster:
-        cores = cluster.cores.values()
-        await eventually(lambda: all(c.node.level.in_force == LEVEL and c._identity.is_enrolled for c in cores))
+        servers = cluster.servers.values()
+        await eventually(lambda: all(c.node.level.in_force == LEVEL and c._identity.is_enrolled for c in servers))
         former = identity_of(cluster, "c2", "former")
-        sessions = [await eventually(partial(enter, core, former)) for core in cores]  # then it lost power
+        sessions = [await eventually(partial(enter, server, former)) for server in servers]  # then it lost power
         await fails(cluster, "c2")
         made = await cluster.call("join-token.create", {"ttl_ms": 3_600_000, "node": "c2"})
-        await eventually(lambda: not any(c._endpoint.agents.holds("c2", former.key_hash, 2.0) for c in cores))
+        await eventually(lambda: not any(c._endpoint.agents.holds("c2", former.key_hash, 2.0) for c in servers))
         await eventually(lambda: join(parse_join_token(made["token"]), tmp_path / "rebuilt", "c2"))
-        await eventually(lambda: all(row(core, "c2").key_hash != former.key_hash for core in cores))
+        await eventually(lambda: all(row(server, "c2").key_hash != former.key_hash for server in servers))
         await eventually(lambda: not any(session.open for session in sessions))
 
 
 async def test_who_shows_another_key_is_not_heard_for_the_node_of_that_name(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        core = cluster.cores["s1"]
-        await enter(core, identity_of(cluster, "c2", "c2"))
-        await eventually(lambda: row(core, "c2") is not None)
-        core._leader._liveness.heard_at.clear()
-        core._leader.heard([("c2", "f" * 64), ("nobody", "")])
-        assert core._leader._liveness.heard_at == {}
-        core._leader.heard([("c2", row(core, "c2").key_hash)])
-        core._leader.heard([("c2", "")])  # as a follower of an older version says it
-        assert list(core._leader._liveness.heard_at) == [("c2", row(core, "c2").key_hash)]
+        server = cluster.servers["s1"]
+        await enter(server, identity_of(cluster, "c2", "c2"))
+        await eventually(lambda: row(server, "c2") is not None)
+        server._leader._liveness.heard_at.clear()
+        server._leader.heard([("c2", "f" * 64), ("nobody", "")])
+        assert server._leader._liveness.heard_at == {}
+        server._leader.heard([("c2", row(server, "c2").key_hash)])
+        server._leader.heard([("c2", "")])  # as a follower of an older version says it
+        assert list(server._leader._liveness.heard_at) == [("c2", row(server, "c2").key_hash)]
 
 
 async def test_what_a_follower_reports_it_reports_with_keys_and_a_malformed_report_is_refused(tmp_path: Path) -> None:
@@ -231,15 +231,15 @@ async def test_names_that_somebody_enrols_and_leaves_are_bounded_and_go(
     monkeypatch.setattr(enrolment, "EACH_SECOND", 0.001)
     monkeypatch.setattr(duties, "UNUSED_S", 0.2)
     async with Cluster(tmp_path, 1) as cluster:
-        core = cluster.cores["s1"]
+        server = cluster.servers["s1"]
         for n in range(6):
-            (await enter(core, identity_of(cluster, f"x{n}", f"x{n}")))._connection.abort("gone")
+            (await enter(server, identity_of(cluster, f"x{n}", f"x{n}")))._connection.abort("gone")
         with pytest.raises(Conflict, match=r"6 new node names have come from 127\.0\.0\.1 .* tries again by itself"):
-            await enter(core, identity_of(cluster, "x6", "x6"))
-        assert row(core, "x6") is None
-        await eventually(lambda: not [n for n in core.node.store.tables.members.rows if n.startswith("x")], 5)
-        assert not [n for n in core.node.store.tables.nodes.rows if n.startswith("x")]
-        assert row(core, "s1").status == "alive"
+            await enter(server, identity_of(cluster, "x6", "x6"))
+        assert row(server, "x6") is None
+        await eventually(lambda: not [n for n in server.node.store.tables.members.rows if n.startswith("x")], 5)
+        assert not [n for n in server.node.store.tables.nodes.rows if n.startswith("x")]
+        assert row(server, "s1").status == "alive"
 
 
 async def test_where_too_many_names_are_unused_the_next_one_is_told_the_bound_and_what_to_do(
@@ -247,27 +247,27 @@ async def test_where_too_many_names_are_unused_the_next_one_is_told_the_bound_an
 ) -> None:
     monkeypatch.setattr(enrolment, "UNUSED_MAX", 2)
     async with Cluster(tmp_path, 1) as cluster:
-        core = cluster.cores["s1"]
-        sessions = [await enter(core, identity_of(cluster, f"x{n}", f"x{n}")) for n in range(2)]
+        server = cluster.servers["s1"]
+        sessions = [await enter(server, identity_of(cluster, f"x{n}", f"x{n}")) for n in range(2)]
         with pytest.raises(Conflict, match=r"2 node names are enrolled but unused \(limit 2\): .*force-leave"):
-            await enter(core, identity_of(cluster, "c1", "c1"))
+            await enter(server, identity_of(cluster, "c1", "c1"))
         assert all(s.open for s in sessions)
-        anchors = list(core._identity.anchor_hashes)
+        anchors = list(server._identity.anchor_hashes)
         await sessions[0].call("act", "node.report", {"anchors": anchors}, "")  # what every agent does at once
-        await comes_in(core, identity_of(cluster, "c1", "c1"))
+        await comes_in(server, identity_of(cluster, "c1", "c1"))
         # Who has a name comes in, however many are unused.
-        assert (await enter(core, identity_of(cluster, "x1", "x1"))).open
+        assert (await enter(server, identity_of(cluster, "x1", "x1"))).open
 
 
 @pytest.mark.long
 async def test_a_thousand_names_in_a_row_from_one_address_leave_no_more_than_the_burst(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        core, refused, began = cluster.cores["s1"], 0, time.monotonic()
+        server, refused, began = cluster.servers["s1"], 0, time.monotonic()
         for n in range(1000):
             try:
-                (await enter(core, identity_of(cluster, f"x{n}", f"x{n}")))._connection.abort("gone")
+                (await enter(server, identity_of(cluster, f"x{n}", f"x{n}")))._connection.abort("gone")
             except (Conflict, Denied, NoLeader):
                 refused += 1
         allowed = BURST + time.monotonic() - began + 1
         assert 1000 - refused <= allowed
-        assert len(core.node.store.tables.members.rows) <= allowed + 1
+        assert len(server.node.store.tables.members.rows) <= allowed + 1

@@ -16,7 +16,7 @@ from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied, RostraError
 from rostra.wire.feature_level import LEVEL
 from tests.support.authorizers import Nothing
-from tests.support.cores import Cluster
+from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 from tests.unit.server.state.test_commands import sample
 
@@ -69,12 +69,12 @@ NODE_METHODS = {
 
 async def test_who_may_do_nothing_gets_nothing_by_any_verb(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
-        core = await cluster.leading()
-        session = cluster.session(core)
-        await eventually(lambda: core.node.level.in_force == LEVEL)
+        server = await cluster.leading()
+        session = cluster.session(server)
+        await eventually(lambda: server.node.level.in_force == LEVEL)
         for key in ("x", "x/1"):
             await session.write(SetKey(key, b"secret"))
-        tables = core.node.store.tables
+        tables = server.node.store.tables
 
         def stored() -> list[Any]:  # what servers write on their own behalf meanwhile is none of it
             return [dict(t.rows) for t in (tables.kv, tables.intentions, tables.sessions, tables.autopilot)]
@@ -86,7 +86,7 @@ async def test_who_may_do_nothing_gets_nothing_by_any_verb(tmp_path: Path) -> No
             asked.append(caller)
             return Nothing()
 
-        core.node._authorize = refuse
+        server.node._authorize = refuse
         for query in [sample(cls) for cls in QUERIES if cls.kind not in PUBLIC]:
             with suppress(Denied):
                 assert (await session.read(query, token="t")).rows == [], query.kind
@@ -109,7 +109,7 @@ async def test_who_may_do_nothing_gets_nothing_by_any_verb(tmp_path: Path) -> No
         assert (position, "Permission denied" in message, "secret" in message) == (0, True, False)
         handlers = {
             kind: handler
-            for kind, handler in core._endpoint._handlers.items()
+            for kind, handler in server._endpoint._handlers.items()
             if kind not in FILTERED_METHODS | NODE_METHODS
         }
         for kind in [kind for kind, handler in handlers.items() if handler.streams]:
@@ -136,10 +136,10 @@ async def test_who_may_do_nothing_gets_nothing_by_any_verb(tmp_path: Path) -> No
 
 async def test_every_rpc_method_is_authorized(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
-        core = await cluster.leading()
-        tables = core.node.store.tables
+        server = await cluster.leading()
+        tables = server.node.store.tables
         granted = {
-            kind for kind, handler in core._endpoint._handlers.items() if handler.may(Nothing(), tables, ARGUMENTS)
+            kind for kind, handler in server._endpoint._handlers.items() if handler.may(Nothing(), tables, ARGUMENTS)
         }
         assert granted == OPEN_METHODS | NODE_METHODS | FILTERED_METHODS | {"session.renew"}
 
@@ -147,7 +147,7 @@ async def test_every_rpc_method_is_authorized(tmp_path: Path) -> None:
 async def test_callers_reach_the_leader_through_a_follower(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         leader = await cluster.leading()
-        follower = next(core for core in cluster.cores.values() if core is not leader)
+        follower = next(server for server in cluster.servers.values() if server is not leader)
         session = cluster.session(follower)
         seen: list[Caller] = []
 

@@ -17,7 +17,7 @@ from rostra.server.state.kv import SetKey
 from rostra.wire.errors import Conflict, Denied, RostraError
 from rostra.wire.feature_level import LEVEL
 from tests.cluster.test_trust import Client, leader, line
-from tests.support.cores import Cluster
+from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -27,19 +27,19 @@ DAY_S = 86_400
 
 async def _has_begun(cluster: Cluster) -> None:
     await eventually(lambda: leader(cluster).node.level.in_force == LEVEL)
-    await eventually(lambda: all(core._identity.is_enrolled for core in cluster.cores.values()))
+    await eventually(lambda: all(server._identity.is_enrolled for server in cluster.servers.values()))
 
 
-def _is_done(core: Server) -> bool:
-    row = core.node.store.tables.cluster_ca.get("")
+def _is_done(server: Server) -> bool:
+    row = server.node.store.tables.cluster_ca.get("")
     return row is not None and not (row.next_pem or row.former_pem)
 
 
 def _issued(
-    core: Server, identity: NodeIdentity, *, ended_s_ago: float = 0.0, ca: tuple[str, str] | None = None
+    server: Server, identity: NodeIdentity, *, ended_s_ago: float = 0.0, ca: tuple[str, str] | None = None
 ) -> str:
     """A certificate for that node, by the cluster CA or by `ca`; with `ended_s_ago` it lasted a day until then."""
-    store = core.node.store
+    store = server.node.store
     cert_pem, key_pem = ca or (store.tables.cluster.rows[""].ca_cert_pem, str(store.secret(CLUSTER_CA_KEY)))
     begin_s = time.time() - ended_s_ago - DAY_S if ended_s_ago else time.time()
     about = {"node_id": identity.node_id, "name": identity.node_name, "role": "client"}
@@ -50,19 +50,19 @@ async def test_another_ca_takes_the_place_of_the_first_one_and_nobody_notices(tm
     async with Cluster(tmp_path) as cluster, Client(cluster, "c1") as with_secret:
         await _has_begun(cluster)
         await eventually(lambda: with_secret.identity.is_enrolled)
-        core = await cluster.leading()
-        tables = core.node.store.tables
-        before = tables.cluster.rows[""].ca_cert_pem, str(core.node.store.secret(CLUSTER_CA_KEY))
+        server = await cluster.leading()
+        tables = server.node.store.tables
+        before = tables.cluster.rows[""].ca_cert_pem, str(server.node.store.secret(CLUSTER_CA_KEY))
         async with Client(cluster, "c2") as first:
             await eventually(lambda: first.identity.is_enrolled)
         async with Client(cluster, "c2", secrets=[]) as bare:
             await eventually(lambda: tables.members.rows["c2"].issuer != "")
-            nodes = [*(core._identity for core in cluster.cores.values()), with_secret.identity, bare.identity]
+            nodes = [*(server._identity for server in cluster.servers.values()), with_secret.identity, bare.identity]
             await bare.session.call("cluster-ca.rotate", {})
             with pytest.raises(Conflict, match="is being changed already"):
                 await bare.session.call("cluster-ca.rotate", {})
             written = 0
-            while not _is_done(core):
+            while not _is_done(server):
                 written += await bare.session.write(SetKey(f"k{written}", b""))
             assert written
             assert tables.cluster.rows[""].ca_cert_pem != before[0]
@@ -77,34 +77,34 @@ async def test_another_ca_takes_the_place_of_the_first_one_and_nobody_notices(tm
             await eventually(lambda: all(node.trusts(*trust_of(tables)) for node in nodes))
             # Who holds a CA's key can make what certificates it likes.
             thief = NodeIdentity.open(tmp_path / "thief", "c3", parse_secrets([cluster.secret]))
-            thief.install_certificate(_issued(core, thief, ca=before), before[0], trust_enrolment=False)
+            thief.install_certificate(_issued(server, thief, ca=before), before[0], trust_enrolment=False)
             thief.anchors_pem = trust_of(tables).ca_pem
             with pytest.raises((OSError, RostraError)):
-                async with line(core, thief):
+                async with line(server, thief):
                     pass
             # By the secret's CA, every node vouches for the former one: that is no secret, and must not help.
-            thief.install_certificate(_issued(core, thief, ca=before), before[0])
+            thief.install_certificate(_issued(server, thief, ca=before), before[0])
             with pytest.raises(Denied, match="of a former cluster CA"):
-                async with line(core, thief):
+                async with line(server, thief):
                     pass
-            thief.install_certificate(_issued(core, thief), trust_of(tables).ca_pem)
-            async with line(core, thief):
+            thief.install_certificate(_issued(server, thief), trust_of(tables).ca_pem)
+            async with line(server, thief):
                 pass
 
 
 async def test_a_change_waits_for_a_node_that_is_away_until_it_is_made_to_leave(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         await _has_begun(cluster)
-        core = await cluster.leading()
-        tables = core.node.store.tables
+        server = await cluster.leading()
+        tables = server.node.store.tables
         async with Client(cluster, "c1") as client:
             await eventually(lambda: tables.members.rows["c1"].issuer != "")
-            session = cluster.session(core)
+            session = cluster.session(server)
         await session.call("cluster-ca.rotate", {})
         await eventually(lambda: [member.name for member in awaited(tables, tables.members.rows.values())] == ["c1"])
         await eventually(lambda: tables.members.rows["c1"].status == "failed", 20)
         await session.call("member.force-leave", {"name": "c1", "prune": False})
-        await eventually(lambda: _is_done(core))
+        await eventually(lambda: _is_done(server))
         async with Client(cluster, "c1") as client:  # with `encrypt` it finds back by itself
             await eventually(lambda: client.identity.trusts(*trust_of(tables)))
 
@@ -112,15 +112,15 @@ async def test_a_change_waits_for_a_node_that_is_away_until_it_is_made_to_leave(
 async def test_a_certificate_that_ended_lately_still_opens_the_door_to_a_new_one(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         await _has_begun(cluster)
-        core = await cluster.leading()
+        server = await cluster.leading()
         async with Client(cluster, "c1") as client:
             await eventually(lambda: client.identity.is_enrolled)
             identity = client.identity
-        anchors = trust_of(core.node.store.tables).ca_pem
-        identity.install_certificate(_issued(core, identity, ended_s_ago=29 * DAY_S), anchors, trust_enrolment=False)
+        anchors = trust_of(server.node.store.tables).ca_pem
+        identity.install_certificate(_issued(server, identity, ended_s_ago=29 * DAY_S), anchors, trust_enrolment=False)
         async with Client(cluster, "c1", secrets=[]) as late:
             await eventually(lambda: late.identity.renew_at > time.time())
-        (tmp_path / "client-c1" / "tls" / "issued.pem").write_text(_issued(core, identity, ended_s_ago=31 * DAY_S))
+        (tmp_path / "client-c1" / "tls" / "issued.pem").write_text(_issued(server, identity, ended_s_ago=31 * DAY_S))
         with pytest.raises(RostraError, match="no valid certificate"):
             Client(cluster, "c1", secrets=[])
 
@@ -128,18 +128,18 @@ async def test_a_certificate_that_ended_lately_still_opens_the_door_to_a_new_one
 async def test_the_secret_can_be_dropped_once_nobody_needs_it(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         await _has_begun(cluster)
-        core = await cluster.leading()
-        session = cluster.session(core)
+        server = await cluster.leading()
+        session = cluster.session(server)
         async with Client(cluster, "c1") as client:
-            await eventually(lambda: core.node.store.tables.members.rows["c1"].issuer != "")
+            await eventually(lambda: server.node.store.tables.members.rows["c1"].issuer != "")
             await session.call("cluster-ca.trust-secret", {"trusts": False})
-            await eventually(lambda: len(client.identity.anchor_hashes) == len(core._identity.anchor_hashes) == 1)
+            await eventually(lambda: len(client.identity.anchor_hashes) == len(server._identity.anchor_hashes) == 1)
             stranger = NodeIdentity.open(tmp_path / "stranger", "c2", parse_secrets([cluster.secret]))
             with pytest.raises((OSError, RostraError)):
-                async with line(core, stranger):
+                async with line(server, stranger):
                     pass
             await session.call("cluster-ca.trust-secret", {"trusts": True})
-            await eventually(lambda: len(core._identity.anchor_hashes) == 2)
-            async with line(core, stranger):
+            await eventually(lambda: len(server._identity.anchor_hashes) == 2)
+            async with line(server, stranger):
                 with pytest.raises(Conflict, match="1 nodes have no certificate"):
                     await session.call("cluster-ca.trust-secret", {"trusts": False})

@@ -17,7 +17,7 @@ from rostra.server.node.authorizers import grants_in
 from rostra.server.state.catalog import Register
 from rostra.wire.errors import Denied, NotFound
 from rostra.wire.frames import pack, unpack
-from tests.support.cores import Cluster
+from tests.support.servers import Cluster
 from tests.support.waiting import POLL_S, eventually
 
 ROW = ("web-proxy", "inbound", "job", "web", "10.0.0.1", 2, 30, 40)
@@ -46,15 +46,15 @@ async def test_an_order_reaches_the_hosts_of_all_servers_with_just_the_services_
 
     async with Cluster(tmp_path) as cluster, Tasks("hosts") as tasks, asyncio.timeout(200):
         await cluster.leading()
-        for name, server in (("a", "s1"), ("b", "s2"), ("mute", "s3")):
-            session = cluster.session(cluster.cores[server], name)
+        for name, server_name in (("a", "s1"), ("b", "s2"), ("mute", "s3")):
+            session = cluster.session(cluster.servers[server_name], name)
             for service in ("web", "db", "secret"):
                 proxy = {"name": f"{service}-proxy", "kind": "connect-proxy", "port": 1}
                 proxy["proxy"] = {"destination_service_name": service}
                 await session.write(Register(node=name, address="10.0.0.1", service=proxy))
             if name != "mute":
                 tasks.supervise(name, partial(host, session, name))
-        await eventually(lambda: all(len(core.node.tables.services.rows) >= 9 for core in cluster.cores.values()))
+        await eventually(lambda: all(len(server.node.tables.services.rows) >= 9 for server in cluster.servers.values()))
         with pytest.raises(NotFound, match="no node 'c' has a sidecar"):
             await ask(node="c")
         assert await orders(node="b") == {"b": {"web", "db", "secret"}}
@@ -63,8 +63,8 @@ async def test_an_order_reaches_the_hosts_of_all_servers_with_just_the_services_
         assert await orders(node="B") == {"b": {"web", "db", "secret"}}
 
         rules = RULES
-        for core in cluster.cores.values():
-            core.node._authorize = lambda caller: PolicyAuthorizer(frozenset(grants_in(rules)), False, False)
+        for server in cluster.servers.values():
+            server.node._authorize = lambda caller: PolicyAuthorizer(frozenset(grants_in(rules)), False, False)
         assert await orders() == {"a": {"web", "db"}, "b": {"web", "db"}}
         assert await orders(ends=True) == {"a": {"web"}, "b": {"web"}}
         assert sorted(name for name, _ in await ask()) == ["a", "…", "…"]

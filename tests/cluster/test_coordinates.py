@@ -14,14 +14,14 @@ from rostra.runtime import log
 from rostra.server.leader import duties
 from rostra.server.run import Server
 from rostra.server.state.coordinate import Coordinates
-from tests.support.cores import Cluster
+from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.cluster
 
 
-def located(core: Server) -> tuple[list[Any], int]:
-    found = core.node.store.evaluate(Coordinates())
+def located(server: Server) -> tuple[list[Any], int]:
+    found = server.node.store.evaluate(Coordinates())
     return [key for key, _ in found.rows()], found.index
 
 
@@ -34,18 +34,18 @@ async def test_where_nodes_lie_is_logged_once_and_measuring_it_rejects_nobody(
         async with Cluster(tmp_path) as cluster:
             places = []
             for name in ("s1", "s2", "s3"):
-                session = cluster.session(cluster.cores[name])
+                session = cluster.session(cluster.servers[name])
                 known = KnownServers(session, None)
                 await known.learn()
                 assert len(known.now) == 3
                 places.append(CoordinateUpdater(name, session, known))
-            await eventually(lambda: all(len(c.node.store.tables.nodes.rows) == 3 for c in cluster.cores.values()))
-            await eventually(lambda: all(c.node.level.in_force >= 3 for c in cluster.cores.values()))
+            await eventually(lambda: all(len(c.node.store.tables.nodes.rows) == 3 for c in cluster.servers.values()))
+            await eventually(lambda: all(c.node.level.in_force >= 3 for c in cluster.servers.values()))
             log.configure("debug", stream=told)  # not before: the founding ends greetings that it needs no more
             for place in places:
                 await eventually(place.report)
-            cores = cluster.cores.values()
-            await eventually(lambda: all(located(core)[0] == ["s1", "s2", "s3"] for core in cores))
+            servers = cluster.servers.values()
+            await eventually(lambda: all(located(server)[0] == ["s1", "s2", "s3"] for server in servers))
             leader = await eventually(cluster.leader)
             _, index = located(leader)
             leader._leader.locate(leader.node.store.tables.coordinates.rows["s1"])  # again, and it has not moved

@@ -20,7 +20,7 @@ from rostra.server.state.session import CreateSession, DestroySession, ExpireSes
 from rostra.wire.codec import encode_value
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, NotFound
 from rostra.wire.feature_level import FIRST_LEVEL, LEVEL
-from tests.support.cores import Cluster
+from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.cluster
@@ -36,20 +36,20 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def server_of(cluster: Cluster) -> tuple[Server, Any, duties.LeaderDuties]:
-    core = cluster.cores["s1"]
-    return core, core.node, core._leader
+    server = cluster.servers["s1"]
+    return server, server.node, server._leader
 
 
-def status(core: Server, node: str) -> tuple[str, str]:
+def status(server: Server, node: str) -> tuple[str, str]:
     """(of the member, of its serfHealth)."""
-    tables = core.node.store.tables
+    tables = server.node.store.tables
     member, check = tables.members.get(node), tables.checks.get((node, "serfHealth"))
     return member.status if member else "", check.status if check else ""
 
 
-async def enrol(core: Server, name: str) -> None:
+async def enrol(server: Server, name: str) -> None:
     """A member that answers no probe."""
-    await core.node.own_write(
+    await server.node.own_write(
         BindNode(name=name, key_hash=name, role="client", address="127.0.0.1", node_id=str(uuid.uuid4()), serf_port=1)
     )
 
@@ -58,9 +58,9 @@ async def test_a_node_that_failed_is_critical_although_leadership_was_lost_in_be
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        core, node, _ = server_of(cluster)
-        await enrol(core, "a1")
-        await eventually(lambda: status(core, "a1") == ("alive", "passing"))
+        server, node, _ = server_of(cluster)
+        await enrol(server, "a1")
+        await eventually(lambda: status(server, "a1") == ("alive", "passing"))
         real = node.own_write
         refused: list[Any] = []
 
@@ -73,17 +73,17 @@ async def test_a_node_that_failed_is_critical_although_leadership_was_lost_in_be
         monkeypatch.setattr(node, "own_write", own_write)
         monkeypatch.setattr(failure_detector, "GRACE_S", 0.0)
         await eventually(lambda: refused)
-        await eventually(lambda: status(core, "a1") == ("failed", "critical"), within_s=3.0)
+        await eventually(lambda: status(server, "a1") == ("failed", "critical"), within_s=3.0)
 
 
 async def test_a_node_that_is_heard_while_others_are_probed_is_not_declared_failed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        core, node, leader = server_of(cluster)
-        await enrol(core, "a1")
-        await enrol(core, "a2")
-        await eventually(lambda: status(core, "a2") == ("alive", "passing"))
+        server, node, leader = server_of(cluster)
+        await enrol(server, "a1")
+        await enrol(server, "a2")
+        await eventually(lambda: status(server, "a2") == ("alive", "passing"))
         failed = []
 
         def start_round(*_: Any) -> None:
@@ -107,8 +107,8 @@ async def test_a_session_renewed_while_another_is_expired_lives_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        core, node, leader = server_of(cluster)
-        await eventually(lambda: status(core, "s1") == ("alive", "passing"))
+        server, node, leader = server_of(cluster)
+        await eventually(lambda: status(server, "s1") == ("alive", "passing"))
         ids = sorted(str(uuid.uuid4()) for _ in range(2))
         for session_id in ids:
             await node.own_write(CreateSession(id=session_id, node="s1", ttl_ms=30_000, node_checks=()))
@@ -135,13 +135,13 @@ async def test_a_node_that_cannot_be_registered_does_not_keep_the_leader_from_it
     tmp_path: Path,
 ) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        core, node, _ = server_of(cluster)
-        await eventually(lambda: status(core, "s1") == ("alive", "passing"))
+        server, node, _ = server_of(cluster)
+        await eventually(lambda: status(server, "s1") == ("alive", "passing"))
         check = {"id": "serfHealth", "name": "x", "status": "passing"}
         await node.own_write(Register(node="a1", address="10.9.9.9", node_id=str(uuid.uuid4()), checks=(check,)))
-        await enrol(core, "a1")  # its name is taken in the catalog, by something that is not a member
-        await enrol(core, "a2")
-        await eventually(lambda: status(core, "a2") == ("alive", "passing"), within_s=3.0)
+        await enrol(server, "a1")  # its name is taken in the catalog, by something that is not a member
+        await enrol(server, "a2")
+        await eventually(lambda: status(server, "a2") == ("alive", "passing"), within_s=3.0)
         session_id = str(uuid.uuid4())
         await node.own_write(CreateSession(id=session_id, node="s1", ttl_ms=50, node_checks=()))
         await eventually(lambda: session_id not in node.store.tables.sessions.rows, within_s=3.0)
@@ -152,11 +152,11 @@ async def test_a_node_whose_address_is_none_does_not_keep_the_leader_from_its_ot
 ) -> None:
     monkeypatch.setattr(failure_detector, "GRACE_S", 0.0)
     async with Cluster(tmp_path, 1) as cluster:
-        core, node, _ = server_of(cluster)
-        await eventually(lambda: status(core, "s1") == ("alive", "passing"))
+        server, node, _ = server_of(cluster)
+        await eventually(lambda: status(server, "s1") == ("alive", "passing"))
         address = "x" * 70 + ".example"  # no name that could be looked up
         await node.own_write(BindNode(name="a1", key_hash="a1", role="client", address=address))
-        await eventually(lambda: status(core, "a1") == ("failed", "critical"), within_s=3.0)
+        await eventually(lambda: status(server, "a1") == ("failed", "critical"), within_s=3.0)
         session_id = str(uuid.uuid4())
         await node.own_write(CreateSession(id=session_id, node="s1", ttl_ms=50, node_checks=()))
         await eventually(lambda: session_id not in node.store.tables.sessions.rows, within_s=3.0)
@@ -166,40 +166,40 @@ async def test_a_node_made_to_leave_is_left_and_out_of_the_catalog_until_it_come
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Cluster(tmp_path) as cluster:
-        core = await cluster.leading()
-        tables = core.node.store.tables
-        await enrol(core, "c1")
-        await eventually(lambda: status(core, "c1") == ("alive", "passing"))
-        await core.node.own_write(Register(node="c1", address="127.0.0.1", skip_node_update=True, service=WEB))
+        server = await cluster.leading()
+        tables = server.node.store.tables
+        await enrol(server, "c1")
+        await eventually(lambda: status(server, "c1") == ("alive", "passing"))
+        await server.node.own_write(Register(node="c1", address="127.0.0.1", skip_node_update=True, service=WEB))
         session = cluster.session(cluster.followers()[0])  # the act is passed on to the leader
         await session.call("member.force-leave", {"name": "c1", "prune": False})
         assert tables.members.rows["c1"].status == "left"
         assert "c1" not in tables.nodes.rows
         assert ("c1", "web") not in tables.services.rows
         await session.call("member.force-leave", {"name": "c1", "prune": False})
-        core._leader.heard([("c1", "")])
-        await eventually(lambda: status(core, "c1") == ("alive", "passing"))
+        server._leader.heard([("c1", "")])
+        await eventually(lambda: status(server, "c1") == ("alive", "passing"))
 
 
 async def test_what_was_decided_about_a_server_is_not_written_once_it_is_made_to_leave(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        core, node, leader = server_of(cluster)
-        await enrol(core, "c1")
-        await eventually(lambda: status(core, "c1") == ("alive", "passing"))
+        server, node, leader = server_of(cluster)
+        await enrol(server, "c1")
+        await eventually(lambda: status(server, "c1") == ("alive", "passing"))
         member = node.store.tables.members.rows["c1"]
-        core._roster.leaving.add("c1")
+        server._roster.leaving.add("c1")
         await leader._change_all([(member, leader._mark, "failed")])
-        assert status(core, "c1") == ("alive", "passing")
-        core._roster.leaving.discard("c1")
+        assert status(server, "c1") == ("alive", "passing")
+        server._roster.leaving.discard("c1")
         await leader._change_all([(member, leader._mark, "failed")])
-        assert status(core, "c1") == ("failed", "critical")
+        assert status(server, "c1") == ("failed", "critical")
 
 
 async def test_a_pruned_node_is_no_member_and_its_name_is_free(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        core, node, _ = server_of(cluster)
-        await enrol(core, "c1")
-        session = cluster.session(core)
+        server, node, _ = server_of(cluster)
+        await enrol(server, "c1")
+        session = cluster.session(server)
         await session.call("member.force-leave", {"name": "c1", "prune": True})
         assert "c1" not in node.store.tables.members.rows
         await node.own_write(BindNode(name="c1", key_hash="another", role="client", address="127.0.0.1"))
@@ -207,9 +207,9 @@ async def test_a_pruned_node_is_no_member_and_its_name_is_free(tmp_path: Path) -
 
 async def test_who_is_alive_a_server_or_unknown_is_not_made_to_leave(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        core, node, leader = server_of(cluster)
-        session = cluster.session(core)
-        await enrol(core, "c1")
+        server, node, leader = server_of(cluster)
+        session = cluster.session(server)
+        await enrol(server, "c1")
         leader.heard([("c1", "")])
         with pytest.raises(Conflict, match=r"'c1' .* is alive: stop its agent first"):
             await session.call("member.force-leave", {"name": "c1", "prune": False})
@@ -225,22 +225,22 @@ async def test_a_node_that_leaves_is_not_taken_for_alive_while_it_stops(
 ) -> None:
     monkeypatch.setattr(duties, "PARTING_S", 3600.0)
     async with Cluster(tmp_path, 1) as cluster:
-        core, _, leader = server_of(cluster)
-        session = cluster.session(core, "c1")
-        await eventually(lambda: status(core, "c1") == ("alive", "passing"))
+        server, _, leader = server_of(cluster)
+        session = cluster.session(server, "c1")
+        await eventually(lambda: status(server, "c1") == ("alive", "passing"))
         await session.call("member.leave", {})
-        assert status(core, "c1") == ("left", "")
+        assert status(server, "c1") == ("left", "")
         seen = []
 
         async def note_round() -> None:
-            seen.append(status(core, "c1"))
+            seen.append(status(server, "c1"))
 
         leader._duties += (note_round,)
         await eventually(lambda: len(seen) > 10)
         assert set(seen) == {("left", "")}
         # Its time is over, and it has not stopped after all.
         leader._parting = {key: until - 3600.0 for key, until in leader._parting.items()}
-        await eventually(lambda: status(core, "c1") == ("alive", "passing"))
+        await eventually(lambda: status(server, "c1") == ("alive", "passing"))
 
 
 async def test_a_node_that_does_not_come_back_from_its_restart_fails_later(
@@ -250,11 +250,11 @@ async def test_a_node_that_does_not_come_back_from_its_restart_fails_later(
     monkeypatch.setattr(failure_detector, "SILENT_S", 0.1)
     monkeypatch.setattr(failure_detector, "GRACE_S", 0.0)
     async with Cluster(tmp_path, 1) as cluster:
-        core, _, leader = server_of(cluster)
+        server, _, leader = server_of(cluster)
         announced = time.monotonic()
         leader.expect_restart("c1")
-        await enrol(core, "c1")
-        await eventually(lambda: status(core, "c1") == ("failed", "critical"))
+        await enrol(server, "c1")
+        await eventually(lambda: status(server, "c1") == ("failed", "critical"))
         assert time.monotonic() - announced >= 1.0
 
 
@@ -264,20 +264,20 @@ async def test_a_node_that_is_back_from_its_restart_fails_as_soon_as_any_other(
     for name, seconds in {"RESTART_S": 3600.0, "PARTING_S": 1e-6}.items():
         monkeypatch.setattr(failure_detector, name, seconds)
     async with Cluster(tmp_path, 1) as cluster:
-        core, _, leader = server_of(cluster)
+        server, _, leader = server_of(cluster)
         leader.expect_restart("c1")
-        await enrol(core, "c1")
+        await enrol(server, "c1")
         leader.heard([("c1", "c1")])
-        await eventually(lambda: status(core, "c1") == ("failed", "critical"))
+        await eventually(lambda: status(server, "c1") == ("failed", "critical"))
 
 
 async def test_the_last_server_leaves_nothing_and_the_agent_of_its_host_says_how_it_logs(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        core, _, _ = server_of(cluster)
-        own, other = cluster.session(core), cluster.session(core, "c1")
-        await eventually(lambda: status(core, "s1") == ("alive", "passing"))
+        server, _, _ = server_of(cluster)
+        own, other = cluster.session(server), cluster.session(server, "c1")
+        await eventually(lambda: status(server, "s1") == ("alive", "passing"))
         await own.call("member.leave", {})
-        assert status(core, "s1") == ("alive", "passing")
+        assert status(server, "s1") == ("alive", "passing")
         await own.call("log.configure", {"level": "info", "as_json": False})
         with pytest.raises(BadRequest, match="log level 'loud' is not one of"):
             await own.call("log.configure", {"level": "loud", "as_json": False})
@@ -289,13 +289,13 @@ async def test_a_node_that_answers_a_probe_is_alive_although_nobody_heard_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        core, _, leader = server_of(cluster)
+        server, _, leader = server_of(cluster)
 
         async def probe(member: Any) -> bool:
             return True
 
         monkeypatch.setattr(leader, "_probe", probe)
-        await enrol(core, "c1")
+        await enrol(server, "c1")
         with pytest.raises(Conflict, match="is alive"):
             await leader.force_leave("c1", prune=False)
 
@@ -314,10 +314,10 @@ async def test_a_catalog_entry_of_another_node_stays_when_a_member_of_its_name_i
 
 async def test_a_quiet_cluster_writes_nothing(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        core, node, leader = server_of(cluster)
+        server, node, leader = server_of(cluster)
         await node.own_write(Register(node="WEB1", address="10.9.9.9"))
-        await enrol(core, "web1")
-        await eventually(lambda: status(core, "WEB1")[1] == "passing")
+        await enrol(server, "web1")
+        await eventually(lambda: status(server, "WEB1")[1] == "passing")
         rounds_at: Counter[int] = Counter()
 
         async def count_round() -> None:
@@ -326,7 +326,7 @@ async def test_a_quiet_cluster_writes_nothing(tmp_path: Path) -> None:
         # A new cluster has some things to write, in no set order. A duty that writes what stands never lets it rest.
         leader._duties += (count_round,)
         await eventually(lambda: rounds_at[node.store.index] >= 1.5 / duties.TICK_S, what="the log's rest")
-        assert status(core, "WEB1")[1] == "passing"
+        assert status(server, "WEB1")[1] == "passing"
 
 
 async def test_deletions_are_forgotten_once_they_are_old_and_no_index_goes_back(
@@ -335,8 +335,8 @@ async def test_deletions_are_forgotten_once_they_are_old_and_no_index_goes_back(
     monkeypatch.setattr(duties, "NOTED_EVERY_S", 0.05)
     monkeypatch.setattr(duties, "REAPED_AT_ONCE", 10)
     async with Cluster(tmp_path, 1) as cluster:
-        core, node, _ = server_of(cluster)
-        await eventually(lambda: status(core, "s1") == ("alive", "passing"))
+        server, node, _ = server_of(cluster)
+        await eventually(lambda: status(server, "s1") == ("alive", "passing"))
         for i in range(25):
             await node.own_write(SetKey(f"d/{i}", b""))
             await node.own_write(DeleteKey(f"d/{i}"))
@@ -361,9 +361,9 @@ async def test_while_a_server_of_the_first_release_is_there_only_deleted_keys_ar
     monkeypatch.setattr(duties, "TOMBSTONE_S", 0.1)
     monkeypatch.setattr(duties, "NOTED_EVERY_S", 0.05)
     async with Cluster(tmp_path, 1) as cluster:
-        core, node, _ = server_of(cluster)
+        server, node, _ = server_of(cluster)
         await eventually(lambda: node.level.in_force == LEVEL)
-        await eventually(lambda: status(core, "s1") == ("alive", "passing"))
+        await eventually(lambda: status(server, "s1") == ("alive", "passing"))
         monkeypatch.setattr(type(node.level), "in_force", FIRST_LEVEL)
         await node.own_write(CreateSession(id="gone", node="s1", node_checks=()))
         await node.own_write(DestroySession("gone"))
@@ -379,8 +379,8 @@ async def test_while_a_server_of_the_first_release_is_there_only_deleted_keys_ar
 
 async def test_lock_delays_that_are_over_are_forgotten(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        core, node, _ = server_of(cluster)
-        await eventually(lambda: status(core, "s1") == ("alive", "passing"))
+        server, node, _ = server_of(cluster)
+        await eventually(lambda: status(server, "s1") == ("alive", "passing"))
         for round_ in range(3):
             session_id = str(uuid.uuid4())
             await node.own_write(CreateSession(id=session_id, node="s1", lock_delay_ms=1, node_checks=()))
@@ -393,8 +393,8 @@ async def test_lock_delays_that_are_over_are_forgotten(tmp_path: Path) -> None:
 
 async def test_a_repeated_acquire_gets_its_first_result_although_the_lock_is_delayed_by_now(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        core, node, _ = server_of(cluster)
-        await eventually(lambda: status(core, "s1") == ("alive", "passing"))
+        server, node, _ = server_of(cluster)
+        await eventually(lambda: status(server, "s1") == ("alive", "passing"))
         session_id = str(uuid.uuid4())
         await node.own_write(CreateSession(id=session_id, node="s1", node_checks=()))
         kind, args = encode_value(SetKey("lock", b"x", acquire=session_id))
@@ -408,10 +408,10 @@ async def test_the_service_of_the_servers_says_what_consuls_clients_look_for_and
     tmp_path: Path,
 ) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        core, node, _ = server_of(cluster)
+        server, node, _ = server_of(cluster)
 
         def meta() -> dict[str, str]:
-            row = core.node.store.tables.services.get(("s1", "consul"))
+            row = server.node.store.tables.services.get(("s1", "consul"))
             return dict(row.meta) if row is not None else {}
 
         wanted = {
@@ -426,5 +426,5 @@ async def test_the_service_of_the_servers_says_what_consuls_clients_look_for_and
         older = {"id": "consul", "name": "consul", "port": 1, "meta": {"raft_version": "3", "version": "0.1.0"}}
         await node.own_write(Register(node="s1", skip_node_update=True, service=older))
         await eventually(lambda: meta() == wanted)
-        root = next(iter(core.node.store.tables.roots.rows.values()))
+        root = next(iter(server.node.store.tables.roots.rows.values()))
         assert root.name == "Consul CA Root Cert"

@@ -14,7 +14,7 @@ from rostra.mesh.flows import COUNT, LAST, Flow, FlowQuery, read_row
 from rostra.runtime.tasks import Tasks
 from rostra.wire.blocks import blocks_of, rows_in
 from rostra.wire.frames import unpack
-from tests.support.cores import Cluster
+from tests.support.servers import Cluster
 from tests.support.waiting import POLL_S
 
 FLOW, HOUR_MS = Flow("destination", "web", "api"), 3_600_000
@@ -42,7 +42,7 @@ async def test_a_wrong_clock_is_corrected_and_a_broken_answer_spoils_no_other(tm
     async with Cluster(tmp_path, 1) as cluster, Tasks("hosts") as tasks, asyncio.timeout(120):
         names, told = {"right", "ahead", *BROKEN}, dict[str, Any]()
         for name in names:
-            session = cluster.session(cluster.cores["s1"], name)
+            session = cluster.session(cluster.servers["s1"], name)
             tasks.supervise(name, partial(host, session, name))
         while answered != names:
             await asyncio.sleep(POLL_S)

@@ -9,7 +9,7 @@ import pytest
 
 from rostra.server.state.health_guard import SetGuard
 from rostra.wire.feature_level import LEVEL
-from tests.support.cores import Cluster
+from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 from tests.unit.server.state.test_health_guard import instance, report
 
@@ -28,9 +28,9 @@ async def test_all_servers_hold_the_same_and_the_next_leader_ends_it(tmp_path: P
             await eventually(attempt)
 
         def all_hold(*keys: tuple[str, str]) -> bool:
-            return all(core.node.tables.held == set(keys) for core in cluster.cores.values())
+            return all(server.node.tables.held == set(keys) for server in cluster.servers.values())
 
-        await eventually(lambda: {core.node.level.in_force for core in cluster.cores.values()} == {LEVEL})
+        await eventually(lambda: {server.node.level.in_force for server in cluster.servers.values()} == {LEVEL})
         for command in (SetGuard(window_ms=3_600_000), *map(instance, range(4)), *map(report, range(4))):
             await write(command)
         await eventually(lambda: all_hold(("n3", "i")))

@@ -11,14 +11,14 @@ import pytest
 from rostra.server.state.catalog import Register
 from rostra.server.state.health import ServiceInstances
 from rostra.server.state.kv import DeleteTree, KeyNames, ListKeys, SetKey
-from tests.support.cores import Cluster
+from tests.support.servers import Cluster
 
 pytestmark = pytest.mark.cluster
 
 
 async def test_a_few_keys_with_large_values_are_read_at_once(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        session = cluster.session(cluster.cores["s1"])
+        session = cluster.session(cluster.servers["s1"])
         for i in range(8):
             await session.write(SetKey(f"big/{i}", b"x" * 400_000))
         answer = await session.read(ListKeys("big/"))
@@ -28,7 +28,7 @@ async def test_a_few_keys_with_large_values_are_read_at_once(tmp_path: Path) -> 
 
 async def test_instances_with_long_check_outputs_are_read_and_watched(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        session = cluster.session(cluster.cores["s1"])
+        session = cluster.session(cluster.servers["s1"])
         for i in range(120):
             checks = tuple(
                 {"id": f"c{n}", "name": "c", "service_id": "web", "status": "passing", "output": "o" * 4096}
@@ -50,7 +50,7 @@ async def test_instances_with_long_check_outputs_are_read_and_watched(tmp_path: 
 
 async def test_the_removal_of_very_many_rows_reaches_a_watch(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        session = cluster.session(cluster.cores["s1"])
+        session = cluster.session(cluster.servers["s1"])
         name = "many/" + "n" * 200
         for some in range(0, 6000, 500):
             keys = [SetKey(f"{name}/{some + i}", b"x") for i in range(500)]

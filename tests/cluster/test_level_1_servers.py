@@ -6,7 +6,7 @@ import pytest
 
 from rostra.server.state.intention import SetIntention
 from rostra.wire.errors import Conflict
-from tests.support.cores import Cluster
+from tests.support.servers import Cluster
 
 
 async def test_a_plain_intention_is_sent_and_forwarded_to_a_server_of_level_1(tmp_path, monkeypatch):

@@ -29,15 +29,15 @@ from rostra.server.state.session import CreateSession
 from rostra.wire.errors import Conflict, Denied, NoLeader, Timeout
 from rostra.wire.feature_level import LEVEL
 from rostra.wire.frames import unpack
-from tests.support.cores import Cluster
+from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.cluster
 
 
-def status(core: Server, name: str) -> tuple[str, str]:
+def status(server: Server, name: str) -> tuple[str, str]:
     """(of the member, of its serfHealth). Raises KeyError."""
-    tables = core.node.store.tables
+    tables = server.node.store.tables
     return tables.members.rows[name].status, tables.checks.rows[name, "serfHealth"].status
 
 
@@ -47,12 +47,12 @@ def identity_of(cluster: Cluster, name: str) -> NodeIdentity:
 
 async def listening(cluster: Cluster, name: str) -> tuple[JoinListener, MemberRow]:
     """A member that answers probes, and has no session."""
-    identity, core = identity_of(cluster, name), cluster.cores["s1"]
+    identity, server = identity_of(cluster, name), cluster.servers["s1"]
     listener = JoinListener(identity, lambda: AgentInfo(identity.node_id, name, "client", "dc1"), tuple, timeout_s=60)
     port = await listener.start("127.0.0.1", 0)
     bind = BindNode(name, identity.key_hash, "client", "127.0.0.1", identity.node_id, serf_port=port)
-    await eventually(lambda: core.node.own_write(bind))
-    return listener, await eventually(lambda: core.node.store.tables.members.rows[name])
+    await eventually(lambda: server.node.own_write(bind))
+    return listener, await eventually(lambda: server.node.store.tables.members.rows[name])
 
 
 async def never(*_: Any) -> bool:
@@ -60,9 +60,9 @@ async def never(*_: Any) -> bool:
     return False
 
 
-async def is_vouched_for(core: Server, round_: Round) -> bool:
+async def is_vouched_for(server: Server, round_: Round) -> bool:
     alive = asyncio.Event()
-    await core._probing.carry_out(round_, alive.set, lambda: None)
+    await server._probing.carry_out(round_, alive.set, lambda: None)
     return alive.is_set()
 
 
@@ -71,18 +71,18 @@ async def test_the_agent_of_another_server_brings_the_proof_of_a_node_that_the_l
 ) -> None:
     async with Cluster(tmp_path, 2) as cluster, Tasks("test") as tasks:
         listener, member = await listening(cluster, "far")
-        for core in cluster.cores.values():
-            monkeypatch.setattr(core._probing, "answers", never)
+        for server in cluster.servers.values():
+            monkeypatch.setattr(server._probing, "answers", never)
         follower = await eventually(lambda: cluster.leader() and cluster.followers()[0])
         session = cluster.session(follower)
         tasks.start("witness", serve_indirect_probes(session, identity_of(cluster, "near")))
         monkeypatch.setattr(failure_detector, "GRACE_S", 0.0)
 
         async def is_heard() -> bool:
-            core = await cluster.leading()
-            await core.node.own_write(BindNode(*(getattr(member, field) for field in BindNode.__match_args__)))
+            server = await cluster.leading()
+            await server.node.own_write(BindNode(*(getattr(member, field) for field in BindNode.__match_args__)))
             await asyncio.sleep(duties.TICK_S)  # where it has failed before the witness came, it is alive again now
-            return core._leader._liveness.silence_s(member, core.node.clock()) < float("inf")
+            return server._leader._liveness.silence_s(member, server.node.clock()) < float("inf")
 
         try:
             await eventually(is_heard, 20)
@@ -94,7 +94,7 @@ async def test_the_agent_of_another_server_brings_the_proof_of_a_node_that_the_l
 
 async def test_a_witness_vouches_for_nobody_by_lies_and_gives_no_orders(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster, Tasks("test") as tasks:
-        core, liar = cluster.cores["s1"], cluster.session(cluster.cores["s1"])
+        server, liar = cluster.servers["s1"], cluster.session(cluster.servers["s1"])
         listener, member = await listening(cluster, "dead")
         await listener.stop()
         stale, told = listener._prover.prove(b"an earlier nonce"), []
@@ -109,7 +109,7 @@ async def test_a_witness_vouches_for_nobody_by_lies_and_gives_no_orders(tmp_path
         answers = []
 
         async def has_lied() -> bool:
-            answers.append(await is_vouched_for(core, Round(member, (core.node.node_id,))))
+            answers.append(await is_vouched_for(server, Round(member, (server.node.node_id,))))
             return bool(told)
 
         await eventually(has_lied)
@@ -122,12 +122,12 @@ async def test_the_port_of_an_agent_that_stands_still_tells_that_its_host_is_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        core, told = cluster.cores["s1"], list[str]()
-        monkeypatch.setattr(core._probing, "answers", never)
+        server, told = cluster.servers["s1"], list[str]()
+        monkeypatch.setattr(server._probing, "answers", never)
 
         async def probed(port: socket.socket) -> list[str]:
             member = MemberRow("slow", "i", "client", "127.0.0.1", "k", serf_port=port.getsockname()[1])
-            await core._probing.carry_out(
+            await server._probing.carry_out(
                 Round(member, (), True), lambda: told.append("alive"), lambda: told.append("up")
             )
             return told
@@ -145,14 +145,14 @@ async def test_the_node_of_a_server_fails_with_its_agent_and_stays_a_voter(
     for name in ("GRACE_S", "ROUND_S", "VERDICT_S", "RETRY_S"):
         monkeypatch.setattr(failure_detector, name, 0.0)
     async with Cluster(tmp_path, 2) as cluster:
-        core = cluster.cores["s1"]
-        await eventually(lambda: status(core, "s1") == status(core, "s2") == ("alive", "passing"))
-        for name in cluster.cores:  # of the leader, and of a follower
-            monkeypatch.setattr(cluster.cores[name]._probing, "answers", never)
+        server = cluster.servers["s1"]
+        await eventually(lambda: status(server, "s1") == status(server, "s2") == ("alive", "passing"))
+        for name in cluster.servers:  # of the leader, and of a follower
+            monkeypatch.setattr(cluster.servers[name]._probing, "answers", never)
             (tmp_path / name / "agent.lock").touch()
-        await eventually(lambda: status(core, "s1") == status(core, "s2") == ("failed", "critical"))
+        await eventually(lambda: status(server, "s1") == status(server, "s2") == ("failed", "critical"))
 
-        await eventually(lambda: any(one.metrics()["counts"]["probe_rounds"] for one in cluster.cores.values()))
+        await eventually(lambda: any(one.metrics()["counts"]["probe_rounds"] for one in cluster.servers.values()))
 
         async def is_refused() -> bool:
             leader = await cluster.leading()
@@ -161,9 +161,9 @@ async def test_the_node_of_a_server_fails_with_its_agent_and_stays_a_voter(
             return True
 
         await eventually(is_refused)
-        for one in cluster.cores.values():
+        for one in cluster.servers.values():
             cluster.session(one)
-        await eventually(lambda: status(core, "s1") == status(core, "s2") == ("alive", "passing"))
+        await eventually(lambda: status(server, "s1") == status(server, "s2") == ("alive", "passing"))
         await eventually(lambda: cluster.suffrages() == {"s1": "voter", "s2": "voter"})
 
 
@@ -172,12 +172,12 @@ async def test_a_join_token_for_its_name_lets_a_rebuilt_host_take_over_at_once_a
 ) -> None:
     monkeypatch.setattr(failure_detector, "GRACE_S", 3600.0)  # nobody fails by waiting
     async with Cluster(tmp_path, 1) as cluster:
-        core = cluster.cores["s1"]
-        tables = core.node.store.tables
-        await eventually(lambda: core.node.level.in_force == LEVEL and core._identity.is_enrolled)
+        server = cluster.servers["s1"]
+        tables = server.node.store.tables
+        await eventually(lambda: server.node.level.in_force == LEVEL and server._identity.is_enrolled)
         listener, former = await listening(cluster, "db")
-        await eventually(lambda: status(core, "db") == ("alive", "passing"))
-        await core.node.own_write(CreateSession(id=str(uuid.uuid4()), node="db"))
+        await eventually(lambda: status(server, "db") == ("alive", "passing"))
+        await server.node.own_write(CreateSession(id=str(uuid.uuid4()), node="db"))
 
         async def joins(**token: Any) -> Any:
             made = await cluster.call("join-token.create", {"ttl_ms": 3_600_000, **token})
@@ -187,16 +187,16 @@ async def test_a_join_token_for_its_name_lets_a_rebuilt_host_take_over_at_once_a
             """What `doctor` is told."""
             made = await cluster.call("join-token.create", {"ttl_ms": 3_600_000, **token})
             peer = Peer("key", "127.0.0.1", name="db", node_id="id", join_token=made["id"])
-            return await core._endpoint._refusal(peer)
+            return await server._endpoint._refusal(peer)
 
-        monkeypatch.setattr(core._enrolment, "_probe", lambda member: core._probing.answers(member, 60.0))
+        monkeypatch.setattr(server._enrolment, "_probe", lambda member: server._probing.answers(member, 60.0))
         try:
             with pytest.raises(Conflict, match=r"and that node responds at 127\.0\.0\.1"):
                 await joins(node="db")
             assert "and that node responds at" in await knocks(node="db")
         finally:
             await listener.stop()
-        monkeypatch.setattr(core._enrolment, "_probe", never)
+        monkeypatch.setattr(server._enrolment, "_probe", never)
         with pytest.raises(Conflict, match="is considered alive"):
             await joins()
         assert "is considered alive" in await knocks()
@@ -207,7 +207,7 @@ async def test_a_join_token_for_its_name_lets_a_rebuilt_host_take_over_at_once_a
         assert rebuilt.key_hash != former.key_hash
         assert not tables.sessions.rows
         await eventually(lambda: tables.nodes.rows["db"].id == rebuilt.node_id)
-        await eventually(lambda: status(core, "db") == ("alive", "passing"))
+        await eventually(lambda: status(server, "db") == ("alive", "passing"))
 
 
 async def test_members_of_many_slices_are_all_registered_and_mended_in_their_turn(
@@ -217,9 +217,9 @@ async def test_members_of_many_slices_are_all_registered_and_mended_in_their_tur
     for name, value in {"SLICE": 4, "COMPARED_SLICES": 2, "CHANGED_IN_A_ROUND": 8, "TICK_S": 0.02}.items():
         monkeypatch.setattr(duties, name, value)
     async with Cluster(tmp_path, 1) as cluster:
-        core, names = cluster.cores["s1"], [f"n{n}" for n in range(39)]
-        await eventually(lambda: status(core, "s1"))
-        await asyncio.gather(*(core.node.own_write(BindNode(name, name, "client", "127.0.0.1")) for name in names))
-        await eventually(lambda: all(status(core, name) == ("alive", "passing") for name in names))
-        await asyncio.gather(*(core.node.own_write(Deregister(node=name)) for name in names))
-        await eventually(lambda: all(status(core, name) == ("alive", "passing") for name in names))
+        server, names = cluster.servers["s1"], [f"n{n}" for n in range(39)]
+        await eventually(lambda: status(server, "s1"))
+        await asyncio.gather(*(server.node.own_write(BindNode(name, name, "client", "127.0.0.1")) for name in names))
+        await eventually(lambda: all(status(server, name) == ("alive", "passing") for name in names))
+        await asyncio.gather(*(server.node.own_write(Deregister(node=name)) for name in names))
+        await eventually(lambda: all(status(server, name) == ("alive", "passing") for name in names))

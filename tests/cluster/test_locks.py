@@ -13,7 +13,7 @@ from rostra.server.state.session import CreateSession, DestroySession
 from rostra.server.state.txn import LookAtKey, transact
 from rostra.wire.codec import encode_value
 from rostra.wire.feature_level import LEVEL
-from tests.support.cores import Cluster
+from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.cluster

@@ -28,7 +28,7 @@ from rostra.server.state.operator import SetAutopilot
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, NotFound, RostraError
 from rostra.wire.feature_level import LEVEL
-from tests.support.cores import Cluster
+from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -42,7 +42,7 @@ PEER = Peer(key_hash="", address="", level=LEVEL)
 def leader(cluster: Cluster) -> Server:
     """Who leads; in the moment of an election anyone, for those who ask again."""
     found = cluster.leader()
-    return found if found is not None else next(iter(cluster.cores.values()))
+    return found if found is not None else next(iter(cluster.servers.values()))
 
 
 async def prompt(cluster: Cluster, **changed: Any) -> None:
@@ -58,23 +58,23 @@ async def write(cluster: Cluster, key: str) -> None:
     await eventually(lambda: leader(cluster).node.own_write(SetKey(key, b"x")))
 
 
-async def no_longer_leads(core: Server) -> None:
-    await eventually(lambda: not core.node.is_leader)
+async def no_longer_leads(server: Server) -> None:
+    await eventually(lambda: not server.node.is_leader)
 
 
 async def looked_at(cluster: Cluster) -> None:
     """Autopilot has looked at the servers several times: what it was going to do, it has done."""
 
     def rounds() -> int:
-        return sum(core._autopilot.rounds for core in cluster.cores.values())  # whoever leads meanwhile
+        return sum(server._autopilot.rounds for server in cluster.servers.values())  # whoever leads meanwhile
 
     before = rounds()
-    await eventually(lambda: rounds() > before + 3 * len(cluster.cores))
+    await eventually(lambda: rounds() > before + 3 * len(cluster.servers))
 
 
-def members(core: Server) -> dict[str, Any]:
-    assert core.node.raft is not None
-    return {m.name: m for m in core.node.raft.members}
+def members(server: Server) -> dict[str, Any]:
+    assert server.node.raft is not None
+    return {m.name: m for m in server.node.raft.members}
 
 
 # -- being let in ----------------------------------------------------------------------------------------------------
@@ -123,14 +123,14 @@ async def test_of_four_servers_that_start_together_three_found_the_cluster_and_o
         four = ("s1", "s2", "s3", "s4")
         for name in four:
             await cluster.start(name)
-        for core in cluster.cores.values():
-            core.learn([f"127.0.0.1:{c.rpc_port}" for c in cluster.cores.values()])
+        for server in cluster.servers.values():
+            server.learn([f"127.0.0.1:{c.rpc_port}" for c in cluster.servers.values()])
         await eventually(cluster.leader)
         await eventually(cluster.waiting)
         founders = cluster.suffrages()
         assert (len(founders), set(founders.values())) == (3, {"voter"})
         assert [w["name"] for w in cluster.waiting()] == [n for n in four if n not in founders]
-        assert len({c.node.cluster_id for c in cluster.cores.values()} - {""}) == 1
+        assert len({c.node.cluster_id for c in cluster.servers.values()} - {""}) == 1
         await prompt(cluster)
         (fourth,) = (n for n in four if n not in founders)
         await cluster.call("raft.add-peer", {"name": fourth})
@@ -260,20 +260,20 @@ async def test_the_list_of_who_waits_is_bounded_and_forgets_the_silent(tmp_path:
 
 async def test_a_member_is_told_whom_to_hear_although_the_list_that_says_so_is_not_committed(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
-        core, away = await cluster.leading(), cluster.followers()[0]
-        raft, introduced = core.node.raft, list[Members]()
+        server, away = await cluster.leading(), cluster.followers()[0]
+        raft, introduced = server.node.raft, list[Members]()
         assert raft is not None
         assert away._raft is not None
         newcomer = Member("id-s4", "127.0.0.1", 1, "4" * 64, "s4", LEARNER)
         change = raft.change_members((*raft.members, newcomer))
         about = away._bootstrap.asking()
         me = Peer(key_hash=about["key_hash"], address="", name=about["name"], node_id=about["node_id"])
-        reply = core._roster.answer_join(about, me)  # in the turn of the change: nobody has it yet
+        reply = server._roster.answer_join(about, me)  # in the turn of the change: nobody has it yet
         assert not raft.members_committed
         assert reply["state"] != MEMBER
 
         async def ask(_address: str, _kind: str, _args: dict[str, Any]) -> tuple[dict[str, Any], str]:
-            return reply, core._identity.key_hash
+            return reply, server._identity.key_hash
 
         standing = Standing(
             away.node,
@@ -288,7 +288,7 @@ async def test_a_member_is_told_whom_to_hear_although_the_list_that_says_so_is_n
             introduce=introduced.append,
             hear=away._roster.hear,
         )
-        await standing._ask_one(f"127.0.0.1:{core.rpc_port}")
+        await standing._ask_one(f"127.0.0.1:{server.rpc_port}")
         assert sorted(m.name for m in introduced[0]) == ["s1", "s2", "s3", "s4"]
         await change
 
@@ -350,45 +350,45 @@ async def test_a_server_that_can_neither_found_nor_join_a_cluster_says_what_is_m
 
 async def test_an_old_list_that_another_server_shows_takes_no_hint_away(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
-        core, other = cluster.followers()
-        raft = core.node.raft
+        server, other = cluster.followers()
+        raft = server.node.raft
         assert raft is not None
         listed = next(m for m in raft.members if m.id == other._identity.node_id)
-        core._peers.hint(listed.id, "127.0.0.9", 1)
-        core._introduce(raft.members)
-        assert core._peers.where(listed) == ("127.0.0.9", 1)
-        core._introduce(())
+        server._peers.hint(listed.id, "127.0.0.9", 1)
+        server._introduce(raft.members)
+        assert server._peers.where(listed) == ("127.0.0.9", 1)
+        server._introduce(())
 
 
 async def test_a_server_says_that_it_looks_for_others_while_it_misses_one_and_keeps_what_was_found_last(
     tmp_path: Path,
 ) -> None:
     async with Cluster(tmp_path) as cluster:
-        core, other = cluster.followers()
-        await eventually(lambda: core.learn([]) is False)
+        server, other = cluster.followers()
+        await eventually(lambda: server.learn([]) is False)
         await cluster.stop(other.settings.node_name)
         found = [f"127.0.0.1:{n}" for n in range(1, 3 * FOUND_MAX)]
-        await eventually(lambda: core.learn(found) is True)
-        assert core._candidates() == found[:FOUND_MAX]
-        assert core.learn(["127.0.0.1:9"]) is True
-        assert core._candidates()[0] == "127.0.0.1:9"
+        await eventually(lambda: server.learn(found) is True)
+        assert server._candidates() == found[:FOUND_MAX]
+        assert server.learn(["127.0.0.1:9"]) is True
+        assert server._candidates()[0] == "127.0.0.1:9"
 
 
 async def test_h21_who_was_away_while_all_others_changed_hears_the_only_one_that_is_left(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         await prompt(cluster, cleanup_dead_servers=False)  # who is away stays in the list, however long this takes
-        away, gone = (core.settings.node_name for core in cluster.followers())
+        away, gone = (server.settings.node_name for server in cluster.followers())
         first = (await cluster.leading()).settings.node_name
         await cluster.stop(away)
         await cluster.grow("s4")
         await votes(cluster, "s1", "s2", "s3", "s4")
-        await cluster.call("raft.remove-peer", {"id": cluster.cores[gone]._identity.node_id}, at=first)
+        await cluster.call("raft.remove-peer", {"id": cluster.servers[gone]._identity.node_id}, at=first)
         await votes(cluster, first, away, "s4")
         await cluster.stop(gone)
         await cluster.stop(first)
         await cluster.start(away)  # its list has nobody that is there but itself
         await write(cluster, "k")
-        await eventually(lambda: "k" in cluster.cores[away].node.store.tables.kv.rows)
+        await eventually(lambda: "k" in cluster.servers[away].node.store.tables.kv.rows)
 
 
 async def test_h21_who_comes_back_to_a_cluster_of_none_that_it_knows_follows_it(
@@ -398,7 +398,7 @@ async def test_h21_who_comes_back_to_a_cluster_of_none_that_it_knows_follows_it(
     monkeypatch.setattr(standing, "LOOK_FOR_S", 3600.0)
     async with Cluster(tmp_path) as cluster:
         await prompt(cluster, cleanup_dead_servers=False)  # who is away stays in the list, however long this takes
-        away, *known = (core.settings.node_name for core in cluster.followers())
+        away, *known = (server.settings.node_name for server in cluster.followers())
         known.append((await cluster.leading()).settings.node_name)
         await cluster.stop(away)
         for name in ("s4", "s5"):
@@ -406,40 +406,40 @@ async def test_h21_who_comes_back_to_a_cluster_of_none_that_it_knows_follows_it(
         await votes(cluster, "s1", "s2", "s3", "s4", "s5")
         for name in known:
             await eventually(cluster.leader)
-            at = next(n for n in ("s4", "s5", *known) if n in cluster.cores and n != name)
-            await cluster.call("raft.remove-peer", {"id": cluster.cores[name]._identity.node_id}, at=at)
+            at = next(n for n in ("s4", "s5", *known) if n in cluster.servers and n != name)
+            await cluster.call("raft.remove-peer", {"id": cluster.servers[name]._identity.node_id}, at=at)
             await cluster.stop(name)
         await votes(cluster, away, "s4", "s5")
-        core = await cluster.start(away)
-        core.learn([f"127.0.0.1:{cluster.cores['s4'].rpc_port}"])  # `retry_join`
+        server = await cluster.start(away)
+        server.learn([f"127.0.0.1:{cluster.servers['s4'].rpc_port}"])  # `retry_join`
         await write(cluster, "k")
-        await eventually(lambda: "k" in core.node.store.tables.kv.rows)
-        assert "s4" in members(core)
+        await eventually(lambda: "k" in server.node.store.tables.kv.rows)
+        assert "s4" in members(server)
 
 
 async def test_h21_nobody_is_introduced_to_who_has_a_leader_or_has_only_just_lost_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Cluster(tmp_path) as cluster:
-        core, other = cluster.followers()
-        raft = core.node.raft
+        server, other = cluster.followers()
+        raft = server.node.raft
         assert raft is not None
-        ca_key_pem = await eventually(lambda: core.node.store.secret(CLUSTER_CA_KEY))
+        ca_key_pem = await eventually(lambda: server.node.store.secret(CLUSTER_CA_KEY))
         former = ServerInfo("id-s9", "s9", "127.0.0.1", 1, "9" * 64, "dc1")
-        listed = sorted((*core._roster._membership(raft).members, former))
-        shown = introduce(Membership(core.node.cluster_id, "dc1", tuple(listed)), former.key_hash, ca_key_pem)
+        listed = sorted((*server._roster._membership(raft).members, former))
+        shown = introduce(Membership(server.node.cluster_id, "dc1", tuple(listed)), former.key_hash, ca_key_pem)
         about = {**other._bootstrap.asking(), "node_id": "id-s9", "name": "s9", "key_hash": former.key_hash}
         peer = Peer(key_hash=former.key_hash, address="", name="s9", node_id="id-s9")
 
         def is_heard() -> bool:
-            reply = core._roster.answer_join({**about, **shown}, peer)
+            reply = server._roster.answer_join({**about, **shown}, peer)
             return reply["state"] != WAITING and "s9" in [m.name for m in raft.accepted_peers]
 
         monkeypatch.setattr(roster, "ALONE_S", 0.0)
         await eventually(lambda: raft.leader_id)
         assert not is_heard()
         monkeypatch.setattr(roster, "ALONE_S", 3600.0)
-        for name in set(cluster.cores) - {core.settings.node_name}:
+        for name in set(cluster.servers) - {server.settings.node_name}:
             await cluster.stop(name)
         await eventually(lambda: raft.leader_id is None)
         assert not is_heard()
@@ -477,7 +477,7 @@ async def test_a_removed_follower_is_told_so_and_can_be_let_in_again(tmp_path: P
     async with Cluster(tmp_path) as cluster:
         await prompt(cluster)
         gone = cluster.followers()[0].settings.node_name
-        core = cluster.cores[gone]
+        server = cluster.servers[gone]
         removed = await cluster.call("raft.remove-peer", {"name": gone})
         assert removed["name"] == gone
         await votes(cluster, *({"s1", "s2", "s3"} - {gone}))
@@ -487,7 +487,7 @@ async def test_a_removed_follower_is_told_so_and_can_be_let_in_again(tmp_path: P
 
         async def is_refused() -> bool:  # by a server that knows of it by now
             try:
-                (await core._peers.dial_raft(members(core)[leader(cluster).settings.node_name])).abort()
+                (await server._peers.dial_raft(members(server)[leader(cluster).settings.node_name])).abort()
             except Denied as e:
                 return re.search(f"removed from this cluster.*add-peer {gone}", e.message) is not None
             return False
@@ -497,10 +497,10 @@ async def test_a_removed_follower_is_told_so_and_can_be_let_in_again(tmp_path: P
         await eventually(lambda: [w["name"] for w in cluster.waiting()] == [gone])
         await looked_at(cluster)
         assert gone not in cluster.suffrages()  # by itself it does not come back
-        assert not core.node.is_leader
+        assert not server.node.is_leader
         await cluster.call("raft.add-peer", {"name": gone})
         await votes(cluster, "s1", "s2", "s3")
-        await eventually(lambda: "meanwhile" in core.node.store.tables.kv.rows)
+        await eventually(lambda: "meanwhile" in server.node.store.tables.kv.rows)
 
 
 async def test_a_server_that_is_removed_while_the_rows_follow_the_list_has_left(
@@ -567,7 +567,7 @@ async def test_a_server_whose_disk_was_wiped_is_replaced_under_its_name(tmp_path
     async with Cluster(tmp_path) as cluster:
         await prompt(cluster, cleanup_dead_servers=False)
         name = cluster.followers()[0].settings.node_name
-        former = cluster.cores[name]._identity.node_id
+        former = cluster.servers[name]._identity.node_id
         await cluster.stop(name)
         shutil.rmtree(tmp_path / name)
         await cluster.add(name)
@@ -581,9 +581,9 @@ async def test_a_server_whose_disk_was_wiped_is_replaced_under_its_name(tmp_path
         await votes(cluster, "s1", "s2", "s3")
         assert members(await cluster.leading())[name].id != former
         await write(cluster, "k")
-        await eventually(lambda: "k" in cluster.cores[name].node.store.tables.kv.rows)
+        await eventually(lambda: "k" in cluster.servers[name].node.store.tables.kv.rows)
         rows = (await cluster.leading()).node.store.tables.members.rows
-        new_id = cluster.cores[name]._identity.node_id
+        new_id = cluster.servers[name]._identity.node_id
         await eventually(lambda: (rows[name].node_id, rows[name].voter) == (new_id, True))
 
 
@@ -593,7 +593,7 @@ async def test_a_server_whose_disk_was_wiped_is_replaced_under_its_name(tmp_path
 async def test_a_server_that_lost_its_log_refuses_to_start_and_says_what_to_do(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         name = cluster.followers()[0].settings.node_name
-        node_id = cluster.cores[name]._identity.node_id
+        node_id = cluster.servers[name]._identity.node_id
         await cluster.stop(name)
         shutil.rmtree(tmp_path / name / "server" / "raft")
         for _ in range(2):
@@ -613,7 +613,7 @@ async def test_changed_members_survive_the_restart_of_all(tmp_path: Path) -> Non
         await cluster.call("raft.remove-peer", {"name": gone})
         left = {"s1", "s2", "s3", "s4"} - {gone}
         await votes(cluster, *left)
-        for name in list(cluster.cores):
+        for name in list(cluster.servers):
             await cluster.stop(name)
         for name in [*left, "r1"]:
             await cluster.start(name, non_voting_server=name == "r1")
@@ -621,7 +621,7 @@ async def test_changed_members_survive_the_restart_of_all(tmp_path: Path) -> Non
         await votes(cluster, *left)
         await eventually(lambda: cluster.suffrages()["r1"] == "replica")
         await write(cluster, "k")
-        await eventually(lambda: all("k" in c.node.store.tables.kv.rows for c in cluster.cores.values()))
+        await eventually(lambda: all("k" in c.node.store.tables.kv.rows for c in cluster.servers.values()))
 
 
 # -- addresses ---------------------------------------------------------------------------------------------------------
@@ -633,7 +633,7 @@ async def test_a_server_that_comes_back_with_another_address_is_followed_there(t
         await cluster.stop(name)
         moved = await cluster.start(name, rpc_port=0)
         port = moved.rpc_port
-        await eventually(lambda: all(members(c)[name].port == port for c in cluster.cores.values()), 20)
+        await eventually(lambda: all(members(c)[name].port == port for c in cluster.servers.values()), 20)
         await write(cluster, "k")
         await eventually(lambda: "k" in moved.node.store.tables.kv.rows)
         await eventually(lambda: leader(cluster).node.store.tables.members.rows[name].rpc_port == port)
@@ -646,14 +646,14 @@ async def test_servers_that_all_have_new_addresses_find_each_other_where_they_ar
             await cluster.stop(name)
         for name in cluster.names:
             await cluster.start(name, rpc_port=0)
-        ports = {name: core.rpc_port for name, core in cluster.cores.items()}
-        for core in cluster.cores.values():
-            core.learn([f"127.0.0.1:{port}" for port in ports.values()])
+        ports = {name: server.rpc_port for name, server in cluster.servers.items()}
+        for server in cluster.servers.values():
+            server.learn([f"127.0.0.1:{port}" for port in ports.values()])
         await eventually(cluster.leader, 20)
 
         def is_known() -> bool:
-            core = cluster.leader()
-            return core is not None and {n: m.port for n, m in members(core).items()} == ports
+            server = cluster.leader()
+            return server is not None and {n: m.port for n, m in members(server).items()} == ports
 
         await eventually(is_known, 20)
 
@@ -732,7 +732,7 @@ async def test_where_all_are_let_in_a_wiped_server_is_replaced_without_an_operat
     async with Cluster(tmp_path) as cluster:
         await prompt(cluster, auto_admit_servers=True)
         name = cluster.followers()[0].settings.node_name
-        former = cluster.cores[name]._identity.node_id
+        former = cluster.servers[name]._identity.node_id
         await cluster.stop(name)
         shutil.rmtree(tmp_path / name)
         new = await cluster.add(name)
@@ -770,10 +770,10 @@ async def test_force_leave_takes_a_dead_server_out(tmp_path: Path) -> None:
 
 async def test_a_leader_that_is_stopped_hands_leadership_over_first(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
-        await eventually(lambda: all(c.node.leader_id for c in cluster.cores.values()))
+        await eventually(lambda: all(c.node.leader_id for c in cluster.servers.values()))
         old = await cluster.leading()
         await cluster.stop(old.settings.node_name)
-        await eventually(lambda: any(c.node.is_leader for c in cluster.cores.values()))
+        await eventually(lambda: any(c.node.is_leader for c in cluster.servers.values()))
 
 
 async def test_while_one_change_is_on_its_way_another_is_refused_and_named(tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from rostra.server.recovery.disk import look
 from rostra.server.run import UnusableData
 from rostra.server.state.kv import GetKey, SetKey
 from rostra.server.state.operator import SetAutopilot
-from tests.support.cores import Cluster
+from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -48,7 +48,7 @@ def operator(capsys: pytest.CaptureFixture[str]) -> Operator:
 
 async def write(cluster: Cluster, at: str, prefix: str, count: int = 20) -> set[str]:
     """The keys, all acknowledged."""
-    session = cluster.session(cluster.cores[at])
+    session = cluster.session(cluster.servers[at])
     for i in range(count):
         assert await session.write(SetKey(f"{prefix}/{i}", b"x")) is True
     return {f"{prefix}/{i}" for i in range(count)}
@@ -57,14 +57,14 @@ async def write(cluster: Cluster, at: str, prefix: str, count: int = 20) -> set[
 async def has_all(cluster: Cluster, name: str) -> None:
     """Server `name` has applied what is committed."""
     leader = await eventually(cluster.leader)
-    ours, theirs = cluster.cores[name].node.raft, leader.node.raft
+    ours, theirs = cluster.servers[name].node.raft, leader.node.raft
     assert ours is not None
     assert theirs is not None
     await eventually(lambda: ours.applied_index >= theirs.commit_index)
 
 
 def keys(cluster: Cluster, name: str) -> set[str]:
-    return set(cluster.cores[name].node.store.tables.kv.rows)
+    return set(cluster.servers[name].node.store.tables.kv.rows)
 
 
 def has_failed(members: Any, name: str) -> bool:
@@ -102,7 +102,7 @@ async def test_the_last_of_three_servers_leads_again_and_has_every_acknowledged_
         assert await leads(cluster, survivor)
         assert acknowledged <= keys(cluster, survivor)
         await write(cluster, survivor, "after")
-        session = cluster.session(cluster.cores[survivor])
+        session = cluster.session(cluster.servers[survivor])
         assert (await session.read(GetKey("after/19"), min_index=(await session.barrier("default")).index)).rows
 
 
@@ -135,13 +135,13 @@ async def test_two_survivors_of_five_go_on_and_the_one_that_was_behind_catches_u
     tmp_path: Path, operator: Operator
 ) -> None:
     async with Cluster(tmp_path, 5) as cluster:
-        behind, ahead = (core.settings.node_name for core in cluster.followers()[:2])
+        behind, ahead = (server.settings.node_name for server in cluster.followers()[:2])
         acknowledged = await write(cluster, ahead, "early")
         await has_all(cluster, behind)
         await cluster.stop(behind)
         acknowledged |= await write(cluster, ahead, "late")
         await has_all(cluster, ahead)
-        for name in list(cluster.cores):
+        for name in list(cluster.servers):
             await cluster.stop(name)
         lost = [name for name in cluster.names if name not in (behind, ahead)]
         lose(cluster, *lost)
@@ -160,7 +160,7 @@ async def test_two_survivors_of_five_go_on_and_the_one_that_was_behind_catches_u
         await has_all(cluster, behind)
         for name in (behind, ahead):
             assert acknowledged <= keys(cluster, name)
-        raft = cluster.cores[behind].node.raft
+        raft = cluster.servers[behind].node.raft
         assert raft is not None
         assert sorted(m.name for m in raft.members) == sorted((behind, ahead))
 
@@ -168,7 +168,7 @@ async def test_two_survivors_of_five_go_on_and_the_one_that_was_behind_catches_u
 async def test_a_survivor_with_another_end_takes_over_the_kept_one_s(tmp_path: Path, operator: Operator) -> None:
     """The survivor's last entries are those of a leader that nobody followed: they are replaced, and it is told so."""
     async with Cluster(tmp_path, 5) as cluster:
-        one, two = (core.settings.node_name for core in cluster.followers()[:2])
+        one, two = (server.settings.node_name for server in cluster.followers()[:2])
         acknowledged = await write(cluster, one, "early")
         for name in (one, two):
             await has_all(cluster, name)

@@ -41,7 +41,7 @@ from rostra.server.state.session import CreateSession
 from rostra.wire.caller import Caller
 from rostra.wire.feature_level import LEVEL
 from tests.support.authorizers import Nothing
-from tests.support.cores import Cluster, Server
+from tests.support.servers import Cluster, Server
 from tests.support.waiting import eventually
 from tests.unit.agent.conftest import Api
 
@@ -138,13 +138,13 @@ def path_of(template: str) -> str:
 class Refusing(NamedTuple):
     """A server and an agent that do nothing for anybody but the owner."""
 
-    core: Server
+    server: Server
     results: Results
     local: LocalAgent
     api: Api
 
     def stored(self) -> list[Any]:
-        tables = self.core.node.store.tables
+        tables = self.server.node.store.tables
         theirs = [row for row in tables.services.rows.values() if row.name != "consul"]
         kept = [
             dict(table.rows)
@@ -165,9 +165,9 @@ class Refusing(NamedTuple):
 @asynccontextmanager
 async def refusing(tmp_path: Path) -> AsyncIterator[Refusing]:
     async with Cluster(tmp_path, size=1) as cluster:
-        core = await cluster.leading()
-        await eventually(lambda: core.node.level.current_config == LEVEL)
-        session = cluster.session(core)
+        server = await cluster.leading()
+        await eventually(lambda: server.node.level.current_config == LEVEL)
+        session = cluster.session(server)
         service = {"id": f"{MARK}-web", "name": f"{MARK}-web", "address": f"{ADDRESSES}1", "tags": (f"{MARK}-tag",)}
         check = {"id": f"{MARK}-check", "name": f"{MARK}-check", "status": "passing", "output": MARK}
         for command in (
@@ -207,14 +207,14 @@ async def refusing(tmp_path: Path) -> AsyncIterator[Refusing]:
             envoys=Envoys(local, proxies),
             authorize=know_nothing,
         )
-        server = HttpServer(agent, routes=all_routes())
-        await server.start()
-        api = Api(*await server.listen_tcp("127.0.0.1", 0), servers=session, agent=agent, server=server)  # type: ignore[arg-type]
-        core.node._authorize = refuse
+        http = HttpServer(agent, routes=all_routes())
+        await http.start()
+        api = Api(*await http.listen_tcp("127.0.0.1", 0), servers=session, agent=agent, server=http)  # type: ignore[arg-type]
+        server.node._authorize = refuse
         try:
-            yield Refusing(core, results, local, api)
+            yield Refusing(server, results, local, api)
         finally:
-            await server.close(1.0)
+            await http.close(1.0)
             await local.stop()
             await leaves.stop()
             await results.close()
@@ -344,20 +344,20 @@ def test_every_route_says_what_it_asks_of_its_caller() -> None:
 
 async def test_a_watch_that_is_refused_is_an_answer_and_no_hang(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
-        core = await cluster.leading()
-        await eventually(lambda: core.node.level.current_config == LEVEL)
-        session = cluster.session(core)
+        server = await cluster.leading()
+        await eventually(lambda: server.node.level.current_config == LEVEL)
+        session = cluster.session(server)
         await session.write(SetKey(MARK, b"x"))
-        core.node._authorize = refuse
+        server.node._authorize = refuse
         results = Results(session)
         agent = Agent(session, results, authorize=know_nothing)
-        server = HttpServer(agent, routes=all_routes())
-        await server.start()
-        api = Api(*await server.listen_tcp("127.0.0.1", 0), servers=session, agent=agent, server=server)  # type: ignore[arg-type]
+        http = HttpServer(agent, routes=all_routes())
+        await http.start()
+        api = Api(*await http.listen_tcp("127.0.0.1", 0), servers=session, agent=agent, server=http)  # type: ignore[arg-type]
         try:
             reply = await eventually(lambda: api.get(f"/v1/kv/{MARK}?index=1&wait=1s"))
             assert reply.status == 403
             assert reply.text.startswith("Permission denied: anonymous token lacks permission 'key:read'")
         finally:
-            await server.close(1.0)
+            await http.close(1.0)
             await results.close()

@@ -15,13 +15,13 @@ from rostra.agent.doctor import servers as doctor
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.secret import parse_secrets
 from rostra.server.state.kv import GetKey, SetKey
-from tests.support.cores import Cluster
+from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 
 
 async def test_an_agent_whose_first_choice_is_a_replica_goes_there_and_its_watch_resumes(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
-        session = cluster.session(cluster.cores["s1"], "a1")
+        session = cluster.session(cluster.servers["s1"], "a1")
         results, known = Results(session), KnownServers(session, None)
         await eventually(lambda: session.write(SetKey("k", b"1")))
         live = results.live(GetKey("k"))
@@ -51,12 +51,12 @@ async def test_who_knocks_is_told_which_bound_is_near(tmp_path: Path, monkeypatc
     monkeypatch.setattr("rostra.server.rpc.endpoint.clients_max", lambda level: 1)
     monkeypatch.setattr("rostra.server.rpc.capacity.LOOK_S", 0.1)
     async with Cluster(tmp_path, size=1) as cluster:
-        core = cluster.cores["s1"]
+        server = cluster.servers["s1"]
         identity = NodeIdentity.open(tmp_path / "a1", "a1", parse_secrets([cluster.secret]))
 
         async def is_told() -> bool:
-            answer = await doctor._knock(f"127.0.0.1:{core.rpc_port}", identity, {})
+            answer = await doctor._knock(f"127.0.0.1:{server.rpc_port}", identity, {})
             return any("1 of 1 nodes" in found for found, _ in answer.near or ())
 
         await eventually(is_told)
-        assert core.metrics()["bounds"]["nodes"] == 1
+        assert server.metrics()["bounds"]["nodes"] == 1

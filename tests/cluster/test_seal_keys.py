@@ -15,13 +15,13 @@ from rostra.runtime.tls.contexts import create_csr
 from rostra.server.ca.seal_keys import DIRECTORY
 from rostra.server.state.authority import authority_of
 from rostra.wire.errors import Denied, RostraError
-from tests.support.cores import Cluster
+from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 
 
 async def leaf(cluster: Cluster, at: str) -> Any:
     await cluster.leading()
-    tables = await eventually(lambda: cluster.cores[at].node.tables.roots.rows and cluster.cores[at].node.tables)
+    tables = await eventually(lambda: cluster.servers[at].node.tables.roots.rows and cluster.servers[at].node.tables)
     _, csr_pem = create_csr(f"spiffe://{tables.ca.rows[''].trust_domain}/ns/default/dc/dc1/svc/web")
     return await cluster.call("connect.sign", {"service": "web", "csr_pem": csr_pem}, at=at)
 
@@ -29,8 +29,8 @@ async def leaf(cluster: Cluster, at: str) -> Any:
 async def test_no_file_has_a_key_in_plain_and_a_server_that_comes_later_gets_what_opens_them(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         assert len({(await leaf(cluster, name))["root_id"] for name in cluster.names}) == 1
-        core = cluster.cores["s1"]
-        keys = await core._seal_keys.opened(authority_of(core.node.tables).secrets.items())
+        server = cluster.servers["s1"]
+        keys = await server._seal_keys.opened(authority_of(server.node.tables).secrets.items())
         written = b""
         for path in filter(Path.is_file, tmp_path.rglob("*")):
             with suppress(FileNotFoundError):  # a thread has just renamed it into its place
@@ -48,22 +48,22 @@ async def test_a_log_alone_signs_nothing_and_a_rotation_mends_that(tmp_path: Pat
         first = await leaf(cluster, "s1")
         await cluster.stop("s1")
         shutil.rmtree(tmp_path / "s1" / DIRECTORY)
-        core = await cluster.start("s1")
+        server = await cluster.start("s1")
         with pytest.raises(RostraError, match="create a new root: rostra connect ca rotate"):
             await leaf(cluster, "s1")
         assert (await cluster.call("ca.status", {}))["Health"] == "critical"
         await cluster.call("ca.rotate", {"step": "begin", "force": ["s1"]})
-        await eventually(lambda: core.node.tables.former_roots.rows)
+        await eventually(lambda: server.node.tables.former_roots.rows)
         assert (await leaf(cluster, "s1"))["root_id"] != first["root_id"]
         with pytest.raises(RostraError, match="cannot sign"):
             await cluster.call("ca.rotate", {"step": "rollback", "force": []})
-        saved = [piece async for piece in cluster.session(core).download("snapshot.save", {"mode": "default"})]
-        assert f"intermediate:{authority_of(core.node.tables).active.id}".encode() in b"".join(saved)
+        saved = [piece async for piece in cluster.session(server).download("snapshot.save", {"mode": "default"})]
+        assert f"intermediate:{authority_of(server.node.tables).active.id}".encode() in b"".join(saved)
 
 
 async def test_the_leader_renews_an_intermediate_in_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
-        first, node = await leaf(cluster, "s1"), cluster.cores["s1"].node
+        first, node = await leaf(cluster, "s1"), cluster.servers["s1"].node
         before = authority_of(node.tables).active
         monkeypatch.setattr("rostra.server.ca.rotation.RENEWAL_SHARE", 1.0)
         await eventually(lambda: authority_of(node.tables).active.intermediates_pem != before.intermediates_pem)

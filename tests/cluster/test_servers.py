@@ -18,7 +18,7 @@ from rostra.server.state.health import ServiceInstances
 from rostra.server.state.kv import GetKey, KeyNames, SetKey
 from rostra.wire.errors import BadRequest, Conflict, RostraError, Timeout
 from rostra.wire.feature_level import LEVEL
-from tests.support.cores import Cluster
+from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.cluster
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.cluster
 
 async def test_a_write_through_any_server_is_seen_by_a_default_read_through_any_other(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
-        sessions = [cluster.session(core) for core in cluster.cores.values()]
+        sessions = [cluster.session(server) for server in cluster.servers.values()]
         for i in range(30):
             writer, reader = sessions[i % 3], sessions[(i + 1) % 3]
             assert await writer.write(SetKey("k", b"%d" % i)) is True
@@ -52,9 +52,9 @@ async def test_no_cyclic_collection_walks_the_rows_that_a_server_reads_at_its_st
         collects.clear()
         gc.enable()
 
-        core = await cluster.start("s1")
+        server = await cluster.start("s1")
 
-        await eventually(lambda: core.node.tables.kv.rows)
+        await eventually(lambda: server.node.tables.kv.rows)
         assert set(collects) == {False}
 
 
@@ -71,7 +71,9 @@ async def test_acknowledged_writes_survive_the_loss_of_the_leader_and_its_return
             await session.write(SetKey(f"after/{i}", b"x"))
             acknowledged.add(f"after/{i}")
         await cluster.start(leader.settings.node_name)
-        await eventually(lambda: all(acknowledged <= set(c.node.store.tables.kv.rows) for c in cluster.cores.values()))
+        await eventually(
+            lambda: all(acknowledged <= set(c.node.store.tables.kv.rows) for c in cluster.servers.values())
+        )
 
 
 async def test_everything_is_there_after_all_servers_were_stopped(tmp_path: Path) -> None:
@@ -79,7 +81,7 @@ async def test_everything_is_there_after_all_servers_were_stopped(tmp_path: Path
         session = cluster.session(cluster.followers()[0])
         for i in range(20):
             await session.write(SetKey(f"k/{i}", b"x"))
-        for name in list(cluster.cores):
+        for name in list(cluster.servers):
             await cluster.stop(name)
         for name in cluster.names:
             await cluster.start(name)
@@ -87,7 +89,7 @@ async def test_everything_is_there_after_all_servers_were_stopped(tmp_path: Path
         session = cluster.session(cluster.followers()[0])
         barrier = await session.barrier("default")
         assert len((await session.read(KeyNames("k/"), min_index=barrier.index)).rows) == 20
-        stores = [core.node.store for core in cluster.cores.values()]
+        stores = [server.node.store for server in cluster.servers.values()]
         await eventually(lambda: len({store.index for store in stores}) == len({store.hash() for store in stores}) == 1)
 
 
@@ -129,10 +131,10 @@ async def test_a_server_of_the_list_that_does_not_know_the_level_in_force_is_not
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with Cluster(tmp_path) as cluster:
-        await eventually(lambda: {c.node.level.in_force for c in cluster.cores.values()} == {LEVEL})
+        await eventually(lambda: {c.node.level.in_force for c in cluster.servers.values()} == {LEVEL})
         old, *others = cluster.followers()
-        for core in [c for c in cluster.cores.values() if c is not old]:  # as after an upgrade of all but one
-            table = core.node.store.tables.cluster
+        for server in [c for c in cluster.servers.values() if c is not old]:  # as after an upgrade of all but one
+            table = server.node.store.tables.cluster
             table.put("", table.rows[""]._replace(level=LEVEL + 1))
         name = old.settings.node_name
         await cluster.stop(name)
@@ -153,9 +155,9 @@ async def test_a_peer_that_asks_for_what_is_not_known_here_is_answered_and_named
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
-        core = await cluster.leading()
+        server = await cluster.leading()
         with pytest.raises(BadRequest, match="unknown act"):
-            await cluster.session(core).call("of tomorrow", {})
+            await cluster.session(server).call("of tomorrow", {})
         line = next(x for x in capsys.readouterr().err.splitlines() if "does not support" in x)
         assert "its_version=" in line
         assert f"its_level={LEVEL}" in line
@@ -163,8 +165,8 @@ async def test_a_peer_that_asks_for_what_is_not_known_here_is_answered_and_named
 
 async def test_a_server_of_a_wrong_kind_of_request_says_so_and_goes_on(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
-        core = await cluster.leading()
-        session = cluster.session(core)
+        server = await cluster.leading()
+        session = cluster.session(server)
         with pytest.raises(RostraError, match="unknown act"):
             await session.call("no such thing", {})
         with pytest.raises(RostraError, match="must be"):
@@ -174,7 +176,7 @@ async def test_a_server_of_a_wrong_kind_of_request_says_so_and_goes_on(tmp_path:
 
 async def test_lost_rpc_call_is_retried_unless_once(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
-        core = await cluster.leading()
+        server = await cluster.leading()
         asked: list[dict[str, Any]] = []
 
         async def slow_once(peer: Any, args: dict[str, Any], caller: Any) -> int:
@@ -183,8 +185,8 @@ async def test_lost_rpc_call_is_retried_unless_once(tmp_path: Path) -> None:
                 await asyncio.Event().wait()
             return len(asked)
 
-        core._endpoint._handlers["test.slow"] = MethodHandler(slow_once, lambda *_: True)
-        session = cluster.session(core)
+        server._endpoint._handlers["test.slow"] = MethodHandler(slow_once, lambda *_: True)
+        session = cluster.session(server)
 
         async def lost(asked_before: int, **how: Any) -> Any:
             call = asyncio.create_task(session.call("test.slow", {}, **how))
@@ -266,7 +268,7 @@ async def test_a_name_bound_to_a_key_is_refused_with_what_to_do(tmp_path: Path) 
     from rostra.server.state.cluster import BindNode
 
     async with Cluster(tmp_path, size=1) as cluster:
-        core = await cluster.leading()
-        await core.node.own_write(BindNode(name="x", key_hash="1" * 64, role="client", address="127.0.0.1"))
+        server = await cluster.leading()
+        await server.node.own_write(BindNode(name="x", key_hash="1" * 64, role="client", address="127.0.0.1"))
         with pytest.raises(Conflict, match=r"repeat it then .* else choose another node name"):
-            await core.node.own_write(BindNode(name="x", key_hash="2" * 64, role="client", address="127.0.0.1"))
+            await server.node.own_write(BindNode(name="x", key_hash="2" * 64, role="client", address="127.0.0.1"))

@@ -25,7 +25,7 @@ from rostra.server.state.kv import GetKey, KeyNames, SetKey
 from rostra.wire.errors import Denied, NoLeader, RostraError, TooLarge
 from rostra.wire.frames import RPC_FRAME_BYTES_MAX
 from rostra.wire.rpc import hello
-from tests.support.cores import Cluster
+from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -47,16 +47,16 @@ except ConnectionError:
 """
 
 
-def isolate(core: Server) -> None:
-    """Cut `core` off from the other servers, and from nobody else."""
+def isolate(server: Server) -> None:
+    """Cut `server` off from the other servers, and from nobody else."""
 
     async def refuse(*_: Any) -> Any:
         raise ConnectionRefusedError
 
-    assert core._raft is not None
-    core._raft._links._dial = refuse
-    core._endpoint._accept_raft = lambda _, connection: connection.abort("isolated")
-    for link in core._raft._links.links.values():
+    assert server._raft is not None
+    server._raft._links._dial = refuse
+    server._endpoint._accept_raft = lambda _, connection: connection.abort("isolated")
+    for link in server._raft._links.links.values():
         if link.connection is not None:
             link.connection.abort("isolated")
 
@@ -77,7 +77,7 @@ async def test_a_write_as_large_as_a_request_may_be_is_passed_on_by_a_follower(t
 
 async def test_a_write_that_no_request_can_hold_is_refused_without_losing_the_session(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        session = cluster.session(cluster.cores["s1"])
+        session = cluster.session(cluster.servers["s1"])
         await session.barrier("default")
         async with asyncio.timeout(30):
             with pytest.raises(TooLarge):
@@ -90,11 +90,11 @@ async def test_an_agent_leaves_a_server_that_is_cut_off_from_the_others(tmp_path
     async with Cluster(tmp_path) as cluster:
         session = cluster.session(cluster.followers()[0], "a1")
         await session.barrier("default")
-        core = cluster.cores[session.server_hello["name"]]
-        isolate(core)
-        await eventually(lambda: core.node.leader_id is None or not core.node.is_leader)
+        server = cluster.servers[session.server_hello["name"]]
+        isolate(server)
+        await eventually(lambda: server.node.leader_id is None or not server.node.is_leader)
         async with asyncio.timeout(30):
-            while session.server_hello["name"] == core.settings.node_name:
+            while session.server_hello["name"] == server.settings.node_name:
                 await asyncio.sleep(0.05)
             while True:
                 try:
@@ -108,9 +108,9 @@ async def test_an_agent_stays_where_it_is_while_no_server_has_a_leader(tmp_path:
     async with Cluster(tmp_path) as cluster:
         session = cluster.session(cluster.followers()[0], "a1")
         await session.barrier("default")
-        for core in cluster.cores.values():
-            isolate(core)
-        await eventually(lambda: all(core.node.leader_id is None for core in cluster.cores.values()))
+        for server in cluster.servers.values():
+            isolate(server)
+        await eventually(lambda: all(server.node.leader_id is None for server in cluster.servers.values()))
         connected_at: list[float] = []
         session.on_connected.append(lambda: connected_at.append(time.monotonic()))
         await eventually(lambda: len(connected_at) >= 2, 20)
@@ -121,7 +121,7 @@ async def test_a_server_that_still_reads_its_log_answers_nothing_from_an_empty_s
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        await cluster.session(cluster.cores["s1"]).write(SetKey("k", b"1"))
+        await cluster.session(cluster.servers["s1"]).write(SetKey("k", b"1"))
         await cluster.stop("s1")
         start, opened = RaftLog.start, asyncio.Event()
 
@@ -143,7 +143,7 @@ async def test_a_server_that_still_reads_its_log_answers_nothing_from_an_empty_s
 
 async def test_an_address_that_is_none_does_not_end_the_search_for_servers(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        session = cluster.session(cluster.cores["s1"], "a1")
+        session = cluster.session(cluster.servers["s1"], "a1")
         good = session._addresses
 
         async def addresses() -> list[ServerAddress]:
@@ -184,13 +184,13 @@ async def test_a_lost_session_does_not_hold_up_the_loop_until_there_is_another(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        core = cluster.cores["s1"]
-        session = cluster.session(core)
+        server = cluster.servers["s1"]
+        session = cluster.session(server)
         await session.barrier("default")
-        assert core._raft is not None
-        await eventually(lambda: core.node.store.tables.checks.get(("s1", "serfHealth")))
+        assert server._raft is not None
+        await eventually(lambda: server.node.store.tables.checks.get(("s1", "serfHealth")))
         with monkeypatch.context() as slow:
-            slow.setattr(core._raft, "propose_for", lambda outcome, entry: None)
+            slow.setattr(server._raft, "propose_for", lambda outcome, entry: None)
             write = asyncio.ensure_future(session.write(SetKey("k", b"x"), timeout_s=5.0))
             while session._client is None or len(session._client._calls) < 2:  # the write, and after it a ping
                 await asyncio.sleep(0)
@@ -204,7 +204,7 @@ async def test_what_is_asked_while_a_server_stops_is_done_by_another(tmp_path: P
     async with Cluster(tmp_path) as cluster:
         session = cluster.session(cluster.followers()[0], "a1")
         await session.barrier("default")
-        core = cluster.cores[session.server_hello["name"]]
+        server = cluster.servers[session.server_hello["name"]]
         may_end = asyncio.Event()
 
         async def long_goodbye() -> None:
@@ -212,9 +212,9 @@ async def test_what_is_asked_while_a_server_stops_is_done_by_another(tmp_path: P
                 with contextlib.suppress(asyncio.CancelledError):
                     await may_end.wait()
 
-        core._tasks.start("long goodbye", long_goodbye())
-        stopping = asyncio.create_task(cluster.stop(core.settings.node_name))
-        await eventually(lambda: core._tasks.stopped)
+        server._tasks.start("long goodbye", long_goodbye())
+        stopping = asyncio.create_task(cluster.stop(server.settings.node_name))
+        await eventually(lambda: server._tasks.stopped)
         try:
             assert await session.write(SetKey("k", b"x"), timeout_s=5.0) is True
             await session.barrier("default")
@@ -307,9 +307,9 @@ async def test_reads_without_a_leader_end_in_time_however_many_wait_before_them(
     async with Cluster(tmp_path) as cluster:
         session = cluster.session(cluster.followers()[0], "a1")
         await session.barrier("default")
-        for core in cluster.cores.values():
-            isolate(core)
-        await eventually(lambda: all(core.node.leader_id is None for core in cluster.cores.values()))
+        for server in cluster.servers.values():
+            isolate(server)
+        await eventually(lambda: all(server.node.leader_id is None for server in cluster.servers.values()))
 
         async def refused(after_s: float) -> float:
             await asyncio.sleep(after_s)
@@ -327,7 +327,7 @@ async def test_an_agent_that_looks_whether_its_core_lives_is_not_a_rejected_conn
         told = io.StringIO()
         log.configure("debug", stream=told)
         try:
-            _, writer = await asyncio.open_unix_connection(str(cluster.cores["s1"]._socket_path))
+            _, writer = await asyncio.open_unix_connection(str(cluster.servers["s1"]._socket_path))
             writer.close()
             await eventually(lambda: "ended without a hello" in told.getvalue())
         finally:
@@ -337,11 +337,13 @@ async def test_an_agent_that_looks_whether_its_core_lives_is_not_a_rejected_conn
 
 async def test_a_server_with_another_key_than_expected_leaves_no_unseen_exception(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        core = cluster.cores["s1"]
+        server = cluster.servers["s1"]
         unseen: list[object] = []
         asyncio.get_running_loop().set_exception_handler(lambda loop, about: unseen.append(about))
         with pytest.raises(Denied, match="a key that differs"):
-            await dial("127.0.0.1", core.rpc_port, core._identity.client_context(), hello("peer"), key_hash="0" * 64)
+            await dial(
+                "127.0.0.1", server.rpc_port, server._identity.client_context(), hello("peer"), key_hash="0" * 64
+            )
         gc.collect()
         await asyncio.sleep(0)
         assert unseen == []
@@ -349,13 +351,13 @@ async def test_a_server_with_another_key_than_expected_leaves_no_unseen_exceptio
 
 async def test_a_node_of_another_datacenter_is_told_that_before_it_is_told_of_a_replaced_server(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        core = cluster.cores["s1"]
-        present = ServerAddress(host="127.0.0.1", port=core.rpc_port, key_hash=core._identity.key_hash)
+        server = cluster.servers["s1"]
+        present = ServerAddress(host="127.0.0.1", port=server.rpc_port, key_hash=server._identity.key_hash)
 
         async def addresses() -> list[ServerAddress]:
             return [ServerAddress(host=present.host, port=present.port, key_hash="0" * 64), present]
 
-        session = cluster.session(core, "c1")
+        session = cluster.session(server, "c1")
         session._addresses = addresses
         session._about = lambda: {"name": "c1", "role": "client", "address": "127.0.0.1", "datacenter": "dc2"}
         await eventually(lambda: "-datacenter has to be the same" in session.last_error)
@@ -372,7 +374,7 @@ async def test_the_local_socket_hangs_up_on_another_user_whatever_the_mode_of_it
         return await caller.wait()
 
     async with Cluster(tmp_path, 1) as cluster, asyncio.timeout(200):
-        path = cluster.cores["s1"]._socket_path
+        path = cluster.servers["s1"]._socket_path
         path.chmod(0o666)
         path.parent.chmod(0o711)
         said = hello("rpc", name="s1", role="client", address="127.0.0.1")

@@ -28,7 +28,7 @@ from rostra.wire.errors import BadRequest, Conflict, Denied
 from rostra.wire.feature_level import LEVEL
 from rostra.wire.frames import pack, unpack
 from tests.support.authorizers import Nothing
-from tests.support.cores import Cluster
+from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -42,7 +42,7 @@ RESTORE: dict[str, Any] = {"level": LEVEL, "cluster_id": "another", "keep": ()}
 async def servers(directory: Path, size: int = 3) -> AsyncIterator[Cluster]:
     """A cluster at the level of this version."""
     async with Cluster(directory, size) as cluster:
-        await eventually(lambda: min(core.node.store.tables.level for core in cluster.cores.values()) == LEVEL)
+        await eventually(lambda: min(server.node.store.tables.level for server in cluster.servers.values()) == LEVEL)
         yield cluster
 
 
@@ -75,11 +75,11 @@ async def fill(session: ServerLink) -> None:
 
 def same(cluster: Cluster) -> bool:
     """Whether all servers have the same state, at the same index."""
-    return len({core.node.store.hash() for core in cluster.cores.values()}) == 1
+    return len({server.node.store.hash() for server in cluster.servers.values()}) == 1
 
 
 def staged(cluster: Cluster) -> list[int]:
-    return [len(core.node.store.tables.staged.rows) for core in cluster.cores.values()]
+    return [len(server.node.store.tables.staged.rows) for server in cluster.servers.values()]
 
 
 async def keys(session: ServerLink) -> Iterable[Any]:
@@ -103,8 +103,8 @@ async def test_a_state_is_replaced_on_all_servers_at_one_index(tmp_path: Path) -
         before = (await session.write(SetKey("last", b"1")), follower.node.store.index)[1]
         index = await replace(session, data)
         assert index > before
-        for core in cluster.cores.values():
-            await core.node.at_least(index)
+        for server in cluster.servers.values():
+            await server.node.at_least(index)
         await eventually(lambda: same(cluster))
         assert sorted(await keys(other)) == sorted(f"large/{i}" for i in range(VALUES))
         # Whoever watches sees it, and has an index that did not fall; also where no row differs.
@@ -148,16 +148,16 @@ async def test_the_leader_may_go_while_a_state_is_on_its_way(tmp_path: Path) -> 
 async def test_a_server_that_was_away_gets_the_replaced_state_by_log_or_snapshot(tmp_path: Path) -> None:
     async with servers(tmp_path) as cluster:
         away = cluster.followers()[0].settings.node_name
-        session = cluster.session(next(c for c in cluster.cores.values() if c.settings.node_name != away))
+        session = cluster.session(next(c for c in cluster.servers.values() if c.settings.node_name != away))
         await fill(session)
         data = await dump(session)
         await cluster.stop(away)
         await replace(session, data)
-        for core in cluster.cores.values():
-            assert core.node.raft is not None
+        for server in cluster.servers.values():
+            assert server.node.raft is not None
             limits = Limits(snapshot_log_bytes=1, log_bytes_max=1, segment_bytes=1 << 20)
-            core.node.raft._snapshots._limits = limits
-            await core.node.raft.take_snapshot()
+            server.node.raft._snapshots._limits = limits
+            await server.node.raft.take_snapshot()
         index = await replace(session, data)
         back = await cluster.start(away)
         await eventually(lambda: back.node.store.index >= index)
@@ -172,21 +172,21 @@ async def test_nodes_of_another_state_that_are_no_members_any_more_go(
     """Nobody hears them, so nobody would notice that they are dead."""
     monkeypatch.setattr(duties, "GRACE_S", 0.1)
     async with servers(tmp_path, 1) as cluster:
-        (core,) = cluster.cores.values()
-        session = cluster.session(core)
+        (server,) = cluster.servers.values()
+        session = cluster.session(server)
         web, heard = {"name": "web"}, {"id": duties.SERF_HEALTH, "status": "passing"}
         await session.write(Register("gone", "10.0.0.1", service=web, checks=(heard,)))
         await session.write(Register("outside", "10.0.0.2", service=web))
         await replace(session, await dump(session))
         await session.write(Register("later", "10.0.0.3", service=web, checks=(heard,)))
-        await eventually(lambda: "gone" not in core.node.store.tables.nodes.rows)
-        assert core.node.store.tables.nodes.rows.keys() == {"s1", "outside", "later"}
+        await eventually(lambda: "gone" not in server.node.store.tables.nodes.rows)
+        assert server.node.store.tables.nodes.rows.keys() == {"s1", "outside", "later"}
 
 
 async def test_what_was_not_sent_to_its_end_replaces_nothing_and_goes(tmp_path: Path) -> None:
     async with servers(tmp_path, 1) as cluster:
-        (core,) = cluster.cores.values()
-        session = cluster.session(core)
+        (server,) = cluster.servers.values()
+        session = cluster.session(server)
         await fill(session)
         data = await dump(session)
         with pytest.raises(BadRequest, match="no end"):
@@ -202,7 +202,7 @@ async def test_what_was_not_sent_to_its_end_replaces_nothing_and_goes(tmp_path: 
         with pytest.raises(ConnectionResetError):
             await session.upload("snapshot.restore", RESTORE, broken())
         await eventually(lambda: staged(cluster) == [0])
-        assert len(core.node.store.tables.kv.rows) == VALUES
+        assert len(server.node.store.tables.kv.rows) == VALUES
 
 
 async def test_a_state_that_nobody_goes_on_sending_is_dropped_by_the_leader(
@@ -217,21 +217,21 @@ async def test_a_state_that_nobody_goes_on_sending_is_dropped_by_the_leader(
 
 async def test_of_two_states_that_are_sent_at_once_one_wins(tmp_path: Path) -> None:
     async with servers(tmp_path, 1) as cluster:
-        (core,) = cluster.cores.values()
-        session = cluster.session(core)
+        (server,) = cluster.servers.values()
+        session = cluster.session(server)
         await fill(session)
         data = await dump(session)
         results = await asyncio.gather(*(replace(session, data) for _ in range(3)), return_exceptions=True)
         assert sum(isinstance(result, int) for result in results) >= 1
         assert all(isinstance(result, int | Conflict) for result in results)
-        assert len(core.node.store.tables.kv.rows) == VALUES
+        assert len(server.node.store.tables.kv.rows) == VALUES
 
 
 async def test_a_dump_is_of_one_index_while_others_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot, "COPY_ROWS", 1)  # each row in a turn of its own, between which others could write
     async with servers(tmp_path, 1) as cluster:
-        (core,) = cluster.cores.values()
-        session = cluster.session(core)
+        (server,) = cluster.servers.values()
+        session = cluster.session(server)
         await asyncio.gather(*(session.write(SetKey(f"more/{i}", b"")) for i in range(500)))
         is_over = False
 
@@ -243,7 +243,7 @@ async def test_a_dump_is_of_one_index_while_others_write(tmp_path: Path, monkeyp
 
         writing = asyncio.ensure_future(write())
         for i in range(5):
-            await eventually(lambda i=i: core.node.store.index > 500 + 20 * (i + 1))  # type: ignore[misc]
+            await eventually(lambda i=i: server.node.store.index > 500 + 20 * (i + 1))  # type: ignore[misc]
             loaded = Loader(Tables())
             for chunk in DumpReader(LEVEL).feed(await dump(session)):
                 loaded.feed(chunk)
@@ -255,8 +255,8 @@ async def test_a_dump_is_of_one_index_while_others_write(tmp_path: Path, monkeyp
 
 async def test_the_log_of_a_server_is_for_the_agent_of_its_host(tmp_path: Path) -> None:
     async with servers(tmp_path, 1) as cluster:
-        (core,) = cluster.cores.values()
-        session = cluster.session(core)
+        (server,) = cluster.servers.values()
+        session = cluster.session(server)
         lines = session.download("server.log", {"level": "debug", "as_json": False})
 
         async def follow() -> None:
@@ -273,7 +273,7 @@ async def test_the_log_of_a_server_is_for_the_agent_of_its_host(tmp_path: Path) 
         await following
         await lines.aclose()
         with pytest.raises(Denied, match="agent on a server's host"):
-            await anext(cluster.session(core, "c1").download("server.log", {"level": "info", "as_json": False}))
+            await anext(cluster.session(server, "c1").download("server.log", {"level": "info", "as_json": False}))
 
 
 @dataclass(frozen=True)
@@ -285,8 +285,8 @@ class OfTomorrow:
 
 async def test_streams_ask_for_rights_and_unknown_ones_are_told(tmp_path: Path) -> None:
     async with servers(tmp_path, 1) as cluster:
-        (core,) = cluster.cores.values()
-        session = cluster.session(core)
+        (server,) = cluster.servers.values()
+        session = cluster.session(server)
         with pytest.raises(BadRequest, match="runs version test, which does not support this: unknown stream 'sing'"):
             await anext(session.download("sing", {}))
         with pytest.raises(BadRequest, match="unknown act"):
@@ -294,7 +294,7 @@ async def test_streams_ask_for_rights_and_unknown_ones_are_told(tmp_path: Path) 
         for asked in (session.read(OfTomorrow()), anext(aiter(session.watch(OfTomorrow())))):
             with pytest.raises(BadRequest, match="runs version test, which does not support this: unknown kind 'sing'"):
                 await asked
-        core.node._authorize = lambda caller: Nothing()
+        server.node._authorize = lambda caller: Nothing()
         for kind in ("snapshot.save", "server.log"):
             with pytest.raises(Denied):
                 await anext(session.download(kind, {"level": "info", "as_json": False, "mode": "stale"}))
@@ -305,14 +305,14 @@ async def test_streams_ask_for_rights_and_unknown_ones_are_told(tmp_path: Path) 
 async def test_a_former_state_is_let_go(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server_node, "FREED_AFTER_S", 0.0)
     async with servers(tmp_path, 1) as cluster:
-        (core,) = cluster.cores.values()
-        session = cluster.session(core)
+        (server,) = cluster.servers.values()
+        session = cluster.session(server)
         await session.write(SetKey("a", b"1"))
-        before = core.node.store.tables
+        before = server.node.store.tables
         await replace(session, await dump(session))
         await eventually(lambda: not before.kv.rows)
-        assert core.node.store.tables.kv.rows.keys() == {"a"}
-        assert core.node.store.tables.members.rows
+        assert server.node.store.tables.kv.rows.keys() == {"a"}
+        assert server.node.store.tables.members.rows
         await session.write(DeleteKey("a"))
 
         async def nodes() -> Any:

@@ -35,14 +35,14 @@ def on_disk(directory: Path) -> bytes:
 
 
 async def new_token(cluster):
-    accessor, secret, core = str(uuid4()), str(uuid4()), await cluster.leading()
-    await eventually(lambda: core.node.tables.accessors)
-    await core.node.own_write(SetToken(accessor, {}, secret=secret))
+    accessor, secret, server = str(uuid4()), str(uuid4()), await cluster.leading()
+    await eventually(lambda: server.node.tables.accessors)
+    await server.node.own_write(SetToken(accessor, {}, secret=secret))
     return accessor, secret
 
 
 async def shown(cluster, accessor, at=""):
-    session = cluster.session(cluster.cores[at] if at else await cluster.leading())
+    session = cluster.session(cluster.servers[at] if at else await cluster.leading())
     found = await eventually(lambda: _listed(session.call("acl.secrets", {"accessors": [accessor]}, caller=ADMIN)))
     return (found[0] or {}).get(accessor)
 
@@ -57,7 +57,7 @@ async def restart(cluster, name):
 
 
 async def test_secret_is_shown_to_acl_write_only_and_is_on_no_disk(tmp_path):
-    async with acl_cluster(tmp_path, acl_seals_secrets=True) as (core, (api,)):
+    async with acl_cluster(tmp_path, acl_seals_secrets=True) as (server, (api,)):
         await manage(api, "PUT", "acl/policy", {"Name": "reader", "Rules": 'acl = "read"'})
         made = await manage(api, "PUT", "acl/token", {"Policies": [{"Name": "reader"}]})
         path, secret = f"acl/token/{made['AccessorID']}", made["SecretID"]
@@ -74,21 +74,21 @@ async def test_secret_is_shown_to_acl_write_only_and_is_on_no_disk(tmp_path):
         assert [one.encode() in on_disk(tmp_path) for one in (secret, MANAGEMENT_TOKEN)] == [False, False]
 
         await manage(api, "DELETE", path)
-        assert made["AccessorID"] not in core.node.tables.token_secrets.rows
+        assert made["AccessorID"] not in server.node.tables.token_secrets.rows
 
 
 async def test_hashed_token_is_sealed_by_an_update_with_its_own_secret(tmp_path):
-    async with acl_cluster(tmp_path) as (core, (api,)):
+    async with acl_cluster(tmp_path) as (server, (api,)):
         made = await manage(api, "PUT", "acl/token", {})
         path = f"acl/token/{made['AccessorID']}"
         assert (await manage(api, "PUT", path, made))["SecretID"] == "<hidden>"
-        assert not core.node.tables.token_secrets.rows
+        assert not server.node.tables.token_secrets.rows
 
-        core._token_secrets._wants_sealed = True  # as after a restart with the other setting
-        await eventually(lambda: core.node.tables.token_keys.rows)
+        server._token_secrets._wants_sealed = True  # as after a restart with the other setting
+        await eventually(lambda: server.node.tables.token_keys.rows)
         reply = await api.call("GET", f"/v1/{path}", None, {"X-Consul-Token": MANAGEMENT_TOKEN})
         assert (reply.json["SecretID"], "own SecretID" in reply.headers["X-Rostra-Warning"]) == ("<hidden>", True)
-        await core.node.own_write(SetToken(made["AccessorID"], {}, exists=True, secret=str(uuid4())))
+        await server.node.own_write(SetToken(made["AccessorID"], {}, exists=True, secret=str(uuid4())))
         assert (await manage(api, "GET", path))["SecretID"] == "<hidden>"
         await manage(api, "PUT", path, made)
         assert (await manage(api, "GET", path))["SecretID"] == made["SecretID"]
@@ -99,14 +99,14 @@ async def test_nothing_changes_while_servers_disagree(tmp_path):
     async with AclCluster(tmp_path, acl_seals_secrets=True) as cluster:
         accessor, secret = await new_token(cluster)
         assert [await shown(cluster, accessor, name) for name in cluster.names] == [secret] * 3
-        first, second, third = (core._token_secrets for core in (await cluster.leading(), *cluster.followers()))
+        first, second, third = (server._token_secrets for server in (await cluster.leading(), *cluster.followers()))
         first._wants_sealed = second._wants_sealed = False
         await first.settle()
         later, later_secret = await new_token(cluster)
         assert (await shown(cluster, accessor), await shown(cluster, later)) == (secret, later_secret)
 
         third._wants_sealed = False
-        await eventually(lambda: not any(core.node.tables.token_secrets.rows for core in cluster.cores.values()))
+        await eventually(lambda: not any(server.node.tables.token_secrets.rows for server in cluster.servers.values()))
         first._wants_sealed = second._wants_sealed = True
         assert await shown(cluster, (await new_token(cluster))[0]) is None
         session = cluster.session(await cluster.leading())
@@ -130,7 +130,7 @@ async def test_snapshot_carries_secrets_under_the_cluster_secret(tmp_path, has_s
         accessor, secret = await new_token(source)
         state = source.session(await source.leading()).download("snapshot.save", {"mode": "default"}, caller=ADMIN)
         about, data = unpack(await anext(state)), b"".join([piece async for piece in state])
-        (key,) = source.cores["s1"]._token_secrets._opened.values()
+        (key,) = source.servers["s1"]._token_secrets._opened.values()
     target = AclCluster(tmp_path / "b", size=1, acl_seals_secrets=True)
     if has_same_encrypt:
         target.secret = source.secret

@@ -39,7 +39,7 @@ from rostra.server.state.kv import GetKey, SetKey
 from rostra.server.state.tables import Tables
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, NotFound, RostraError, TooLarge
 from rostra.wire.rpc import RpcClient, hello
-from tests.support.cores import Cluster
+from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -56,7 +56,7 @@ class Client:
         self._tasks = Tasks("client")
 
         async def addresses() -> list[ServerAddress]:
-            return [ServerAddress(host="127.0.0.1", port=c.rpc_port) for c in cluster.cores.values()]
+            return [ServerAddress(host="127.0.0.1", port=c.rpc_port) for c in cluster.servers.values()]
 
         self.session = ServerLink(
             addresses=addresses,
@@ -86,11 +86,11 @@ class Client:
 
 
 @contextlib.asynccontextmanager
-async def line(core: Server, identity: NodeIdentity, protocol: str = "rpc", **about: Any) -> AsyncIterator[RpcClient]:
+async def line(server: Server, identity: NodeIdentity, protocol: str = "rpc", **about: Any) -> AsyncIterator[RpcClient]:
     """A connection of a node that says what it likes. Raises what the server refuses it with."""
     said = {"name": identity.node_name, "node_id": identity.node_id, **about}
     connection, _, _ = await dial(
-        "127.0.0.1", core.rpc_port, identity.client_context(), hello(protocol, **said), key_hash=None
+        "127.0.0.1", server.rpc_port, identity.client_context(), hello(protocol, **said), key_hash=None
     )
     caller = RpcClient(connection)
     connection.on_frame, connection.on_lost = caller.on_frame, caller.on_lost
@@ -106,9 +106,9 @@ def enrolled(cluster: Cluster, name: str, directory: str = "") -> NodeIdentity:
 
 def leader(cluster: Cluster) -> Server:
     """For conditions, which are asked again: raises AssertionError in an election."""
-    core = cluster.leader()
-    assert core is not None
-    return core
+    server = cluster.leader()
+    assert server is not None
+    return server
 
 
 # -- certificates ----------------------------------------------------------------------------------------------------
@@ -116,9 +116,9 @@ def leader(cluster: Cluster) -> Server:
 
 async def test_servers_give_themselves_certificates_of_the_cluster_ca_and_report_it(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
-        await eventually(lambda: all(c._identity.is_enrolled for c in cluster.cores.values()))
+        await eventually(lambda: all(c._identity.is_enrolled for c in cluster.servers.values()))
         members = (await cluster.leading()).node.store.tables.members.rows
-        anchors = {c._identity.anchor_hashes for c in cluster.cores.values()}
+        anchors = {c._identity.anchor_hashes for c in cluster.servers.values()}
         assert len(anchors) == 1
         assert len(next(iter(anchors))) == 2  # the cluster CA and the enrolment CA
         await eventually(lambda: {members[n].anchors for n in cluster.names} == anchors)
@@ -146,13 +146,15 @@ async def test_a_client_gets_a_certificate_keeps_it_and_needs_no_secret_any_more
 
 async def test_servers_restart_without_the_secret(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
-        await eventually(lambda: all(c._identity.is_enrolled for c in cluster.cores.values()))
+        await eventually(lambda: all(c._identity.is_enrolled for c in cluster.servers.values()))
         await cluster.session(await cluster.leading()).write(SetKey("k", b"v"))
         for name in cluster.names:
             await cluster.stop(name)
         for name in cluster.names:
             port = cluster._ports[name]
-            cluster.cores[name] = await started(settings(cluster, name, rpc_port=port, bootstrap_expect=3, secrets=()))
+            cluster.servers[name] = await started(
+                settings(cluster, name, rpc_port=port, bootstrap_expect=3, secrets=())
+            )
         await eventually(cluster.leader)
         session = cluster.session(cluster.followers()[0])
         barrier = await session.barrier("default")
@@ -193,8 +195,8 @@ async def test_servers_give_no_certificate_again_from_before_their_clock_was_set
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
-        core = await cluster.leading()
-        async with line(core, enrolled(cluster, "c1")) as caller:
+        server = await cluster.leading()
+        async with line(server, enrolled(cluster, "c1")) as caller:
             first = await caller.call("act", "node.certificate", {}, "")
             assert await caller.call("act", "node.certificate", {}, "") == first  # asking again costs nothing
             real = time.time
@@ -205,15 +207,15 @@ async def test_servers_give_no_certificate_again_from_before_their_clock_was_set
 
 async def test_a_certificate_is_for_the_proved_key_and_the_bound_name_only(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
-        core = await cluster.leading()
+        server = await cluster.leading()
         identity = enrolled(cluster, "c1")
-        async with line(core, identity, role="server") as caller:
-            asked = {"name": "s1", "role": "server", "public_key": b"x", "node_id": core._identity.node_id}
+        async with line(server, identity, role="server") as caller:
+            asked = {"name": "s1", "role": "server", "public_key": b"x", "node_id": server._identity.node_id}
             answer = await caller.call("act", "node.certificate", asked, "")
             identity.install_certificate(answer["cert_pem"], answer["anchors_pem"])  # refuses any but its own
             assert "OU=client" in subject(answer["cert_pem"])
             assert answer == await caller.call("act", "node.certificate", {}, "")  # asking again costs nothing
-        session = cluster.session(core)
+        session = cluster.session(server)
         with pytest.raises(Denied, match="its server"):
             await session.call("node.certificate", {})
 
@@ -226,7 +228,7 @@ def subject(pem: str) -> str:
 
 async def test_a_newcomer_with_the_secret_joins_a_cluster_whose_nodes_all_have_certificates(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
-        await eventually(lambda: all(c._identity.is_enrolled for c in cluster.cores.values()))
+        await eventually(lambda: all(c._identity.is_enrolled for c in cluster.servers.values()))
         async with Client(cluster, "c1") as first, Client(cluster, "c2") as second:
             await eventually(lambda: first.identity.is_enrolled and second.identity.is_enrolled)
 
@@ -289,20 +291,20 @@ async def test_the_name_is_free_again_when_its_node_has_failed(tmp_path: Path) -
 
 async def test_node_ids_and_names_that_clash_are_refused_with_what_to_do(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster, Client(cluster, "c1") as owner:
-        core = await cluster.leading()
+        server = await cluster.leading()
         await eventually(lambda: owner.session.connected)
         taken = owner.identity.node_id
         async with Client(cluster, "c2", node_id=taken) as twin:
             await eventually(lambda: twin.session.last_error)
             assert f"node id {taken} of node c1" in twin.session.last_error
-        async with Client(cluster, "c3", node_id=core._identity.node_id) as twin:
+        async with Client(cluster, "c3", node_id=server._identity.node_id) as twin:
             await eventually(lambda: "of node s1" in twin.session.last_error)
         async with Client(cluster, "C1") as shouting:
             await eventually(lambda: "differs only by case" in shouting.session.last_error)
         async with Client(cluster, "c9", directory="c1") as copy:
             await eventually(lambda: "presents the key of node c1" in copy.session.last_error)
-        assert set(core.node.store.tables.members.rows) == {"s1", "c1"}
-        assert core.node.store.tables.nodes.get("s1") is not None
+        assert set(server.node.store.tables.members.rows) == {"s1", "c1"}
+        assert server.node.store.tables.nodes.get("s1") is not None
 
 
 async def test_a_configured_node_id_is_the_clients_also_when_it_is_changed(tmp_path: Path) -> None:
@@ -350,9 +352,9 @@ def settings(cluster: Cluster, name: str, **changed: Any) -> ServerSettings:
 
 
 async def started(wanted: ServerSettings) -> Server:
-    core = Server(wanted, lambda: None)
-    await core.start()
-    return core
+    server = Server(wanted, lambda: None)
+    await server.start()
+    return server
 
 
 async def test_a_server_whose_founding_was_lost_refuses_its_data(tmp_path: Path) -> None:
@@ -367,8 +369,8 @@ async def test_a_server_whose_founding_was_lost_refuses_its_data(tmp_path: Path)
         with pytest.raises(UnusableData, match="damaged"):
             await started(settings(cluster, "s1"))
         founding.write_bytes(kept)
-        core = await started(settings(cluster, "s1", rpc_port=cluster._ports["s1"]))
-        cluster.cores["s1"] = core
+        server = await started(settings(cluster, "s1", rpc_port=cluster._ports["s1"]))
+        cluster.servers["s1"] = server
         await eventually(cluster.leader)
 
 
@@ -380,27 +382,27 @@ async def test_a_server_stays_who_it_is(tmp_path: Path) -> None:
             await started(settings(cluster, "s1", node_id="11111111-2222-3333-4444-555555555555"))
         with pytest.raises(Conflict, match="start it with -node=s1"):
             await started(settings(cluster, "s1", node_name="s2"))
-        core = await started(settings(cluster, "s1", node_id=node_id.upper()))
-        assert core._identity.node_id == node_id
-        await core.stop()
+        server = await started(settings(cluster, "s1", node_id=node_id.upper()))
+        assert server._identity.node_id == node_id
+        await server.stop()
 
 
 async def test_a_server_has_the_configured_node_id(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         wanted = "11111111-2222-3333-4444-555555555555"
-        core = await started(settings(cluster, "x1", node_id=wanted))
+        server = await started(settings(cluster, "x1", node_id=wanted))
         try:
-            assert core._identity.node_id == wanted
-            await eventually(lambda: core.node.is_leader and "x1" in core.node.store.tables.members.rows)
-            assert core.node.store.tables.members.rows["x1"].node_id == wanted
+            assert server._identity.node_id == wanted
+            await eventually(lambda: server.node.is_leader and "x1" in server.node.store.tables.members.rows)
+            assert server.node.store.tables.members.rows["x1"].node_id == wanted
         finally:
-            await core.stop()
+            await server.stop()
 
 
 async def test_requests_of_the_founding_are_answered_after_it_too_and_change_nothing(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
-        core = await cluster.leading()
-        committed = core._bootstrap.committed
+        server = await cluster.leading()
+        committed = server._bootstrap.committed
         assert committed is not None
         other = enrolled(cluster, "late")
         greeting = {
@@ -413,8 +415,8 @@ async def test_requests_of_the_founding_are_answered_after_it_too_and_change_not
             "instance": "i",
             "expect": 3,
         }
-        file = (tmp_path / core.settings.node_name / "server" / "bootstrap.json").read_bytes()
-        async with line(core, other, "bootstrap") as caller:
+        file = (tmp_path / server.settings.node_name / "server" / "bootstrap.json").read_bytes()
+        async with line(server, other, "bootstrap") as caller:
             said = await caller.call("bootstrap.hello", greeting)
             assert said["cluster_id"] == committed.cluster_id
             said = await caller.call("bootstrap.refuse", {"cluster_id": "another"})
@@ -426,7 +428,7 @@ async def test_requests_of_the_founding_are_answered_after_it_too_and_change_not
                 for args in junk:
                     with pytest.raises(BadRequest):
                         await caller.call(kind, args)
-        assert file == (tmp_path / core.settings.node_name / "server" / "bootstrap.json").read_bytes()
+        assert file == (tmp_path / server.settings.node_name / "server" / "bootstrap.json").read_bytes()
 
 
 # -- an enrolled attacker --------------------------------------------------------------------------------------------
@@ -434,11 +436,11 @@ async def test_requests_of_the_founding_are_answered_after_it_too_and_change_not
 
 async def test_what_the_hello_says_must_be_what_the_certificate_says(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
-        core = await cluster.leading()
+        server = await cluster.leading()
         identity = enrolled(cluster, "c1")
         for about, message in (
             ({"name": "s1"}, "certificate belongs to 'c1'"),
-            ({"node_id": core._identity.node_id}, "certificate belongs to 'c1'"),
+            ({"node_id": server._identity.node_id}, "certificate belongs to 'c1'"),
             ({"name": 7}, "name is not a text"),
             ({"name": "x" * 65}, "name is not a text"),
             ({"serf_port": "x"}, "serf_port is not a port"),
@@ -452,52 +454,52 @@ async def test_what_the_hello_says_must_be_what_the_certificate_says(tmp_path: P
         ):
             protocol = about.pop("protocol", "rpc")
             with pytest.raises((BadRequest, Denied), match=message):
-                async with line(core, identity, protocol, **about):  # type: ignore[arg-type]
+                async with line(server, identity, protocol, **about):  # type: ignore[arg-type]
                     pass
-        assert set(core.node.store.tables.members.rows) == {"s1"}
+        assert set(server.node.store.tables.members.rows) == {"s1"}
 
 
 async def test_a_node_that_knocks_is_told_whether_it_would_be_let_in_and_leaves_nothing_behind(tmp_path: Path) -> None:
-    async def knock(core: Server, identity: NodeIdentity) -> dict[str, Any]:
+    async def knock(server: Server, identity: NodeIdentity) -> dict[str, Any]:
         said = hello("knock", name=identity.node_name, node_id=identity.node_id)
-        connection, answer, _ = await dial("127.0.0.1", core.rpc_port, identity.client_context(), said, key_hash=None)
+        connection, answer, _ = await dial("127.0.0.1", server.rpc_port, identity.client_context(), said, key_hash=None)
         connection.abort("test over")
         return answer
 
     async with Cluster(tmp_path, size=1) as cluster:
-        core = await cluster.leading()
-        answer = await knock(core, enrolled(cluster, "c1"))
+        server = await cluster.leading()
+        answer = await knock(server, enrolled(cluster, "c1"))
         assert (answer["name"], answer["refusal"]) == ("s1", "")
         assert abs(answer["at_ms"] / 1000 - time.time()) < 60
-        assert "belongs to another node key" in (await knock(core, enrolled(cluster, "s1", "thief")))["refusal"]
-        assert set(core.node.store.tables.members.rows) == {"s1"}
-        assert not core._endpoint.agents.sessions
+        assert "belongs to another node key" in (await knock(server, enrolled(cluster, "s1", "thief")))["refusal"]
+        assert set(server.node.store.tables.members.rows) == {"s1"}
+        assert not server._endpoint.agents.sessions
 
 
 @pytest.mark.parametrize("protocol", ["raft", "peer"])
 async def test_a_client_is_no_server_whatever_it_says(tmp_path: Path, protocol: str) -> None:
     async with Cluster(tmp_path) as cluster:
-        core = await cluster.leading()
-        term = core.node.raft.metrics().get("term")  # type: ignore[union-attr]
+        server = await cluster.leading()
+        term = server.node.raft.metrics().get("term")  # type: ignore[union-attr]
         identity = NodeIdentity.open(
-            tmp_path / "c1", "c1", parse_secrets([cluster.secret]), node_id=core._identity.node_id
+            tmp_path / "c1", "c1", parse_secrets([cluster.secret]), node_id=server._identity.node_id
         )
         with pytest.raises(Denied, match="is not a server of this cluster"):
-            async with line(core, identity, protocol, role="server"):
+            async with line(server, identity, protocol, role="server"):
                 pass
-        assert cluster.leader() is core
-        assert core.node.raft.metrics().get("term") == term  # type: ignore[union-attr]
+        assert cluster.leader() is server
+        assert server.node.raft.metrics().get("term") == term  # type: ignore[union-attr]
 
 
 async def test_an_agent_that_calls_itself_a_server_may_not_say_who_is_alive(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
-        core = await cluster.leading()
-        async with line(core, enrolled(cluster, "c1"), role="server") as caller:
+        server = await cluster.leading()
+        async with line(server, enrolled(cluster, "c1"), role="server") as caller:
             with pytest.raises(Denied, match="only servers may report"):
                 await caller.call("act", "heard", {"names": ("dead",)}, "")
             with pytest.raises(Denied, match="only this host's agent"):
                 await caller.call("act", "join.found", {"addresses": ("127.0.0.1:1",)}, "")
-        session = cluster.session(core)
+        session = cluster.session(server)
         with pytest.raises(Denied, match="only servers may report"):
             await session.call("heard", {"names": ["dead"]})
 
@@ -511,13 +513,13 @@ def nested(depth: int) -> Any:
 
 async def test_requests_that_make_no_sense_are_answered_and_the_server_lives_on(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
-        core = await cluster.leading()
+        server = await cluster.leading()
         write = ("c", 1, 1)
         node = {"node": "n", "address": "127.0.0.1"}
         junk: list[Any] = [{}, None, 7, {"id": []}, {"names": 1}]
         no_maps: list[Any] = [None, 7, "text", []]
         requests: list[tuple[Any, ...]] = [
-            *(("act", kind, args, "") for kind in core._endpoint._handlers for args in junk),
+            *(("act", kind, args, "") for kind in server._endpoint._handlers for args in junk),
             ("act", "node.report", {"anchors": ("x",)}, ""),
             ("act", "node.report", {"anchors": ("a" * 64,) * 99}, ""),
             ("act", ["x"], {}, ""),
@@ -558,7 +560,7 @@ async def test_requests_that_make_no_sense_are_answered_and_the_server_lives_on(
         harmless |= {"recovery-key.status"}
         harmless |= {"member.leave", "member.restart"}  # whatever is said with them: of the node that asks
         harmless |= {"raft.configuration", "raft.waiting", "raft.transfer-leader", "autopilot.health", "feature.list"}
-        async with line(core, enrolled(cluster, "c1")) as caller:
+        async with line(server, enrolled(cluster, "c1")) as caller:
             for request in requests:
                 if request[0] == "act" and str(request[1]) in harmless and isinstance(request[2], dict):
                     continue
@@ -575,21 +577,21 @@ async def test_requests_that_make_no_sense_are_answered_and_the_server_lives_on(
             ]
             done = await asyncio.gather(*many, return_exceptions=True)
             assert len([d for d in done if isinstance(d, Denied)]) == 2
-        assert core.node.store.internal_errors == {}
-        assert not core._tasks.stopped
+        assert server.node.store.internal_errors == {}
+        assert not server._tasks.stopped
 
 
 async def test_connections_of_one_node_are_bounded_and_the_newest_stay(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
-        core = await cluster.leading()
+        server = await cluster.leading()
         identity = enrolled(cluster, "c1")
         async with contextlib.AsyncExitStack() as stack:
-            callers = [await stack.enter_async_context(line(core, identity)) for _ in range(12)]
+            callers = [await stack.enter_async_context(line(server, identity)) for _ in range(12)]
             await eventually(lambda: sum(c.open for c in callers) == 8)
             assert [c.open for c in callers[-8:]] == [True] * 8
             await callers[-1].call("ping")
-        await eventually(lambda: not core._endpoint._of_node)
-        assert not core._endpoint.agents.sessions
+        await eventually(lambda: not server._endpoint._of_node)
+        assert not server._endpoint.agents.sessions
 
 
 async def test_a_silent_session_is_not_a_living_node_and_is_dropped(
@@ -598,14 +600,14 @@ async def test_a_silent_session_is_not_a_living_node_and_is_dropped(
     monkeypatch.setattr("rostra.server.rpc.agent_sessions.FRESH_S", 0.3)
     monkeypatch.setattr("rostra.server.rpc.endpoint.SILENT_S", 1.0)
     async with Cluster(tmp_path, size=1) as cluster:
-        core, identity = await cluster.leading(), enrolled(cluster, "c1")
-        async with line(core, identity) as caller:
+        server, identity = await cluster.leading(), enrolled(cluster, "c1")
+        async with line(server, identity) as caller:
             await caller.call("ping")  # its hello is as old as the disk took to enrol it
-            assert "c1" in dict(core._endpoint.agents.heard())
-            await eventually(lambda: "c1" not in dict(core._endpoint.agents.heard()))
-            assert core._endpoint.agents.holds("c1", identity.key_hash)
+            assert "c1" in dict(server._endpoint.agents.heard())
+            await eventually(lambda: "c1" not in dict(server._endpoint.agents.heard()))
+            assert server._endpoint.agents.holds("c1", identity.key_hash)
             await eventually(lambda: not caller.open)
-            assert not core._endpoint.agents.holds("c1", identity.key_hash)
+            assert not server._endpoint.agents.holds("c1", identity.key_hash)
 
 
 async def test_an_agent_may_register_services_on_other_nodes(tmp_path: Path) -> None:
@@ -643,8 +645,8 @@ async def test_a_server_that_has_stopped_writes_no_certificate_any_more(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        core = cluster.cores["s1"]
-        await eventually(lambda: core._identity.renew_at > time.time())
+        server = cluster.servers["s1"]
+        await eventually(lambda: server._identity.renew_at > time.time())
         begun, may_end, written = threading.Event(), threading.Event(), []
 
         def install(*_: Any, **__: Any) -> None:
@@ -652,10 +654,10 @@ async def test_a_server_that_has_stopped_writes_no_certificate_any_more(
             may_end.wait(10)
             written.append(True)
 
-        identity = copy.copy(core._identity)  # or the server's own keeper would find it due as well
+        identity = copy.copy(server._identity)  # or the server's own keeper would find it due as well
         monkeypatch.setattr(identity, "install_certificate", install)
         identity.renew_at = 0.0
-        own = OwnCertificate(identity, core.node, core._certificates, "s1")
+        own = OwnCertificate(identity, server.node, server._certificates, "s1")
         certifying = asyncio.create_task(own.keep())
         await eventually(begun.is_set)
         certifying.cancel()
@@ -668,12 +670,12 @@ async def test_who_is_refused_again_and_again_leaves_nothing_behind(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        core = cluster.cores["s1"]
-        await eventually(lambda: core.node.store.tables.members.get("s1"))
+        server = cluster.servers["s1"]
+        await eventually(lambda: server.node.store.tables.members.get("s1"))
         for refused_s in (0.0, 0.0, 60.0, 60.0):
             monkeypatch.setattr(enrolment, "REFUSED_S", refused_s)
             with pytest.raises(Conflict, match="belongs to another node key"):
-                await core._endpoint._enrol(
+                await server._endpoint._enrol(
                     Peer(key_hash="0" * 64, address="127.0.0.1", name="s1", node_id="an impostor")
                 )
         gc.collect()
@@ -684,7 +686,7 @@ async def test_refused_writes_and_snapshots_leave_nothing_for_the_collector_that
     tmp_path: Path,
 ) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        node = cluster.cores["s1"].node
+        node = cluster.servers["s1"].node
 
         async def left() -> int:
             with contextlib.suppress(NotFound):

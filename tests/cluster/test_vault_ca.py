@@ -15,8 +15,8 @@ from rostra.server.ca import issue
 from rostra.server.state.authority import authority_of
 from rostra.wire.errors import BadRequest
 from tests.cluster.test_seal_keys import leaf
-from tests.support.cores import Cluster
 from tests.support.real_vault import real_vault
+from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 from tests.unit.server.ca.test_rotation import is_good
 
@@ -35,7 +35,7 @@ class Mesh:
 
     @property
     def ca(self):
-        return authority_of(self.cluster.cores["s1"].node.tables)
+        return authority_of(self.cluster.servers["s1"].node.tables)
 
     async def change(self, kind, **args):
         """Return the warnings, once the new root signs."""
@@ -154,7 +154,7 @@ async def test_approle_credentials_are_sealed_hidden_and_kept(mesh, vault, tmp_p
     assert (mesh.ca.config["Config"]["AuthMethod"], mesh.ca.active.cert_pem) == (method, root)
     assert vault.call("GET", "auth/token/accessors?list=true")["data"]["keys"] == tokens
 
-    session = mesh.cluster.session(mesh.cluster.cores["s1"])
+    session = mesh.cluster.session(mesh.cluster.servers["s1"])
     written = b"".join([piece async for piece in session.download("snapshot.save", {"mode": "default"})])
     for file in filter(Path.is_file, tmp_path.rglob("*")):
         with suppress(FileNotFoundError):

@@ -11,8 +11,8 @@ from rostra.server.ca.secret_files import check_named_by_api
 from rostra.wire.errors import BadRequest, Conflict
 from tests.cluster.test_seal_keys import leaf
 from tests.support.acl_cluster import acl_cluster, manage
-from tests.support.cores import Cluster
 from tests.support.processes import free_port, new_host
+from tests.support.servers import Cluster
 
 
 def config(**fields):
@@ -50,7 +50,9 @@ async def test_credential_files_need_acl_write_and_respect_token_dirs(tmp_path, 
 async def test_newer_fields_wait_for_the_feature_level(tmp_path, monkeypatch):
     async with Cluster(tmp_path, size=1) as cluster:
         await leaf(cluster, "s1")
-        monkeypatch.setattr("rostra.server.ca.mesh_ca.NEWER_FIELDS_SINCE", cluster.cores["s1"].node.level.in_force + 1)
+        monkeypatch.setattr(
+            "rostra.server.ca.mesh_ca.NEWER_FIELDS_SINCE", cluster.servers["s1"].node.level.in_force + 1
+        )
         with pytest.raises(Conflict, match="TLSServerName in the CA's configuration needs level"):
             await cluster.call("ca.configure", {"config": config(Token="t", TLSServerName="v"), "force": []})
 

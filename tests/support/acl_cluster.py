@@ -15,7 +15,7 @@ from rostra.agent.context import Agent, CurrentConfig
 from rostra.agent.http.app import HttpServer
 from rostra.agent.routes import all_routes
 from rostra.server.run import Server
-from tests.support.cores import Cluster
+from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 from tests.unit.agent.conftest import Api
 
@@ -37,20 +37,20 @@ class AclCluster(Cluster):
 async def acl_cluster(directory: Path, agents: int = 1, **settings: Any) -> AsyncIterator[tuple[Server, list[Api]]]:
     """The server, and an API for each agent. Every agent has its own connection and its own caches."""
     async with AclCluster(directory, size=1, **settings) as cluster, AsyncExitStack() as stack:
-        core = await cluster.leading()
-        await eventually(lambda: core.node.tables.accessors, what="the management token exists")
+        server = await cluster.leading()
+        await eventually(lambda: server.node.tables.accessors, what="the management token exists")
         apis = []
         for _ in range(agents):
-            link: Any = cluster.session(core)
+            link: Any = cluster.session(server)
             current_config = CurrentConfig(Config(acl_enabled=True, acl_default_policy="deny"))
             parts: Any = {"authorize": AgentAuthorizers(link), "proxies": SimpleNamespace(has_envoy=True)}
             agent = Agent(link, Results(link), node_name="s1", current_config=current_config, **parts)
-            server = HttpServer(agent, routes=all_routes())
-            await server.start()
+            http = HttpServer(agent, routes=all_routes())
+            await http.start()
             stack.push_async_callback(agent.results.close)
-            stack.push_async_callback(server.close, 1.0)
-            apis.append(Api(*await server.listen_tcp("127.0.0.1", 0), link, agent, server))
-        yield core, apis
+            stack.push_async_callback(http.close, 1.0)
+            apis.append(Api(*await http.listen_tcp("127.0.0.1", 0), link, agent, http))
+        yield server, apis
 
 
 async def manage(api: Api, method: str, path: str, body: Any = None) -> Any:

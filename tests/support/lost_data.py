@@ -41,7 +41,7 @@ class Servers:
     directory: Path
     places: dict[str, tuple[str, int]]
     secret: str
-    cores: dict[str, Server] = field(default_factory=dict)
+    running: dict[str, Server] = field(default_factory=dict)
     exits: dict[str, int] = field(default_factory=dict)
 
     async def start(self, name: str) -> Server:
@@ -61,20 +61,20 @@ class Servers:
         def ends(status: int) -> None:
             self.exits[name] = status
 
-        core = Server(settings, lambda: None, exit=ends)
-        await core.start()
-        self.cores[name] = core
-        return core
+        server = Server(settings, lambda: None, exit=ends)
+        await server.start()
+        self.running[name] = server
+        return server
 
     def leader(self) -> Server | None:
-        for name, core in self.cores.items():
-            raft = core.node.raft
+        for name, server in self.running.items():
+            raft = server.node.raft
             if name not in self.exits and raft is not None and raft.is_leader and raft.lease_valid():
-                return core
+                return server
         return None
 
     def keys(self, name: str) -> set[str]:
-        return {key for key in self.cores[name].node.store.tables.kv.rows if key in KEYS}
+        return {key for key in self.running[name].node.store.tables.kv.rows if key in KEYS}
 
     async def write(self, *keys: str) -> None:
         leader = await eventually(self.leader)
@@ -84,12 +84,12 @@ class Servers:
         """All have applied the same."""
         leader = await eventually(self.leader)
         await eventually(
-            lambda: {c.node.store.index for c in self.cores.values()} == {leader.node.store.index}, what="all level"
+            lambda: {c.node.store.index for c in self.running.values()} == {leader.node.store.index}, what="all level"
         )
 
     async def stop(self, *names: str) -> None:
-        for name in names or tuple(self.cores):
-            await self.cores.pop(name).stop()
+        for name in names or tuple(self.running):
+            await self.running.pop(name).stop()
 
 
 async def prepare(directory: Path) -> Servers:
@@ -105,7 +105,7 @@ async def prepare(directory: Path) -> Servers:
     await live.write(*(f"early/{n}" for n in range(20)))
     await live.level()
     await eventually(lambda: (w2 / "tls" / "issued.pem").exists(), what="w2 has a certificate of the cluster CA")
-    raft = live.cores["w2"].node.raft
+    raft = live.running["w2"].node.raft
     assert raft is not None
     await raft.take_snapshot()
     shutil.copytree(w2, directory / FORMER_LIFE, ignore=_passing)
@@ -118,7 +118,7 @@ async def prepare(directory: Path) -> Servers:
     await live.stop("w3")
     await live.write(*KEYS)
     await live.level()
-    raft = live.cores["w2"].node.raft
+    raft = live.running["w2"].node.raft
     assert raft is not None
     place = raft.position
     await eventually(lambda: min(noted_places(w2)) >= place, 20.0, what="w2 has noted twice how far its log goes")
@@ -194,17 +194,17 @@ async def _play(servers: Servers) -> Outcome:
 
 
 def _state(servers: Servers) -> str:
-    core = servers.cores["w2"]
+    server = servers.running["w2"]
     if "w2" in servers.exits:
         assert servers.exits["w2"] == 78
         return "stopped"
     if servers.leader() is not None:
         return "serves"
-    if core.node.raft is not None:
+    if server.node.raft is not None:
         return ""
-    known = {m["key_hash"] for m in servers.cores["w3"]._servers()}
-    is_new = core._identity.key_hash not in known
-    return "waits" if (MUST_WAIT if is_new else LOG_IS_GONE) in core._bootstrap.status else ""
+    known = {m["key_hash"] for m in servers.running["w3"]._servers()}
+    is_new = server._identity.key_hash not in known
+    return "waits" if (MUST_WAIT if is_new else LOG_IS_GONE) in server._bootstrap.status else ""
 
 
 # -- what is done to w2 ----------------------------------------------------------------------------------------------

@@ -29,7 +29,7 @@ class Cluster:
         self.secret = base64.b64encode(os.urandom(32)).decode()
         self.directory = directory
         self.names = [f"s{i + 1}" for i in range(size)]  # of those that found it
-        self.cores: dict[str, Server] = {}
+        self.servers: dict[str, Server] = {}
         self._ports: dict[str, int] = {}
         self._sessions: dict[Server, ServerLink] = {}
         self._tasks = Tasks("test")
@@ -37,9 +37,9 @@ class Cluster:
     async def __aenter__(self) -> Cluster:
         for name in self.names:
             await self.start(name)
-        addresses = [f"127.0.0.1:{c.rpc_port}" for c in self.cores.values()]
-        for core in self.cores.values():
-            core.learn(addresses)
+        addresses = [f"127.0.0.1:{c.rpc_port}" for c in self.servers.values()]
+        for server in self.servers.values():
+            server.learn(addresses)
         await eventually(self.leader, 10.0 * len(self.names))  # all on one loop
         await eventually(self._is_founded, 10.0 * len(self.names))
         return self
@@ -47,15 +47,15 @@ class Cluster:
     def _is_founded(self) -> bool:
         """A majority has a leader before the others have begun, and before the log says who the servers are."""
         return self.leader() is not None and all(
-            core.node.leader_id
-            and core.node.tables.members.rows.keys() >= set(self.names)
-            and len(core._peers.clients()) == len(self.names) - 1
-            for core in self.cores.values()
+            server.node.leader_id
+            and server.node.tables.members.rows.keys() >= set(self.names)
+            and len(server._peers.clients()) == len(self.names) - 1
+            for server in self.servers.values()
         )
 
     async def __aexit__(self, *error: object) -> None:
         await self._tasks.stop()
-        for name in list(self.cores):
+        for name in list(self.servers):
             await self.stop(name)
 
     async def start(self, name: str, **changed: Any) -> Server:
@@ -72,34 +72,34 @@ class Cluster:
         }
         options |= changed
         options["rpc_port"] = options["rpc_port"] or kept_port()  # nobody else gets it while the server is stopped
-        core = Server(ServerSettings(**options), lambda: None)
-        await core.start()
-        self._ports[name] = core.rpc_port
-        self.cores[name] = core
-        return core
+        server = Server(ServerSettings(**options), lambda: None)
+        await server.start()
+        self._ports[name] = server.rpc_port
+        self.servers[name] = server
+        return server
 
     async def add(self, name: str, **changed: Any) -> Server:
         """Start one more server that knows where the others are, as `retry_join` would tell it."""
-        core = await self.start(name, **changed)
-        core.learn([f"127.0.0.1:{c.rpc_port}" for c in self.cores.values() if c is not core])
-        return core
+        server = await self.start(name, **changed)
+        server.learn([f"127.0.0.1:{c.rpc_port}" for c in self.servers.values() if c is not server])
+        return server
 
     async def grow(self, name: str, **changed: Any) -> Server:
         """As `add`, and an operator lets it in; it is a learner then, or what it asked to be."""
-        core = await self.add(name, **changed)
+        server = await self.add(name, **changed)
         await eventually(lambda: name in [w["name"] for w in self.waiting()], what=f"{name} waits")
         await self.call("raft.add-peer", {"name": name})
-        return core
+        return server
 
     async def call(self, kind: str, args: dict[str, Any], *, at: str = "") -> Any:
         """What the agent of a server's host asks: of server `at`, or of the leader."""
         is_change, is_repeated = kind in ("raft.add-peer", "raft.remove-peer"), False
         while True:
-            core = self.cores[at] if at else await eventually(self.leader)
-            if core not in self._sessions:
-                self._sessions[core] = self.session(core)
+            server = self.servers[at] if at else await eventually(self.leader)
+            if server not in self._sessions:
+                self._sessions[server] = self.session(server)
             try:
-                return await self._sessions[core].call(kind, args, timeout_s=60.0, once=is_change)
+                return await self._sessions[server].call(kind, args, timeout_s=60.0, once=is_change)
             except Timeout:
                 if not is_change:
                     raise
@@ -130,14 +130,14 @@ class Cluster:
         return {m.name: m.suffrage for m in raft.members} if raft is not None and raft.members_committed else {}
 
     async def stop(self, name: str) -> None:
-        await self.cores.pop(name).stop()
+        await self.servers.pop(name).stop()
 
     def leader(self) -> Server | None:
-        def leads(core: Server) -> bool:
-            raft = core.node.raft
+        def leads(server: Server) -> bool:
+            raft = server.node.raft
             return raft is not None and raft.is_leader and raft.lease_valid()
 
-        return next(filter(leads, self.cores.values()), None)
+        return next(filter(leads, self.servers.values()), None)
 
     async def leading(self) -> Server:
         """Who leads, once somebody does."""
@@ -145,15 +145,15 @@ class Cluster:
         return leader
 
     def followers(self) -> list[Server]:
-        return [c for c in self.cores.values() if not c.node.is_leader]
+        return [c for c in self.servers.values() if not c.node.is_leader]
 
-    def session(self, core: Server, name: str = "") -> ServerLink:
-        """What the agent on `core`'s own host holds; with a name, a client agent's over mTLS."""
-        path = str(self.directory / core.settings.node_name / "server" / "core.sock")
+    def session(self, server: Server, name: str = "") -> ServerLink:
+        """What the agent on `server`'s own host holds; with a name, a client agent's over mTLS."""
+        path = str(self.directory / server.settings.node_name / "server" / "core.sock")
 
         async def addresses() -> list[ServerAddress]:
             if name:
-                return [ServerAddress(host="127.0.0.1", port=c.rpc_port) for c in self.cores.values()]
+                return [ServerAddress(host="127.0.0.1", port=c.rpc_port) for c in self.servers.values()]
             return [ServerAddress(path=path)]
 
         context: Any = None
@@ -166,7 +166,7 @@ class Cluster:
         session = ServerLink(
             addresses=addresses,
             context=lambda: context,
-            about=lambda: {"name": name or core.settings.node_name, "role": "client", "address": "127.0.0.1"},
+            about=lambda: {"name": name or server.settings.node_name, "role": "client", "address": "127.0.0.1"},
             key_of=peer_key_hash,
             spawn=lambda coro: self._tasks.start("session", coro),
         )
