@@ -228,7 +228,6 @@ class Server:
         self._cluster_methods = ClusterMethods(
             node,
             self._leader,
-            self._peers.client,
             self._roster,
             self._autopilot,
             learn_candidates=self.learn,

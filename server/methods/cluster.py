@@ -7,10 +7,9 @@ followers, force-leave) are passed on to it.
 
 from __future__ import annotations
 
-import asyncio
 import math
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -22,7 +21,6 @@ from rostra.server.members.autopilot import Autopilot
 from rostra.server.members.roster import Roster, address_of, find
 from rostra.server.methods import canary_stats
 from rostra.server.methods.refusals import Refusals
-from rostra.server.node.forwarding import HOLD_S, on_behalf_of
 from rostra.server.node.server_node import ServerNode
 from rostra.server.raft.configuration import Member
 from rostra.server.rpc.arguments import Peer, about_node, coordinate_in
@@ -32,8 +30,7 @@ from rostra.server.state.txn import Looks, denied_parts
 from rostra.wire import refusals
 from rostra.wire.bounds import NAME_CHARS_MAX
 from rostra.wire.caller import Caller
-from rostra.wire.errors import BadRequest, Denied, NoLeader, NotFound, Timeout
-from rostra.wire.rpc import Lost
+from rostra.wire.errors import BadRequest, Denied, NotFound
 
 NAMES_HEARD_MAX = 65_536
 
@@ -76,7 +73,6 @@ class ClusterMethods:
         self,
         node: ServerNode,
         leader: LeaderDuties,
-        peer: Callable[[str], Any],
         roster: Roster,
         autopilot: Autopilot,
         *,
@@ -85,7 +81,7 @@ class ClusterMethods:
         holds: Callable[..., bool],
         metrics: Callable[[], dict[str, Any]],
     ) -> None:
-        self._node, self._leader, self._peer = node, leader, peer
+        self._node, self._leader, self._forwarder = node, leader, node.forwarder
         self._roster, self._autopilot = roster, autopilot
         self._learn, self._servers, self._holds, self._metrics = learn_candidates, servers, holds, metrics
         self._figures = canary_stats.Figures()
@@ -160,7 +156,7 @@ class ClusterMethods:
             row = self._leader.renew(session_id)
             return None if row is None else tuple(row)
 
-        return await self._at_leader("session.renew", {"id": session_id}, caller, renew, answer_s=2.0)
+        return await self._forwarder.call("session.renew", {"id": session_id}, caller, renew, timeout_s=2.0)
 
     async def update_coordinate(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{node, vec, error, adjustment, height}, see `wire/coordinate.py` -> whether there is such a node."""
@@ -169,13 +165,13 @@ class ClusterMethods:
         def locate() -> bool:
             return self._leader.locate(coordinate)
 
-        return await self._at_leader("coordinate.update", args, caller, locate, answer_s=2.0)
+        return await self._forwarder.call("coordinate.update", args, caller, locate, timeout_s=2.0)
 
     async def why_locked(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{key} -> what the leader knows of the lock on it, see `LeaderDuties.about_lock`."""
         key = text_in(args, "key", NAME_CHARS_MAX)
-        return await self._at_leader(
-            "lock.why", {"key": key}, caller, lambda: self._leader.about_lock(key), answer_s=2.0
+        return await self._forwarder.call(
+            "lock.why", {"key": key}, caller, lambda: self._leader.about_lock(key), timeout_s=2.0
         )
 
     async def read_together(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
@@ -201,7 +197,9 @@ class ClusterMethods:
             await self._leader.force_leave(name, prune=prune)
             return ()
 
-        return await self._at_leader("member.force-leave", {"name": name, "prune": prune}, caller, leave, answer_s=6.0)
+        return await self._forwarder.call(
+            "member.force-leave", {"name": name, "prune": prune}, caller, leave, timeout_s=6.0
+        )
 
     async def revoke(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{name}: that node's key opens no door any more, from this moment on."""
@@ -211,7 +209,7 @@ class ClusterMethods:
             await self._leader.revoke(name)
             return ()
 
-        return await self._at_leader("member.revoke", {"name": name}, caller, out, answer_s=6.0)
+        return await self._forwarder.call("member.revoke", {"name": name}, caller, out, timeout_s=6.0)
 
     async def leave(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{}: the node of the agent that asks leaves the cluster, and stops. Servers pass it on as {name, key_hash}."""
@@ -221,37 +219,37 @@ class ClusterMethods:
             await self._leader.leave(**whose)
             return ()
 
-        return await self._at_leader("member.leave", whose, caller, go, answer_s=14.0)
+        return await self._forwarder.call("member.leave", whose, caller, go, timeout_s=14.0)
 
     async def restart(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{}: the agent that asks is restarted, and its node is not to fail meanwhile. Passed on as `leave` is."""
         whose = self._whose(peer, args)
-        return await self._at_leader(
-            "member.restart", whose, caller, lambda: self._leader.expect_restart(whose["key_hash"]), answer_s=2.0
+        return await self._forwarder.call(
+            "member.restart", whose, caller, lambda: self._leader.expect_restart(whose["key_hash"]), timeout_s=2.0
         )
 
     async def report_figures(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{rows}: what the proxies of the node that asks have counted, see canary_stats.py."""
         whose, rows = self._whose(peer, args), canary_stats.checked(args.get("rows"))
         take = partial(self._figures.take, whose["name"], rows, time.monotonic())
-        return await self._at_leader("traffic.report", {**whose, "rows": rows}, caller, take, answer_s=2.0)
+        return await self._forwarder.call("traffic.report", {**whose, "rows": rows}, caller, take, timeout_s=2.0)
 
     async def show_figures(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{service} -> [(node, subset, process, counters)]"""
         show = partial(self._figures.of, text_in(args, "service", 255), time.monotonic())
-        return await self._at_leader("traffic.figures", args, caller, show, answer_s=2.0)
+        return await self._forwarder.call("traffic.figures", args, caller, show, timeout_s=2.0)
 
     async def report_refusals(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{rows}: the refused registrations of the node that asks, see refusals.py."""
         whose, rows = self._whose(peer, args), refusals.checked(args.get("rows"))
         take = partial(self._refusals.take, whose["name"], rows, time.monotonic())
-        return await self._at_leader("refusals.report", {**whose, "rows": rows}, caller, take, answer_s=2.0)
+        return await self._forwarder.call("refusals.report", {**whose, "rows": rows}, caller, take, timeout_s=2.0)
 
     async def list_refusals(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{service} -> [(node, service ID, service name, reason)] that the caller may read. "" is any service."""
         service = "" if args.get("service") == "" else text_in(args, "service", refusals.TEXT_CHARS_MAX)
         show = partial(self._refusals.listed, self._node.can(caller), service, time.monotonic())
-        return await self._at_leader("refusals.list", args, caller, show, answer_s=2.0)
+        return await self._forwarder.call("refusals.list", args, caller, show, timeout_s=2.0)
 
     def _whose(self, peer: Peer, args: dict[str, Any]) -> dict[str, str]:
         """An agent speaks for its own node, whatever it says. A server names the node that asked it."""
@@ -259,55 +257,8 @@ class ClusterMethods:
             return {name: text_in(args, name, 128) for name in ("name", "key_hash")}
         member = self._node.store.tables.members.get(self._node.name) if peer.local else bound_member(self._node, peer)
         if member is None:
-            raise NoLeader(self._why_no_leader())
+            raise self._forwarder.no_leader()
         return {"name": member.name, "key_hash": member.key_hash}
-
-    async def _at_leader(
-        self,
-        kind: str,
-        args: dict[str, Any],
-        caller: Caller | None,
-        here: Callable[[], Any],
-        *,
-        answer_s: float,
-    ) -> Any:
-        """What the leader answers, be it this server or another; it may be asked again, so `here` bears repetition.
-        `here` may be a plain or an async function.
-
-        Raises what it raises, NoLeader where none was found, and Timeout where one was asked and did not answer.
-        """
-        deadline = time.monotonic() + HOLD_S
-        while True:
-            is_silent = False  # one was asked: perhaps it is done
-            try:
-                if self._node.is_leader:
-                    await self._node.leader_index("default")
-                    answer = here()
-                    return await answer if isinstance(answer, Awaitable) else answer
-                leader_id = self._node.leader_id
-                other = self._peer(leader_id) if leader_id else None
-                if other is not None:
-                    async with asyncio.timeout(answer_s):
-                        return await other.call("act", kind, args, *on_behalf_of(caller, other))
-            except (Lost, TimeoutError):
-                is_silent = True
-            except NoLeader:
-                pass
-            if time.monotonic() >= deadline:
-                raise (
-                    Timeout(f"{kind}: the leader did not respond; it may or may not have been done")
-                    if is_silent
-                    else NoLeader(self._why_no_leader())
-                )
-            await asyncio.sleep(0.05)
-
-    def _why_no_leader(self) -> str:
-        raft = self._node.raft
-        if raft is None:
-            return "No cluster leader: this server has not joined a cluster yet; use the agent of a server that has"
-        if not raft.suffrage:
-            return "No cluster leader: this server was removed from the cluster; use the agent of a current server"
-        return "No cluster leader"
 
     async def status_leader(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """The leader's "address:port", "" where none is known."""
@@ -334,11 +285,11 @@ class ClusterMethods:
         configuration = self._roster.configuration
         if args.get("stale") is True:
             return configuration()
-        return await self._at_leader("raft.configuration", {}, caller, configuration, answer_s=2.0)
+        return await self._forwarder.call("raft.configuration", {}, caller, configuration, timeout_s=2.0)
 
     async def raft_waiting(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """-> [{id, name, address, suffrage, key_hash, version, waiting_s, problem}]: who asks to be let in."""
-        return await self._at_leader("raft.waiting", {}, caller, self._roster.describe_waiting, answer_s=2.0)
+        return await self._forwarder.call("raft.waiting", {}, caller, self._roster.describe_waiting, timeout_s=2.0)
 
     async def raft_add_peer(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{name | id} -> {id, name, address, suffrage}: let a waiting server in."""
@@ -353,7 +304,7 @@ class ClusterMethods:
         async def admit() -> Any:
             return _described(await self._roster.admit(name=wanted.get("name", ""), node_id=wanted.get("id", "")))
 
-        return await self._at_leader("raft.add-peer", wanted, caller, admit, answer_s=12.0)
+        return await self._forwarder.call("raft.add-peer", wanted, caller, admit, timeout_s=12.0)
 
     async def raft_remove_peer(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{id | address | name} -> {id, name, address, suffrage}: take a server out of the list, for good."""
@@ -365,7 +316,7 @@ class ClusterMethods:
             return _described(await self._roster.remove(**meant))
 
         try:
-            return await self._at_leader("raft.remove-peer", wanted, caller, remove, answer_s=14.0)
+            return await self._forwarder.call("raft.remove-peer", wanted, caller, remove, timeout_s=14.0)
         except NotFound:
             return _described(find(listed, **meant))  # it was there: a leader has removed it, and could not say so
 
@@ -376,7 +327,7 @@ class ClusterMethods:
         async def transfer() -> Any:
             return _described(await self._roster.transfer(node_id=wanted.get("id", ""), name=wanted.get("name", "")))
 
-        return await self._at_leader("raft.transfer-leader", wanted, caller, transfer, answer_s=4.0)
+        return await self._forwarder.call("raft.transfer-leader", wanted, caller, transfer, timeout_s=4.0)
 
     async def raft_moved(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{host, port}: the server at the other end has this address now. On the leader only."""
@@ -392,7 +343,7 @@ class ClusterMethods:
     async def autopilot_health(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """-> {healthy, failure_tolerance, leader, term, servers: […]}, see `Autopilot.health`."""
 
-        return await self._at_leader("autopilot.health", {}, caller, self._autopilot.health, answer_s=2.0)
+        return await self._forwarder.call("autopilot.health", {}, caller, self._autopilot.health, timeout_s=2.0)
 
     async def feature_list(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """-> {level, wanted, servers, features}, see `ClusterLevel.describe`; as known here, also without a leader."""

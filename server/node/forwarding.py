@@ -1,43 +1,56 @@
-"""A write on its way: into this server's log, or to the server that leads, and to the next one until its time is over.
+"""Forwards requests to the leader, and retries them while the leader is unknown or changes.
 
-There is one path, whoever asks: an agent (`rpc/endpoint.py`), a duty of this server (`ServerNode.own_write`), another
-server for one of its agents. No write has a task of its own. Those that wait for another server, or for a leader, are
-looked at when the leader changes and ten times a second. Every attempt of a write has the same origin, so a result is
-the result, whichever of them was applied.
+All forwarding goes through one `Forwarder`. `Forwarder.route` decides where a request is sent. The three kinds of
+request differ in how they are retried:
+
+- A write (`Write`) is retried under the same origin, which the state machine deduplicates. If any attempt may have been
+  applied, the write's outcome stays unknown until a later attempt returns a result.
+- An RPC method (`Forwarder.call`) must be idempotent. Its outcome is unknown if the last attempt got no response.
+- A read barrier (`Forwarder.catch_up`) changes nothing, so its outcome is never unknown.
+
+NoLeader means "not done", and Timeout means "outcome unknown".
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from typing import Any, Protocol
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Protocol, TypeVar
 
 from rostra.server.node.feature_gate import ClusterLevel
+from rostra.server.raft.log import RaftLog
+from rostra.server.state.dedup import Result
 from rostra.server.state.required_level import NEEDS
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, NoLeader, RostraError, Timeout, from_wire
 from rostra.wire.feature_level import FIRST_LEVEL
-from rostra.wire.rpc import Lost
+from rostra.wire.rpc import Lost, RpcClient
 
 #: How long a request waits for a leader before it is refused (Consul's rpc_hold_timeout).
 HOLD_S = 7.0
-#: Those that wait are looked at so often: a connection to the leader may be back although the leader is the same.
-LOOK_S = 0.1
-#: What is said of a write of which nobody here will learn what became of it.
+#: The retry interval of waiting writes. The connection to the leader can come back without a leader change.
+RETRY_S = 0.1
+#: The error message of a write whose outcome is unknown.
 UNKNOWN = "the leader was lost before it responded: the write may or may not have been done"
 
-#: (client id, sequence, first outstanding sequence) of a write.
+#: Identifies a write for deduplication: (client id, sequence, first outstanding sequence).
 Origin = tuple[str, int, int]
+#: Starts a task that the server owns. Raises RostraError if the server is stopping.
+Spawn = Callable[[Coroutine[object, None, object]], asyncio.Task[object]]
+T = TypeVar("T")
 
 
-class Server(Protocol):
-    """The server that brings writes to the leader: a `ServerNode`."""
+class Node(Protocol):
+    """The part of `ServerNode` that forwarding uses."""
 
     clock: Callable[[], float]
     counts: dict[str, int]
+    forwarder: Forwarder
     level: ClusterLevel
-    peer: Callable[[str], Any]
-    writes: Writes
+    peer: Callable[[str], RpcClient | None]
+    raft: RaftLog | None
 
     @property
     def is_leader(self) -> bool: ...
@@ -45,29 +58,202 @@ class Server(Protocol):
     @property
     def leader_id(self) -> str | None: ...
 
+    async def leader_index(self, mode: str) -> int: ...
+
     def append(
         self,
         outcome: Write,
         origin: Origin,
         kind: str,
-        args: dict[str, Any],
+        args: dict[str, object],
         actor: str,
         source: str,
         caller: Caller | None,
     ) -> None: ...
 
 
-class Write:
-    """One write until its end, which comes once: `ended` or `failed`, which subclasses have.
+@dataclass(frozen=True, slots=True)
+class _RetryRule:
+    """The errors after which a request is retried, and the longest pause between attempts."""
 
-    It ends with a result tuple of the state machine, which is its value or its refusal, or with an error. NoLeader:
-    certainly not done. Timeout: it may have been done, or may still be. Any other error: it must not get into the log.
+    unknown: tuple[type[Exception], ...]  # the attempt may have taken effect
+    not_done: tuple[type[Exception], ...]
+    pause_s: float
+
+
+_METHOD = _RetryRule(unknown=(Lost, TimeoutError), not_done=(NoLeader,), pause_s=0.05)
+_BARRIER = _RetryRule(unknown=(), not_done=(NoLeader, Timeout), pause_s=0.1)
+
+
+class Forwarder:
+    """Runs a request on the leader, whether that is this server or another."""
+
+    def __init__(self, node: Node, spawn: Spawn) -> None:
+        self._node, self._spawn = node, spawn
+        self._loop = asyncio.get_running_loop()
+        self._leader_changed = asyncio.Event()
+        self._waiting: dict[Write, None] = {}
+        self._retry_task: asyncio.Task[object] | None = None
+        self._is_retry_scheduled = False
+
+    def route(self) -> RpcClient | None:
+        """Return the connection to the leader, or None if there is none. The connection may have just closed."""
+        leader_id = self._node.leader_id
+        return self._node.peer(leader_id) if leader_id else None
+
+    def leader_changed(self) -> None:
+        """Retry all waiting requests without further delay."""
+        self._leader_changed.set()
+        self._leader_changed = asyncio.Event()
+        if self._waiting and not self._is_retry_scheduled:
+            self._is_retry_scheduled = True
+            self._loop.call_soon(self._retry_writes)
+
+    def no_leader(self) -> NoLeader:
+        """Return a NoLeader error that explains why this server knows no leader."""
+        raft = self._node.raft
+        if raft is None:
+            return NoLeader(
+                "No cluster leader: this server has not joined a cluster yet; use the agent of a server that has"
+            )
+        if not raft.suffrage:
+            return NoLeader(
+                "No cluster leader: this server was removed from the cluster; use the agent of a current server"
+            )
+        return NoLeader("No cluster leader")
+
+    # -- RPC methods and read barriers ------------------------------------------------------------------------
+
+    async def call(
+        self,
+        method: str,
+        args: Mapping[str, object],
+        caller: Caller | None,
+        handle: Callable[[], T | Awaitable[T]],
+        *,
+        timeout_s: float,
+    ) -> T:
+        """Run an idempotent RPC method on the leader and return its reply.
+
+        If this server leads, it confirms its leadership and calls `handle`, a plain or an async function. Otherwise
+        each forwarded attempt may take `timeout_s`. Raises the method's own error, NoLeader if no leader was found, or
+        Timeout if the leader did not respond.
+        """
+
+        async def locally() -> T:
+            await self._node.leader_index("default")
+            reply = handle()
+            return await reply if isinstance(reply, Awaitable) else reply
+
+        async def remotely(leader: RpcClient) -> T:
+            async with asyncio.timeout(timeout_s):
+                reply: T = await leader.call("act", method, args, *on_behalf_of(caller, leader))
+            return reply
+
+        def give_up(is_unknown: bool) -> RostraError:
+            if is_unknown:
+                return Timeout(f"{method}: the leader did not respond; it may or may not have been done")
+            return self.no_leader()
+
+        return await self._forward(_METHOD, self._node.clock() + HOLD_S, locally, remotely, give_up)
+
+    async def catch_up(self, raft: RaftLog, mode: str) -> None:
+        """Get the leader's read index for a consistency mode and wait until it is applied here. Raises NoLeader."""
+        node = self._node
+        deadline = node.clock() + HOLD_S
+
+        async def apply(index: int) -> None:
+            await raft.wait_applied(index, max(0.05, deadline - node.clock()))
+
+        async def locally() -> None:
+            await apply(await node.leader_index(mode))
+
+        async def remotely(leader: RpcClient) -> None:
+            await apply(await self._while_leader(leader.call("index", mode), deadline))
+
+        await self._forward(_BARRIER, deadline, locally, remotely, lambda is_unknown: NoLeader())
+
+    async def _forward(
+        self,
+        rule: _RetryRule,
+        deadline: float,
+        locally: Callable[[], Awaitable[T]],
+        remotely: Callable[[RpcClient], Awaitable[T]],
+        give_up: Callable[[bool], RostraError],
+    ) -> T:
+        """Retry a request until it succeeds. At the deadline, raise `give_up(the last outcome is unknown)`."""
+        while True:
+            is_unknown = False
+            try:
+                if self._node.is_leader:
+                    return await locally()
+                if (leader := self.route()) is not None:
+                    return await remotely(leader)
+            except rule.unknown:
+                is_unknown = True
+            except rule.not_done:
+                pass
+            left_s = deadline - self._node.clock()
+            if left_s <= 0:
+                raise give_up(is_unknown)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(min(left_s, rule.pause_s)):
+                    await self._leader_changed.wait()
+
+    async def _while_leader(self, call: asyncio.Future[T], deadline: float) -> T:
+        """Return the leader's response. Raises NoLeader once the leader changes: the old one may never respond."""
+        node = self._node
+        leader_id = node.leader_id
+        try:
+            while True:
+                changed = asyncio.ensure_future(self._leader_changed.wait())
+                try:
+                    left_s = max(0.0, deadline - node.clock())
+                    await asyncio.wait((call, changed), timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
+                finally:
+                    changed.cancel()
+                if call.done():
+                    return call.result()
+                if node.leader_id != leader_id or node.clock() >= deadline:
+                    raise NoLeader
+        finally:
+            call.cancel()
+            del call  # break the cycle future -> exception -> traceback -> this frame
+
+    # -- writes, which share one task because they are the fast path ------------------------------------------
+
+    def hold(self, write: Write) -> None:
+        """Call `write.retry` periodically and on each leader change. Raises RostraError if the server is stopping."""
+        if self._retry_task is None or self._retry_task.done():
+            self._retry_task = self._spawn(self._retry_periodically())
+        self._waiting[write] = None
+
+    def release(self, write: Write) -> None:
+        self._waiting.pop(write, None)
+
+    def _retry_writes(self) -> None:
+        self._is_retry_scheduled = False
+        for write in list(self._waiting):
+            if write in self._waiting:
+                write.retry()
+
+    async def _retry_periodically(self) -> None:
+        while self._waiting:
+            await asyncio.sleep(RETRY_S)
+            self._retry_writes()
+
+
+class Write:
+    """A write in flight, from an agent or from this server. Exactly one of `completed` and `failed` is called.
+
+    `completed` gets the state machine's result. `failed` gets NoLeader if the write was certainly not applied, Timeout
+    if it may have been or may still be, and any other error if it was refused before it reached the Raft log.
     """
 
     __slots__ = (
-        "_asked",
         "_call",
         "_node",
+        "_sent_to",
         "actor",
         "args",
         "caller",
@@ -80,35 +266,33 @@ class Write:
 
     def __init__(
         self,
-        node: Server,
+        node: Node,
         origin: Origin,
         kind: str,
-        args: dict[str, Any],
+        args: dict[str, object],
         actor: str,
         source: str,
         caller: Caller | None,
         hold_s: float = HOLD_S,
     ) -> None:
-        """`origin` is one that `origin_in` in rpc/arguments.py lets pass; `caller` None: a server on its own behalf."""
+        """Take an origin that `origin_in` (rpc/arguments.py) accepts. The caller is None for a server's own write."""
         self._node = node
         self.origin, self.kind, self.args = origin, kind, args
         self.actor, self.source, self.caller = actor, source, caller
         self.deadline = node.clock() + hold_s
-        self.is_unknown = False  # an attempt has ended, and nobody can say how
-        self._asked: str | None = None  # the server that is being asked
-        self._call: asyncio.Future[Any] | None = None
+        self.is_unknown = False  # an earlier attempt may have been applied
+        self._sent_to: str | None = None  # the id of the server that `_call` went to
+        self._call: asyncio.Future[Result] | None = None
 
-    def ended(self, result: Any) -> None:
-        """The state machine's result tuple."""
+    def completed(self, result: Result) -> None:
         raise NotImplementedError
 
     def failed(self, error: RostraError) -> None:
-        """There will be no result."""
         raise NotImplementedError
 
     def submit(self) -> None:
-        """Begin. Raises what the decoder of commands raises for arguments of the wrong kind."""
-        if type(self.args) is not dict:  # the leader would say so, but this may have to wait for one
+        """Make the first attempt. Raises the command decoder's errors for malformed arguments."""
+        if type(self.args) is not dict:  # refuse now, instead of first waiting for a leader
             raise BadRequest(f"{self.kind}: the fields must be a map, not {type(self.args).__name__}")
         self._node.counts["writes"] += 1
         self._attempt()
@@ -121,28 +305,27 @@ class Write:
             except RostraError as e:
                 self.set_exception(e)
             return
-        leader_id = node.leader_id
-        peer = node.peer(leader_id) if leader_id else None
-        if peer is None or not peer.open:
+        leader = node.forwarder.route()
+        if leader is None or not leader.open:
             self._wait(NoLeader().message)
             return
-        if self.kind in NEEDS and (needed := NEEDS.level(self.kind, self.args)) > max(peer.level, FIRST_LEVEL):
-            self.set_exception(node.level.too_early(self.kind, needed))  # the leader does not know it
+        if self.kind in NEEDS and (needed := NEEDS.level(self.kind, self.args)) > max(leader.level, FIRST_LEVEL):
+            self.set_exception(node.level.too_early(self.kind, needed))  # the leader's version lacks this command
             return
         node.counts["writes_forwarded"] += 1
-        self._asked = leader_id
+        self._sent_to = node.leader_id
         arguments = (self.origin, self.kind, self.args, self.actor, self.source)
-        self._call = peer.call("propose", *arguments, *on_behalf_of(self.caller, peer))
-        self._call.add_done_callback(self._answered)
-        node.writes.keep(self)
+        self._call = leader.call("propose", *arguments, *on_behalf_of(self.caller, leader))
+        self._call.add_done_callback(self._on_response)
+        node.forwarder.hold(self)
 
-    # -- what becomes of an attempt: the log and `_answered` say it ------------------------------------------------
+    # -- the `Outcome` protocol, through which the Raft log and `_on_response` report an attempt -------------------
 
     def done(self) -> bool:
         return False
 
-    def set_result(self, result: Any) -> None:
-        self.ended(result)
+    def set_result(self, result: Result) -> None:
+        self.completed(result)
 
     def set_exception(self, error: BaseException) -> None:
         if isinstance(error, NoLeader):
@@ -150,46 +333,45 @@ class Write:
         elif isinstance(error, Timeout) or not isinstance(error, RostraError):
             self.is_unknown = True
             self._wait(UNKNOWN)
-        elif self.is_unknown:  # this attempt was refused at the door; what became of the other?
+        elif self.is_unknown:  # this attempt was refused, but an earlier one may have been applied
             self.failed(Timeout(UNKNOWN))
         else:
             self.failed(error)
 
-    def _answered(self, call: asyncio.Future[Any]) -> None:
+    def _on_response(self, call: asyncio.Future[Result]) -> None:
         if self._call is not call:
-            return  # given up
-        self._node.writes.forget(self)
+            return  # an abandoned attempt
+        self._node.forwarder.release(self)
         self._call = None
         error = call.exception()
         if error is None:
-            self.ended(call.result())
+            self.completed(call.result())
         else:
-            was_done_perhaps = isinstance(error, Lost) and error.was_sent
-            self.set_exception(Timeout(UNKNOWN) if was_done_perhaps else error)
+            may_be_applied = isinstance(error, Lost) and error.was_sent
+            self.set_exception(Timeout(UNKNOWN) if may_be_applied else error)
 
-    def _wait(self, why: str) -> None:
-        """For a leader, as long as there is time."""
+    def _wait(self, reason: str) -> None:
+        """Wait for a leader, or fail with `reason` if the deadline has passed."""
         node = self._node
         if node.clock() < self.deadline:
             try:
-                node.writes.keep(self)
+                node.forwarder.hold(self)
                 return
             except RostraError:
                 pass  # this server is stopping
-        self.failed(Timeout(UNKNOWN) if self.is_unknown else NoLeader(why))
+        self.failed(Timeout(UNKNOWN) if self.is_unknown else NoLeader(reason))
 
-    def look_again(self) -> None:
-        """Another server may lead, or the time may be over."""
+    def retry(self) -> None:
+        """Make another attempt, unless the current leader is still working on one. Fail at the deadline."""
         node = self._node
         if self._call is not None:
-            is_over = node.clock() >= self.deadline
-            if not is_over and node.leader_id == self._asked:
+            if node.clock() < self.deadline and node.leader_id == self._sent_to:
                 return
-            # The server that was asked does not lead any more, and may never answer.
+            # Time is up, or the server that got the write no longer leads and may never respond.
             call, self._call = self._call, None
             call.cancel()
             self.is_unknown = True
-        node.writes.forget(self)
+        node.forwarder.release(self)
         if node.clock() >= self.deadline:
             self.failed(Timeout(UNKNOWN) if self.is_unknown else NoLeader())
             return
@@ -200,63 +382,29 @@ class Write:
 
 
 class AwaitedWrite(Write):
-    """`await write.result` gives the value, or raises the refusal or the error."""
+    """A write that reports its value or its error to a future."""
 
-    __slots__ = ("result",)
+    __slots__ = ("_future",)
 
-    def __init__(self, *args: Any, **how: Any) -> None:
-        super().__init__(*args, **how)
-        self.result: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+    def start(self) -> asyncio.Future[object]:
+        """Submit the write and return that future."""
+        self._future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
+        self.submit()
+        return self._future
 
-    def ended(self, result: Any) -> None:
-        if self.result.done():
+    def completed(self, result: Result) -> None:
+        if self._future.done():
             return
         if result[0] == "ok":
-            self.result.set_result(result[1])
+            self._future.set_result(result[1])
         else:
-            self.result.set_exception(from_wire(result[1], result[2]))
+            self._future.set_exception(from_wire(result[1], result[2]))
 
     def failed(self, error: RostraError) -> None:
-        if not self.result.done():
-            self.result.set_exception(error)
+        if not self._future.done():
+            self._future.set_exception(error)
 
 
-class Writes:
-    """Those that wait for another server or for a leader."""
-
-    def __init__(self, spawn: Callable[..., asyncio.Task[Any]]) -> None:
-        self._spawn = spawn
-        self._loop = asyncio.get_running_loop()
-        self._waiting: dict[Write, None] = {}
-        self._task: asyncio.Task[Any] | None = None
-        self._is_due = False
-
-    def keep(self, write: Write) -> None:
-        """Raises RostraError where this server is stopping."""
-        if self._task is None or self._task.done():
-            self._task = self._spawn(self._look())
-        self._waiting[write] = None
-
-    def forget(self, write: Write) -> None:
-        self._waiting.pop(write, None)
-
-    def leader_changed(self) -> None:
-        if self._waiting and not self._is_due:
-            self._is_due = True
-            self._loop.call_soon(self._look_now)
-
-    def _look_now(self) -> None:
-        self._is_due = False
-        for write in list(self._waiting):
-            if write in self._waiting:
-                write.look_again()
-
-    async def _look(self) -> None:
-        while self._waiting:
-            await asyncio.sleep(LOOK_S)
-            self._look_now()
-
-
-def on_behalf_of(caller: Caller | None, peer: Any) -> tuple[Any, ...]:
-    """The last argument of what is asked of another server: nothing where that one does not know it."""
-    return () if peer.level < 2 else (None if caller is None else caller.packed(),)
+def on_behalf_of(caller: Caller | None, server: RpcClient) -> tuple[object, ...]:
+    """Return the trailing caller argument of a request to another server; empty below feature level 2."""
+    return () if server.level < 2 else (None if caller is None else caller.packed(),)

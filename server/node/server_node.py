@@ -23,7 +23,7 @@ from rostra.acl.refusal import refusal
 from rostra.runtime.log import get
 from rostra.server.node.authorizers import secret_hash
 from rostra.server.node.feature_gate import ClusterLevel
-from rostra.server.node.forwarding import HOLD_S, AwaitedWrite, Origin, Writes
+from rostra.server.node.forwarding import HOLD_S, AwaitedWrite, Forwarder, Origin
 from rostra.server.node.lockout import CAN_LOCK_OUT, check_lockout
 from rostra.server.node.spans import Spans
 from rostra.server.node.timers import TIMED, TimedOutcome, timers
@@ -97,13 +97,12 @@ class ServerNode:
         self.on_effects: Callable[[Sequence[tuple[Any, ...]]], None] = lambda effects: None
         #: Called where this version cannot apply what the log has, once a line has said so: the process has to end.
         self.on_outdated: Callable[[], None] = lambda: None
-        self.writes = Writes(spawn)
+        self.forwarder = Forwarder(self, spawn)
         self.spans = Spans()
         self.level = ClusterLevel(self)
         self._client_id = client_id or str(uuid.uuid4())
         self._sequence = 0
         self._outstanding: dict[int, None] = {}
-        self._leader_changed = asyncio.Event()
         #: who waits until the state has come to an index, and the first of these indexes
         self._ahead: dict[asyncio.Future[None], int] = {}
         self._ahead_first: float = math.inf
@@ -220,9 +219,7 @@ class ServerNode:
         self.on_effects(effects)
 
     def role_changed(self, is_leader: bool, leader_id: str | None, term: int) -> None:
-        self._leader_changed.set()
-        self._leader_changed = asyncio.Event()
-        self.writes.leader_changed()
+        self.forwarder.leader_changed()
         if not is_leader:
             self.store.expect_nothing()
             self.spans.waiting.clear()
@@ -246,17 +243,6 @@ class ServerNode:
         if self.raft is None:
             raise NoLeader("No cluster leader: this server has not joined a cluster yet")
         return self.raft
-
-    async def _leader_settled(self, deadline: float) -> None:
-        """Wait until the picture of who leads may have changed; NoLeader at the deadline."""
-        left = deadline - self.clock()
-        if left <= 0:
-            raise NoLeader
-        try:
-            async with asyncio.timeout(min(left, 0.1)):
-                await self._leader_changed.wait()
-        except TimeoutError:
-            pass
 
     # -- who may do what --------------------------------------------------------------------------------------
 
@@ -307,12 +293,7 @@ class ServerNode:
         hold_s: float = HOLD_S,
     ) -> Any:
         """The value that applying the command gave, once for each `origin`. Raises as `Write` in forwarding.py says."""
-        write = AwaitedWrite(self, origin, kind, args, actor, source, caller, hold_s)
-        write.submit()
-        try:
-            return await write.result
-        finally:
-            del write  # it holds its refusal, whose traceback holds this frame: a core collects no cycles
+        return await AwaitedWrite(self, origin, kind, args, actor, source, caller, hold_s).start()
 
     async def own_write(self, command: Command[Result_co], *, hold_s: float = HOLD_S) -> Result_co:
         """A write of this server itself (leader duties, enrolment)."""
@@ -452,44 +433,8 @@ class ServerNode:
         return self.store.index
 
     async def _round(self, mode: str) -> None:
-        """One question to the leader (or to the followers, if this is it), then wait until it is applied here."""
         self.counts["barrier_rounds"] += 1
-        deadline = self.clock() + HOLD_S
-        while True:
-            raft = self._running()
-            try:
-                if raft.is_leader:
-                    await raft.wait_applied(await self.leader_index(mode), max(0.05, deadline - self.clock()))
-                    return
-                leader_id = self.leader_id
-                peer = self.peer(leader_id) if leader_id else None
-                if peer is not None and peer.open:
-                    index = await self._while_leader(peer.call("index", mode), leader_id, deadline)
-                    await raft.wait_applied(index, max(0.05, deadline - self.clock()))
-                    return
-            except (NoLeader, Timeout):
-                pass
-            await self._leader_settled(deadline)
-
-    async def _while_leader(self, call: asyncio.Future[Any], leader_id: str | None, deadline: float) -> Any:
-        """What the leader answers. NoLeader as soon as it does not lead any more, for it may never answer."""
-        try:
-            while True:
-                changed = asyncio.ensure_future(self._leader_changed.wait())
-                try:
-                    left = max(0.0, deadline - self.clock())
-                    await asyncio.wait((call, changed), timeout=left, return_when=asyncio.FIRST_COMPLETED)
-                finally:
-                    changed.cancel()
-                if call.done():
-                    return call.result()
-                if self.clock() >= deadline:
-                    raise Timeout("the leader did not respond in time: a write may or may not have been done")
-                if self.leader_id != leader_id:
-                    raise NoLeader
-        finally:
-            call.cancel()
-            del call  # as in `write`
+        await self.forwarder.catch_up(self._running(), mode)
 
     async def leader_index(self, mode: str) -> int:
         """On the leader: the Raft index that a read of `mode` must have seen."""

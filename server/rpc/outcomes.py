@@ -36,7 +36,7 @@ class AgentWrite(Write):
         self._served, self._request_id = served, request_id
         self.submit()
 
-    def ended(self, result: Any) -> None:
+    def completed(self, result: Any) -> None:
         if result[0] == "ok":
             self._served.reply(self._request_id, result[1])
         else:

@@ -345,7 +345,7 @@ async def test_who_has_just_been_elected_gives_no_lock_before_it_knows_which_are
     delays, node.lock_delays = node.lock_delays, {}  # the end of the session is in its log, and not applied yet
     log_of(node).is_established = False
     taking = asyncio.ensure_future(write(node, SetKey("lock", b"mine", acquire="next"), hold_s=5))
-    await eventually(lambda: node.writes._waiting)
+    await eventually(lambda: node.forwarder._waiting)
     assert not taking.done()
     node.lock_delays = delays
     log_of(node).is_established = True
