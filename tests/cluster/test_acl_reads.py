@@ -28,7 +28,7 @@ async def api(tmp_path, monkeypatch):
     for module in ("ui", "acl"):
         monkeypatch.setattr(f"rostra.agent.api.{module}.LOOK_EVERY_S", 0.01)
     async with acl_cluster(tmp_path) as (core, (api,)):
-        await eventually(lambda: core.node.level.current_config == LEVEL)
+        await eventually(lambda: core.node.level.in_force == LEVEL)
         yield api
 
 

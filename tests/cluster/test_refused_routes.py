@@ -166,7 +166,7 @@ class Refusing(NamedTuple):
 async def refusing(tmp_path: Path) -> AsyncIterator[Refusing]:
     async with Cluster(tmp_path, size=1) as cluster:
         server = await cluster.leading()
-        await eventually(lambda: server.node.level.current_config == LEVEL)
+        await eventually(lambda: server.node.level.in_force == LEVEL)
         session = cluster.session(server)
         service = {"id": f"{MARK}-web", "name": f"{MARK}-web", "address": f"{ADDRESSES}1", "tags": (f"{MARK}-tag",)}
         check = {"id": f"{MARK}-check", "name": f"{MARK}-check", "status": "passing", "output": MARK}
@@ -345,7 +345,7 @@ def test_every_route_says_what_it_asks_of_its_caller() -> None:
 async def test_a_watch_that_is_refused_is_an_answer_and_no_hang(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         server = await cluster.leading()
-        await eventually(lambda: server.node.level.current_config == LEVEL)
+        await eventually(lambda: server.node.level.in_force == LEVEL)
         session = cluster.session(server)
         await session.write(SetKey(MARK, b"x"))
         server.node._authorize = refuse
