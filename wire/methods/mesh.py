@@ -1,0 +1,60 @@
+"""RPC methods that collect data from agents: open connections, flows, canary stats and refused registrations."""
+
+from collections.abc import Sequence
+from typing import Required, TypedDict
+
+from rostra.wire.methods import Done, Method, NoArguments, RowFields, StreamMethod
+from rostra.wire.methods.members import CallingNode
+
+#: Receive (ID, source, destination, whether to close, services) of each query about this host's connections.
+CONNECTIONS_QUERIES = StreamMethod[NoArguments, None]("connections.orders")
+HostConnections = TypedDict("HostConnections", {"id": int, "about": bytes, "rows": bytes})
+CONNECTIONS_RESPOND = Method[HostConnections, Done]("connections.answer")
+
+ConnectionsQuery = TypedDict("ConnectionsQuery", {"source": str, "destination": str, "node": str, "ends": bool})
+#: `hosts` has (node, about, rows), both packed. `about` is None for a silent host, and `rows` also if space ran out.
+AllConnections = TypedDict("AllConnections", {"hosts": Sequence[tuple[str, bytes | None, bytes | None]], "hides": bool})
+ConnectionsByNode = dict[str, tuple[bytes, bytes | None]]
+#: List the matching connections of all hosts or, if `ends`, close them.
+CONNECTIONS_GATHER = Method[ConnectionsQuery, AllConnections]("connections.gather")
+#: The same method as a server calls it: the reply covers only the agents of the called server.
+CONNECTIONS_OF_SERVER = Method[ConnectionsQuery, ConnectionsByNode](CONNECTIONS_GATHER)
+
+FlowBlocks = TypedDict("FlowBlocks", {"blocks": Sequence[bytes], "is_partial": bool})
+
+
+class HostFlows(FlowBlocks):
+    id: int
+    now_ms: int
+
+
+class GatheredFlows(FlowBlocks, total=False):
+    """Merged flows. A calling server gets only `hosts` besides the blocks, and only of the called server's agents."""
+
+    hosts: Required[dict[str, int]]  # clock skew in milliseconds, by node
+    hides: bool
+    answered: int
+    silent: Sequence[str]
+    now_ms: int
+
+
+#: Receive (ID, question) of each query of this host's flow log.
+FLOWS_QUERIES = StreamMethod[NoArguments, None]("flows.questions")
+FLOWS_RESPOND = Method[HostFlows, Done]("flows.answer")
+FlowsQuery = TypedDict("FlowsQuery", {"question": RowFields})
+FLOWS_GATHER = Method[FlowsQuery, GatheredFlows]("flows.gather")
+
+
+class NodeReport(CallingNode):
+    rows: Sequence[RowFields]
+
+
+ServiceName = TypedDict("ServiceName", {"service": str})
+#: Report (service, subset, proxy process, counters) of the calling node's proxies.
+CANARY_REPORT = Method[NodeReport, None]("traffic.report")
+#: List (node, subset, proxy process, counters) of the requests to a service.
+CANARY_STATS = Method[ServiceName, Sequence[tuple[str, str, str, tuple[int, ...]]]]("traffic.figures")
+#: Report (service ID, service name, reason) of the calling node's refused registrations.
+REFUSALS_REPORT = Method[NodeReport, None]("refusals.report")
+#: List (node, service ID, service name, reason) of the refusals that the caller may read. "" is any service.
+REFUSALS_LIST = Method[ServiceName, Sequence[tuple[str, str, str, str]]]("refusals.list")

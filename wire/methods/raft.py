@@ -1,0 +1,79 @@
+"""RPC methods for the Raft configuration, autopilot and feature levels."""
+
+from collections.abc import Mapping, Sequence
+from typing import NotRequired, TypedDict
+
+from rostra.wire.methods import Done, Method, NoArguments
+
+RaftServer = TypedDict("RaftServer", {"id": str, "name": str, "address": str, "suffrage": str})
+RemovedServer = TypedDict("RemovedServer", {"id": str, "name": str, "address": str, "ago_s": int})
+
+
+class RaftMember(RaftServer):
+    leader: bool
+    voter: bool
+    key_hash: str
+    version: str
+    up: bool | None
+
+
+class RaftConfiguration(TypedDict):
+    members: Sequence[RaftMember]
+    index: int
+    settled: bool
+    change: str  # the change in progress
+    removed: NotRequired[Sequence[RemovedServer]]
+
+
+class WaitingServer(RaftServer):
+    key_hash: str
+    version: str
+    waiting_s: float
+    heard_s: NotRequired[float]
+    problem: str
+
+
+Staleness = TypedDict("Staleness", {"stale": NotRequired[bool]})
+#: Return the leader's Raft configuration or, if `stale`, the called server's.
+RAFT_CONFIGURATION = Method[Staleness, RaftConfiguration]("raft.configuration")
+#: List the servers that wait to be admitted.
+RAFT_WAITING = Method[NoArguments, Sequence[WaitingServer]]("raft.waiting")
+
+#: Names a server by "id", "name" or "address". An empty value is ignored.
+ServerSelector = Mapping[str, str]
+RAFT_ADD_PEER = Method[ServerSelector, RaftServer]("raft.add-peer")
+RAFT_REMOVE_PEER = Method[ServerSelector, RaftServer]("raft.remove-peer")
+#: Transfer leadership to the selected server, or to any other. Returns the new leader.
+RAFT_TRANSFER_LEADER = Method[ServerSelector, RaftServer]("raft.transfer-leader")
+
+NewAddress = TypedDict("NewAddress", {"host": str, "port": int})
+#: Tell the leader the calling server's new address.
+RAFT_MOVED = Method[NewAddress, Done]("raft.moved")
+
+
+class ServerHealth(RaftServer):
+    serf_status: str
+    version: str
+    leader: bool
+    voter: bool
+    last_contact_ms: int | None
+    last_term: int
+    last_index: int
+    lag: int
+    healthy: bool
+    stable_since_ms: int
+
+
+ClusterHealth = TypedDict(
+    "ClusterHealth",
+    {"healthy": bool, "failure_tolerance": int, "leader": str, "term": int, "servers": Sequence[ServerHealth]},
+)
+AUTOPILOT_HEALTH = Method[NoArguments, ClusterHealth]("autopilot.health")
+
+Feature = TypedDict("Feature", {"name": str, "level": int, "in_force": bool, "reason": str})
+ServerLevel = TypedDict("ServerLevel", {"name": str, "version": str, "level": int})
+Features = TypedDict(
+    "Features", {"level": int, "wanted": int, "servers": Sequence[ServerLevel], "features": Sequence[Feature]}
+)
+#: List the feature levels as the called server knows them. It needs no leader.
+FEATURE_LIST = Method[NoArguments, Features]("feature.list")

@@ -1,0 +1,46 @@
+"""RPC methods for a server's status, logs and metrics, and for the summaries of the web UI."""
+
+from collections.abc import Sequence
+from typing import Any, NotRequired, TypedDict
+
+from rostra.wire.methods import Done, Method, NoArguments, RowFields, StreamMethod
+from rostra.wire.methods.members import NodeName
+
+PING = Method[NoArguments, Done]("ping")
+#: Return the leader's "host:port", or "" if no leader is known.
+STATUS_LEADER = Method[NoArguments, str]("status.leader")
+STATUS_PEERS = Method[NoArguments, Sequence[str]]("status.peers")
+
+
+class ListedServer(TypedDict):
+    id: str
+    name: str
+    host: str
+    port: int
+    key_hash: str
+    suffrage: NotRequired[str]
+    fleet: NotRequired[int]  # the number of nodes in the cluster
+
+
+LIST_SERVERS = Method[NoArguments, Sequence[ListedServer]]("servers")
+#: Return the nested maps of numbers that `server/methods/metrics.py` builds.
+SERVER_METRICS = Method[NoArguments, dict[str, Any]]("server.metrics")
+
+LogSettings = TypedDict("LogSettings", {"level": str, "as_json": bool})
+LogLevel = TypedDict("LogLevel", {"level": str})
+#: Change, or follow, the process log of the server on the calling agent's host.
+LOG_CONFIGURE = Method[LogSettings, Done]("log.configure")
+SERVER_LOG = StreamMethod[LogSettings, None]("server.log")
+#: Follow the local server's spans as JSON lines, and its process log too unless `level` is "".
+SERVER_TELEMETRY = StreamMethod[LogLevel, None]("server.telemetry")
+
+SummaryRequest = TypedDict("SummaryRequest", {"totals": NotRequired[bool]})
+#: Stream packed lists of (name, health, instances, passing, mesh, tags) or, if `totals`, one list of four sums.
+UI_SERVICES = StreamMethod[SummaryRequest, Done]("glance.services")
+#: List the last hour's changes that the caller may read, newest first.
+UI_CHANGES = Method[NoArguments, Sequence[RowFields]]("glance.changes")
+DisksRequest = TypedDict("DisksRequest", {"own": NotRequired[bool]})
+#: Return (total, free) bytes by server ID: of all servers that respond or, if `own`, of the called one.
+UI_DISKS = Method[DisksRequest, dict[str, tuple[int, int]]]("glance.disks")
+#: Return when a node's current certificate expires, in milliseconds since 1970.
+UI_CERTIFICATE = Method[NodeName, int]("glance.certificate")
