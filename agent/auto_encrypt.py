@@ -22,6 +22,7 @@ from rostra.runtime.tls.contexts import create_csr
 from rostra.runtime.wall_clock import WallClock
 from rostra.server.state.ca import Roots
 from rostra.wire.errors import NoLeader, RostraError
+from rostra.wire.methods.ca import SIGN_AGENT_LEAF
 
 if TYPE_CHECKING:
     from rostra.agent.cluster.cache import Results
@@ -78,7 +79,7 @@ class AutoEncrypt:
         uri = AgentIdentity(trust_domain, config.datacenter, config.node_name).uri
         key_pem, csr_pem = await asyncio.to_thread(create_csr, uri)
         names = [*config.auto_encrypt_dns_san, *config.auto_encrypt_ip_san]
-        signed = await servers.call("connect.sign-agent", {"csr_pem": csr_pem, "names": names})
+        signed = await servers.call(SIGN_AGENT_LEAF, {"csr_pem": csr_pem, "names": names})
         self.pem, end_s = f"{signed['cert_pem']}\n{key_pem}", signed["valid_before_ms"] / 1000
         for callback in self.on_change:
             callback()

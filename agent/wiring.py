@@ -81,6 +81,7 @@ from rostra.runtime.wall_clock import WallClock
 from rostra.wire.address import host_port
 from rostra.wire.errors import Conflict, NoLeader, RostraError
 from rostra.wire.jitter import search_pause_s
+from rostra.wire.methods.members import JOIN_FOUND, MEMBER_FORCE_LEAVE, MEMBER_LEAVE, MEMBER_RESTART
 from rostra.wire.targets import Targets
 
 log = logging.get("agent")
@@ -268,7 +269,7 @@ class RunningAgent:
             join=self._join_at,
             leave=lambda: self._to_its_end("leave", self._leave(sync)),
             force_leave=lambda node, prune, caller: session.call(
-                "member.force-leave", {"name": node, "prune": prune}, caller=caller
+                MEMBER_FORCE_LEAVE, {"name": node, "prune": prune}, caller=caller
             ),
             reload=lambda: self._to_its_end("reload", reload()),
             authorize=authorize,
@@ -562,7 +563,7 @@ class RunningAgent:
         """Take this node out of the cluster, and end the agent. Raises what stands against it; then all goes on."""
         await sync.writing.acquire()  # else it would register the node again
         try:
-            await self._session.call("member.leave", {}, timeout_s=LEAVE_S)
+            await self._session.call(MEMBER_LEAVE, {}, timeout_s=LEAVE_S)
         except BaseException:
             sync.writing.release()
             raise
@@ -592,7 +593,7 @@ class RunningAgent:
         if self._sync is None:
             return
         try:
-            await self._session.call("member.restart", {}, timeout_s=ANNOUNCE_S)
+            await self._session.call(MEMBER_RESTART, {}, timeout_s=ANNOUNCE_S)
         except RostraError as e:
             log.warn(
                 "cannot announce this restart to the servers: the node fails if the restart is slow", reason=e.message
@@ -617,7 +618,7 @@ class RunningAgent:
         while True:
             is_searching = True
             with contextlib.suppress(RostraError):  # without a core there is nobody to tell
-                is_searching = await self._session.call("join.found", {"addresses": [str(s) for s in found]}) is True
+                is_searching = await self._session.call(JOIN_FOUND, {"addresses": [str(s) for s in found]}) is True
             # All servers may have moved since it was configured: as long as its core misses one, names are resolved
             # again and all addresses are asked again.
             found = await self._search() if is_searching else []

@@ -57,6 +57,7 @@ from rostra.wire.caller import Caller
 from rostra.wire.durations import MILLISECOND, SECOND, format_duration
 from rostra.wire.errors import BadRequest, Conflict, Denied, RostraError
 from rostra.wire.hcl import SyntaxProblem, parse_entries, parse_hcl
+from rostra.wire.methods.acl import ACL_EXPLAIN, ACL_SECRETS, ACL_TOKEN, ACL_WHO_CAN, Accessors, Permission
 
 _TTL_MIN_S, _TTL_MAX_S = 60, 24 * 3600
 #: Minimum length of a secret that a client chooses. Shorter ones can be guessed.
@@ -479,9 +480,9 @@ async def _secrets(request: Request, agent: Agent, accessors: list[str]) -> dict
         return None
     secrets = {ANONYMOUS: ANONYMOUS_SECRET}
     for at in range(0, len(accessors), SECRETS_AT_ONCE_MAX):
-        asked = {"accessors": accessors[at : at + SECRETS_AT_ONCE_MAX]}
+        asked: Accessors = {"accessors": accessors[at : at + SECRETS_AT_ONCE_MAX]}
         try:
-            found = await agent.servers.call("acl.secrets", asked, caller=request.caller)
+            found = await agent.servers.call(ACL_SECRETS, asked, caller=request.caller)
         except (BadRequest, Conflict, Denied):
             return None  # an older server; or the caller has just lost acl:write
         if found is None:
@@ -536,7 +537,7 @@ async def own_token(request: Request, agent: Agent) -> Response:
     until = time.monotonic() + options.wait_s
     while True:
         barrier = await agent.servers.barrier("consistent" if options.mode == "consistent" else "stale")
-        found = await agent.servers.call("acl.token", {}, caller=request.caller)
+        found = await agent.servers.call(ACL_TOKEN, {}, caller=request.caller)
         row, left_s = read_row(TokenRow, found["token"]), until - time.monotonic()
         if row.modify_index > options.index or left_s <= 0:
             break
@@ -561,7 +562,7 @@ async def token_shown(request: Request, agent: Agent, row: Any, secret: str, **m
             }
         else:
             await agent.servers.barrier("default")  # a follower may not have the token yet
-            found = await agent.servers.call("acl.token", {}, caller=Caller(secret))
+            found = await agent.servers.call(ACL_TOKEN, {}, caller=Caller(secret))
             named = {i: (i, name) for i, name in found["names"].items()}
     except RostraError:
         named = {i: (i, "global-management" if i == MANAGEMENT else i) for i in (*token.policies, *token.roles)}
@@ -677,7 +678,7 @@ async def _check_immutable_fields(request: Request, agent: Agent, accessor: str,
 async def _accessor_of(agent: Agent, secret: str) -> str:
     """Return the AccessorID of the token with this secret, or "". Only the servers have the hashes to compare with."""
     try:
-        found = await agent.servers.call("acl.token", {}, caller=Caller(secret))
+        found = await agent.servers.call(ACL_TOKEN, {}, caller=Caller(secret))
     except Denied:
         return ""
     return read_row(TokenRow, found["token"]).accessor
@@ -743,8 +744,9 @@ async def explain(request: Request, agent: Agent) -> Response:
 
     Better: Consul reports only the result.
     """
-    asked = {name: request.query.get(name) for name in ("accessor", "resource", "verb", "name")}
-    return json_response(await agent.servers.call("acl.explain", asked, caller=request.caller))
+    accessor, resource, verb, name = map(request.query.get, ("accessor", "resource", "verb", "name"))
+    asked = Permission(accessor=accessor, resource=resource, verb=verb, name=name)
+    return json_response(await agent.servers.call(ACL_EXPLAIN, asked, caller=request.caller))
 
 
 async def who_can(request: Request, agent: Agent) -> Response:
@@ -752,8 +754,9 @@ async def who_can(request: Request, agent: Agent) -> Response:
 
     Better: Consul has no equivalent.
     """
-    asked = {name: request.query.get(name) for name in ("resource", "verb", "name")}
-    found = await agent.servers.call("acl.who-can", asked, caller=request.caller, timeout_s=30.0)
+    resource, verb, name = map(request.query.get, ("resource", "verb", "name"))
+    asked = Permission(resource=resource, verb=verb, name=name)
+    found = await agent.servers.call(ACL_WHO_CAN, asked, caller=request.caller, timeout_s=30.0)
     tokens = [{"AccessorID": i, "Description": text, "Source": source} for i, text, source in found["tokens"]]
     roles = [{"ID": i, "Name": name, "Source": source} for i, name, source in found["roles"]]
     return json_response({"Tokens": tokens, "Roles": roles, "NotShown": found["more"]})

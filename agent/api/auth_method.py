@@ -30,6 +30,16 @@ from rostra.server.state.auth_method import (
 from rostra.server.state.rows import read_row
 from rostra.wire.durations import MILLISECOND, format_duration
 from rostra.wire.errors import BadRequest
+from rostra.wire.methods.acl import (
+    ACL_CHECK_METHOD,
+    ACL_LOGIN,
+    ACL_LOGOUT,
+    ACL_OIDC_CALLBACK,
+    ACL_OIDC_URL,
+    Login,
+    OidcCallback,
+    OidcStart,
+)
 
 _MISSING_NAME = "Bad request: Missing auth method name"
 _SHOWN = fields(types.UNREAD, "create_index modify_index namespace namespace_rules")
@@ -114,7 +124,7 @@ async def set_method(request: Request, agent: Agent) -> Response:
         shown = f"MaxTokenTTL {format_duration(ttl_ms * MILLISECOND)} cannot"
         raise HttpError(500, problem.partition(" (was")[0].replace("MaxTokenTTL cannot", shown))
     try:
-        await agent.servers.call("acl.check-method", {"type": given["type"], "config": config}, caller=request.caller)
+        await agent.servers.call(ACL_CHECK_METHOD, {"type": given["type"], "config": config}, caller=request.caller)
     except BadRequest as e:
         raise HttpError(500, e.message) from None
     await write(agent.servers, SetMethod(name, given), request.caller)
@@ -207,8 +217,8 @@ async def login(request: Request, agent: Agent) -> Response:
     A token sent with the request is ignored, because it may have expired.
     """
     body = _asked(request, _LOGIN)
-    asked = {"method": body["auth_method"], "bearer": body["bearer_token"], "meta": dict(body["meta"] or {})}
-    made = await agent.servers.call("acl.login", asked, once=True)
+    asked: Login = {"method": body["auth_method"], "bearer": body["bearer_token"], "meta": dict(body["meta"] or {})}
+    made = await agent.servers.call(ACL_LOGIN, asked, once=True)
     return await token_shown(request, agent, made["token"], made["secret"])
 
 
@@ -216,24 +226,23 @@ async def logout(request: Request, agent: Agent) -> Response:
     """Deletes the request's own token, which must have been created by a login."""
     if not request.own_token:  # the agent's is not the caller's to end
         raise HttpError(403, "Permission denied")
-    await agent.servers.call("acl.logout", {}, caller=request.caller)
+    await agent.servers.call(ACL_LOGOUT, {}, caller=request.caller)
     return json_response(True)
 
 
 async def auth_url(request: Request, agent: Agent) -> Response:
     """Returns the identity provider's URL at which a browser starts an OIDC login."""
     body = _asked(request, _AUTH_URL)
-    asked = {"method": body["auth_method"], "redirect": body["redirect_uri"], "nonce": body["client_nonce"]}
+    asked: OidcStart = {"method": body["auth_method"], "redirect": body["redirect_uri"], "nonce": body["client_nonce"]}
     asked["meta"] = dict(body["meta"] or {})
-    return json_response({"AuthURL": await agent.servers.call("acl.oidc-url", asked)})
+    return json_response({"AuthURL": await agent.servers.call(ACL_OIDC_URL, asked)})
 
 
 async def callback(request: Request, agent: Agent) -> Response:
     """Completes an OIDC login: exchanges the authorization code for a token."""
     body = _asked(request, _CALLBACK)
-    asked = {"method": body["auth_method"], "nonce": body["client_nonce"]}
-    asked |= {"state": body["state"], "code": body["code"]}
-    made = await agent.servers.call("acl.oidc-callback", asked, once=True)
+    asked = OidcCallback(method=body["auth_method"], nonce=body["client_nonce"], state=body["state"], code=body["code"])
+    made = await agent.servers.call(ACL_OIDC_CALLBACK, asked, once=True)
     return await token_shown(request, agent, made["token"], made["secret"])
 
 

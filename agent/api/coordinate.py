@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 from rostra.agent.cluster.interface import Row
 from rostra.agent.context import Agent
@@ -20,6 +20,7 @@ from rostra.server.state.coordinate import CoordinateRow, Coordinates
 from rostra.server.state.health import ServiceInstances
 from rostra.server.state.rows import read_row
 from rostra.wire.errors import BadRequest
+from rostra.wire.methods.members import COORDINATE_UPDATE, NodeCoordinate
 
 
 def coordinate_json(row: Row) -> dict[str, Any]:
@@ -70,7 +71,7 @@ async def update(request: Request, agent: Agent) -> Response:
         raise BadRequest("Request decode failed: Coord must have a list of numbers Vec, and numbers")
     coordinate = CoordinateRow(body["node"], tuple(map(float, vec)), *map(float, others))
     try:
-        await agent.servers.call("coordinate.update", coordinate._asdict(), caller=request.caller)
+        await agent.servers.call(COORDINATE_UPDATE, cast(NodeCoordinate, coordinate._asdict()), caller=request.caller)
     except BadRequest as e:
         raise HttpError(500, e.message) from None
     return Response()

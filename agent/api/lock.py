@@ -12,6 +12,7 @@ from rostra.agent.http.routing import Request, Response, json_response
 from rostra.agent.views.api_json import rfc3339, ttl_text
 from rostra.server.state.lock import HoldRow, PastHoldRow
 from rostra.server.state.rows import KVRow, read_row, session_row
+from rostra.wire.methods.sessions import LOCK_STATE, LockState
 
 _REASONS = {
     "released": "it was released",
@@ -25,7 +26,7 @@ _REASONS = {
 
 
 async def why(request: Request, agent: Agent, key: str) -> Response:
-    about = await agent.servers.call("lock.why", {"key": key}, caller=request.caller)
+    about = await agent.servers.call(LOCK_STATE, {"key": key}, caller=request.caller)
     if about["key"] is None and about["past"] is None:
         return Response(404)
     row = read_row(KVRow, about["key"]) if about["key"] is not None else KVRow(key, b"")
@@ -39,8 +40,8 @@ async def why(request: Request, agent: Agent, key: str) -> Response:
     return json_response(shown)
 
 
-def _holder(about: dict[str, Any]) -> dict[str, Any]:
-    session = session_row(*about["session"])
+def _holder(about: LockState) -> dict[str, Any]:
+    session = session_row(*about["session"] or ())
     began = read_row(HoldRow, about["hold"]) if about["hold"] is not None else None
     return {
         "Session": session.id,

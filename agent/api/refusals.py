@@ -10,6 +10,7 @@ from rostra.agent.http.permissions import row_by_row
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.registration.refusals import refused_rows
 from rostra.wire.errors import BadRequest, NoLeader, Timeout
+from rostra.wire.methods.mesh import REFUSALS_LIST
 
 _FIELDS = ("Node", "ServiceID", "ServiceName", "Reason")
 
@@ -24,7 +25,7 @@ async def refused_registrations(request: Request, agent: Agent) -> Response:
     own = refused_rows(agent.sync) if agent.sync is not None and request.can.node_read(node) else []
     rows = [(node, *row) for row in own if service.lower() in ("", row[1].lower()) and request.can.service_read(row[1])]
     with suppress(BadRequest, NoLeader, Timeout):  # older servers, or none: this agent still knows its own
-        reported = await agent.servers.call("refusals.list", {"service": service}, caller=request.caller)
+        reported = await agent.servers.call(REFUSALS_LIST, {"service": service}, caller=request.caller)
         rows += [tuple(row) for row in reported if row[0] != node]
     return json_response([dict(zip(_FIELDS, row)) for row in sorted(rows)])
 

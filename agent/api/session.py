@@ -26,6 +26,7 @@ from rostra.server.state.session import (
     Sessions,
 )
 from rostra.wire.durations import HOUR, MILLISECOND, SECOND, format_duration, parse_duration
+from rostra.wire.methods.sessions import SESSION_RENEW
 
 TTL_MAX_NS = 24 * HOUR
 
@@ -88,7 +89,7 @@ async def destroy(request: Request, agent: Agent) -> Response:
 async def renew(request: Request, agent: Agent) -> Response:
     """Resets the TTL of a session."""
     session_id = _session_id(request)
-    row = await agent.servers.call("session.renew", {"id": session_id}, caller=request.caller)
+    row = await agent.servers.call(SESSION_RENEW, {"id": session_id}, caller=request.caller)
     if row is None:
         raise HttpError(404, f"Session id '{session_id}' not found")
     return json_response([session_json(row)])

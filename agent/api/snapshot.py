@@ -25,6 +25,7 @@ from rostra.server.state.resource import parts
 from rostra.wire.archive import PIECE_BYTES, STATE_BYTES_MAX, Archive, ArchiveWriter, Origin
 from rostra.wire.errors import Conflict
 from rostra.wire.frames import unpack
+from rostra.wire.methods.backup import SNAPSHOT_RESTORE, SNAPSHOT_SAVE, RestoreRequest
 
 T = TypeVar("T")
 
@@ -35,7 +36,7 @@ async def save(request: Request, agent: Agent) -> Response:
     Better: the private keys in it are encrypted.
     """
     mode = "stale" if request.query.has("stale") else "default"
-    state = agent.servers.download("snapshot.save", {"mode": mode}, caller=request.caller)
+    state = agent.servers.download(SNAPSHOT_SAVE, {"mode": mode}, caller=request.caller)
     about: dict[str, Any] = unpack(await anext(state))
     known_leader, contact_ms = about.pop("known_leader"), about.pop("contact_ms")
     origin = Origin(**about, saved_at_ms=int(time.time() * 1000))
@@ -73,9 +74,9 @@ async def restore(request: Request, agent: Agent) -> Response:
                 async for data in _gathered(request.pieces):
                     await asyncio.to_thread(file.write, data)
                 archive = await asyncio.to_thread(Archive, file)
-                args = {"level": archive.origin.level, "cluster_id": archive.origin.cluster_id, "keep": keep}
+                args = RestoreRequest(level=archive.origin.level, cluster_id=archive.origin.cluster_id, keep=keep)
                 state = _in_thread(archive.state())
-                index = await agent.servers.upload("snapshot.restore", args, state, caller=request.caller)
+                index = await agent.servers.upload(SNAPSHOT_RESTORE, args, state, caller=request.caller)
         except OSError as e:
             if e.errno != errno.ENOSPC:
                 raise

@@ -29,6 +29,7 @@ from rostra.server.state.kv import DeleteKey, DeleteTree, SetKey
 from rostra.server.state.txn import LOOKS, PARTS_MAX, LookAtCatalog, LookAtKey, LookAtTree, transact
 from rostra.wire.codec import encode_value
 from rostra.wire.errors import BadRequest, Conflict, Denied, RostraError, TooLarge
+from rostra.wire.methods.sessions import TXN_DENIED, TXN_READ, TxnRead
 
 Given = dict[str, Any]  # the fields of an operation, or of what it is about
 
@@ -76,8 +77,8 @@ async def transaction(request: Request, agent: Agent) -> Response:
     if not all(isinstance(part, LOOKS) for part in valid):
         outcome = await _write(request, agent, valid, is_aborted=bool(invalid))
         return _answer(names, _with_errors(outcome, list(parts), invalid))
-    args = {"parts": tuple(map(encode_value, valid)), "mode": read_options(request, agent).mode}
-    answer = await agent.servers.call("txn.read", args, caller=request.caller)
+    args: TxnRead = {"parts": tuple(map(encode_value, valid)), "mode": read_options(request, agent).mode}
+    answer = await agent.servers.call(TXN_READ, args, caller=request.caller)
     if invalid:
         return _answer(names, _with_errors(answer["outcome"], list(parts), invalid))
     known, contact_ms = answer["known_leader"], answer["last_contact_ms"]
@@ -110,7 +111,7 @@ async def _write(request: Request, agent: Agent, parts: list[Any], *, is_aborted
 async def _denied(request: Request, agent: Agent, parts: list[Any]) -> Any:
     """Return (position, message) for each part that the caller lacks a permission for."""
     try:
-        return await agent.servers.call("txn.denied", {"parts": transact(parts).parts}, caller=request.caller)
+        return await agent.servers.call(TXN_DENIED, {"parts": transact(parts).parts}, caller=request.caller)
     except RostraError:  # the token is unknown, or the server is of an older version
         return ()
 

@@ -21,6 +21,8 @@ from rostra.server.state.cluster import Members
 from rostra.server.state.health import AilingChecks
 from rostra.server.state.recent import Change
 from rostra.server.state.rows import CheckRow, MemberRow, flap_score, read_row
+from rostra.wire.methods.members import NodeName
+from rostra.wire.methods.status import UI_CERTIFICATE, UI_CHANGES, UI_DISKS, UI_SERVICES, SummaryRequest
 from rostra.wire.scheduler import get_scheduler
 
 _OUTPUT_CHARS_MAX = 200
@@ -69,11 +71,11 @@ async def totals(request: Request, agent: Agent) -> Response:
     return await _summed(request, agent, {"totals": True})
 
 
-async def _summed(request: Request, agent: Agent, asked: dict[str, Any]) -> Response:
+async def _summed(request: Request, agent: Agent, asked: SummaryRequest) -> Response:
     lists, parts = msgpack.Unpacker(), []
     async with (
         agent.summary_slots,
-        aclosing(agent.servers.download("glance.services", asked, caller=request.caller)) as sent,
+        aclosing(agent.servers.download(UI_SERVICES, asked, caller=request.caller)) as sent,
     ):
         async for piece in sent:
             lists.feed(piece)
@@ -95,20 +97,20 @@ async def members(request: Request, agent: Agent) -> Response:
 
 async def changes(request: Request, agent: Agent) -> Response:
     """Lists the last hour's changes to readable nodes, instances, health and entries, at most 200."""
-    found = await agent.servers.call("glance.changes", {}, caller=request.caller)
+    found = await agent.servers.call(UI_CHANGES, {}, caller=request.caller)
     return json_response([api_names(dict(zip(Change._fields, row))) for row in found])
 
 
 async def disks(request: Request, agent: Agent) -> Response:
     """Returns the disk space of each responding server's data directory, by server ID. It needs `operator:read`."""
-    found = await agent.servers.call("glance.disks", {}, caller=request.caller)
+    found = await agent.servers.call(UI_DISKS, {}, caller=request.caller)
     return json_response({server: {"Size": disk[0], "Free": disk[1]} for server, disk in found.items()})
 
 
 async def certificate(request: Request, agent: Agent) -> Response:
     """Returns when a node's current certificate expires. It needs `operator:read` and `node:read`."""
-    asked = {"node": request.require("node", "Missing node name")}
-    return json_response({"EndsMs": await agent.servers.call("glance.certificate", asked, caller=request.caller)})
+    asked: NodeName = {"node": request.require("node", "Missing node name")}
+    return json_response({"EndsMs": await agent.servers.call(UI_CERTIFICATE, asked, caller=request.caller)})
 
 
 ROUTES = (

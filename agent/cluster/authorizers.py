@@ -21,6 +21,7 @@ from rostra.server.state.acl import PERMISSIONS_KEY
 from rostra.server.state.watch_keys import watch_key_hash
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied, NoLeader, Timeout
+from rostra.wire.methods.acl import ACL_RESOLVE
 
 KNOWN_MAX = 4096
 #: How long a question waits for servers that do not answer: one whose answer is known, and another.
@@ -64,7 +65,7 @@ class AgentAuthorizers:
         if known is not None:
             return known
         try:
-            told = await self._servers.call("acl.rights", {}, caller=Caller(caller.token), timeout_s=ASK_S)
+            told = await self._servers.call(ACL_RESOLVE, {}, caller=Caller(caller.token), timeout_s=ASK_S)
         except Denied:
             if has_leader:
                 raise

@@ -12,6 +12,7 @@ import random
 import socket
 import struct
 from collections import deque
+from typing import cast
 
 from rostra.agent.cluster.interface import Servers
 from rostra.agent.cluster.known_servers import KnownServers
@@ -20,6 +21,7 @@ from rostra.agent.cluster.tokens import Tokens
 from rostra.wire.caller import Caller
 from rostra.wire.coordinate import DIMENSIONS, HEIGHT_MIN_S, Coordinate
 from rostra.wire.errors import RostraError
+from rostra.wire.methods.members import COORDINATE_UPDATE, NodeCoordinate
 
 EVERY_S = 60.0
 CONNECTING_S = 2.0
@@ -59,8 +61,8 @@ class CoordinateUpdater:
         self._measured = kept
         self.coordinate = located([min(kept[s.key_hash]) for s in servers], self.coordinate)
         try:
-            coordinate = {"node": self._node, **self.coordinate._asdict()}
-            told = await self._session.call("coordinate.update", coordinate, caller=Caller(self._tokens.agent))
+            coordinate = cast(NodeCoordinate, {"node": self._node, **self.coordinate._asdict()})
+            told = await self._session.call(COORDINATE_UPDATE, coordinate, caller=Caller(self._tokens.agent))
         except RostraError:
             return False
         return told is True

@@ -21,6 +21,7 @@ from rostra.runtime.wall_clock import WallClock, show_time
 from rostra.server.state.cluster_ca import Trust, TrustRow
 from rostra.server.state.rows import read_row
 from rostra.wire.errors import BadRequest, NoLeader, RostraError, Timeout
+from rostra.wire.methods.ca import NODE_CERTIFICATE, NODE_REPORT_ANCHORS
 
 log = _log.get("enrolment")
 
@@ -102,7 +103,7 @@ class Certificate:
         identity, trust = self._identity, self._trust
         if self._wall.now() >= identity.renew_at or not (trust is None or identity.trusts(*trust)):
             self._is_proven = not identity.is_enrolled
-            answer = await self._servers.call("node.certificate", {})
+            answer = await self._servers.call(NODE_CERTIFICATE, {})
             try:
                 pem, anchors = str(answer["cert_pem"]), str(answer["anchors_pem"])
             except (TypeError, KeyError):
@@ -113,7 +114,7 @@ class Certificate:
         if not self._is_proven and self._prove is not None:
             await self._prove()
             self._is_proven = True
-        await self._servers.call("node.report", {"anchors": identity.anchor_hashes, "issuer": identity.issuer})
+        await self._servers.call(NODE_REPORT_ANCHORS, {"anchors": identity.anchor_hashes, "issuer": identity.issuer})
 
     async def _fall_back(self) -> None:
         """A certificate that has expired (the clock may have jumped) opens no door: enrol again, with the secret."""

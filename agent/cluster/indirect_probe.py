@@ -17,6 +17,7 @@ from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.liveness_proof import PROBE_S, PROOF_BYTES_MAX
 from rostra.wire.errors import NoLeader, RostraError
 from rostra.wire.frames import unpack
+from rostra.wire.methods.members import PROBE_PROOF, PROBE_REQUESTS
 from rostra.wire.targets import ANYWHERE
 
 #: A server asks for fewer. More are dropped.
@@ -31,7 +32,7 @@ async def serve_indirect_probes(servers: Servers, identity: NodeIdentity) -> Non
         while True:
             pause_s = UNWANTED_S
             try:
-                async with aclosing(servers.download("probe.orders", {})) as orders:
+                async with aclosing(servers.download(PROBE_REQUESTS, {})) as orders:
                     async for order in orders:
                         if len(probes) < PROBES_AT_ONCE:
                             probes.start("probe a node", _probe(servers, identity, *unpack(order)[:4]))
@@ -46,4 +47,4 @@ async def _probe(servers: Servers, identity: NodeIdentity, host: str, port: int,
     with suppress(OSError, ValueError, RostraError):
         proof = await fetch_proof(host, port, key_hash, nonce, identity, PROBE_S)
         if type(proof) is bytes and len(proof) <= PROOF_BYTES_MAX:
-            await servers.call("probe.proof", {"nonce": nonce, "proof": proof}, timeout_s=PROBE_S, once=True)
+            await servers.call(PROBE_PROOF, {"nonce": nonce, "proof": proof}, timeout_s=PROBE_S, once=True)

@@ -13,6 +13,7 @@ from typing import Any, Generic, Literal, Protocol, TypeVar
 from rostra.server.state.protocols import Command, Query
 from rostra.server.state.rows import WireRow
 from rostra.wire.caller import ANONYMOUS, Caller
+from rostra.wire.methods import Method, Reply, Request, StreamMethod
 from rostra.wire.outcome import Outcome
 
 Key = str | tuple[str, ...]
@@ -83,24 +84,31 @@ class Servers(Protocol):
 
     async def call(
         self,
-        kind: str,
-        args: dict[str, Any],
+        method: Method[Request, Reply],
+        args: RequestOf[Request],
         *,
         caller: Caller = ANONYMOUS,
         timeout_s: float = 10.0,
         once: bool = False,
-    ) -> Any:
+    ) -> Reply:
         """Something that is not a log entry: sign a leaf, renew a session, ask for the leader.
 
         After a lost connection it is asked again, unless `once`: then Timeout says that it may have been done.
         """
 
-    def download(self, kind: str, args: dict[str, Any], *, caller: Caller = ANONYMOUS) -> AsyncGenerator[bytes, None]:
+    def download(
+        self, method: StreamMethod[Request, Reply], args: RequestOf[Request], *, caller: Caller = ANONYMOUS
+    ) -> AsyncGenerator[bytes, None]:
         """A stream of bytes from a server. Never repeated: where the session is lost, it raises Lost."""
 
     async def upload(
-        self, kind: str, args: dict[str, Any], body: AsyncIterator[bytes], *, caller: Caller = ANONYMOUS
-    ) -> Any:
+        self,
+        method: StreamMethod[Request, Reply],
+        args: RequestOf[Request],
+        body: AsyncIterator[bytes],
+        *,
+        caller: Caller = ANONYMOUS,
+    ) -> Reply:
         """Send `body` to a server: what it answers at the end. Where the session is lost, it may or may not be done."""
 
     def on_touched(self, callback: Callable[[int, frozenset[int] | None], None]) -> None:

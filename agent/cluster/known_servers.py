@@ -17,6 +17,7 @@ from rostra.agent.cluster.server_link import ServerAddress
 from rostra.runtime.files import write_if_changed
 from rostra.wire.address import host_port
 from rostra.wire.errors import RostraError
+from rostra.wire.methods.status import LIST_SERVERS
 
 #: How often the servers' list is asked for. A server's agent asks over its local socket, and it is asked by joiners.
 EVERY_S, EVERY_AT_SERVER_S = 60.0, 2.0
@@ -59,14 +60,14 @@ class KnownServers:
     async def learn(self) -> None:
         """Ask once. If nobody answers, the known ones stay."""
         with contextlib.suppress(RostraError):
-            rows = await self._session.call("servers", {})
+            rows = await self._session.call(LIST_SERVERS, {})
             self.replicas = {r["key_hash"] for r in rows if r.get("suffrage") == "replica"}
             self.now = [ServerAddress(host=r["host"], port=r["port"], key_hash=r["key_hash"]) for r in rows]
             self.fleet = max((r.get("fleet", 0) for r in rows), default=0)
             for callback in self.on_learnt:
                 callback()
             if self._path is not None and rows:
-                text = json.dumps([{k: r[k] for k in ("host", "port", "key_hash")} for r in rows])
+                text = json.dumps([{k: r.get(k) for k in ("host", "port", "key_hash")} for r in rows])
                 await asyncio.to_thread(write_if_changed, self._path, text.encode())
 
     async def keep(self) -> None:

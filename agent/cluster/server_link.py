@@ -32,6 +32,7 @@ from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraErr
 from rostra.wire.feature_level import FIRST_LEVEL
 from rostra.wire.frames import ANSWER_FRAME_BYTES_MAX
 from rostra.wire.jitter import patience_s, respite_s, spread_s
+from rostra.wire.methods import Method, Reply, Request, StreamMethod
 from rostra.wire.outcome import Outcome
 from rostra.wire.resume import Held
 from rostra.wire.rpc import CHUNK_BYTES, DONE, END, FULL, HIDES, ByteStream, Lost, RpcClient, check_hello, hello
@@ -288,20 +289,21 @@ class ServerLink:
 
     async def call(
         self,
-        kind: str,
-        args: dict[str, Any],
+        method: Method[Request, Reply],
+        args: RequestOf[Request],
         *,
         caller: Caller = ANONYMOUS,
         timeout_s: float = 10.0,
         once: bool = False,
-    ) -> Any:
+    ) -> Reply:
         deadline = time.monotonic() + timeout_s
         if once:
             self._once_until = max(self._once_until, deadline)
         while True:
             client = await self._connected_by(deadline)
             try:
-                return await self._told(_by(client.call("act", kind, args, caller.packed()), deadline))
+                reply: Reply = await self._told(_by(client.call("act", method, args, caller.packed()), deadline))
+                return reply
             except Lost:
                 if once:
                     raise Timeout("the server was lost before it answered; it may or may not have been done") from None
@@ -309,9 +311,9 @@ class ServerLink:
                     raise
 
     async def download(
-        self, kind: str, args: dict[str, Any], *, caller: Caller = ANONYMOUS
+        self, method: StreamMethod[Request, Reply], args: RequestOf[Request], *, caller: Caller = ANONYMOUS
     ) -> AsyncGenerator[bytes, None]:
-        stream = await self._byte_stream(kind, args, caller)
+        stream = await self._byte_stream(method, args, caller)
         try:
             while (data := await self._told(stream.next())) is not None:
                 yield data
@@ -319,16 +321,23 @@ class ServerLink:
             stream.close()
 
     async def upload(
-        self, kind: str, args: dict[str, Any], body: AsyncIterator[bytes], *, caller: Caller = ANONYMOUS
-    ) -> Any:
-        stream = await self._byte_stream(kind, args, caller)
+        self,
+        method: StreamMethod[Request, Reply],
+        args: RequestOf[Request],
+        body: AsyncIterator[bytes],
+        *,
+        caller: Caller = ANONYMOUS,
+    ) -> Reply:
+        stream = await self._byte_stream(method, args, caller)
         try:
             async for data in body:
                 for at in range(0, len(data), CHUNK_BYTES):
                     if not await stream.send(data[at : at + CHUNK_BYTES]):
-                        return await self._told(stream.result())  # raises why
+                        reply: Reply = await self._told(stream.result())  # raises the reason
+                        return reply
             await stream.send(b"")
-            return await self._told(stream.result())
+            reply = await self._told(stream.result())
+            return reply
         finally:
             stream.close()
 
@@ -361,7 +370,7 @@ class ServerLink:
         """Writes, reads and watches are repeated at the next server; not all acts are, and no stream of bytes is."""
         return time.monotonic() >= self._once_until and all(stream.is_over for stream in self._for_people)
 
-    async def _byte_stream(self, kind: str, args: dict[str, Any], caller: Caller) -> ByteStream:
+    async def _byte_stream(self, kind: str, args: object, caller: Caller) -> ByteStream:
         client = await self._connected_by(time.monotonic() + HOLD_S)
         stream = client.byte_stream("stream", kind, args, caller.packed())
         if args:  # those without are the agent's own: they wait for orders, and are opened again

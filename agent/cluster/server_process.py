@@ -18,6 +18,7 @@ from rostra.runtime.lifeline import Child, LifelineClosed, spawn
 from rostra.runtime.tasks import TaskExited
 from rostra.runtime.tls.identity import read_node_id
 from rostra.wire.errors import Conflict, Internal, RostraError, from_wire
+from rostra.wire.methods.status import LOG_CONFIGURE
 
 if TYPE_CHECKING:
     from rostra.agent.cluster.interface import Servers
@@ -128,7 +129,7 @@ class ServerProcess:
         """Now, through the session with it, and from its next start on."""
         self._settings |= {"log_level": level, "log_json": as_json}
         try:
-            await servers.call("log.configure", {"level": level, "as_json": as_json})
+            await servers.call(LOG_CONFIGURE, {"level": level, "as_json": as_json})
         except RostraError as e:
             log.warn("the server process keeps its log settings until it is restarted", reason=e.message)
 

@@ -22,6 +22,7 @@ from rostra.runtime.tasks import Tasks, backoff
 from rostra.server.state.ca import Roots
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied, RostraError
+from rostra.wire.methods.acl import ACL_RESOLVE
 
 #: Beyond this many tokens, only those of proxies are watched: a server allows 8,192 watches for each agent.
 TOKENS_MAX = 2048
@@ -127,7 +128,7 @@ class TokenWatches:
     async def _ask(self, servers: Servers, token: str) -> TokenState:
         await servers.barrier("default")  # afterwards this agent's server knows every token that the leader knows
         try:
-            told = await servers.call("acl.rights", {}, caller=Caller(token), timeout_s=ASK_S)
+            told = await servers.call(ACL_RESOLVE, {}, caller=Caller(token), timeout_s=ASK_S)
         except Denied:
             before = self.state(token)
             return TokenState(_NOTHING, before.who if before else "", exists=False)

@@ -25,6 +25,7 @@ from rostra.mesh.rollout import BOUNDS_MS, CAUSES
 from rostra.server.state.intention import IntentionsFor
 from rostra.server.state.rows import IntentionRow, read_row
 from rostra.wire.errors import Denied, RostraError
+from rostra.wire.methods.mesh import CANARY_REPORT
 
 EVERY_S = 1.0
 ROWS_MAX = 256
@@ -105,7 +106,7 @@ async def report_canary_stats(envoys: Envoys, servers: Servers) -> None:
                     tallies[leg].take(found.get(key, Counter()), denied[leg.source, leg.service])
         with suppress(RostraError):  # `rostra traffic` reports missing counts
             if tallies:
-                await servers.call("traffic.report", {"rows": _rows(tallies)[:ROWS_MAX]})
+                await servers.call(CANARY_REPORT, {"rows": _rows(tallies)[:ROWS_MAX]})
 
 
 def counted(page: bytes) -> dict[tuple[str, ...], _Counts]:

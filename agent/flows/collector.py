@@ -30,6 +30,7 @@ from rostra.runtime.tasks import Tasks
 from rostra.wire.blocks import blocks_of
 from rostra.wire.errors import BadRequest, RostraError, Timeout
 from rostra.wire.frames import RPC_FRAME_BYTES_MAX, unpack
+from rostra.wire.methods.mesh import FLOWS_QUERIES, FLOWS_RESPOND, FlowBlocks, HostFlows
 
 log = logging.get("agent.flows")
 T = TypeVar("T")
@@ -165,7 +166,7 @@ class FlowCollector:
     async def _listen(self) -> None:
         while True:
             try:
-                async with aclosing(self._servers.download("flows.questions", {})) as questions:
+                async with aclosing(self._servers.download(FLOWS_QUERIES, {})) as questions:
                     async for packed in questions:
                         self._tasks.start("answer about flows", self._tell(*unpack(packed)[:2]))
             except RostraError as error:  # meanwhile, results list this host as silent
@@ -176,7 +177,7 @@ class FlowCollector:
         with suppress(RostraError):
             told = await self._run(packed, await self.answer(FlowQuery.read(fields)))
             await self._servers.call(
-                "flows.answer", told | {"id": number, "now_ms": int(time.time() * 1000)}, once=True
+                FLOWS_RESPOND, HostFlows(**told, id=number, now_ms=int(time.time() * 1000)), once=True
             )
 
     async def _asked(self, work: Callable[[], T]) -> T:
@@ -197,7 +198,7 @@ class FlowCollector:
         self._loop.call_soon_threadsafe(partial(self._warnings.warn, event, **fields))
 
 
-def packed(answer: Answer) -> dict[str, Any]:
+def packed(answer: Answer) -> FlowBlocks:
     """Encode as many flows as fit in one RPC frame. Services take turns, so that none crowds out the others."""
     of_service: dict[str, list[Any]] = {}
     for row in answer.tallies.items():

@@ -18,6 +18,7 @@ from rostra.server.state.rows import ServiceRow
 from rostra.wire.bounds import CONNECTIONS_BYTES_MAX
 from rostra.wire.errors import BadRequest, RostraError
 from rostra.wire.frames import pack, unpack, unpack_first
+from rostra.wire.methods.mesh import CONNECTIONS_QUERIES, CONNECTIONS_RESPOND, HostConnections
 
 if TYPE_CHECKING:
     from rostra.agent.context import Agent
@@ -78,7 +79,7 @@ async def serve_connection_commands(agent: Agent) -> None:
     async with Tasks("agent.connections") as tasks:
         while True:
             try:
-                async with aclosing(agent.servers.download("connections.orders", {})) as orders:
+                async with aclosing(agent.servers.download(CONNECTIONS_QUERIES, {})) as orders:
                     async for order in orders:
                         tasks.start("obey an order about connections", _obey(agent, *unpack(order)[:5]))
             except RostraError as error:  # meanwhile, results list this host as silent
@@ -91,8 +92,8 @@ async def _obey(agent: Agent, number: int, source: str, destination: str, ends: 
     about_max, rows_max = CONNECTIONS_BYTES_MAX
     about = pack((host.open, *(unpack(_as_fit(ids, about_max // 2 - 16)) for ids in (host.silent, host.of_envoy))))
     with suppress(RostraError):
-        told = {"id": number, "about": about, "rows": _as_fit(host.rows[:_ROWS_MAX], rows_max)}
-        await agent.servers.call("connections.answer", told, once=True)
+        told: HostConnections = {"id": number, "about": about, "rows": _as_fit(host.rows[:_ROWS_MAX], rows_max)}
+        await agent.servers.call(CONNECTIONS_RESPOND, told, once=True)
 
 
 def _as_fit(items: tuple[Any, ...], bytes_max: int) -> bytes:

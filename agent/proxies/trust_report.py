@@ -19,6 +19,7 @@ from rostra.server.state.authority import HOLDERS_MAX, Holder, edition_of
 from rostra.server.state.ca import Roots
 from rostra.server.state.rows import RootRow, read_row
 from rostra.wire.errors import RostraError
+from rostra.wire.methods.ca import CA_REPORT_TRUST, TrustReport
 
 log = _log.get("agent.bundles")
 
@@ -37,9 +38,9 @@ async def report_trust_bundles(agent: Agent) -> None:
                 await live.wait_change(live.version, _IDLE_S)
                 continue
             holders = [holder._asdict() for holder in some_of_each(_holders(agent, roots))]
-            report = {"edition": edition_of(roots), "holders": holders}
+            report: TrustReport = {"edition": edition_of(roots), "holders": holders}
             if told != (now := (report, live.version)):
-                await agent.servers.call("ca.bundles", report)
+                await agent.servers.call(CA_REPORT_TRUST, report)
                 told = now
         except RostraError as error:
             log.debug("cannot say which roots this host trusts", error=error.message)

@@ -15,7 +15,7 @@ import random as _random
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from rostra.acl.authorizer import DENIED
 from rostra.acl.identity import BadIdentity, ServiceIdentity
@@ -28,6 +28,7 @@ from rostra.runtime.wall_clock import WallClock
 from rostra.server.state.ca import Roots
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, Internal, NoLeader, RostraError, Timeout
+from rostra.wire.methods.ca import SIGN_LEAF
 
 if TYPE_CHECKING:
     from rostra.agent.cluster.cache import Live, Results
@@ -262,9 +263,7 @@ class Leaves:
         service, token = key
         uri = self._uri(service, roots)
         key_pem, csr_pem = await asyncio.to_thread(create_csr, uri)
-        signed: dict[str, Any] = await self.servers.call(
-            "connect.sign", {"csr_pem": csr_pem, "service": service}, caller=Caller(token)
-        )
+        signed = await self.servers.call(SIGN_LEAF, {"csr_pem": csr_pem, "service": service}, caller=Caller(token))
         return Leaf(
             service=service,
             uri=signed.get("uri") or uri,

@@ -7,6 +7,7 @@ from contextlib import suppress
 
 from rostra.agent.registration.anti_entropy import AntiEntropy
 from rostra.wire.errors import RostraError
+from rostra.wire.methods.mesh import REFUSALS_REPORT
 from rostra.wire.refusals import OF_NODE_MAX, REPORT_EVERY_S, TEXT_CHARS_MAX, Row
 
 
@@ -24,7 +25,7 @@ async def report_refusals(sync: AntiEntropy) -> None:
         while True:
             rows = refused_rows(sync)
             with suppress(RostraError):  # an older server, or no leader: the previous report expires by itself
-                await sync.servers.call("refusals.report", {"rows": rows})
+                await sync.servers.call(REFUSALS_REPORT, {"rows": rows})
             if not rows:
                 break
             with suppress(TimeoutError):

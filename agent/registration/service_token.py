@@ -19,6 +19,7 @@ from rostra.server.state.catalog import mesh_destination
 from rostra.server.state.rows import read_row
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied
+from rostra.wire.methods.acl import ACL_TOKEN
 
 #: Never change it: instances would get a second token.
 _ACCESSORS = uuid.UUID("5b0c8a52-7c1e-4f0b-9d53-2e6f41a7c9d8")
@@ -59,7 +60,7 @@ class ServiceToken:
             return ""
         await servers.barrier("default")  # a follower may not have heard of a new or deleted token yet
         try:
-            found = await servers.call("acl.token", {}, caller=Caller(service.token))
+            found = await servers.call(ACL_TOKEN, {}, caller=Caller(service.token))
         except Denied:
             return ""
         row = read_row(TokenRow, found["token"])

@@ -28,6 +28,7 @@ from rostra.runtime import log as _log
 from rostra.runtime.log_lines import follow_log
 from rostra.runtime.tasks import Tasks
 from rostra.wire.durations import SECOND
+from rostra.wire.methods.status import SERVER_TELEMETRY
 from rostra.wire.scheduler import get_scheduler
 
 #: So long an agent that stops tries to deliver what waits.
@@ -127,7 +128,7 @@ class Sending:
 
     async def _follow_core(self, level: str) -> None:
         begun = b""
-        async for data in self._link.download("server.telemetry", {"level": level}):
+        async for data in self._link.download(SERVER_TELEMETRY, {"level": level}):
             whole, _, begun = (begun + data).rpartition(b"\n")
             await _each(whole, partial(self._heard, "server"))
 

@@ -17,6 +17,8 @@ from rostra.agent.envoy.health import certificate_ends, leaf_of, problems_of
 from rostra.mesh.fields import Json
 from rostra.runtime.metrics import BUCKETS_S, Histogram, Metrics
 from rostra.wire.errors import RostraError
+from rostra.wire.methods import Method, NoArguments, Reply
+from rostra.wire.methods.status import SERVER_METRICS
 from rostra.wire.scheduler import get_scheduler
 
 T = TypeVar("T")
@@ -68,15 +70,15 @@ async def server_stats(agent: Agent) -> Json:
     now = time.monotonic()
     core = agent.server_stats
     if now - core.asked_at >= CORE_METRICS_EVERY_S:
-        core.numbers = await ask_servers(agent, "server.metrics", {})
+        core.numbers = await ask_servers(agent, SERVER_METRICS, {})
         core.asked_at = now
     return core.numbers
 
 
-async def ask_servers(agent: Agent, what: str, default: Any) -> Any:
+async def ask_servers(agent: Agent, method: Method[NoArguments, Reply], default: Reply) -> Reply:
     """What they say, or `default`: a page about this agent must not fail for want of a server."""
     try:
-        return await agent.servers.call(what, {}, timeout_s=ASK_SERVERS_S) or default
+        return await agent.servers.call(method, {}, timeout_s=ASK_SERVERS_S) or default
     except (RostraError, TimeoutError):
         return default
 

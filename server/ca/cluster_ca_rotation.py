@@ -7,14 +7,13 @@ An operator begins it at any server. The leader takes each next step when all no
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
 from rostra.runtime.log import get
 from rostra.server.ca.issue import create_cluster_ca
 from rostra.server.leader.duties import in_slices
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import MethodHandler, operator_read, operator_write
+from rostra.server.rpc.method import handle, method_table, operator_read, operator_write
 from rostra.server.state.cluster_ca import (
     BeginClusterCa,
     ClusterCaRow,
@@ -26,6 +25,14 @@ from rostra.server.state.cluster_ca import (
 )
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest
+from rostra.wire.methods import Done, NoArguments
+from rostra.wire.methods.ca import (
+    CLUSTER_CA_ROTATE,
+    CLUSTER_CA_STATUS,
+    CLUSTER_CA_TRUST_SECRET,
+    ClusterCaStatus,
+    SecretTrust,
+)
 
 log = get("cluster-ca")
 
@@ -36,11 +43,11 @@ SHOWN_MAX = 256
 class ClusterCa:
     def __init__(self, node: ServerNode) -> None:
         self._node = node
-        self.table: dict[str, MethodHandler] = {
-            "cluster-ca.status": MethodHandler(self.status, operator_read),
-            "cluster-ca.rotate": MethodHandler(self.rotate, operator_write),
-            "cluster-ca.trust-secret": MethodHandler(self.trust_secret, operator_write),
-        }
+        self.table = method_table(
+            handle(CLUSTER_CA_STATUS, self.status, operator_read),
+            handle(CLUSTER_CA_ROTATE, self.rotate, operator_write),
+            handle(CLUSTER_CA_TRUST_SECRET, self.trust_secret, operator_write),
+        )
 
     async def care(self) -> None:
         """The leader does this from time to time. Raises as a write does."""
@@ -58,7 +65,7 @@ class ClusterCa:
         )
         log.info(done, ca=hash_of(trust_of(tables).ca_pem))
 
-    async def status(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def status(self, peer: Peer, args: NoArguments, caller: Caller | None) -> ClusterCaStatus:
         """{} -> {ca, step, since_ms, trusts_secret, awaited: [[node, status, version, role]], more: not shown}.
 
         `ca`: the hash of the one in use. `step`: "" while nothing is changed, then "known" and "used".
@@ -76,14 +83,14 @@ class ClusterCa:
             "more": max(0, len(waits_for) - SHOWN_MAX),
         }
 
-    async def rotate(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def rotate(self, peer: Peer, args: NoArguments, caller: Caller | None) -> Done:
         """{} -> (): another CA is made known. Raises Conflict where that goes on already."""
         cert_pem, key_pem = await asyncio.to_thread(create_cluster_ca, self._node.wall_ms())
         await self._node.own_write(BeginClusterCa(cert_pem, key_pem))
         log.info("cluster CA rotation started", to=hash_of(cert_pem))
         return ()
 
-    async def trust_secret(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def trust_secret(self, peer: Peer, args: SecretTrust, caller: Caller | None) -> Done:
         """{trusts: bool} -> (): whether `encrypt` lets nodes in. Raises Conflict where some still need it."""
         if type(args["trusts"]) is not bool:
             raise BadRequest("trusts must be true or false")

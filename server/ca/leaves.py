@@ -6,7 +6,6 @@ import asyncio
 import secrets
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
-from typing import Any
 
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.identity import AgentIdentity, ServiceIdentity
@@ -19,13 +18,14 @@ from rostra.server.ca.settings import Settings, settings_of
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.timers import SIGN
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import MethodHandler, by_its_key, text_in
+from rostra.server.rpc.method import Arguments, by_its_key, handle, method_table, text_in
 from rostra.server.state.authority import Authority, authority_of, signing_key_name
 from rostra.server.state.config_entry import find_entry
 from rostra.server.state.tables import Tables
 from rostra.wire.address import SANS_MAX, is_address, is_dns_name
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError
+from rostra.wire.methods.ca import SIGN_AGENT_LEAF, SIGN_LEAF, AgentCsr, ServiceCsr, SignedLeaf
 
 #: A request that would wait longer for its turn is refused.
 QUEUED_S = 5.0
@@ -43,7 +43,7 @@ async def present_ca(node: ServerNode) -> Authority:
     return authority_of(node.tables)
 
 
-def _of_the_service(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+def _of_the_service(can: Authorizer, tables: Tables, args: Arguments) -> bool:
     return can.service_write(text_in(args, "service", 255))
 
 
@@ -55,12 +55,12 @@ class LeafSigner:
         self._asking = self._signing = 0
         self._free_at = 0.0
         self._done = asyncio.Event()
-        self.table = {
-            "connect.sign": MethodHandler(self.sign, _of_the_service),
-            "connect.sign-agent": MethodHandler(self.sign_agent, by_its_key),
-        }
+        self.table = method_table(
+            handle(SIGN_LEAF, self.sign, _of_the_service),
+            handle(SIGN_AGENT_LEAF, self.sign_agent, by_its_key),
+        )
 
-    async def sign(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def sign(self, peer: Peer, args: ServiceCsr, caller: Caller | None) -> SignedLeaf:
         """{csr_pem, service} -> {cert_pem, serial, valid_after_ms, valid_before_ms, root_id, uri, service}"""
         service, csr_pem = text_in(args, "service", 255), text_in(args, "csr_pem", CSR_BYTES_MAX)
         ca = await present_ca(self._node)
@@ -69,7 +69,7 @@ class LeafSigner:
         uri = ServiceIdentity(ca.active.trust_domain, self._node.datacenter, service).uri
         return {**await self._issue(ca, csr_pem, uri, hosts), "service": service}
 
-    async def sign_agent(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def sign_agent(self, peer: Peer, args: AgentCsr, caller: Caller | None) -> SignedLeaf:
         """{csr_pem, names} -> as `sign`, for the node that asks. `names` are further DNS names and addresses."""
         if not self._signs_agents:
             raise Denied("this server signs no certificates for agents: set auto_encrypt.allow_tls on all servers")
@@ -89,7 +89,7 @@ class LeafSigner:
 
     async def _issue(
         self, ca: Authority, csr_pem: str, uri: str, hosts: Sequence[str], addresses: Sequence[str] = ()
-    ) -> dict[str, Any]:
+    ) -> SignedLeaf:
         root, settings, name = ca.active, settings_of(ca.config), signing_key_name(ca.active)
         began = self._node.clock()
         async with self._turn(settings):

@@ -35,7 +35,14 @@ from rostra.server.ca.settings import (
 from rostra.server.ca.status import health_of, status_of, warnings_of
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import MethodHandler, by_its_key, operator_read, operator_write, text_in
+from rostra.server.rpc.method import (
+    by_its_key,
+    handle,
+    method_table,
+    operator_read,
+    operator_write,
+    text_in,
+)
 from rostra.server.state.authority import (
     HOLDERS_MAX,
     INTERMEDIATE_KEY,
@@ -52,6 +59,20 @@ from rostra.server.state.authority import (
 from rostra.server.state.rows import MemberRow, RootRow
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Conflict, Denied, RostraError
+from rostra.wire.methods import Done, NoArguments
+from rostra.wire.methods.ca import (
+    CA_CONFIGURE,
+    CA_CSR,
+    CA_IMPORT,
+    CA_REPORT_TRUST,
+    CA_ROTATE,
+    CA_STATUS,
+    CaChange,
+    CaChanged,
+    CaHealth,
+    CaStatusRequest,
+    TrustReport,
+)
 
 log = get("mesh-ca")
 
@@ -68,9 +89,13 @@ class _Outcome(NamedTuple):
     is_rotating: bool = False
     warnings: tuple[str, ...] = ()
 
-    def response(self, args: dict[str, Any]) -> Any:
+    def response(self, args: CaChange) -> CaChanged | bool:
         """Agents that do not ask `with_warnings` expect only whether a rotation has begun."""
-        return self._asdict() if args.get("with_warnings") else self.is_rotating
+        return (
+            CaChanged(is_rotating=self.is_rotating, warnings=self.warnings)
+            if args.get("with_warnings")
+            else self.is_rotating
+        )
 
 
 class MeshCa:
@@ -97,14 +122,14 @@ class MeshCa:
         self._opened: dict[str, str] = {}  # sealed secrets whose keys this server is known to have
         self._changing = asyncio.Lock()  # keys are costly: one at a time is made
         self._walking = asyncio.Lock()  # one thread walks all nodes, however many ask
-        self.table = {
-            "ca.status": MethodHandler(self.status, operator_read),
-            "ca.configure": MethodHandler(self.configure, operator_write),
-            "ca.rotate": MethodHandler(self.rotate, operator_write),
-            "ca.request": MethodHandler(self.request, operator_write),
-            "ca.import": MethodHandler(self.take_chain, operator_write),
-            "ca.bundles": MethodHandler(self.take_bundles, by_its_key),
-        }
+        self.table = method_table(
+            handle(CA_STATUS, self.status, operator_read),
+            handle(CA_CONFIGURE, self.configure, operator_write),
+            handle(CA_ROTATE, self.rotate, operator_write),
+            handle(CA_CSR, self.request, operator_write),
+            handle(CA_IMPORT, self.take_chain, operator_write),
+            handle(CA_REPORT_TRUST, self.take_bundles, by_its_key),
+        )
 
     # -- by itself ----------------------------------------------------------------------------------------------------
 
@@ -173,7 +198,7 @@ class MeshCa:
             if settings_of(ca.config).provider != "external":
                 await self._adopt(ca, ca.config, await self._provider(ca), may_rotate=False)
 
-    async def take_bundles(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def take_bundles(self, peer: Peer, args: TrustReport, caller: Caller | None) -> Done:
         """{edition, holders: [fields of Holder]} -> (): what a node says of itself. Logged where it is news."""
         if type(args["edition"]) is not int or len(args["holders"]) > HOLDERS_MAX:
             raise BadRequest(f"a report has an edition, and at most {HOLDERS_MAX} holders")
@@ -194,7 +219,7 @@ class MeshCa:
 
     # -- for operators ------------------------------------------------------------------------------------------------
 
-    async def status(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def status(self, peer: Peer, args: CaStatusRequest, caller: Caller | None) -> CaHealth:
         """{only_health?} -> what `status.py` says."""
         ca = await present_ca(self._node)
         opened, now_ms = await self._keys.opened(ca.secrets.items()), self._node.wall_ms()
@@ -203,7 +228,7 @@ class MeshCa:
         async with self._walking:
             return await self._walk(status_of, ca, opened, now_ms)
 
-    async def configure(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def configure(self, peer: Peer, args: CaChange, caller: Caller | None) -> CaChanged | bool:
         """{config, force: [node]} -> whether it waits for a new root."""
         (config, handed), forced = read_config(args["config"]), self._forced(args)
         self._check_level(config)
@@ -238,7 +263,7 @@ class MeshCa:
         if files and not self._token_dirs:
             await beside(check_named_by_api, files, fields["Address"])
 
-    async def rotate(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def rotate(self, peer: Peer, args: CaChange, caller: Caller | None) -> CaChanged | bool:
         """{step, force: [node]} -> whether a rotation has begun. The root of a provider may be the same as before."""
         step, forced = text_in(args, "step", 16), self._forced(args)
         async with self._changing:
@@ -257,7 +282,7 @@ class MeshCa:
                 raise BadRequest("the rotation step must be begin, pause, resume, rollback or finish")
         return _Outcome().response(args)
 
-    async def request(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def request(self, peer: Peer, args: NoArguments, caller: Caller | None) -> str:
         """{} -> a certificate request in PEM. It is for the same key until a certificate of that is imported."""
         async with self._changing:
             ca = await self._to_change()
@@ -268,7 +293,7 @@ class MeshCa:
                 await self._write("created a key for an external root to sign", replace(ca, secrets=secrets))
             return await beside(issue.intermediate_request, key_pem, ca.active.trust_domain)
 
-    async def take_chain(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def take_chain(self, peer: Peer, args: CaChange, caller: Caller | None) -> CaChanged | bool:
         """{chain_pem, force: [node]} -> whether it waits for a new root."""
         provider, forced = External(text_in(args, "chain_pem", CHAIN_CHARS_MAX)), self._forced(args)
         async with self._changing:
@@ -359,7 +384,7 @@ class MeshCa:
         seal, secrets = await self._keys.sealer(), provider.secrets() | {INTERMEDIATE_KEY: key_pem}
         return {kind + root.id: seal(kind + root.id, secret) for kind, secret in secrets.items()}
 
-    async def _walk(self, work: Callable[..., _T], ca: Authority, *args: Any) -> _T:
+    async def _walk(self, work: Callable[..., _T], ca: Authority, *args: object) -> _T:
         """What looks at every node would hold the loop, so a thread does it with a copy."""
         return await asyncio.to_thread(work, ca, rotation.nodes_of(self._node.tables), *args)
 
@@ -375,7 +400,7 @@ class MeshCa:
             if name in config.get("Config", {}) and self._node.level.in_force < NEWER_FIELDS_SINCE:
                 raise self._node.level.too_early(f"{name} in the CA's configuration", NEWER_FIELDS_SINCE)
 
-    def _forced(self, args: dict[str, Any]) -> tuple[str, ...]:
+    def _forced(self, args: CaChange) -> tuple[str, ...]:
         for name in args["force"]:
             if name not in self._node.tables.members.rows:
                 raise BadRequest(f"force: there is no node {str(name)[:64]!r}; `rostra members` lists them")

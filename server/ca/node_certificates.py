@@ -11,17 +11,18 @@ import secrets
 import time
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Any
 
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import MethodHandler, by_its_key
+from rostra.server.rpc.method import by_its_key, handle, method_table
 from rostra.server.state.cluster import CLUSTER_CA_KEY, NodeReports
 from rostra.server.state.cluster_ca import trust_of
 from rostra.server.state.rows import MemberRow
 from rostra.wire.address import is_address
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError
+from rostra.wire.methods import NoArguments
+from rostra.wire.methods.ca import NODE_CERTIFICATE, NODE_REPORT_ANCHORS, AnchorReport, NodeCertificate
 
 #: Signing costs about 1 ms; more than this many waiting means that somebody asks in a loop.
 SIGNING_MAX = 256
@@ -48,13 +49,13 @@ class NodeCertificates:
         self._node = node
         self._signing = 0
         #: Recently issued certificates: their subject and trust -> (time of issue, response).
-        self._certificates: OrderedDict[tuple[Any, ...], tuple[float, dict[str, Any]]] = OrderedDict()
-        self.table = {
-            "node.certificate": MethodHandler(self.node_certificate, by_its_key),
-            "node.report": MethodHandler(self.node_report, by_its_key),
-        }
+        self._certificates: OrderedDict[tuple[object, ...], tuple[float, NodeCertificate]] = OrderedDict()
+        self.table = method_table(
+            handle(NODE_CERTIFICATE, self.node_certificate, by_its_key),
+            handle(NODE_REPORT_ANCHORS, self.node_report, by_its_key),
+        )
 
-    async def node_certificate(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def node_certificate(self, peer: Peer, args: NoArguments, caller: Caller | None) -> NodeCertificate:
         """-> {cert_pem, anchors_pem, trusts_secret}: the cluster CA's certificate for the peer's own key, name and
         role, and whom it has to trust."""
         await self._node.barrier("default")
@@ -62,7 +63,7 @@ class NodeCertificates:
         proved = peer.address if peer.address == member.address else ""  # what it says of itself is no proof
         return await self.certificate_for(member, peer.public_key, proved)
 
-    async def certificate_for(self, member: MemberRow, public_key: bytes, address: str) -> dict[str, Any]:
+    async def certificate_for(self, member: MemberRow, public_key: bytes, address: str) -> NodeCertificate:
         """A certificate for a member, its key and address, all proved. Raises NoLeader where there is no CA yet."""
         from rostra.server.ca.issue import sign_node
 
@@ -89,7 +90,7 @@ class NodeCertificates:
             serial=secrets.randbits(120) | 1,
             address=address,
         )
-        answer = {
+        answer: NodeCertificate = {
             "cert_pem": certificate,
             "anchors_pem": "".join(trust.anchors),
             "trusts_secret": trust.trusts_secret,
@@ -101,7 +102,7 @@ class NodeCertificates:
             kept.popitem(last=False)
         return answer
 
-    async def node_report(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def node_report(self, peer: Peer, args: AnchorReport, caller: Caller | None) -> bool:
         """{anchors: [hex SHA-256], issuer?: hex SHA-256}: the trust anchors that the peer holds, and the CA of the
         certificate that it shows. Logged when that is news."""
         anchors, issuer = args["anchors"], args.get("issuer", "")
@@ -122,7 +123,7 @@ class NodeCertificates:
         await self._node.own_write(reports, hold_s=5)
         return True
 
-    async def _sign(self, sign: Callable[..., Any], *args: Any, **fields: Any) -> Any:
+    async def _sign(self, sign: Callable[..., str], *args: object, **fields: object) -> str:
         """A signature, made beside the loop."""
         if self._signing >= SIGNING_MAX:
             raise RostraError("too many certificate requests at once; try again")

@@ -13,7 +13,6 @@ import re
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 from rostra.runtime.files import sync, write_durably
 from rostra.runtime.tls.secret import Secret
@@ -21,9 +20,11 @@ from rostra.server.ca.sealing import seal, unseal
 from rostra.server.node.server_node import ServerNode
 from rostra.server.raft.configuration import voters
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import MethodHandler, by_its_key
+from rostra.server.rpc.method import by_its_key, handle, method_table
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, Internal, NoLeader, RostraError
+from rostra.wire.methods import Done, Method, Reply, Request
+from rostra.wire.methods.ca import SEAL_KEY_FETCH, SEAL_KEY_STORE, SealKey, SealKeyName
 
 DIRECTORY = "seal-keys"
 ASK_S = 2.0
@@ -52,16 +53,16 @@ class SealKeys:
         self._node, self._directory = node, data_dir / DIRECTORY
         self._keys: dict[str, bytes] = {}
         self._fetching = asyncio.Lock()
-        self.table = {
-            "seal-key.give": MethodHandler(self._give, by_its_key),
-            "seal-key.take": MethodHandler(self._take, by_its_key),
-        }
+        self.table = method_table(
+            handle(SEAL_KEY_FETCH, self._give, by_its_key),
+            handle(SEAL_KEY_STORE, self._take, by_its_key),
+        )
 
     async def sealer(self) -> Sealer:
         """With a new key. Raises NoLeader where no quorum has taken it."""
         key, raft = os.urandom(_KEY_BYTES), self._node.raft
         voting = voters(raft.members) if raft is not None else frozenset()
-        has_it = {self._node.node_id, *await self.ask_others("seal-key.take", {"key": key})}
+        has_it = {self._node.node_id, *await self.ask_others(SEAL_KEY_STORE, {"key": key})}
         if 2 * len(has_it & voting) <= len(voting):
             raise NoLeader(
                 "too few servers have stored the key that seals the CA: see `rostra operator autopilot state`"
@@ -84,7 +85,7 @@ class SealKeys:
     async def _fetch(self, name: str) -> bytes | None:
         async with self._fetching:
             if await self._own(name) is None:
-                given = (await self.ask_others("seal-key.give", {"name": name})).values()
+                given = (await self.ask_others(SEAL_KEY_FETCH, {"name": name})).values()
                 if key := next((one for one in given if type(one) is bytes and _name_of(one) == name), None):
                     await self._keep(key)
         return self._keys.get(name)
@@ -104,7 +105,7 @@ class SealKeys:
             raise Internal(f"server {self._node.name} cannot write {self._directory}: {error.strerror}") from None
         self._keys[_name_of(key)] = key
 
-    async def ask_others(self, kind: str, args: dict[str, Any]) -> dict[str, Any]:
+    async def ask_others(self, method: Method[Request, Reply], args: RequestOf[Request]) -> dict[str, Reply]:
         """The answers that come in time, by the id of the server."""
         node, answers = self._node, {}
 
@@ -112,19 +113,19 @@ class SealKeys:
             with suppress(RostraError, TimeoutError):
                 if (other := node.peer(server_id)) is not None:
                     async with asyncio.timeout(ASK_S):
-                        answers[server_id] = await other.call("act", kind, args)
+                        answers[server_id] = await other.call("act", method, args)
 
         await asyncio.gather(
             *(ask(one.id) for one in (node.raft.members if node.raft else ()) if one.id != node.node_id)
         )
         return answers
 
-    async def _give(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def _give(self, peer: Peer, args: SealKeyName, caller: Caller | None) -> bytes | None:
         """{name} -> that key, or None."""
         self._refuse_strangers(peer)
         return await self._own(bytes.fromhex(args["name"]).hex())
 
-    async def _take(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def _take(self, peer: Peer, args: SealKey, caller: Caller | None) -> Done:
         """{key} -> (), once it is on disk."""
         self._refuse_strangers(peer)
         if type(args["key"]) is not bytes or len(args["key"]) != _KEY_BYTES:

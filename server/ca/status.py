@@ -14,6 +14,7 @@ from rostra.server.ca.seal_keys import is_sealed
 from rostra.server.ca.settings import settings_of
 from rostra.server.state.authority import Authority, Holder, signing_key_name
 from rostra.server.state.rows import RootRow
+from rostra.wire.methods.ca import CaHealth
 
 #: Names in one list.
 SHOWN_MAX = 256
@@ -25,7 +26,20 @@ _ADVICE = {
 }
 
 
-def status_of(ca: Authority, nodes: Nodes, opened: Container[str], now_ms: int) -> dict[str, Any]:
+class CaStatus(CaHealth):
+    Provider: str
+    MakesRoots: bool
+    Step: str
+    Roots: list[dict[str, str]]
+    CrossSigned: bool
+    Warnings: list[str]
+    Forced: tuple[str, ...]
+    Bundles: list[dict[str, object]]
+    Stragglers: list[dict[str, str]]
+    More: int
+
+
+def status_of(ca: Authority, nodes: Nodes, opened: Container[str], now_ms: int) -> CaStatus:
     """`opened`: the names of the secrets that this server can open."""
     behind = list(stragglers(ca, nodes))
     shown = nsmallest(SHOWN_MAX, behind, key=lambda one: (one.why == CANNOT_SAY, one))  # a sort lets no thread run
@@ -51,7 +65,7 @@ def status_of(ca: Authority, nodes: Nodes, opened: Container[str], now_ms: int) 
     }
 
 
-def health_of(ca: Authority, opened: Container[str], now_ms: int) -> dict[str, Any]:
+def health_of(ca: Authority, opened: Container[str], now_ms: int) -> CaHealth:
     """The part that needs no look at the nodes."""
     alarms = sorted(_alarms(ca, opened, now_ms))
     return {"Health": alarms[0][0] if alarms else "passing", "Alarms": [text for _, text in alarms]}
@@ -104,7 +118,7 @@ def _root(ca: Authority, root: RootRow) -> dict[str, str]:
     }
 
 
-def _bundles(ca: Authority, nodes: Nodes) -> list[dict[str, Any]]:
+def _bundles(ca: Authority, nodes: Nodes) -> list[dict[str, object]]:
     """Nodes by the roots that all of their holders trust. While there is one root, nodes are not asked."""
     holding: dict[tuple[str, ...], list[str]] = {}
     for member in nodes.members:

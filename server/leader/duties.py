@@ -33,6 +33,8 @@ from rostra.server.state.rows import MemberRow, SessionRow
 from rostra.server.state.session import ExpireSession, RenewSessions
 from rostra.wire.errors import Conflict, NoLeader, NotFound, RostraError, Timeout
 from rostra.wire.feature_level import FIRST_LEVEL
+from rostra.wire.methods.members import REPORT_AGENTS, ConnectedAgents
+from rostra.wire.methods.sessions import LockState
 
 log = get("leader")
 
@@ -215,7 +217,7 @@ class LeaderDuties:
         self._coordinates[name] = coordinate._replace(node=name)
         return True
 
-    def about_lock(self, key: str) -> dict[str, Any]:
+    def about_lock(self, key: str) -> LockState:
         """All that is known of the lock on `key`, see `state/lock.py`, with what only this leader's clock knows.
 
         `ends_in_ms`: when its holder's session ends unless it is renewed, None: never by time. `closed_ms`: for how
@@ -228,7 +230,7 @@ class LeaderDuties:
             unseen_ms = (now - node.session_seen.get(session.id, now)) * 1000
             ends_in_ms = max(0, round(session.ttl_ms * TTL_FACTOR - unseen_ms))
         closed_ms = round((node.lock_delays[key] - now) * 1000) if node.is_lock_delayed(key) else 0
-        return {**about, "ends_in_ms": ends_in_ms, "closed_ms": closed_ms}
+        return LockState(**about, ends_in_ms=ends_in_ms, closed_ms=closed_ms)  # type: ignore[typeddict-item]
 
     async def force_leave(self, name: str, *, prune: bool) -> None:
         """Mark a node that is gone as left and take it out of the catalog; with `prune`, free its name.
@@ -403,13 +405,13 @@ class LeaderDuties:
         sent = []
         with contextlib.suppress(TimeoutError, RostraError):
             async for part in in_slices(self._sessions()):
-                report = {  # in lists of their own: a leader of an older version reads the first ones only
+                report: ConnectedAgents = {  # in lists of their own: a leader of an older version reads the first ones only
                     "names": [name for (name, _), _ in part],
                     "keys": [key for (_, key), _ in part],
                     "ages_ms": [int(age_s * 1000) for _, age_s in part],
                     "has_agent": self._has_agent(),
                 }
-                sent.append(peer.call("act", "heard", report))  # none waits for another: the leader may be far away
+                sent.append(REPORT_AGENTS.call(peer, report))  # none waits for another: the leader may be far away
                 sent[-1].add_done_callback(lambda call: call.cancelled() or call.exception())
             async with asyncio.timeout(1.0):
                 await sent.pop()

@@ -20,11 +20,13 @@ from rostra.server.leader.failure_detector import Rota, Round
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.server_pool import answers
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import MethodHandler, by_its_key
+from rostra.server.rpc.method import by_its_key, handle, handle_stream, method_table
 from rostra.server.state.rows import MemberRow
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, RostraError
 from rostra.wire.frames import pack
+from rostra.wire.methods import Done, NoArguments
+from rostra.wire.methods.members import PROBE_INDIRECTLY, PROBE_PROOF, PROBE_REQUESTS, ProbeProof, ProbeRequest
 from rostra.wire.rpc import ServedBytes
 
 
@@ -38,11 +40,11 @@ class Probing:
         self._rota = Rota()
         self._witnesses: dict[str, tuple[Peer, ServedBytes]] = {}
         self._awaited: dict[tuple[str, bytes], asyncio.Future[bytes]] = {}  # by witness and nonce
-        self.table: dict[str, MethodHandler] = {
-            "probe.orders": MethodHandler(self.orders, by_its_key, streams=True),
-            "probe.proof": MethodHandler(self.proof, by_its_key),
-            "probe.ask": MethodHandler(self.ask, by_its_key),
-        }
+        self.table = method_table(
+            handle_stream(PROBE_REQUESTS, self.orders, by_its_key),
+            handle(PROBE_PROOF, self.proof, by_its_key),
+            handle(PROBE_INDIRECTLY, self.ask, by_its_key),
+        )
 
     async def answers(self, member: MemberRow, timeout_s: float = 1.0) -> bool:
         """Whether it answers this server."""
@@ -82,9 +84,9 @@ class Probing:
         if server_id == self._node.node_id:
             return await self._order(member, nonce)
         server = self._node.peer(server_id)
-        return server and await server.call("act", "probe.ask", {"name": member.name, "nonce": nonce})
+        return server and await PROBE_INDIRECTLY.call(server, {"name": member.name, "nonce": nonce})
 
-    async def ask(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def ask(self, peer: Peer, args: ProbeRequest, caller: Caller | None) -> bytes:
         """{name, nonce} -> what a witness of this server has brought back from that member, b"" for nothing."""
         if peer.role != "server":
             raise Denied("only servers may request a probe")
@@ -114,7 +116,7 @@ class Probing:
         finally:
             self._awaited.pop((witness, nonce), None)
 
-    async def orders(self, peer: Peer, args: dict[str, Any], caller: Caller | None, stream: ServedBytes) -> Any:
+    async def orders(self, peer: Peer, args: NoArguments, caller: Caller | None, stream: ServedBytes) -> Done:
         """Each chunk is [address, port, hash of the key, nonce]. It ends at once where this server has enough."""
         if not self._rota.add(peer.name):
             return ()
@@ -125,8 +127,9 @@ class Probing:
             if self._witnesses.get(peer.name) is own:
                 del self._witnesses[peer.name]
                 self._rota.remove(peer.name)
+        return ()
 
-    async def proof(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def proof(self, peer: Peer, args: ProbeProof, caller: Caller | None) -> Done:
         """{nonce, proof}: a witness was answered. What nobody has ordered of it is dropped."""
         proof = args["proof"]
         if type(proof) is not bytes or len(proof) > PROOF_BYTES_MAX:

@@ -12,7 +12,6 @@ import asyncio
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from rostra.runtime.log import RateLimited, get
 from rostra.server.members.roster import Roster, Waiting, address_of, majority
@@ -20,6 +19,7 @@ from rostra.server.node.server_node import ServerNode
 from rostra.server.raft.configuration import LEARNER, Member
 from rostra.server.state.rows import AutopilotRow, MemberRow
 from rostra.wire.errors import NoLeader, RostraError, Timeout
+from rostra.wire.methods.raft import ClusterHealth
 
 log = get("autopilot")
 
@@ -283,7 +283,7 @@ class Autopilot:
             )
         return found
 
-    def health(self) -> dict[str, Any]:
+    def health(self) -> ClusterHealth:
         """On the leader: {healthy, failure_tolerance, leader, term, servers: […]}; times in ms. Raises NoLeader."""
         servers = self._look()
         raft = self._node.raft

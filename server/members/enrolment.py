@@ -29,6 +29,7 @@ from rostra.server.state.cluster import BindNode, SetMemberStatus
 from rostra.server.state.rows import MemberRow
 from rostra.server.state.tables import Tables
 from rostra.wire.errors import BadRequest, Conflict, RostraError
+from rostra.wire.methods.members import IS_AGENT_CONNECTED, AgentKey
 
 log = get("enrolment")
 
@@ -230,9 +231,10 @@ class Enrolment:
         async def ask(name: str, client: Any) -> str:
             try:
                 async with asyncio.timeout(ASK_S):
-                    args: dict[str, Any] = {"name": member.name, "key_hash": member.key_hash}
-                    args |= {"within_s": within_s} if within_s < math.inf else {}
-                    held = await client.call("act", "session.held", args)
+                    args: AgentKey = {"name": member.name, "key_hash": member.key_hash}
+                    if within_s < math.inf:
+                        args["within_s"] = within_s
+                    held = await IS_AGENT_CONNECTED.call(client, args)
             except (TimeoutError, RostraError):  # it is lost with its sessions, or of a version that cannot say
                 return ""
             return f"has a connection to server {name}" if held is True else ""

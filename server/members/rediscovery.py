@@ -26,6 +26,7 @@ from rostra.server.raft.configuration import Member, Members
 from rostra.server.raft.log import RaftLog
 from rostra.wire.address import host_port
 from rostra.wire.errors import Conflict, Denied, NoLeader, RostraError, Timeout
+from rostra.wire.methods.raft import RAFT_MOVED
 
 log = get("servers")
 
@@ -127,7 +128,7 @@ class Standing:
             leader = self._peers.client(leader_id)
             if leader is not None:
                 async with asyncio.timeout(6.0):
-                    await leader.call("act", "raft.moved", {"host": self._host, "port": self._port})
+                    await RAFT_MOVED.call(leader, {"host": self._host, "port": self._port})
         except (NoLeader, Timeout, Conflict, TimeoutError):
             pass  # another change is on its way, or another leader: once more, soon
         except RostraError as e:

@@ -27,6 +27,7 @@ from rostra.server.state.cluster import CLUSTER_CA_KEY, FORMER_CA_KEY, NEXT_CA_K
 from rostra.wire.address import host_port
 from rostra.wire.errors import BadRequest, Conflict, NoLeader, NotFound, Timeout
 from rostra.wire.feature_level import LEVEL, version_in
+from rostra.wire.methods.raft import RaftConfiguration, RaftMember, WaitingServer
 
 log = get("servers")
 
@@ -259,7 +260,7 @@ class Roster:
         self._forget_silent(self._now())
         return sorted(self._waiting.values(), key=lambda w: (w.name, w.node_id))
 
-    def describe_waiting(self) -> list[dict[str, Any]]:
+    def describe_waiting(self) -> list[WaitingServer]:
         now = self._now()
         return [
             {
@@ -521,14 +522,14 @@ class Roster:
         ]
         return Membership(self._node.cluster_id, self._node.datacenter, tuple(sorted(infos)))
 
-    def configuration(self) -> dict[str, Any]:
+    def configuration(self) -> RaftConfiguration:
         """{members: […], index, settled, change}: the list as this server has it; `change`: what is on its way."""
         raft = self._node.raft
         if raft is None:
             raise NoLeader("No cluster leader: this server has not joined a cluster yet")
         rows = self._node.store.tables.members
         up = {p.id: p.is_up for p in raft.peers()} if raft.is_leader else {}
-        members = []
+        members: list[RaftMember] = []
         for m in raft.members:
             row = rows.get(m.name)
             members.append(

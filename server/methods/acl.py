@@ -10,7 +10,6 @@ import asyncio
 import secrets
 import uuid
 from pathlib import Path
-from typing import Any
 
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.policy_authorizer import PolicyAuthorizer
@@ -21,11 +20,23 @@ from rostra.server.methods.token_secrets import TokenSecrets
 from rostra.server.node.authorizers import TokenAuthorizers, granted, secret_hash
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import MethodHandler
+from rostra.server.rpc.method import Arguments, acl_read, anyone, handle, method_table
 from rostra.server.state.acl import MANAGEMENT, BeginAcls, BootstrapAcls, DeleteTokens, RoleRow, SetToken, TokenRow
 from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, NotFound
+from rostra.wire.methods import NoArguments
+from rostra.wire.methods.acl import (
+    ACL_EXPLAIN,
+    ACL_RESOLVE,
+    ACL_TOKEN,
+    ACL_WHO_CAN,
+    Explanation,
+    Grantees,
+    OwnToken,
+    Permission,
+    TokenRules,
+)
 
 log = get("acl")
 
@@ -44,16 +55,7 @@ def reset_index(directory: Path) -> int:
         return 0
 
 
-def _anybody(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
-    """About the token that is shown."""
-    return True
-
-
-def _who_reads_acls(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
-    return can.acl_read()
-
-
-def _of_that_token(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+def _of_that_token(can: Authorizer, tables: Tables, args: Arguments) -> bool:
     """Everybody may know what its own token may do."""
     return not args.get("accessor") or can.acl_read()
 
@@ -66,12 +68,12 @@ class Acls:
     ) -> None:
         self._node, self._rights, self._management = node, rights, management
         self._token_secrets = token_secrets
-        self.table: dict[str, MethodHandler] = {
-            "acl.rights": MethodHandler(self.own_rights, _anybody),
-            "acl.token": MethodHandler(self.own_token, _anybody),
-            "acl.explain": MethodHandler(self.explain, _of_that_token),
-            "acl.who-can": MethodHandler(self.who_can, _who_reads_acls),
-        }
+        self.table = method_table(
+            handle(ACL_RESOLVE, self.own_rights, anyone),
+            handle(ACL_TOKEN, self.own_token, anyone),
+            handle(ACL_EXPLAIN, self.explain, _of_that_token),
+            handle(ACL_WHO_CAN, self.who_can, acl_read),
+        )
 
     async def care(self) -> None:
         """The leader does this from time to time. Raises as a write does."""
@@ -101,25 +103,25 @@ class Acls:
 
     # -- what agents ask ------------------------------------------------------------------------------------------
 
-    async def own_rights(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def own_rights(self, peer: Peer, args: NoArguments, caller: Caller | None) -> TokenRules:
         """{} -> {who, grants, default_allow, lists_keys}: what the caller's token may do. Raises Denied."""
         caller = caller or Caller()
         rights = self._rights(caller)
         assert isinstance(rights, PolicyAuthorizer)
         return {
             "who": self._rights.who(caller),
-            "grants": [tuple(grant) for grant in rights.grants],
+            "grants": list(rights.grants),
             "default_allow": rights.default_allow,
             "lists_keys": rights.lists_keys,
         }
 
-    async def own_token(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def own_token(self, peer: Peer, args: NoArguments, caller: Caller | None) -> OwnToken:
         """{} -> {token: its row without the hash, names: of its policies and roles, by id}. Raises Denied."""
         row, tables = self._rights.token(caller or Caller()), self._node.store.tables
         found = [tables.policies.get(i) for i in row.policies] + [tables.roles.get(i) for i in row.roles]
         return {"token": tuple(row._replace(hash="")), "names": {one.id: one.name for one in found if one is not None}}
 
-    async def explain(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def explain(self, peer: Peer, args: Permission, caller: Caller | None) -> Explanation:
         """{accessor, resource, name, verb} -> {accessor, allowed, rules: [{rule, source, decides}]}.
 
         Of the caller's own token where no accessor is given. Raises Denied, NotFound.
@@ -142,7 +144,7 @@ class Acls:
             ],
         }
 
-    async def who_can(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def who_can(self, peer: Peer, args: Permission, caller: Caller | None) -> Grantees:
         """{resource, name, verb} -> {tokens, roles: [[ID, name or description, what allows it]], more: how many are not
         shown}. A token without a rule that decides has it from the default policy.
         """
@@ -166,10 +168,10 @@ class Acls:
             source = next((source for grant, source in rules if grant == winner), "the default policy")
             shown = (row.accessor, row.description) if isinstance(row, TokenRow) else (row.id, row.name)
             found[kind].append([*shown, source])
-        return {**found, "more": more}
+        return {"tokens": found["tokens"], "roles": found["roles"], "more": more}
 
 
-def _question(args: dict[str, Any]) -> tuple[str, str, str]:
+def _question(args: Arguments) -> tuple[str, str, str]:
     """(resource, name, verb). Raises BadRequest."""
     resource, name, verb = (str(args.get(word, "")) for word in ("resource", "name", "verb"))
     if resource not in RESOURCES or verb not in ("read", "list", "write"):

@@ -9,7 +9,6 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 from rostra.acl.authorizer import Authorizer
 from rostra.runtime.log import get
@@ -18,10 +17,12 @@ from rostra.server.audit.trail import Trail
 from rostra.server.node.server_node import ServerNode
 from rostra.server.raft.disk import delete
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import MethodHandler
+from rostra.server.rpc.method import Arguments, handle_stream, method_table
 from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Conflict, Internal
+from rostra.wire.methods import Done
+from rostra.wire.methods.backup import AUDIT_READ, AuditQuery
 from rostra.wire.rpc import ServedBytes
 
 log = get("audit")
@@ -33,7 +34,7 @@ _PIECE_BYTES = 64 << 10
 _ASKED = ("limit", "actor", "kind", "name", "verify")
 
 
-def _who_reads_all(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+def _who_reads_all(can: Authorizer, tables: Tables, args: Arguments) -> bool:
     """It names everything that was ever written, and everybody."""
     return can.operator_read() and can.acl_read()
 
@@ -50,7 +51,7 @@ class Audit:
             self._trail = Trail(directory / "server" / "audit", lambda data: signer(directory)(data), time.time)
             self.retire = self._trail.retire
         self._readers = asyncio.Semaphore(READERS_MAX)
-        self.table = {"audit.read": MethodHandler(self.read, _who_reads_all, streams=True)}
+        self.table = method_table(handle_stream(AUDIT_READ, self.read, _who_reads_all))
 
     async def keep(self) -> None:
         """Ends only by cancellation."""
@@ -63,12 +64,12 @@ class Audit:
             except (OSError, ValueError, KeyError) as e:
                 log.err("cannot seal the audit log; retrying", reason=str(e))
 
-    async def read(self, peer: Peer, args: dict[str, Any], caller: Caller | None, stream: ServedBytes) -> Any:
+    async def read(self, peer: Peer, args: AuditQuery, caller: Caller | None, stream: ServedBytes) -> Done:
         """{limit?, actor?, kind?, name?, verify?} -> lines of `audit/read.py`. Raises Conflict, Internal."""
         if self._directory is None:
             raise Conflict("a development server keeps no audit log")
         raft = self._node.raft
-        query: dict[str, Any] = {name: args[name] for name in _ASKED if name in args}
+        query = {name: value for name, value in args.items() if name in _ASKED}
         query |= {"directory": str(self._directory), "committed": raft.commit_index if raft is not None else 0}
         async with self._readers:
             reader = await asyncio.create_subprocess_exec(

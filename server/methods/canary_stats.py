@@ -6,8 +6,6 @@ new leader knows them after the next reports.
 
 from __future__ import annotations
 
-from typing import Any
-
 from rostra.server.methods.node_reports import LatestReports
 from rostra.wire.errors import BadRequest
 
@@ -18,21 +16,21 @@ ROWS_MAX, OF_NODE_MAX, COUNTS_MAX = 20_000, 256, 32
 Row = tuple[str, str, str, tuple[int, ...]]
 
 
-def checked(rows: Any) -> tuple[Row, ...]:
+def checked(rows: object) -> tuple[Row, ...]:
     """Raises BadRequest."""
     if type(rows) is not tuple or len(rows) > OF_NODE_MAX or not all(map(_is_row, rows)):
         raise BadRequest(f"figures are at most {OF_NODE_MAX} rows of three names and {COUNTS_MAX} counters")
     return rows
 
 
-def _is_row(row: Any) -> bool:
+def _is_row(row: object) -> bool:
     match row:
         case (str(), str(), str(), tuple(counts)) if max(map(len, row[:3])) < 256 and len(counts) <= COUNTS_MAX:
             return all(type(count) is int and count >= 0 for count in counts)
     return False
 
 
-class Figures(LatestReports[Row]):
+class CanaryStats(LatestReports[Row]):
     def __init__(self) -> None:
         super().__init__(ROWS_MAX, KEPT_S)
 

@@ -11,7 +11,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import cast
 
 from rostra.acl.authorizer import DENIED, Authorizer
 from rostra.runtime.log import get
@@ -19,11 +19,20 @@ from rostra.server.node.forwarding import on_behalf_of
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.fanout import SERVER_S, Hosts
-from rostra.server.rpc.method import MethodHandler, by_its_key
-from rostra.server.state.tables import Tables
+from rostra.server.rpc.method import by_its_key, checked_by_handler, handle, handle_stream, method_table
 from rostra.wire.bounds import CONNECTIONS_BYTES_MAX
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, NotFound, RostraError, Timeout
+from rostra.wire.methods import Done
+from rostra.wire.methods.mesh import (
+    CONNECTIONS_OF_SERVER,
+    CONNECTIONS_QUERIES,
+    CONNECTIONS_RESPOND,
+    AllConnections,
+    ConnectionsByNode,
+    ConnectionsQuery,
+    HostConnections,
+)
 from rostra.wire.rpc import RpcClient
 from rostra.wire.scheduler import get_scheduler
 
@@ -37,13 +46,6 @@ AT_ONCE_MAX, HOSTS_AT_ONCE = 8, 64
 _ROWS_BYTES_MAX = 1 << 20
 #: In place of the name of a node that the caller may not read.
 _HIDDEN = "…"
-#: By host: what its agent says of all its proxies, and its rows. Both are packed, and only the agent that asks reads
-#: them. The rows are None where there was no room.
-_Told = dict[str, tuple[bytes, bytes | None]]
-
-
-def _row_by_row(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
-    return True
 
 
 class Connections:
@@ -58,13 +60,13 @@ class Connections:
         self._node, self._servers = node, servers
         self._hosts = Hosts(is_heard, host_s=HOST_S, at_once=HOSTS_AT_ONCE)
         self._under_way = Counter[bool]()  # by whether they end connections: who only looks keeps nobody from that
-        self.table: dict[str, MethodHandler] = {
-            "connections.orders": MethodHandler(self._hosts.hold, by_its_key, streams=True),
-            "connections.answer": MethodHandler(self.answer, by_its_key),
-            "connections.gather": MethodHandler(self.gather, _row_by_row),
-        }
+        self.table = method_table(
+            handle_stream(CONNECTIONS_QUERIES, self._hosts.hold, by_its_key),
+            handle(CONNECTIONS_RESPOND, self.answer, by_its_key),
+            handle(CONNECTIONS_OF_SERVER, self.gather, checked_by_handler),
+        )
 
-    async def answer(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def answer(self, peer: Peer, args: HostConnections, caller: Caller | None) -> Done:
         """{id, about, rows}"""
         told = args["about"], args["rows"]
         if any(type(part) is not bytes or len(part) > most for part, most in zip(told, CONNECTIONS_BYTES_MAX)):
@@ -72,17 +74,19 @@ class Connections:
         self._hosts.answered(peer, args["id"], told)
         return ()
 
-    async def gather(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def gather(
+        self, peer: Peer, args: ConnectionsQuery, caller: Caller | None
+    ) -> AllConnections | ConnectionsByNode:
         """{source, destination, node, ends} -> {hosts: [[node, about, rows]], hides}. A silent host has no `about`.
 
         Another server gets {node: [about, rows]} of the agents that are connected here.
         """
-        source, destination, only, ends = (args[name] for name in ("source", "destination", "node", "ends"))
+        source, destination, only, ends = args["source"], args["destination"], args["node"], args["ends"]
         if type(ends) is not bool or any(type(one) is not str or len(one) > 255 for one in (source, destination, only)):
             raise BadRequest("source, destination and node are names of at most 255 characters")
         if self._under_way[ends] >= AT_ONCE_MAX:
             raise Timeout("the server is handling too many queries about connections; try again")
-        can, told = self._node.can(caller), _Told()
+        can, told = self._node.can(caller), ConnectionsByNode()
         self._under_way[ends] += 1
         try:
             services, hides = await self._services_by_host(can, only, ends)
@@ -102,7 +106,7 @@ class Connections:
                         node=only,
                         asked_at=peer.name,
                     )
-                asked = {"source": source, "destination": destination, "node": only, "ends": ends}
+                asked = ConnectionsQuery(source=source, destination=destination, node=only, ends=ends)
                 others = [self._ask_server(client, asked, caller, told) for _, client in self._servers()]
                 await asyncio.gather(self._ask_hosts(services, (source, destination, ends), told), *others)
         finally:
@@ -131,12 +135,17 @@ class Connections:
                         hides = True
         return found, hides
 
-    async def _ask_server(self, client: RpcClient, args: dict[str, Any], caller: Caller | None, told: _Told) -> None:
+    async def _ask_server(
+        self, client: RpcClient, args: ConnectionsQuery, caller: Caller | None, told: ConnectionsByNode
+    ) -> None:
         with suppress(RostraError, TimeoutError):  # its hosts are silent then
             async with asyncio.timeout(SERVER_S):
-                told |= await client.call("act", "connections.gather", args, *on_behalf_of(caller, client))
+                reply = await CONNECTIONS_OF_SERVER.call(client, args, *on_behalf_of(caller, client))
+                told |= cast(ConnectionsByNode, reply)
 
-    async def _ask_hosts(self, services: dict[str, set[str]], order: tuple[str, str, bool], told: _Told) -> None:
+    async def _ask_hosts(
+        self, services: dict[str, set[str]], order: tuple[str, str, bool], told: ConnectionsByNode
+    ) -> None:
         """Each gets [id, source, destination, ends, [service]]."""
         room = _ROWS_BYTES_MAX
 

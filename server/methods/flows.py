@@ -11,7 +11,6 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
-from typing import Any
 
 from rostra.acl.authorizer import Authorizer
 from rostra.mesh.flows import FIRST, FLOWS_MAX, LAST, FlowQuery, Tallies, joined, may_see, read_row, sees_all
@@ -19,11 +18,20 @@ from rostra.server.node.forwarding import on_behalf_of
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.fanout import SERVER_S, Hosts
-from rostra.server.rpc.method import MethodHandler, by_its_key
-from rostra.server.state.tables import Tables
+from rostra.server.rpc.method import by_its_key, checked_by_handler, handle, handle_stream, method_table
 from rostra.wire.blocks import ROWS_MAX, blocks_of, rows_in
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, RostraError, Timeout
+from rostra.wire.methods import Done
+from rostra.wire.methods.mesh import (
+    FLOWS_GATHER,
+    FLOWS_QUERIES,
+    FLOWS_RESPOND,
+    FlowBlocks,
+    FlowsQuery,
+    GatheredFlows,
+    HostFlows,
+)
 from rostra.wire.rpc import RpcClient
 from rostra.wire.scheduler import get_scheduler
 
@@ -35,10 +43,6 @@ AT_ONCE_MAX, WAITING_MAX, HOSTS_AT_ONCE = 4, 64, 32
 SKEW_MS = 2000
 _ANSWER_BYTES_MAX = 4 << 20
 _TEXT_BYTES_MAX = 16 << 20
-
-
-def _row_by_row(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
-    return True
 
 
 @dataclass
@@ -55,7 +59,7 @@ class _Merged:
     def __post_init__(self) -> None:
         self._may_see = lru_cache(4096)(partial(may_see, self.can))
 
-    async def take(self, told: dict[str, Any], host: str = "", skew_ms: int = 0) -> None:
+    async def take(self, told: FlowBlocks, host: str = "", skew_ms: int = 0) -> None:
         """Of that host, else of a server. Raises ValueError, TypeError and KeyError."""
         tallies, question = self.tallies, self.question
         node = host if "node" in question.by and self.can.node_read(host) else ""
@@ -79,7 +83,7 @@ class _Merged:
                 else:
                     tallies[flow] = tally
 
-    async def packed(self) -> dict[str, Any]:
+    async def packed(self) -> FlowBlocks:
         """It empties itself, a little in each step."""
         blocks, room = [], _ANSWER_BYTES_MAX
         for block in blocks_of(self.tallies.popitem() for _ in range(len(self.tallies))):
@@ -101,20 +105,20 @@ class Flows:
         self._node, self._servers = node, servers
         self._hosts = Hosts(is_heard, host_s=HOST_S, at_once=HOSTS_AT_ONCE)
         self._room, self._waiting = asyncio.Semaphore(AT_ONCE_MAX), 0
-        self.table: dict[str, MethodHandler] = {
-            "flows.questions": MethodHandler(self._hosts.hold, by_its_key, streams=True),
-            "flows.answer": MethodHandler(self.answer, by_its_key),
-            "flows.gather": MethodHandler(self.gather, _row_by_row),
-        }
+        self.table = method_table(
+            handle_stream(FLOWS_QUERIES, self._hosts.hold, by_its_key),
+            handle(FLOWS_RESPOND, self.answer, by_its_key),
+            handle(FLOWS_GATHER, self.gather, checked_by_handler),
+        )
 
-    async def answer(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def answer(self, peer: Peer, args: HostFlows, caller: Caller | None) -> Done:
         """{id, now_ms, blocks, is_partial}"""
         if type(args["now_ms"]) is not int or args["now_ms"] >> 46:
             raise BadRequest("now_ms is not a valid time")
         self._hosts.answered(peer, args["id"], args)
         return ()
 
-    async def gather(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def gather(self, peer: Peer, args: FlowsQuery, caller: Caller | None) -> GatheredFlows:
         """{question} -> {blocks, is_partial, hosts: {node: skew in ms}, hides, answered, silent: [node], now_ms}
 
         Another server gets only the first three, of the agents that are connected here.
@@ -122,7 +126,7 @@ class Flows:
         merged = _Merged(FlowQuery.read(args["question"]), can := self._node.can(caller))
         if peer.role == "server":
             await self._ask_hosts(merged)
-            return await merged.packed() | {"hosts": merged.hosts}
+            return {**await merged.packed(), "hosts": merged.hosts}
         async with self._turn():
             expected, sees_any = await self._hosts_of_the_mesh(can, merged.question)
             if sees_any:  # else anybody could make all hosts read their files
@@ -132,8 +136,8 @@ class Flows:
             named = [*filter(can.node_read, sorted(silent)[:256])]
             hides = not sees_any or not sees_all(can, merged.question) or len(named) < min(len(silent), 256)
             skews = {node: skew_ms for node, skew_ms in merged.hosts.items() if skew_ms and can.node_read(node)}
-            about = {"hosts": skews, "answered": len(merged.hosts), "silent": named, "now_ms": self._node.wall_ms()}
-            return await merged.packed() | about | {"hides": hides}
+            about: GatheredFlows = {**await merged.packed(), "hosts": skews, "hides": hides}
+            return {**about, "answered": len(merged.hosts), "silent": named, "now_ms": self._node.wall_ms()}
 
     @asynccontextmanager
     async def _turn(self) -> AsyncIterator[None]:
@@ -162,8 +166,8 @@ class Flows:
     async def _ask_server(self, client: RpcClient, merged: _Merged, caller: Caller | None) -> None:
         with suppress(RostraError, TimeoutError, ValueError):  # its hosts are silent then
             async with asyncio.timeout(SERVER_S):
-                args = {"question": merged.question}
-                told = await client.call("act", "flows.gather", args, *on_behalf_of(caller, client))
+                args = FlowsQuery(question=merged.question)
+                told = await FLOWS_GATHER.call(client, args, *on_behalf_of(caller, client))
             await merged.take(told)
             merged.hosts |= told["hosts"]
 

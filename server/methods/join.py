@@ -10,8 +10,7 @@ import secrets
 import time
 import uuid
 from collections import deque
-from collections.abc import Callable, Iterable
-from typing import Any
+from collections.abc import Callable, Iterable, Sequence
 
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.templates import NAME
@@ -22,14 +21,26 @@ from rostra.server.ca.node_certificates import NodeCertificates
 from rostra.server.members.enrolment import Enrolment, Pace, enrolment_problem
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.endpoint import JOIN_METHOD
-from rostra.server.rpc.method import MethodHandler
+from rostra.server.rpc.method import Arguments, checked_by_handler, handle, method_table, operator_read
 from rostra.server.state.acl import DeleteTokens, SetToken
 from rostra.server.state.join_token import SetJoinToken, UseJoinToken, in_use, of_agent, refusal
 from rostra.server.state.tables import Tables
 from rostra.wire.address import host_port
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError
+from rostra.wire.methods import NoArguments
+from rostra.wire.methods.members import (
+    JOIN_ATTEMPTS,
+    JOIN_TOKEN_CREATE,
+    NODE_JOIN,
+    JoinAttempt,
+    Joined,
+    JoinTokenRequest,
+    NewJoinToken,
+    NodeName,
+)
+from rostra.wire.methods.status import ListedServer
+from rostra.wire.rpc import RpcClient
 
 log = get("joining")
 
@@ -38,18 +49,9 @@ ATTEMPTS_MAX, ASK_S = 256, 2.0
 TOO_MANY = "too many nodes have come from {} in a short time: try again in a moment"
 
 
-def _of_operators(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+def _of_operators(can: Authorizer, tables: Tables, args: Arguments) -> bool:
     """It lets nodes in, and each gets a token of its own."""
     return can.operator_write() and can.acl_write()
-
-
-def _operator_read(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
-    return can.operator_read()
-
-
-def _by_its_certificate(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
-    """The join token decides."""
-    return True
 
 
 class Joining:
@@ -61,21 +63,21 @@ class Joining:
         enrolment: Enrolment,
         certificates: NodeCertificates,
         *,
-        servers: Callable[[], list[dict[str, Any]]],
-        others: Callable[[], Iterable[tuple[str, Any]]],
+        servers: Callable[[], list[ListedServer]],
+        others: Callable[[], Iterable[tuple[str, RpcClient]]],
         has_acls: bool,
     ) -> None:
         self._node, self._enrolment, self._certificates = node, enrolment, certificates
         self._servers, self._others, self._has_acls = servers, others, has_acls
         self._pace, self._refusals = Pace(), RateLimited(log, 10.0)
-        self._attempts: deque[dict[str, Any]] = deque(maxlen=ATTEMPTS_MAX)
-        self.table: dict[str, MethodHandler] = {
-            JOIN_METHOD: MethodHandler(self.join, _by_its_certificate),
-            "join-token.create": MethodHandler(self.create, _of_operators),
-            "join.attempts": MethodHandler(self.attempts, _operator_read),
-        }
+        self._attempts: deque[JoinAttempt] = deque(maxlen=ATTEMPTS_MAX)
+        self.table = method_table(
+            handle(NODE_JOIN, self.join, checked_by_handler),
+            handle(JOIN_TOKEN_CREATE, self.create, _of_operators),
+            handle(JOIN_ATTEMPTS, self.attempts, operator_read),
+        )
 
-    async def create(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def create(self, peer: Peer, args: JoinTokenRequest, caller: Caller | None) -> NewJoinToken:
         """{ttl_ms, role?, node?, uses?} -> {id, token, expires_ms}. The token is told this once. Raises BadRequest."""
         if args.get("role") == "server" and not (peer.local or peer.role == "server"):
             # A server gets every secret of the cluster. A node that may only enrol must not make a server of itself.
@@ -88,14 +90,14 @@ class Joining:
         certificate, _ = await asyncio.to_thread(join_authority, secret)
         token_id = certificate.subject.rfc4514_string().removeprefix(f"CN={JOIN_NAME}")
         expires_ms = self._node.wall_ms() + int(args["ttl_ms"])
-        given = {name: args[name] for name in ("role", "node", "uses") if args.get(name)}
+        given = {name: value for name in ("role", "node", "uses") if (value := args.get(name))}
         token = {"ca_pem": pem(certificate), "expires_ms": expires_ms, **given}
         await self._node.own_write(SetJoinToken(token_id, token))
         servers = [(host_port(one["host"], one["port"]), one["key_hash"]) for one in self._servers()][:SERVERS_MAX]
         text = str(JoinToken(secret, cluster.ca_cert_pem, tuple(servers)))
         return {"id": token_id, "token": text, "expires_ms": expires_ms}
 
-    async def join(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def join(self, peer: Peer, args: NoArguments, caller: Caller | None) -> Joined:
         """{} -> {cert_pem, anchors_pem, servers, token, role, datacenter}. `token`: the secret of the agent's own one.
 
         A key that asks again gets the same, but for the token, which is another one then. Raises Denied, Conflict.
@@ -126,8 +128,7 @@ class Joining:
         role = str(used[3])
         self._note(peer, f"let in as {role}{f'; {why_none}' if why_none else ''}")
         log.info("a node has joined", node=peer.name, peer=peer.address, by=peer.join_token, role=role)
-        answer = {"servers": self._servers(), "token": token, "role": role, "datacenter": self._node.datacenter}
-        return {**certificate, **answer}
+        return Joined(**certificate, servers=self._servers(), token=token, role=role, datacenter=self._node.datacenter)
 
     async def refusal(self, peer: Peer) -> str:
         """Why that node would not be let in now, or "". Nothing is written, and no token used up. Raises BadRequest."""
@@ -162,10 +163,18 @@ class Joining:
         return secret, ""
 
     def _note(self, peer: Peer, outcome: str) -> None:
-        attempt = {"node": peer.name, "address": peer.address, "token": peer.join_token, "outcome": outcome}
-        self._attempts.append({**attempt, "at_ms": int(time.time() * 1000), "server": self._node.name})
+        self._attempts.append(
+            {
+                "node": peer.name,
+                "address": peer.address,
+                "token": peer.join_token,
+                "outcome": outcome,
+                "at_ms": int(time.time() * 1000),
+                "server": self._node.name,
+            }
+        )
 
-    async def attempts(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def attempts(self, peer: Peer, args: NodeName, caller: Caller | None) -> Sequence[JoinAttempt]:
         """{node} -> what became of its attempts to join by a token, at all servers that can be asked, latest last."""
         name = args["node"]
         if not isinstance(name, str):
@@ -174,10 +183,10 @@ class Joining:
         if peer.role == "server":
             return found
 
-        async def ask(client: Any) -> list[dict[str, Any]]:
+        async def ask(client: RpcClient) -> list[JoinAttempt]:
             try:
                 async with asyncio.timeout(ASK_S):
-                    return list(await client.call("act", "join.attempts", {"node": name}))
+                    return list(await JOIN_ATTEMPTS.call(client, {"node": name}))
             except (TimeoutError, RostraError):
                 return []
 

@@ -18,7 +18,7 @@ import time
 import uuid
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from typing import Any, TypeVar
 from urllib.parse import urlencode
 
 from rostra.acl.auth_method import (
@@ -31,7 +31,6 @@ from rostra.acl.auth_method import (
     is_name,
     read_settings,
 )
-from rostra.acl.authorizer import Authorizer
 from rostra.runtime.filter import ByName, Fields, Kind, Paths, compiled
 from rostra.runtime.log import RateLimited, get
 from rostra.server.http_client import Unreachable
@@ -39,15 +38,28 @@ from rostra.server.methods.identity_provider import PROVIDER_S, ErrorResponse, P
 from rostra.server.node.authorizers import TokenAuthorizers
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import MethodHandler
+from rostra.server.rpc.method import Arguments, acl_write, anyone, handle, method_table
 from rostra.server.state.acl import ANONYMOUS, LINKS_MAX, DeleteTokens, Identity, SetToken, begun
 from rostra.server.state.auth_method import BindingRow, MethodRow, token_name
-from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, RostraError
+from rostra.wire.methods import Done, NoArguments
+from rostra.wire.methods.acl import (
+    ACL_CHECK_METHOD,
+    ACL_LOGIN,
+    ACL_LOGOUT,
+    ACL_OIDC_CALLBACK,
+    ACL_OIDC_URL,
+    AuthMethod,
+    Login,
+    NewToken,
+    OidcCallback,
+    OidcStart,
+)
 from rostra.wire.single_flight import SingleFlight
 
 log = get("acl")
+T = TypeVar("T")
 
 BEARER_CHARS_MAX, META_MAX = 16_384, 32
 #: Logins of one method that wait for a thread; nobody else uses these.
@@ -60,15 +72,6 @@ TOGETHER_S = 0.5
 STATE_S = 600
 #: What selectors speak of.
 SELECTED = Fields(value=ByName(Kind.TEXT), list=ByName(Kind.TEXTS))
-
-
-def _anybody(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
-    """What is shown decides."""
-    return True
-
-
-def _who_writes_acls(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
-    return can.acl_write()
 
 
 class Logins:
@@ -90,15 +93,15 @@ class Logins:
         self._refusals = RateLimited(log, 10.0)
         self._leaving: set[str] = set()
         self._left: SingleFlight[None] = SingleFlight(lambda _: self._leave(), spawn)
-        self.table: dict[str, MethodHandler] = {
-            "acl.check-method": MethodHandler(self.check_method, _who_writes_acls),
-            "acl.login": MethodHandler(self.login, _anybody),
-            "acl.logout": MethodHandler(self.logout, _anybody),
-            "acl.oidc-url": MethodHandler(self.oidc_url, _anybody),
-            "acl.oidc-callback": MethodHandler(self.oidc_callback, _anybody),
-        }
+        self.table = method_table(
+            handle(ACL_CHECK_METHOD, self.check_method, acl_write),
+            handle(ACL_LOGIN, self.login, anyone),
+            handle(ACL_LOGOUT, self.logout, anyone),
+            handle(ACL_OIDC_URL, self.oidc_url, anyone),
+            handle(ACL_OIDC_CALLBACK, self.oidc_callback, anyone),
+        )
 
-    async def check_method(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def check_method(self, peer: Peer, args: AuthMethod, caller: Caller | None) -> Done:
         """{type, config} -> (): the keys can be had. Raises BadRequest."""
         try:
             settings = read_settings(str(args["type"]), dict(args["config"]))
@@ -110,7 +113,7 @@ class Logins:
             raise BadRequest(f"Invalid Auth Method: {e}") from None
         return ()
 
-    async def login(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def login(self, peer: Peer, args: Login, caller: Caller | None) -> NewToken:
         """{method, bearer, meta?} -> {token, secret}. Raises Denied."""
         method = self._method(args, "jwt")
         bearer = _text(args, "bearer", BEARER_CHARS_MAX)
@@ -118,7 +121,7 @@ class Logins:
         claims = await self._claims(method, self._providers.verify, settings, bearer, self._wall())
         return await self._token(method, settings, claims, args.get("meta") or {})
 
-    async def logout(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def logout(self, peer: Peer, args: NoArguments, caller: Caller | None) -> Done:
         """{} -> (): the caller's token is gone. Raises Denied for one that no login has made."""
         row = self._rights.token(caller or Caller())
         if row.accessor == ANONYMOUS:
@@ -138,7 +141,7 @@ class Logins:
 
     # -- over a browser (OpenID Connect Core 1.0, 3.1, with RFC 7636) -----------------------------------------------
 
-    async def oidc_url(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def oidc_url(self, peer: Peer, args: OidcStart, caller: Caller | None) -> str:
         """{method, redirect, nonce, meta?} -> the address that the browser goes to. Raises Denied, BadRequest."""
         method = self._method(args, "oidc")
         settings = read_settings(method.type, method.config or {})
@@ -167,7 +170,7 @@ class Logins:
         at = str(provider.get("authorization_endpoint", ""))
         return f"{at}{'&' if '?' in at else '?'}{urlencode(asked)}"
 
-    async def oidc_callback(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def oidc_callback(self, peer: Peer, args: OidcCallback, caller: Caller | None) -> NewToken:
         """{method, state, code, nonce} -> as `login`. Raises Denied."""
         from cryptography.fernet import InvalidToken
 
@@ -198,7 +201,7 @@ class Logins:
 
     # -- what both have -------------------------------------------------------------------------------------------
 
-    def _method(self, args: dict[str, Any], type_: str) -> MethodRow:
+    def _method(self, args: Arguments, type_: str) -> MethodRow:
         found = self._node.store.tables.methods.get(_text(args, "method", 128))
         if found is None:
             raise Denied("ACL not found: there is no such auth method")
@@ -206,7 +209,7 @@ class Logins:
             raise BadRequest(f"auth method {found.name} is of type {found.type}, not {type_}")
         return found
 
-    async def _claims(self, method: MethodRow, ask: Callable[..., Any], *args: Any) -> Any:
+    async def _claims(self, method: MethodRow, ask: Callable[..., T], *args: object) -> T:
         """Call `ask(*args, deadline)` in a thread. A provider that does not respond delays only its own method."""
         deadline = time.monotonic() + PROVIDER_S
         turns = self._turns.setdefault(method.name, asyncio.Semaphore(THREADS // 2))
@@ -238,12 +241,12 @@ class Logins:
         finally:
             self._waiting[method.name] -= 1
 
-    async def _aside(self, ask: Callable[..., Any], *args: Any) -> Any:
+    async def _aside(self, ask: Callable[..., T], *args: object) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._threads, ask, *args)
 
     async def _token(
-        self, method: MethodRow, settings: Settings, claims: dict[str, Any], meta: Any, userinfo_error: str = ""
-    ) -> Any:
+        self, method: MethodRow, settings: Settings, claims: dict[str, Any], meta: object, userinfo_error: str = ""
+    ) -> NewToken:
         try:
             mapped = attributes(settings, claims)
         except NotBelieved as e:
@@ -376,7 +379,7 @@ def _digest(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()
 
 
-def _checked(meta: Any) -> dict[str, str]:
+def _checked(meta: object) -> dict[str, str]:
     if not isinstance(meta, dict) or len(meta) > META_MAX:
         raise BadRequest(f"Meta must be a map of at most {META_MAX} strings")
     if not all(isinstance(one, str) and len(one) <= 256 for pair in meta.items() for one in pair):
@@ -384,7 +387,7 @@ def _checked(meta: Any) -> dict[str, str]:
     return meta
 
 
-def _text(args: dict[str, Any], name: str, chars_max: int) -> str:
+def _text(args: Arguments, name: str, chars_max: int) -> str:
     value = args.get(name, "")
     if not isinstance(value, str) or len(value) > chars_max:
         raise BadRequest(f"{name} must be a string of at most {chars_max} characters")

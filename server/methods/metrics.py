@@ -91,7 +91,7 @@ def _of_ca(active: RootRow, now_ms: int) -> dict[str, float]:
     return found
 
 
-def _of_servers(autopilot: Autopilot) -> dict[str, Any]:
+def _of_servers(autopilot: Autopilot) -> dict[str, object]:
     try:
         found = autopilot.health()
     except NoLeader:

@@ -5,26 +5,22 @@ The private key never reaches a server: the CLI generates it, and sends the publ
 
 from __future__ import annotations
 
-from typing import Any
-
 from rostra.acl.authorizer import Authorizer
 from rostra.runtime.log import get
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import MethodHandler
+from rostra.server.rpc.method import Arguments, handle, method_table, operator_read
 from rostra.server.state.recovery_key import SetRecoveryKey
 from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied
+from rostra.wire.methods import NoArguments
+from rostra.wire.methods.backup import RECOVERY_KEY_SET, RECOVERY_KEY_STATUS, NewRecoveryKey, RecoveryKeyStatus
 
 log = get("server")
 
 
-def _may_read(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
-    return can.operator_read()
-
-
-def _may_set(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+def _may_set(can: Authorizer, tables: Tables, args: Arguments) -> bool:
     """With a snapshot, the key reveals every secret of the cluster."""
     return can.operator_write() and can.acl_write()
 
@@ -32,12 +28,12 @@ def _may_set(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
 class RecoveryKeys:
     def __init__(self, node: ServerNode) -> None:
         self._node = node
-        self.table = {
-            "recovery-key.status": MethodHandler(self.status, _may_read),
-            "recovery-key.set": MethodHandler(self.set, _may_set),
-        }
+        self.table = method_table(
+            handle(RECOVERY_KEY_STATUS, self.status, operator_read),
+            handle(RECOVERY_KEY_SET, self.set, _may_set),
+        )
 
-    async def status(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def status(self, peer: Peer, args: NoArguments, caller: Caller | None) -> RecoveryKeyStatus:
         """{} -> {cluster_id, id, created_ms}. `id` is "" if the cluster has no recovery key."""
         node = self._node
         await node.barrier("default")
@@ -45,7 +41,7 @@ class RecoveryKeys:
         key_id, created_ms = (row.id, row.created_ms) if row is not None else ("", 0)
         return {"cluster_id": node.store.cluster_id, "id": key_id, "created_ms": created_ms}
 
-    async def set(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def set(self, peer: Peer, args: NewRecoveryKey, caller: Caller | None) -> RecoveryKeyStatus:
         """{public_key, replaces} -> as `status`. Raises Denied, BadRequest, Conflict."""
         from rostra.runtime.recovery_key import encrypt, key_id
 

@@ -10,7 +10,6 @@ import time
 import uuid
 from collections.abc import Sequence
 from contextlib import nullcontext, suppress
-from typing import Any
 
 from rostra import __version__
 from rostra.acl.authorizer import Authorizer
@@ -23,7 +22,7 @@ from rostra.server.backup.recovery_data import with_recovery_data
 from rostra.server.ca.seal_keys import SealKeys
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import MethodHandler
+from rostra.server.rpc.method import Arguments, handle_stream, method_table
 from rostra.server.state.acl import TOKEN_KEY
 from rostra.server.state.authority import SetAuthority, signing_key_name
 from rostra.server.state.config_entry import find_entry
@@ -35,6 +34,8 @@ from rostra.wire.archive import STATE_BYTES_MAX
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, RostraError, TooLarge
 from rostra.wire.frames import pack
+from rostra.wire.methods.backup import SNAPSHOT_RESTORE, SNAPSHOT_SAVE, RestoreRequest, SaveRequest
+from rostra.wire.methods.status import SERVER_LOG, SERVER_TELEMETRY, LogLevel, LogSettings
 from rostra.wire.rpc import ServedBytes
 from rostra.wire.scheduler import get_scheduler
 
@@ -44,12 +45,12 @@ log = get("server")
 COPIES_APART = 20
 
 
-def _acl_write(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+def _acl_write(can: Authorizer, tables: Tables, args: Arguments) -> bool:
     """The state has all tokens: whoever puts another in its place may do everything."""
     return can.acl_write()
 
 
-def _is_exported(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+def _is_exported(can: Authorizer, tables: Tables, args: Arguments) -> bool:
     """Whoever wrote the entry has allowed it, so the agent needs no token."""
     entry = find_entry(tables, OF_ALL) or {}
     return can.mesh_write() or bool(entry.get("Logs" if args.get("level") else "Tracing", {}).get("Enabled"))
@@ -62,18 +63,18 @@ class Streams:
         """`secrets`: the cluster's, under which private keys go into snapshots."""
         self._node, self._keys, self._secrets = node, keys, secrets
         self._may_copy = asyncio.Semaphore()
-        self.table: dict[str, MethodHandler] = {
-            "server.log": MethodHandler(self.follow_log, self._agent_read, streams=True),
-            "server.telemetry": MethodHandler(self.follow_telemetry, _is_exported, streams=True),
+        self.table = method_table(
+            handle_stream(SERVER_LOG, self.follow_log, self._agent_read),
+            handle_stream(SERVER_TELEMETRY, self.follow_telemetry, _is_exported),
             # Whoever reads all reads every key, and whoever replaces all writes them.
-            "snapshot.save": MethodHandler(self.save, _acl_write, streams=True),
-            "snapshot.restore": MethodHandler(self.restore, _acl_write, streams=True),
-        }
+            handle_stream(SNAPSHOT_SAVE, self.save, _acl_write),
+            handle_stream(SNAPSHOT_RESTORE, self.restore, _acl_write),
+        )
 
-    def _agent_read(self, can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+    def _agent_read(self, can: Authorizer, tables: Tables, args: Arguments) -> bool:
         return can.agent_read(self._node.name)
 
-    async def follow_log(self, peer: Peer, args: dict[str, Any], caller: Caller | None, stream: ServedBytes) -> Any:
+    async def follow_log(self, peer: Peer, args: LogSettings, caller: Caller | None, stream: ServedBytes) -> None:
         """{level, as_json}: this process's lines, until the agent has enough of them."""
         if not peer.local:
             raise Denied("only the agent on a server's host may read its process log")
@@ -81,9 +82,7 @@ class Streams:
             while True:
                 await stream.send_bytes(await lines.take())
 
-    async def follow_telemetry(
-        self, peer: Peer, args: dict[str, Any], caller: Caller | None, stream: ServedBytes
-    ) -> Any:
+    async def follow_telemetry(self, peer: Peer, args: LogLevel, caller: Caller | None, stream: ServedBytes) -> None:
         """{level}: the lines of `node/spans.py`, and with a level those of the log, as JSON."""
         if not peer.local:
             raise Denied("only the agent on a server's host may read its telemetry")
@@ -95,7 +94,7 @@ class Streams:
             finally:
                 self._node.spans.listeners.remove(lines.add)
 
-    async def save(self, peer: Peer, args: dict[str, Any], caller: Caller | None, stream: ServedBytes) -> Any:
+    async def save(self, peer: Peer, args: SaveRequest, caller: Caller | None, stream: ServedBytes) -> None:
         """{mode} -> a map about the state, and then all that users have in it, at one index."""
         node = self._node
         await node.barrier(str(args["mode"]))
@@ -144,7 +143,7 @@ class Streams:
             private[name] = private.get(name, []) + own
         return await with_recovery_data(public, private)
 
-    async def restore(self, peer: Peer, args: dict[str, Any], caller: Caller | None, stream: ServedBytes) -> Any:
+    async def restore(self, peer: Peer, args: RestoreRequest, caller: Caller | None, stream: ServedBytes) -> int:
         """{level, cluster_id, keep} and what `save` gave behind its map -> the index at which it is the state.
 
         Until the last entry nothing is replaced.

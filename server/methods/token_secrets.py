@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import secrets
 from contextlib import suppress
-from typing import Any
 
 from rostra.acl.authorizer import Authorizer
 from rostra.runtime.log import RateLimited, get
@@ -22,11 +21,13 @@ from rostra.server.ca.seal_keys import SealKeys
 from rostra.server.ca.sealing import seal, unseal
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import MethodHandler
+from rostra.server.rpc.method import Arguments, acl_read, handle, method_table
 from rostra.server.state.acl import SECRETS_AT_ONCE_MAX, TOKEN_KEY, AddTokenKey, EraseTokenSecrets, TokenKeyRow
 from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, NoLeader, RostraError
+from rostra.wire.methods import NoArguments
+from rostra.wire.methods.acl import ACL_SEALS_SECRETS, ACL_SECRETS, Accessors
 
 log = get("acl")
 
@@ -36,12 +37,8 @@ WARN_AGAIN_S = 3600.0
 SECRETS_PER_TURN = 50
 
 
-def _acl_write(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+def _acl_write(can: Authorizer, tables: Tables, args: Arguments) -> bool:
     return can.acl_write()
-
-
-def _acl_read(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
-    return can.acl_read()
 
 
 class TokenSecrets:
@@ -53,10 +50,10 @@ class TokenSecrets:
         self._is_outvoted = False  # when last asked, another server's setting was "hashed"
         self._settling = asyncio.Lock()
         self._warnings = RateLimited(log, WARN_AGAIN_S)
-        self.table = {
-            "acl.secrets": MethodHandler(self._reveal, _acl_write),
-            "acl.seals-secrets": MethodHandler(self._setting, _acl_read),
-        }
+        self.table = method_table(
+            handle(ACL_SECRETS, self._reveal, _acl_write),
+            handle(ACL_SEALS_SECRETS, self._setting, acl_read),
+        )
 
     def seal(self, accessor: str, secret: str) -> str:
         """Return what the leader logs of a token's secret besides its hash: "" if the cluster does not seal secrets.
@@ -123,7 +120,7 @@ class TokenSecrets:
     async def _others_agree(self, *, needs_all: bool) -> bool:
         """Whether the other servers have this one's setting. `needs_all`: one that does not respond counts as no."""
         members = self._node.raft.members if self._node.raft else ()
-        said = await self._keys.ask_others("acl.seals-secrets", {})
+        said = await self._keys.ask_others(ACL_SEALS_SECRETS, {})
         others = [one for one in members if one.id != self._node.node_id and (needs_all or one.id in said)]
         if names := [one.name for one in others if said.get(one.id) != self._wants_sealed]:
             self._warnings.warn(
@@ -140,11 +137,11 @@ class TokenSecrets:
             row: Secret(key.encode()) for row in rows if (key := found.get(TOKEN_KEY + row.id))
         }
 
-    async def _setting(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def _setting(self, peer: Peer, args: NoArguments, caller: Caller | None) -> bool:
         """{} -> whether this server's setting is "sealed"."""
         return self._wants_sealed
 
-    async def _reveal(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def _reveal(self, peer: Peer, args: Accessors, caller: Caller | None) -> dict[str, str] | None:
         """{accessors} -> {accessor: secret} of those that can be shown; None if the cluster does not seal secrets."""
         accessors, node = args["accessors"], self._node
         if len(accessors) > SECRETS_AT_ONCE_MAX:

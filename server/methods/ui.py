@@ -5,28 +5,37 @@ from __future__ import annotations
 import asyncio
 import shutil
 import ssl
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import TypeVar
 
 from rostra.acl.authorizer import Authorizer
 from rostra.runtime.tls.contexts import peer_key_hash
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import MethodHandler, operator_read
+from rostra.server.rpc.method import (
+    checked_by_handler,
+    handle,
+    handle_stream,
+    method_table,
+    operator_read,
+)
 from rostra.server.state.catalog import mesh_destination
-from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import BadRequest, Conflict, NotFound, RostraError
 from rostra.wire.frames import pack
+from rostra.wire.methods import Done, NoArguments, RowFields
+from rostra.wire.methods.members import NodeName
+from rostra.wire.methods.status import UI_CERTIFICATE, UI_CHANGES, UI_DISKS, UI_SERVICES, DisksRequest, SummaryRequest
 from rostra.wire.rpc import RpcClient, ServedBytes
 from rostra.wire.scheduler import get_scheduler
 
+T = TypeVar("T")
 HOUR_MS = 3_600_000
 CHANGES_MAX = 200
 ASK_S, DIALS_MAX = 2.0, 4
@@ -43,11 +52,6 @@ class _Service:
     tags: tuple[str, ...] = ()
 
 
-def _row_by_row(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
-    """The answer leaves out what the caller may not see."""
-    return True
-
-
 class Glance:
     def __init__(
         self,
@@ -58,14 +62,14 @@ class Glance:
     ) -> None:
         self._node, self._directory, self._others = node, directory, others
         self._identity, self._dialling = identity, asyncio.Semaphore(DIALS_MAX)
-        self.table = {
-            "glance.certificate": MethodHandler(self.certificate, operator_read),
-            "glance.changes": MethodHandler(self.changes, _row_by_row),
-            "glance.services": MethodHandler(self.services, _row_by_row, streams=True),
-            "glance.disks": MethodHandler(self.disks, operator_read),
-        }
+        self.table = method_table(
+            handle(UI_CERTIFICATE, self.certificate, operator_read),
+            handle(UI_CHANGES, self.changes, checked_by_handler),
+            handle_stream(UI_SERVICES, self.services, checked_by_handler),
+            handle(UI_DISKS, self.disks, operator_read),
+        )
 
-    async def services(self, peer: Peer, args: dict[str, Any], caller: Caller | None, stream: ServedBytes) -> Any:
+    async def services(self, peer: Peer, args: SummaryRequest, caller: Caller | None, stream: ServedBytes) -> Done:
         """{totals?} -> packed lists of (name, health, instances, passing, mesh, tags); or one of four sums."""
         totals = [0, 0, 0, 0]
         found = await self._summaries(self._node.can(caller), has_tags=not args.get("totals"))
@@ -109,30 +113,30 @@ class Glance:
                         one.tags = tuple(sorted({*one.tags, *row.tags[:TAGS_MAX]}))[:TAGS_MAX]
         return found
 
-    async def _in_slices(self, given: Iterable[Any]) -> AsyncIterator[list[Any]]:
+    async def _in_slices(self, given: Iterable[T]) -> AsyncIterator[list[T]]:
         items = list(given)
         for at in range(0, len(items), _AT_ONCE):
             await get_scheduler().wait_turn()
             yield items[at : at + _AT_ONCE]
 
-    async def changes(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def changes(self, peer: Peer, args: NoArguments, caller: Caller | None) -> Sequence[RowFields]:
         """{} -> [Change] of the last hour that the caller may see, the newest first."""
         can, since_ms = self._node.can(caller), self._node.wall_ms() - HOUR_MS
-        found: list[tuple[Any, ...]] = []
+        found: list[RowFields] = []
         async for some in self._in_slices(reversed(self._node.store.recent)):
             for change in some:
                 if len(found) < CHANGES_MAX and change.at_ms >= since_ms and change.is_visible(can):
                     found.append((change.at_ms, *(text[:_NAME_CHARS_MAX] for text in change[1:])))
         return found
 
-    async def disks(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def disks(self, peer: Peer, args: DisksRequest, caller: Caller | None) -> dict[str, tuple[int, int]]:
         """{own?} -> {server id: (bytes, free bytes)} of those that answer in time."""
-        found = {}
+        found: dict[str, tuple[int, int]] = {}
 
         async def ask(other: RpcClient) -> None:
             with suppress(RostraError, TimeoutError):
                 async with asyncio.timeout(ASK_S):
-                    found.update(await other.call("act", "glance.disks", {"own": True}))
+                    found.update(await UI_DISKS.call(other, {"own": True}))
 
         with suppress(OSError):
             usage = await asyncio.to_thread(shutil.disk_usage, self._directory)
@@ -141,7 +145,7 @@ class Glance:
             await asyncio.gather(*(ask(other) for _, other in self._others()))
         return found
 
-    async def certificate(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+    async def certificate(self, peer: Peer, args: NodeName, caller: Caller | None) -> int:
         """{node} -> when the certificate ends that it shows now, in ms. The log does not know: this server calls it."""
         if not isinstance(name := args.get("node"), str):
             raise BadRequest("the name of a node is missing")

@@ -18,6 +18,7 @@ from rostra.server.state.required_level import NEEDS
 from rostra.server.state.store import Store
 from rostra.wire.errors import Conflict
 from rostra.wire.feature_level import FIRST_LEVEL, LEVEL
+from rostra.wire.methods.raft import Feature, Features, ServerLevel
 
 log = get("level")
 
@@ -118,10 +119,10 @@ class ClusterLevel:
             f" {__version__} or a newer version on it"
         )
 
-    def describe(self) -> dict[str, Any]:
+    def describe(self) -> Features:
         """{level, wanted, servers, features: [{name, level, in_force, reason}]}: all that 0.1.0 did not have."""
         in_force = self.in_force
-        features = [
+        features: list[Feature] = [
             {
                 "name": f"{kind}.{part}" if part else kind,
                 "level": needed,
@@ -131,7 +132,7 @@ class ClusterLevel:
             for kind, parts in NEEDS.newer.items()
             for part, needed in parts.items()
         ]
-        servers = [server._asdict() for server in self.announced()]
+        servers = [ServerLevel(name=one.name, version=one.version, level=one.level) for one in self.announced()]
         return {"level": in_force, "wanted": LEVEL, "servers": servers, "features": features}
 
 

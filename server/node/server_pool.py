@@ -22,6 +22,7 @@ from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import Denied, NoLeader, RostraError
 from rostra.wire.feature_level import level_in, version_in
 from rostra.wire.frames import PEER_FRAME_BYTES_MAX, pack, unpack
+from rostra.wire.methods.status import PING
 from rostra.wire.rpc import RpcClient, check_hello, hello
 
 log = get("peers")
@@ -216,7 +217,7 @@ class Peers:
         try:
             while client.open:
                 async with asyncio.timeout(PING_TIMEOUT_S):
-                    await client.call("act", "ping", {})
+                    await PING.call(client, {})
                 await asyncio.sleep(PING_EVERY_S)
         except TimeoutError:
             log.warn("server does not respond; closing the connection", server=member.name)

@@ -16,6 +16,7 @@ from rostra.server.state.coordinate import CoordinateRow
 from rostra.wire.caller import Caller, read_caller
 from rostra.wire.coordinate import DIMENSIONS
 from rostra.wire.errors import BadRequest
+from rostra.wire.methods.members import NodeCoordinate
 
 _HOST_NAME = re.compile(r"[A-Za-z0-9_.-]{1,253}")
 
@@ -72,7 +73,7 @@ def caller_of_peer(caller: Sequence[Any]) -> Caller | None:
     return None if not caller or caller[0] is None else read_caller(caller[0])
 
 
-def coordinate_in(args: dict[str, Any]) -> CoordinateRow:
+def coordinate_in(args: NodeCoordinate) -> CoordinateRow:
     """Raises BadRequest for what lies in no space, and KeyError where a field is missing."""
     node, vec = args["node"], args["vec"]
     numbers = (*vec, args["error"], args["adjustment"], args["height"])

@@ -17,6 +17,7 @@ from rostra.server.rpc.arguments import Peer
 from rostra.wire.caller import Caller
 from rostra.wire.errors import RostraError
 from rostra.wire.frames import pack
+from rostra.wire.methods import NoArguments
 from rostra.wire.rpc import ServedBytes
 from rostra.wire.scheduler import get_scheduler
 
@@ -33,7 +34,7 @@ class Hosts:
         self._awaited: dict[tuple[str, int], asyncio.Future[Any]] = {}
         self._numbers = itertools.count(secrets.randbits(48))  # an answer may be for another server, or life
 
-    async def hold(self, peer: Peer, args: dict[str, Any], caller: Caller | None, stream: ServedBytes) -> Any:
+    async def hold(self, peer: Peer, args: NoArguments, caller: Caller | None, stream: ServedBytes) -> None:
         """The act of the stream. Each chunk is [number, *question], until the agent goes."""
         own = self.streams[peer.name] = peer, stream
         try:

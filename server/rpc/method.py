@@ -1,42 +1,88 @@
-"""The declaration of an RPC method, and the permission and argument checks that several methods share."""
+"""Registration of handlers for the RPC methods of `wire/methods/`, and the checks that several handlers share.
+
+A handler returns the reply or raises RostraError. LookupError, TypeError and ValueError mean malformed arguments.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
-from typing import Any
 
 from rostra.acl.authorizer import Authorizer
+from rostra.server.rpc.arguments import Peer
 from rostra.server.state.tables import Tables
+from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest
+from rostra.wire.methods import Method, Reply, Request, StreamMethod
+from rostra.wire.rpc import ServedBytes
+
+#: A request as it arrived, not yet validated.
+Arguments = Mapping[str, object]
+Authorize = Callable[[Authorizer, Tables, Arguments], bool]
 
 
 @dataclass(frozen=True, slots=True)
 class MethodHandler:
-    """An RPC method: `run(peer, arguments, caller)` handles it, and `may(can, tables, arguments)` authorizes it.
+    """A registered RPC method: `may` authorizes a request, and `run` serves it. Create one with `handle`."""
 
-    With `streams`, agents ask for it by the verb `stream`, and `run` gets the `ServedBytes` as well.
-    """
-
-    run: Callable[..., Awaitable[Any]]
-    may: Callable[[Authorizer, Tables, dict[str, Any]], bool]
+    run: Callable[..., Awaitable[object]]
+    may: Authorize
     streams: bool = False
 
 
-def by_its_key(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+def handle(
+    method: Method[Request, Reply], run: Callable[[Peer, Request, Caller | None], Awaitable[Reply]], may: Authorize
+) -> tuple[str, MethodHandler]:
+    """Return an entry for `method_table`. mypy checks the signature of `run` against the method's declaration."""
+    return method, MethodHandler(run, may)
+
+
+def handle_stream(
+    method: StreamMethod[Request, Reply],
+    run: Callable[[Peer, Request, Caller | None, ServedBytes], Awaitable[Reply]],
+    may: Authorize,
+) -> tuple[str, MethodHandler]:
+    """Return an entry for `method_table` whose handler also gets a byte stream."""
+    return method, MethodHandler(run, may, streams=True)
+
+
+def method_table(*entries: tuple[str, MethodHandler]) -> dict[str, MethodHandler]:
+    """Index handlers by wire name. `server/run.py` merges all tables for the endpoint."""
+    return dict(entries)
+
+
+def anyone(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+    """Require no permission: the reply is public, or concerns only the credential that the caller presents."""
+    return True
+
+
+def checked_by_handler(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+    """Leave authorization to the handler, which typically filters its reply by the caller's permissions."""
+    return True
+
+
+def acl_read(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+    return can.acl_read()
+
+
+def acl_write(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+    return can.acl_write()
+
+
+def by_its_key(can: Authorizer, tables: Tables, args: Arguments) -> bool:
     """Require no token: TLS has proved the calling node's key, and the handler checks which node it is."""
     return True
 
 
-def operator_read(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+def operator_read(can: Authorizer, tables: Tables, args: Arguments) -> bool:
     return can.operator_read()
 
 
-def operator_write(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+def operator_write(can: Authorizer, tables: Tables, args: Arguments) -> bool:
     return can.operator_write()
 
 
-def text_in(args: dict[str, Any], name: str, chars_max: int) -> str:
+def text_in(args: Arguments, name: str, chars_max: int) -> str:
     """Return a required, non-empty string argument. Raises BadRequest, or KeyError if it is missing."""
     value = args[name]
     if type(value) is not str or not value:

@@ -1,7 +1,7 @@
 """RPC methods of the mesh CA, the cluster CA and the keys that seal their secrets."""
 
 from collections.abc import Mapping, Sequence
-from typing import NotRequired, Required, TypedDict
+from typing import NotRequired, TypedDict
 
 from rostra.wire.methods import Done, Method, NoArguments
 
@@ -31,7 +31,7 @@ CA_STATUS = Method[CaStatusRequest, CaHealth]("ca.status")
 
 
 class CaChange(TypedDict, total=False):
-    force: Required[Sequence[str]]  # nodes that a rotation does not wait for
+    force: Sequence[str]  # nodes that a rotation does not wait for; always sent
     with_warnings: bool  # without it, as from older agents, the reply is only `is_rotating`
     config: Mapping[str, object]  # for CA_CONFIGURE
     step: str  # for CA_ROTATE

@@ -17,8 +17,8 @@ AllConnections = TypedDict("AllConnections", {"hosts": Sequence[tuple[str, bytes
 ConnectionsByNode = dict[str, tuple[bytes, bytes | None]]
 #: List the matching connections of all hosts or, if `ends`, close them.
 CONNECTIONS_GATHER = Method[ConnectionsQuery, AllConnections]("connections.gather")
-#: The same method as a server calls it: the reply covers only the agents of the called server.
-CONNECTIONS_OF_SERVER = Method[ConnectionsQuery, ConnectionsByNode](CONNECTIONS_GATHER)
+#: The same method as servers see it: a calling server gets the connections of the called server's agents, by node.
+CONNECTIONS_OF_SERVER = Method[ConnectionsQuery, AllConnections | ConnectionsByNode](CONNECTIONS_GATHER)
 
 FlowBlocks = TypedDict("FlowBlocks", {"blocks": Sequence[bytes], "is_partial": bool})
 

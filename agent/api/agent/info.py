@@ -31,6 +31,7 @@ from rostra.server.state.rows import MemberRow, read_row
 from rostra.wire.address import host_port
 from rostra.wire.durations import SECOND, format_duration
 from rostra.wire.errors import RostraError
+from rostra.wire.methods.status import STATUS_LEADER
 
 Json = dict[str, Any]
 
@@ -47,7 +48,7 @@ async def self_(request: Request, agent: Agent) -> Response:
     known, places, leader, server_process = await asyncio.gather(
         _rows(agent, Members()),
         _rows(agent, Coordinates()),
-        ask_servers(agent, "status.leader", ""),
+        ask_servers(agent, STATUS_LEADER, ""),
         server_stats(agent),
     )
     members = {str(name): read_row(MemberRow, row) for name, row in known.items()}

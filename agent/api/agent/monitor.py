@@ -15,6 +15,7 @@ from rostra.runtime.log_lines import LogLines, follow_log
 from rostra.runtime.tasks import Tasks
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied
+from rostra.wire.methods.status import SERVER_LOG
 
 log = get("monitor")
 
@@ -48,7 +49,7 @@ async def _lines(agent: Agent, level: str, as_json: bool, caller: Caller) -> Asy
 async def _follow_server_process(agent: Agent, level: str, as_json: bool, caller: Caller, lines: LogLines) -> None:
     begun = b""  # of a line: its end comes with the next piece, and lines of the agent perhaps before that
     try:
-        async for data in agent.servers.download("server.log", {"level": level, "as_json": as_json}, caller=caller):
+        async for data in agent.servers.download(SERVER_LOG, {"level": level, "as_json": as_json}, caller=caller):
             whole, newline, begun = (begun + data).rpartition(b"\n")
             if newline:
                 lines.add(whole + newline)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from typing import Any
 
 from rostra.agent.api.config_entry import WARNINGS_HEADER
 from rostra.agent.context import Agent
@@ -13,6 +12,8 @@ from rostra.agent.http.parameters import parameters, read_body
 from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.mesh.fields import Table
+from rostra.wire.methods import Method
+from rostra.wire.methods.ca import CA_CONFIGURE, CA_CSR, CA_IMPORT, CA_ROTATE, CA_STATUS, CaChange, CaChanged
 
 #: A server may have to make RSA keys, and to ask a provider.
 CHANGE_S = 55.0
@@ -25,7 +26,7 @@ async def status(request: Request, agent: Agent) -> Response:
 
     Better: Consul does not track which nodes have a root.
     """
-    return json_response(await agent.servers.call("ca.status", {}, caller=request.caller))
+    return json_response(await agent.servers.call(CA_STATUS, {}, caller=request.caller))
 
 
 async def health(request: Request, agent: Agent) -> Response:
@@ -33,7 +34,7 @@ async def health(request: Request, agent: Agent) -> Response:
 
     The status is 429 when the root or intermediate has half of its lifetime left, and 503 at a tenth.
     """
-    found = await agent.servers.call("ca.status", {"only_health": True}, caller=request.caller)
+    found = await agent.servers.call(CA_STATUS, {"only_health": True}, caller=request.caller)
     return Response(
         _STATUSES[found["Health"]],
         "\n".join((found["Health"], *found["Alarms"])).encode(),
@@ -46,28 +47,30 @@ async def configure(request: Request, agent: Agent) -> Response:
 
     Better: the new root is tested first, and is used only when all proxies trust it.
     """
-    return await _change(request, agent, "ca.configure", config=request.json_object())
+    return await _change(request, agent, CA_CONFIGURE, {"config": request.json_object()})
 
 
 async def rotate(request: Request, agent: Agent) -> Response:
     """Starts a root rotation, which then continues automatically, or performs another `step` of it."""
-    return await _change(request, agent, "ca.rotate", step=request.query.get("step", "begin"))
+    return await _change(request, agent, CA_ROTATE, {"step": request.query.get("step", "begin")})
 
 
 async def make_request(request: Request, agent: Agent) -> Response:
     """Creates a certificate signing request for an intermediate, to be signed by an external root."""
-    return json_response({"CSR": await agent.servers.call("ca.request", {}, caller=request.caller, timeout_s=CHANGE_S)})
+    return json_response({"CSR": await agent.servers.call(CA_CSR, {}, caller=request.caller, timeout_s=CHANGE_S)})
 
 
 async def take_chain(request: Request, agent: Agent) -> Response:
     """Installs the `Chain` from an externally signed intermediate up to its root. A new root starts a rotation."""
-    return await _change(request, agent, "ca.import", chain_pem=read_body(request, _CHAIN)["chain"])
+    return await _change(request, agent, CA_IMPORT, {"chain_pem": read_body(request, _CHAIN)["chain"]})
 
 
-async def _change(request: Request, agent: Agent, kind: str, **args: Any) -> Response:
+async def _change(
+    request: Request, agent: Agent, method: Method[CaChange, CaChanged | bool], args: CaChange
+) -> Response:
     args |= {"force": request.query.all("force"), "with_warnings": True}
-    outcome = await agent.servers.call(kind, args, caller=request.caller, timeout_s=CHANGE_S, once=True)
-    if type(outcome) is not dict:  # from an older server
+    outcome = await agent.servers.call(method, args, caller=request.caller, timeout_s=CHANGE_S, once=True)
+    if not isinstance(outcome, dict):  # from an older server
         outcome = {"is_rotating": outcome, "warnings": ()}
     headers = {"X-Rostra-Rotation": "begun"} if outcome["is_rotating"] else {}
     if outcome["warnings"]:

@@ -15,6 +15,7 @@ from rostra.agent.proxies.connections import COLUMNS, Host, ask_proxies, read_ho
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.connect_proxy.snapshot import NAME_CHARS_MAX
 from rostra.wire.errors import BadRequest, Denied
+from rostra.wire.methods.mesh import CONNECTIONS_GATHER, ConnectionsQuery
 
 GATHER_S = 30.0
 _May = Callable[[str], bool]
@@ -57,11 +58,9 @@ async def _ask(request: Request, agent: Agent, may: _May, *, ends: bool) -> Resp
 async def _of_all_hosts(
     request: Request, agent: Agent, source: str, destination: str, node: str, ends: bool
 ) -> tuple[_Hosts, bool]:
-    args = {"source": source, "destination": destination, "node": node, "ends": ends}
+    args: ConnectionsQuery = {"source": source, "destination": destination, "node": node, "ends": ends}
     try:
-        told = await agent.servers.call(
-            "connections.gather", args, caller=request.caller, timeout_s=GATHER_S, once=ends
-        )
+        told = await agent.servers.call(CONNECTIONS_GATHER, args, caller=request.caller, timeout_s=GATHER_S, once=ends)
     except BadRequest:  # the question was right
         raise BadRequest(
             "this agent's server is too old to query all hosts: upgrade it, or query each host with ?local"

@@ -19,6 +19,7 @@ from rostra.agent.registration.proxy_choice import service_of
 from rostra.mesh.fields import Json
 from rostra.mesh.rollout import BOUNDS_MS, CAUSES
 from rostra.wire.errors import BadRequest, NotFound
+from rostra.wire.methods.mesh import CANARY_STATS
 
 _LEVELS = ("info", "warning", "error", "critical", "off", "debug", "trace")
 
@@ -71,7 +72,7 @@ async def traffic(request: Request, agent: Agent) -> Response:
     """
     service = request.require("service", "Missing service name")
     totals, callers = list[Json](), list[Json]()
-    rows = await agent.servers.call("traffic.figures", {"service": service}, caller=request.caller)
+    rows = await agent.servers.call(CANARY_STATS, {"service": service}, caller=request.caller)
     for node, subset, process, counts in rows:
         envoy, _, source = process.partition("/")
         row = {"Node": node, "Envoy": envoy, "Subset": subset}

@@ -28,6 +28,7 @@ from rostra.server.state.config_entry import ConfigEntries
 from rostra.wire.blocks import rows_in
 from rostra.wire.durations import SECOND, parse_duration
 from rostra.wire.errors import BadRequest, NotFound
+from rostra.wire.methods.mesh import FLOWS_GATHER
 
 GATHER_S = 40.0
 _TIMES = ("Time", "First", "Last", "LastDenied")
@@ -123,9 +124,7 @@ def _since_s(request: Request, usual: str) -> int:
 
 async def _of_all_hosts(request: Request, agent: Agent, question: FlowQuery) -> _Gathered:
     try:
-        told = await agent.servers.call(
-            "flows.gather", {"question": question}, caller=request.caller, timeout_s=GATHER_S
-        )
+        told = await agent.servers.call(FLOWS_GATHER, {"question": question}, caller=request.caller, timeout_s=GATHER_S)
     except BadRequest:  # the question was right
         raise BadRequest(
             "this agent's server is too old to gather flows: upgrade it, or query this host alone with ?local"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from typing import Any
 
 from rostra.agent.context import Agent
 from rostra.agent.http.parameters import parameters
@@ -11,6 +10,7 @@ from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.routing import Request, Response, Route
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest
+from rostra.wire.methods.backup import AUDIT_READ, AuditQuery
 
 LIMIT = 100
 
@@ -24,13 +24,13 @@ async def audit(request: Request, agent: Agent) -> Response:
     limit = request.query.get("limit") or str(LIMIT)
     if not limit.isdecimal() or len(limit) > 9:
         raise BadRequest(f"limit must be a number, not {limit[:32]!r}")
-    asked: dict[str, Any] = {name: request.query.get(name) for name in ("actor", "kind", "name")}
-    asked |= {"limit": int(limit), "verify": request.query.has("verify")}
+    actor, kind, name = map(request.query.get, ("actor", "kind", "name"))
+    asked = AuditQuery(actor=actor, kind=kind, name=name, limit=int(limit), verify=request.query.has("verify"))
     return Response(headers={"Content-Type": "application/x-ndjson"}, pieces=_lines(agent, asked, request.caller))
 
 
-async def _lines(agent: Agent, asked: dict[str, Any], caller: Caller) -> AsyncGenerator[bytes, None]:
-    async for piece in agent.servers.download("audit.read", asked, caller=caller):
+async def _lines(agent: Agent, asked: AuditQuery, caller: Caller) -> AsyncGenerator[bytes, None]:
+    async for piece in agent.servers.download(AUDIT_READ, asked, caller=caller):
         yield piece
 
 

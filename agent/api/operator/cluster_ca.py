@@ -7,6 +7,7 @@ from rostra.agent.http.parameters import parameters
 from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.runtime.wall_clock import show_time
+from rostra.wire.methods.ca import CLUSTER_CA_ROTATE, CLUSTER_CA_STATUS, CLUSTER_CA_TRUST_SECRET
 
 
 async def status(request: Request, agent: Agent) -> Response:
@@ -14,7 +15,7 @@ async def status(request: Request, agent: Agent) -> Response:
 
     Better: Consul's agents get their certificates from files or from the mesh CA, and Consul does not track them.
     """
-    found = await agent.servers.call("cluster-ca.status", {}, caller=request.caller)
+    found = await agent.servers.call(CLUSTER_CA_STATUS, {}, caller=request.caller)
     return json_response(
         {
             "Hash": found["ca"],
@@ -32,19 +33,19 @@ async def status(request: Request, agent: Agent) -> Response:
 
 async def rotate(request: Request, agent: Agent) -> Response:
     """Starts a rotation of the cluster CA, which then continues automatically. `GET` shows its progress."""
-    await agent.servers.call("cluster-ca.rotate", {}, caller=request.caller, once=True)
+    await agent.servers.call(CLUSTER_CA_ROTATE, {}, caller=request.caller, once=True)
     return json_response(True)
 
 
 async def drop_secret(request: Request, agent: Agent) -> Response:
     """Stops admitting nodes with `encrypt`, so that only join tokens work."""
-    await agent.servers.call("cluster-ca.trust-secret", {"trusts": False}, caller=request.caller)
+    await agent.servers.call(CLUSTER_CA_TRUST_SECRET, {"trusts": False}, caller=request.caller)
     return json_response(True)
 
 
 async def take_secret(request: Request, agent: Agent) -> Response:
     """Admits nodes with `encrypt` again."""
-    await agent.servers.call("cluster-ca.trust-secret", {"trusts": True}, caller=request.caller)
+    await agent.servers.call(CLUSTER_CA_TRUST_SECRET, {"trusts": True}, caller=request.caller)
     return json_response(True)
 
 

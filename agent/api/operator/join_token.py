@@ -17,6 +17,7 @@ from rostra.runtime.wall_clock import show_time
 from rostra.server.state.join_token import JoinTokenRow, JoinTokens, RevokeJoinToken
 from rostra.server.state.rows import read_row
 from rostra.wire.durations import MILLISECOND
+from rostra.wire.methods.members import JOIN_ATTEMPTS, JOIN_TOKEN_CREATE, JoinTokenRequest
 
 TTL_MS = 3_600_000
 _WANTED = Table(
@@ -32,9 +33,9 @@ async def create(request: Request, agent: Agent) -> Response:
     `Role` is `client` (default) or `server`. `TTL` defaults to one hour, and `Uses` to 1.
     """
     body = read_body(request, _WANTED, empty=True)
-    asked = {"role": body["role"], "node": body["node"], "uses": body["uses"]}
-    asked["ttl_ms"] = (body["ttl"] or 0) // MILLISECOND or TTL_MS
-    made = await agent.servers.call("join-token.create", asked, caller=request.caller, once=True)
+    ttl_ms = (body["ttl"] or 0) // MILLISECOND or TTL_MS
+    asked: JoinTokenRequest = {"role": body["role"], "node": body["node"], "uses": body["uses"], "ttl_ms": ttl_ms}
+    made = await agent.servers.call(JOIN_TOKEN_CREATE, asked, caller=request.caller, once=True)
     shown = {"ID": made["id"], "Token": made["token"], "ExpirationTime": show_time(made["expires_ms"] / 1000)}
     return json_response(shown)
 
@@ -65,7 +66,7 @@ async def revoke(request: Request, agent: Agent) -> Response:
 
 async def attempts(request: Request, agent: Agent) -> Response:
     """Reports the result of a node's attempts to join with a join token."""
-    found = await agent.servers.call("join.attempts", {"node": request.params["node"]}, caller=request.caller)
+    found = await agent.servers.call(JOIN_ATTEMPTS, {"node": request.params["node"]}, caller=request.caller)
     return json_response(
         [
             {

@@ -10,11 +10,12 @@ from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.runtime.wall_clock import show_time
 from rostra.server.state.revoked import RestoreKey, RevokedKeys, RevokedRow
 from rostra.server.state.rows import read_row
+from rostra.wire.methods.members import MEMBER_REVOKE
 
 
 async def revoke(request: Request, agent: Agent) -> Response:
     """Disconnects a node from all servers, removes it from the cluster, and refuses its key from now on."""
-    await agent.servers.call("member.revoke", {"name": request.params["node"]}, caller=request.caller)
+    await agent.servers.call(MEMBER_REVOKE, {"name": request.params["node"]}, caller=request.caller)
     return json_response(True)
 
 

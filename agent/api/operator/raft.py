@@ -8,7 +8,7 @@ Consul's; further ones (suffrage, servers that wait, AutoAdmitServers) stand bes
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -28,11 +28,28 @@ from rostra.server.state.operator import COUNT_MAX, MILLISECONDS_MAX, Autopilot,
 from rostra.server.state.rows import AutopilotRow, NodeRow, read_row
 from rostra.wire.durations import MILLISECOND, format_duration
 from rostra.wire.errors import BadRequest, Conflict, NoLeader, NotFound, RostraError, Timeout
+from rostra.wire.methods import Method
+from rostra.wire.methods.raft import (
+    AUTOPILOT_HEALTH,
+    FEATURE_LIST,
+    RAFT_ADD_PEER,
+    RAFT_CONFIGURATION,
+    RAFT_REMOVE_PEER,
+    RAFT_TRANSFER_LEADER,
+    RAFT_WAITING,
+    ClusterHealth,
+    RaftConfiguration,
+    RaftMember,
+    RaftServer,
+    ServerHealth,
+    ServerSelector,
+)
+from rostra.wire.methods.status import STATUS_LEADER, STATUS_PEERS
 
 #: What Consul says of servers that speak today's Raft; a text, as its clients decode it.
 RAFT_PROTOCOL = "3"
 VOTER, REPLICA = "voter", "replica"
-Members = list[dict[str, Any]]
+Members = Sequence[RaftMember]
 #: A change, and the looks at the list before and after it: all three fit into the time of a request.
 CHANGE_S, LOOK_S = 14.0, 7.5
 #: An election is over sooner; after that nobody is kept waiting for a leader who only asks who the servers are.
@@ -46,13 +63,13 @@ _DIGITS = re.compile(r"[0-9]{1,20}")
 async def leader(request: Request, agent: Agent) -> Response:
     """Returns the leader's address, or an empty string if there is no leader."""
     read_options(request, agent)
-    return json_response(await agent.servers.call("status.leader", {}, caller=request.caller) or "")
+    return json_response(await agent.servers.call(STATUS_LEADER, {}, caller=request.caller) or "")
 
 
 async def peers(request: Request, agent: Agent) -> Response:
     """Lists the addresses of the servers."""
     read_options(request, agent)
-    return json_response(list(await agent.servers.call("status.peers", {}, caller=request.caller) or ()))
+    return json_response(list(await agent.servers.call(STATUS_PEERS, {}, caller=request.caller) or ()))
 
 
 async def raft_configuration(request: Request, agent: Agent) -> Response:
@@ -67,8 +84,8 @@ async def raft_configuration(request: Request, agent: Agent) -> Response:
             raise NoLeader(
                 "No cluster leader: use ?stale for this server's last known list"
             )  # not after seconds of waiting
-    answer = await agent.servers.call("raft.configuration", {"stale": stale}, caller=request.caller)
-    waiting = () if stale else await agent.servers.call("raft.waiting", {}, caller=request.caller)
+    answer = await agent.servers.call(RAFT_CONFIGURATION, {"stale": stale}, caller=request.caller)
+    waiting = () if stale else await agent.servers.call(RAFT_WAITING, {}, caller=request.caller)
     last_index: dict[str, int] = {}  # only the leader knows them
     if not stale:
         with suppress(RostraError):
@@ -113,19 +130,19 @@ async def remove_peer(request: Request, agent: Agent) -> Response:
     answer = await _configuration(request, agent)
     members = answer["members"]
     # A name is taken for an id, as the list shows both: no node has another one's name as its id.
-    compile_filter = {row["id"] for row in members if row[name] == value or (name == "id" and row["name"] == value)}
-    if not compile_filter:
+    matching = {row["id"] for row in members if row.get(name) == value or (name == "id" and row["name"] == value)}
+    if not matching:
         there = ", ".join(f"{row['name']} ({row['address']})" for row in members)
         gone = next((r for r in answer.get("removed", ()) if value in (r["id"], r["name"], r["address"])), None)
         why = f"; autopilot removed {gone['name']} {gone['ago_s']} s ago, because it had failed" if gone else ""
         raise HttpError(500, f'{name} "{value}" was not found in the Raft configuration{why}; there are {there}')
-    args = {"address": value} if name == "address" else {"id": next(iter(compile_filter))}
+    args = {"address": value} if name == "address" else {"id": next(iter(matching))}
     await _change(
         request,
         agent,
-        "raft.remove-peer",
+        RAFT_REMOVE_PEER,
         args,
-        lambda members: compile_filter.isdisjoint(row["id"] for row in members),
+        lambda members: matching.isdisjoint(row["id"] for row in members),
     )
     return Response(200)
 
@@ -138,7 +155,7 @@ async def add_peer(request: Request, agent: Agent) -> Response:
     args = _one_of(request, "name", "id", what="the waiting server to admit")
     ((name, value),) = args.items()
     row = await _change(
-        request, agent, "raft.add-peer", args, lambda members: next((m for m in members if m[name] == value), None)
+        request, agent, RAFT_ADD_PEER, args, lambda members: next((m for m in members if m.get(name) == value), None)
     )
     return json_response({**_server(row), "Voter": row["suffrage"] == VOTER, "Suffrage": row["suffrage"]})
 
@@ -151,21 +168,25 @@ async def transfer_leader(request: Request, agent: Agent) -> Response:
         return next((m for m in members if wanted in (m["id"], m["name"]) and m["leader"]), None)
 
     try:
-        row = await _change(request, agent, "raft.transfer-leader", {"id": wanted} if wanted else {}, done)
+        row = await _change(request, agent, RAFT_TRANSFER_LEADER, {"id": wanted} if wanted else {}, done)
     except NotFound:
         try:  # the list shows names beside ids, and one is taken for the other
-            row = await _change(request, agent, "raft.transfer-leader", {"name": wanted}, done)
+            row = await _change(request, agent, RAFT_TRANSFER_LEADER, {"name": wanted}, done)
         except NotFound as e:
             raise HttpError(500, f'id "{wanted}" was not found in the Raft configuration: {e.message}') from None
     return json_response({"Success": True, "Leader": _server(row)})
 
 
 async def _change(
-    request: Request, agent: Agent, kind: str, args: dict[str, Any], done: Callable[[Members], Any]
+    request: Request,
+    agent: Agent,
+    method: Method[ServerSelector, RaftServer],
+    args: ServerSelector,
+    done: Callable[[Members], Any],
 ) -> Any:
     """The act's answer, or what `done` makes of the list of servers where that shows that it was done."""
     try:
-        return await agent.servers.call(kind, args, caller=request.caller, timeout_s=CHANGE_S, once=True)
+        return await agent.servers.call(method, args, caller=request.caller, timeout_s=CHANGE_S, once=True)
     except (NotFound, Timeout) as e:
         # The change itself may have cost the answer: the leader went, or the server that this agent speaks to.
         try:
@@ -177,12 +198,11 @@ async def _change(
         return found
 
 
-async def _configuration(request: Request, agent: Agent) -> dict[str, Any]:
+async def _configuration(request: Request, agent: Agent) -> RaftConfiguration:
     try:
-        answer = await agent.servers.call("raft.configuration", {}, caller=request.caller, timeout_s=LOOK_S)
+        return await agent.servers.call(RAFT_CONFIGURATION, {}, caller=request.caller, timeout_s=LOOK_S)
     except Timeout:
         raise NoLeader from None  # only a question: nothing was done
-    return dict(answer)
 
 
 def _one_of(request: Request, *names: str, what: str) -> dict[str, str]:
@@ -193,7 +213,7 @@ def _one_of(request: Request, *names: str, what: str) -> dict[str, str]:
     return given
 
 
-def _server(row: dict[str, Any]) -> dict[str, Any]:
+def _server(row: RaftServer) -> dict[str, Any]:
     return {"ID": row["id"], "Node": row["name"] or "(unknown)", "Address": row["address"]}
 
 
@@ -253,12 +273,12 @@ async def state(request: Request, agent: Agent) -> Response:
     return json_response(body)
 
 
-async def _health(request: Request, agent: Agent) -> Any:
+async def _health(request: Request, agent: Agent) -> ClusterHealth:
     read_options(request, agent)
-    return await agent.servers.call("autopilot.health", {}, caller=request.caller)
+    return await agent.servers.call(AUTOPILOT_HEALTH, {}, caller=request.caller)
 
 
-def _condition(row: dict[str, Any]) -> dict[str, Any]:
+def _condition(row: ServerHealth) -> dict[str, Any]:
     contact_ms = row["last_contact_ms"]
     return {
         "LastContact": "-1ns" if contact_ms is None else format_duration(contact_ms * MILLISECOND),
@@ -269,7 +289,7 @@ def _condition(row: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def _status(row: dict[str, Any]) -> str:
+def _status(row: ServerHealth) -> str:
     if row["leader"]:
         return "leader"
     return VOTER if row["suffrage"] == VOTER else "non-voter"
@@ -371,7 +391,7 @@ async def features(request: Request, agent: Agent) -> Response:
     """
     read_options(request, agent)
     try:
-        answer = await agent.servers.call("feature.list", {}, caller=request.caller)
+        answer = await agent.servers.call(FEATURE_LIST, {}, caller=request.caller)
     except BadRequest:  # it takes no arguments: the server does not know the question
         raise Conflict("this agent's server is too old for this request: upgrade the servers") from None
     return json_response(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-from typing import Any
 
 from rostra.agent.context import Agent
 from rostra.agent.definitions import types
@@ -14,13 +13,14 @@ from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.mesh.fields import Table
 from rostra.runtime.wall_clock import show_time
+from rostra.wire.methods.backup import RECOVERY_KEY_SET, RECOVERY_KEY_STATUS, NewRecoveryKey, RecoveryKeyStatus
 
 _KEY = Table(fields(types.TEXT, "public_key replaces"))
 
 
 async def status(request: Request, agent: Agent) -> Response:
     """Returns `ClusterID`, and the `ID` and `CreateTime` of the recovery key, which are empty if there is none."""
-    return _shown(await agent.servers.call("recovery-key.status", {}, caller=request.caller))
+    return _shown(await agent.servers.call(RECOVERY_KEY_STATUS, {}, caller=request.caller))
 
 
 async def set_key(request: Request, agent: Agent) -> Response:
@@ -35,11 +35,11 @@ async def set_key(request: Request, agent: Agent) -> Response:
         public_key = b""
     if len(public_key) != 32:
         raise HttpError(400, "PublicKey must be an X25519 public key: 32 bytes in base64")
-    asked = {"public_key": public_key, "replaces": body["replaces"] or ""}
-    return _shown(await agent.servers.call("recovery-key.set", asked, caller=request.caller))
+    asked: NewRecoveryKey = {"public_key": public_key, "replaces": body["replaces"] or ""}
+    return _shown(await agent.servers.call(RECOVERY_KEY_SET, asked, caller=request.caller))
 
 
-def _shown(found: dict[str, Any]) -> Response:
+def _shown(found: RecoveryKeyStatus) -> Response:
     created = show_time(found["created_ms"] / 1000) if found["id"] else ""
     return json_response({"ClusterID": found["cluster_id"], "ID": found["id"], "CreateTime": created})
 

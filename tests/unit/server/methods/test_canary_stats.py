@@ -6,14 +6,14 @@ from typing import Any
 
 import pytest
 
-from rostra.server.methods.canary_stats import KEPT_S, OF_NODE_MAX, ROWS_MAX, Figures, checked
+from rostra.server.methods.canary_stats import KEPT_S, OF_NODE_MAX, ROWS_MAX, CanaryStats, checked
 from rostra.wire.errors import BadRequest
 
 ROW = ("api", "v2", "shared", (3, 1))
 
 
 def test_a_report_counts_until_it_is_old_or_has_made_room() -> None:
-    figures = Figures()
+    figures = CanaryStats()
     figures.take("n", checked((ROW,)), 0)
     assert (figures.of("API", 1), figures.of("api", KEPT_S)) == ([("n", *ROW[1:])], [])
     for n in range(ROWS_MAX // OF_NODE_MAX + 1):
