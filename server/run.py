@@ -54,13 +54,17 @@ from rostra.server.members.rediscovery import Standing
 from rostra.server.members.roster import Roster
 from rostra.server.methods.acl import Acls, reset_index
 from rostra.server.methods.audit import Audit
-from rostra.server.methods.cluster import ClusterMethods
 from rostra.server.methods.connections import Connections
 from rostra.server.methods.flows import Flows
 from rostra.server.methods.join import Joining
 from rostra.server.methods.login import Logins
+from rostra.server.methods.members import MemberMethods
 from rostra.server.methods.metrics import measured
+from rostra.server.methods.raft import RaftMethods
 from rostra.server.methods.recovery_key import RecoveryKeys
+from rostra.server.methods.reports import ReportMethods
+from rostra.server.methods.sessions import SessionMethods
+from rostra.server.methods.status import StatusMethods
 from rostra.server.methods.streams import Streams
 from rostra.server.methods.token_secrets import TokenSecrets
 from rostra.server.methods.ui import Glance
@@ -78,6 +82,7 @@ from rostra.server.rpc.method import MethodHandler
 from rostra.server.settings import ServerSettings
 from rostra.server.state.watch_keys import hide_watch_keys
 from rostra.wire.errors import Conflict, NoLeader, RostraError
+from rostra.wire.methods.status import ListedServer
 from rostra.wire.rpc import RpcClient, hello
 
 log = logging.get("server")
@@ -225,15 +230,8 @@ class Server:
             probe=self._probing.answers,
             on_enrolled=self._leader.kick,
         )
-        self._cluster_methods = ClusterMethods(
-            node,
-            self._leader,
-            self._roster,
-            self._autopilot,
-            learn_candidates=self.learn,
-            servers=self._servers,
-            holds=lambda *node: self._endpoint.agents.holds(*node),
-            metrics=self.metrics,
+        self._member_methods = MemberMethods(
+            node, self._leader, learn_candidates=self.learn, holds=lambda *node: self._endpoint.agents.holds(*node)
         )
         self._certificates = NodeCertificates(node)
         bound = partial(bound_member, node)
@@ -265,7 +263,11 @@ class Server:
             accept_raft=self._accept_raft,
             bootstrap=self._greeted,
             handlers={
-                **self._cluster_methods.table,
+                **self._member_methods.table,
+                **RaftMethods(node, self._roster, self._autopilot).table,
+                **SessionMethods(node, self._leader).table,
+                **StatusMethods(node, self._servers, self.metrics).table,
+                **ReportMethods(node).table,
                 **self._certificates.table,
                 **joining.table,
                 **self._audit.table,
@@ -595,9 +597,11 @@ class Server:
             "serf_port": s.serf_port,
         }
 
-    def _servers(self) -> list[dict[str, Any]]:
-        told = ("id", "name", "host", "port", "key_hash", "suffrage")
-        return [{name: getattr(member, name) for name in told} for member in self._members]
+    def _servers(self) -> list[ListedServer]:
+        return [
+            ListedServer(id=m.id, name=m.name, host=m.host, port=m.port, key_hash=m.key_hash, suffrage=m.suffrage)
+            for m in self._members
+        ]
 
     def learn(self, addresses: list[str]) -> bool:
         """Servers were found there; whether more such addresses would help."""

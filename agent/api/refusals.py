@@ -26,7 +26,7 @@ async def refused_registrations(request: Request, agent: Agent) -> Response:
     rows = [(node, *row) for row in own if service.lower() in ("", row[1].lower()) and request.can.service_read(row[1])]
     with suppress(BadRequest, NoLeader, Timeout):  # older servers, or none: this agent still knows its own
         reported = await agent.servers.call(REFUSALS_LIST, {"service": service}, caller=request.caller)
-        rows += [tuple(row) for row in reported if row[0] != node]
+        rows += [row for row in reported if row[0] != node]
     return json_response([dict(zip(_FIELDS, row)) for row in sorted(rows)])
 
 

@@ -13,7 +13,7 @@ from typing import Any, Generic, Literal, Protocol, TypeVar
 from rostra.server.state.protocols import Command, Query
 from rostra.server.state.rows import WireRow
 from rostra.wire.caller import ANONYMOUS, Caller
-from rostra.wire.methods import Method, Reply, Request, StreamMethod
+from rostra.wire.methods import Method, Reply, Request, RequestOf, StreamMethod
 from rostra.wire.outcome import Outcome
 
 Key = str | tuple[str, ...]

@@ -16,7 +16,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from rostra.agent.cluster.interface import Barrier, Delta, Mode, R, ReadAnswer, Result
 from rostra.runtime.log import RateLimited, get
@@ -32,7 +32,7 @@ from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraErr
 from rostra.wire.feature_level import FIRST_LEVEL
 from rostra.wire.frames import ANSWER_FRAME_BYTES_MAX
 from rostra.wire.jitter import patience_s, respite_s, spread_s
-from rostra.wire.methods import Method, Reply, Request, StreamMethod
+from rostra.wire.methods import Method, Reply, Request, RequestOf, StreamMethod
 from rostra.wire.outcome import Outcome
 from rostra.wire.resume import Held
 from rostra.wire.rpc import CHUNK_BYTES, DONE, END, FULL, HIDES, ByteStream, Lost, RpcClient, check_hello, hello
@@ -333,11 +333,9 @@ class ServerLink:
             async for data in body:
                 for at in range(0, len(data), CHUNK_BYTES):
                     if not await stream.send(data[at : at + CHUNK_BYTES]):
-                        reply: Reply = await self._told(stream.result())  # raises the reason
-                        return reply
+                        return cast(Reply, await self._told(stream.result()))  # raises the reason
             await stream.send(b"")
-            reply = await self._told(stream.result())
-            return reply
+            return cast(Reply, await self._told(stream.result()))
         finally:
             stream.close()
 

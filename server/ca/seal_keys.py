@@ -23,7 +23,7 @@ from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import by_its_key, handle, method_table
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, Internal, NoLeader, RostraError
-from rostra.wire.methods import Done, Method, Reply, Request
+from rostra.wire.methods import Done, Method, Reply, Request, RequestOf
 from rostra.wire.methods.ca import SEAL_KEY_FETCH, SEAL_KEY_STORE, SealKey, SealKeyName
 
 DIRECTORY = "seal-keys"

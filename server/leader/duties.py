@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from rostra import CONSUL_API_VERSION
 from rostra.runtime.log import RateLimited, get
@@ -230,7 +230,7 @@ class LeaderDuties:
             unseen_ms = (now - node.session_seen.get(session.id, now)) * 1000
             ends_in_ms = max(0, round(session.ttl_ms * TTL_FACTOR - unseen_ms))
         closed_ms = round((node.lock_delays[key] - now) * 1000) if node.is_lock_delayed(key) else 0
-        return LockState(**about, ends_in_ms=ends_in_ms, closed_ms=closed_ms)  # type: ignore[typeddict-item]
+        return cast(LockState, {**about, "ends_in_ms": ends_in_ms, "closed_ms": closed_ms})
 
     async def force_leave(self, name: str, *, prune: bool) -> None:
         """Mark a node that is gone as left and take it out of the catalog; with `prune`, free its name.
@@ -405,7 +405,7 @@ class LeaderDuties:
         sent = []
         with contextlib.suppress(TimeoutError, RostraError):
             async for part in in_slices(self._sessions()):
-                report: ConnectedAgents = {  # in lists of their own: a leader of an older version reads the first ones only
+                report: ConnectedAgents = {  # separate lists, because an older leader reads only the first ones
                     "names": [name for (name, _), _ in part],
                     "keys": [key for (_, key), _ in part],
                     "ages_ms": [int(age_s * 1000) for _, age_s in part],

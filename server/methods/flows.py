@@ -126,7 +126,8 @@ class Flows:
         merged = _Merged(FlowQuery.read(args["question"]), can := self._node.can(caller))
         if peer.role == "server":
             await self._ask_hosts(merged)
-            return {**await merged.packed(), "hosts": merged.hosts}
+            own = await merged.packed()
+            return {"blocks": own["blocks"], "is_partial": own["is_partial"], "hosts": merged.hosts}
         async with self._turn():
             expected, sees_any = await self._hosts_of_the_mesh(can, merged.question)
             if sees_any:  # else anybody could make all hosts read their files
@@ -136,8 +137,10 @@ class Flows:
             named = [*filter(can.node_read, sorted(silent)[:256])]
             hides = not sees_any or not sees_all(can, merged.question) or len(named) < min(len(silent), 256)
             skews = {node: skew_ms for node, skew_ms in merged.hosts.items() if skew_ms and can.node_read(node)}
-            about: GatheredFlows = {**await merged.packed(), "hosts": skews, "hides": hides}
-            return {**about, "answered": len(merged.hosts), "silent": named, "now_ms": self._node.wall_ms()}
+            now_ms, answered = self._node.wall_ms(), len(merged.hosts)
+            return GatheredFlows(
+                **await merged.packed(), hosts=skews, answered=answered, silent=named, now_ms=now_ms, hides=hides
+            )
 
     @asynccontextmanager
     async def _turn(self) -> AsyncIterator[None]:

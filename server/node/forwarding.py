@@ -14,7 +14,7 @@ NoLeader means "not done", and Timeout means "outcome unknown".
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Protocol, TypeVar
@@ -26,6 +26,7 @@ from rostra.server.state.required_level import NEEDS
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, NoLeader, RostraError, Timeout, from_wire
 from rostra.wire.feature_level import FIRST_LEVEL
+from rostra.wire.methods import Method, Request, RequestOf
 from rostra.wire.rpc import Lost, RpcClient
 
 #: How long a request waits for a leader before it is refused (Consul's rpc_hold_timeout).
@@ -126,8 +127,8 @@ class Forwarder:
 
     async def call(
         self,
-        method: str,
-        args: Mapping[str, object],
+        method: Method[Request, T],
+        args: RequestOf[Request],
         caller: Caller | None,
         handle: Callable[[], T | Awaitable[T]],
         *,

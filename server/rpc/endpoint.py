@@ -57,6 +57,7 @@ from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import MESH_DISABLED, BadRequest, Denied, Internal, NoLeader, RostraError, TooLarge
 from rostra.wire.feature_level import LEVEL, level_in, version_in
 from rostra.wire.frames import PEER_FRAME_BYTES_MAX, RPC_FRAME_BYTES_MAX
+from rostra.wire.methods.members import NODE_JOIN
 from rostra.wire.rpc import (
     CHUNK_BYTES,
     DONE,
@@ -85,7 +86,6 @@ CONNECTIONS_OF_A_NODE_MAX = 8
 #: Streams (watches and large reads) of one connection. An agent has one for each distinct query of its host.
 STREAMS_MAX = 8192
 #: What a node asks for that shows a join token.
-JOIN_METHOD = "node.join"
 #: Of these a connection has few: an agent opens one for a person who waits for it.
 BYTE_STREAMS_MAX = 16
 #: An agent is one client of the log. Each remembered client costs every server memory, and the oldest is forgotten.
@@ -504,7 +504,7 @@ class Endpoint:
     def _handle_join(self, served: Served, request_id: int, verb: str, arguments: Sequence[Any]) -> None:
         if verb != "join":
             raise Denied("a join token can only be used to join")
-        self._call_method(served, request_id, JOIN_METHOD, {}, None)
+        self._call_method(served, request_id, NODE_JOIN, {}, None)
 
     def _handle_bootstrap(self, served: Served, request_id: int, verb: str, arguments: Sequence[Any]) -> None:
         (args,) = arguments

@@ -17,11 +17,20 @@ from rostra.agent.http.reads import answer
 from rostra.agent.http.routing import Route
 from rostra.agent.registration.local import LocalAgent
 from rostra.mesh.entries import KINDS
-from rostra.server.methods.cluster import ClusterMethods
+from rostra.server.methods.members import MemberMethods
+from rostra.server.methods.raft import RaftMethods
+from rostra.server.methods.reports import ReportMethods
+from rostra.server.methods.sessions import SessionMethods
+from rostra.server.methods.status import StatusMethods
+from rostra.wire.methods import Method
 
 _QUESTIONS = frozenset(name for name in vars(Authorizer) if not name.startswith("_"))
 _OF_KINDS = ("may_read", "may_write")
-_HANDLERS = ClusterMethods(**dict.fromkeys(inspect.signature(ClusterMethods).parameters)).table  # type: ignore[arg-type]
+_HANDLERS = {
+    name: handler
+    for cls in (MemberMethods, RaftMethods, ReportMethods, SessionMethods, StatusMethods)
+    for name, handler in cls(**dict.fromkeys(inspect.signature(cls).parameters)).table.items()
+}
 
 
 def rights_of(route: Route) -> list[str]:
@@ -36,6 +45,8 @@ def rights_of(route: Route) -> list[str]:
         seen.add(id(one))
         if isinstance(one, partial):
             waiting += [one.func, *one.args]
+        elif isinstance(one, Method) and one in _HANDLERS:
+            waiting.append(_HANDLERS[one].may)
         elif isinstance(one, type):
             waiting += [getattr(one, name, None) for name in ("allowed", "visible")]  # of a command or a query
         elif isinstance(one, FunctionType) and one.__module__.startswith("rostra."):
@@ -47,8 +58,6 @@ def rights_of(route: Route) -> list[str]:
                     asked.update({step.argval} & _QUESTIONS)
                     waiting.append(getattr(LocalAgent, step.argval, None))
                     waiting += [getattr(kind, step.argval) for kind in KINDS.values() if step.argval in _OF_KINDS]
-                elif step.opname == "LOAD_CONST" and step.argval in _HANDLERS:
-                    waiting.append(_HANDLERS[step.argval].may)
     return sorted({name.removesuffix("_all").replace("_", ":") for name in asked})
 
 

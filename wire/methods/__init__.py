@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from asyncio import Future
 from collections.abc import Callable
-from typing import Generic, Never, TypedDict, TypeVar
+from typing import Generic, Never, TypeAlias, TypedDict, TypeVar
 
 from rostra.wire.rpc import RpcClient
 
@@ -18,7 +18,7 @@ Request = TypeVar("Request")
 Reply = TypeVar("Reply")
 #: The type of a request parameter beside its method. It accepts only `Request`. The callable, which no request is,
 #: makes mypy infer `Request` from the method first, so that it can check a dict literal against that TypedDict.
-RequestOf = Request | Callable[[Request], Never]
+RequestOf: TypeAlias = Request | Callable[[Request], Never]
 
 NoArguments = TypedDict("NoArguments", {})
 #: The reply of a method that has no result.

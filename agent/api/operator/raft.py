@@ -69,7 +69,8 @@ async def leader(request: Request, agent: Agent) -> Response:
 async def peers(request: Request, agent: Agent) -> Response:
     """Lists the addresses of the servers."""
     read_options(request, agent)
-    return json_response(list(await agent.servers.call(STATUS_PEERS, {}, caller=request.caller) or ()))
+    addresses = await agent.servers.call(STATUS_PEERS, {}, caller=request.caller)
+    return json_response(list(addresses or ()))
 
 
 async def raft_configuration(request: Request, agent: Agent) -> Response:

@@ -1,0 +1,136 @@
+"""Handlers for membership: liveness reports, leaving, revocation, coordinates and join addresses."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import partial
+
+from rostra.acl.authorizer import Authorizer
+from rostra.server.ca.node_certificates import bound_member
+from rostra.server.leader.duties import LeaderDuties
+from rostra.server.node.server_node import ServerNode
+from rostra.server.rpc.arguments import Peer, coordinate_in
+from rostra.server.rpc.method import Arguments, by_its_key, handle, method_table, operator_write, text_in
+from rostra.server.state.tables import Tables
+from rostra.wire.caller import Caller
+from rostra.wire.errors import BadRequest, Denied
+from rostra.wire.methods import Done
+from rostra.wire.methods.members import (
+    COORDINATE_UPDATE,
+    IS_AGENT_CONNECTED,
+    JOIN_FOUND,
+    MEMBER_FORCE_LEAVE,
+    MEMBER_LEAVE,
+    MEMBER_RESTART,
+    MEMBER_REVOKE,
+    REPORT_AGENTS,
+    AgentKey,
+    CallingNode,
+    ConnectedAgents,
+    ForceLeave,
+    JoinAddresses,
+    MemberName,
+    NodeCoordinate,
+)
+
+REPORTED_AGENTS_MAX = 65_536
+
+
+def calling_node(node: ServerNode, peer: Peer, args: Arguments) -> CallingNode:
+    """Return the node that a request is about: an agent's own, or the one that a forwarding server names."""
+    if peer.role == "server":
+        return {"name": text_in(args, "name", 128), "key_hash": text_in(args, "key_hash", 128)}
+    member = node.store.tables.members.get(node.name) if peer.local else bound_member(node, peer)
+    if member is None:
+        raise node.forwarder.no_leader()
+    return {"name": member.name, "key_hash": member.key_hash}
+
+
+def _node_write(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+    return can.node_write(text_in(args, "node", 255))
+
+
+class MemberMethods:
+    def __init__(
+        self,
+        node: ServerNode,
+        leader: LeaderDuties,
+        *,
+        learn_candidates: Callable[[list[str]], bool],
+        holds: Callable[[str, str, float], bool],
+    ) -> None:
+        self._node, self._leader, self._learn, self._holds = node, leader, learn_candidates, holds
+        self.table = method_table(
+            handle(REPORT_AGENTS, self.report_agents, by_its_key),
+            handle(IS_AGENT_CONNECTED, self.is_agent_connected, by_its_key),
+            handle(COORDINATE_UPDATE, self.update_coordinate, _node_write),
+            handle(MEMBER_FORCE_LEAVE, self.force_leave, operator_write),
+            handle(MEMBER_LEAVE, self.leave, by_its_key),
+            handle(MEMBER_RESTART, self.restart, by_its_key),
+            handle(MEMBER_REVOKE, self.revoke, operator_write),
+            handle(JOIN_FOUND, self.join_found, by_its_key),
+        )
+
+    async def report_agents(self, peer: Peer, args: ConnectedAgents, caller: Caller | None) -> Done:
+        if peer.role != "server":
+            raise Denied("only servers may report the nodes that they are connected to")
+        names = args["names"]
+        if len(names) > REPORTED_AGENTS_MAX:
+            raise BadRequest(f"more than {REPORTED_AGENTS_MAX} names")
+        keys = args.get("keys")
+        if keys is None:  # from an older server
+            keys = ("",) * len(names)
+        if len(keys) != len(names):
+            raise BadRequest("each name needs a key")
+        ages_s = [max(0, age_ms) / 1000 for age_ms in args.get("ages_ms", (0,) * len(names))]
+        self._leader.reported(peer.node_id, has_agent=args.get("has_agent") is True, has_witnesses="ages_ms" in args)
+        self._leader.heard_ago(zip(zip(names, keys, strict=True), ages_s, strict=True), peer.node_id)
+        return ()
+
+    async def is_agent_connected(self, peer: Peer, args: AgentKey, caller: Caller | None) -> bool:
+        if peer.role != "server":
+            raise Denied("only servers may ask which nodes are connected")
+        within_s = float(args.get("within_s", math.inf))
+        return self._holds(text_in(args, "name", 128), text_in(args, "key_hash", 128), within_s)
+
+    async def update_coordinate(self, peer: Peer, args: NodeCoordinate, caller: Caller | None) -> bool:
+        locate = partial(self._leader.locate, coordinate_in(args))
+        return await self._node.forwarder.call(COORDINATE_UPDATE, args, caller, locate, timeout_s=2.0)
+
+    async def force_leave(self, peer: Peer, args: ForceLeave, caller: Caller | None) -> Done:
+        request = ForceLeave(name=text_in(args, "name", 128), prune=args["prune"] is True)
+
+        async def leave() -> Done:
+            await self._leader.force_leave(request["name"], prune=request["prune"])
+            return ()
+
+        return await self._node.forwarder.call(MEMBER_FORCE_LEAVE, request, caller, leave, timeout_s=6.0)
+
+    async def revoke(self, peer: Peer, args: MemberName, caller: Caller | None) -> Done:
+        name = text_in(args, "name", 128)
+
+        async def revoke() -> Done:
+            await self._leader.revoke(name)
+            return ()
+
+        return await self._node.forwarder.call(MEMBER_REVOKE, {"name": name}, caller, revoke, timeout_s=6.0)
+
+    async def leave(self, peer: Peer, args: CallingNode, caller: Caller | None) -> Done:
+        member = calling_node(self._node, peer, args)
+
+        async def leave() -> Done:
+            await self._leader.leave(**member)
+            return ()
+
+        return await self._node.forwarder.call(MEMBER_LEAVE, member, caller, leave, timeout_s=14.0)
+
+    async def restart(self, peer: Peer, args: CallingNode, caller: Caller | None) -> None:
+        member = calling_node(self._node, peer, args)
+        expect = partial(self._leader.expect_restart, member["key_hash"])
+        await self._node.forwarder.call(MEMBER_RESTART, member, caller, expect, timeout_s=2.0)
+
+    async def join_found(self, peer: Peer, args: JoinAddresses, caller: Caller | None) -> bool:
+        if not peer.local:
+            raise Denied("only this host's agent may set join addresses")
+        return self._learn([a for a in args["addresses"] if isinstance(a, str) and len(a) <= 300][:64])

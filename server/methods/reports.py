@@ -1,0 +1,62 @@
+"""Handlers for the reports that agents send to the leader's memory: canary stats and refused registrations."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from functools import partial
+
+from rostra.acl.authorizer import Authorizer
+from rostra.server.methods import canary_stats
+from rostra.server.methods.members import calling_node
+from rostra.server.methods.refusals import Refusals
+from rostra.server.node.server_node import ServerNode
+from rostra.server.rpc.arguments import Peer
+from rostra.server.rpc.method import Arguments, by_its_key, checked_by_handler, handle, method_table, text_in
+from rostra.server.state.tables import Tables
+from rostra.wire import refusals
+from rostra.wire.caller import Caller
+from rostra.wire.methods.mesh import (
+    CANARY_REPORT,
+    CANARY_STATS,
+    REFUSALS_LIST,
+    REFUSALS_REPORT,
+    NodeReport,
+    ServiceName,
+)
+
+
+def _service_read(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+    return can.service_read(text_in(args, "service", 255))
+
+
+class ReportMethods:
+    def __init__(self, node: ServerNode) -> None:
+        self._node, self._stats, self._refusals = node, canary_stats.CanaryStats(), Refusals()
+        self.table = method_table(
+            handle(CANARY_REPORT, self.report_stats, by_its_key),
+            handle(CANARY_STATS, self.list_stats, _service_read),
+            handle(REFUSALS_REPORT, self.report_refusals, by_its_key),
+            handle(REFUSALS_LIST, self.list_refusals, checked_by_handler),
+        )
+
+    async def report_stats(self, peer: Peer, args: NodeReport, caller: Caller | None) -> None:
+        member, rows = calling_node(self._node, peer, args), canary_stats.checked(args.get("rows"))
+        take = partial(self._stats.take, member["name"], rows, time.monotonic())
+        await self._node.forwarder.call(CANARY_REPORT, NodeReport(**member, rows=rows), caller, take, timeout_s=2.0)
+
+    async def list_stats(self, peer: Peer, args: ServiceName, caller: Caller | None) -> Sequence[canary_stats.Row]:
+        show = partial(self._stats.of, text_in(args, "service", 255), time.monotonic())
+        return await self._node.forwarder.call(CANARY_STATS, args, caller, show, timeout_s=2.0)
+
+    async def report_refusals(self, peer: Peer, args: NodeReport, caller: Caller | None) -> None:
+        member, rows = calling_node(self._node, peer, args), refusals.checked(args.get("rows"))
+        take = partial(self._refusals.take, member["name"], rows, time.monotonic())
+        await self._node.forwarder.call(REFUSALS_REPORT, NodeReport(**member, rows=rows), caller, take, timeout_s=2.0)
+
+    async def list_refusals(
+        self, peer: Peer, args: ServiceName, caller: Caller | None
+    ) -> Sequence[tuple[str, str, str, str]]:
+        service = "" if args.get("service") == "" else text_in(args, "service", refusals.TEXT_CHARS_MAX)
+        show = partial(self._refusals.listed, self._node.can(caller), service, time.monotonic())
+        return await self._node.forwarder.call(REFUSALS_LIST, args, caller, show, timeout_s=2.0)

@@ -1,0 +1,79 @@
+"""Handlers for session renewal, lock diagnostics and read-only transactions."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from rostra.acl.authorizer import Authorizer
+from rostra.server.leader.duties import LeaderDuties
+from rostra.server.node.server_node import ServerNode
+from rostra.server.rpc.arguments import Peer
+from rostra.server.rpc.method import Arguments, checked_by_handler, handle, method_table, text_in
+from rostra.server.state.tables import Tables
+from rostra.server.state.txn import Looks, denied_parts
+from rostra.wire.bounds import NAME_CHARS_MAX
+from rostra.wire.caller import Caller
+from rostra.wire.methods import RowFields
+from rostra.wire.methods.sessions import (
+    LOCK_STATE,
+    SESSION_RENEW,
+    TXN_DENIED,
+    TXN_READ,
+    LockKey,
+    LockState,
+    SessionId,
+    TxnErrors,
+    TxnParts,
+    TxnRead,
+    TxnResult,
+)
+
+
+def _session_write(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+    session = tables.sessions.get(text_in(args, "id", 255))
+    return session is None or can.session_write(session.node)
+
+
+def _lock_read(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+    """Require permission to read the key and the session that holds it."""
+    key = text_in(args, "key", NAME_CHARS_MAX)
+    row = tables.kv.get(key)
+    session = tables.sessions.get(row.session) if row is not None else None
+    return can.key_read(key) and (session is None or can.session_read(session.node))
+
+
+class SessionMethods:
+    def __init__(self, node: ServerNode, leader: LeaderDuties) -> None:
+        self._node, self._leader = node, leader
+        self.table = method_table(
+            handle(SESSION_RENEW, self.renew, _session_write),
+            handle(LOCK_STATE, self.lock_state, _lock_read),
+            handle(TXN_READ, self.txn_read, checked_by_handler),
+            handle(TXN_DENIED, self.txn_denied, checked_by_handler),
+        )
+
+    async def renew(self, peer: Peer, args: SessionId, caller: Caller | None) -> RowFields | None:
+        session_id = text_in(args, "id", 255)
+
+        def renew() -> RowFields | None:
+            row = self._leader.renew(session_id)
+            return None if row is None else tuple(row)
+
+        return await self._node.forwarder.call(SESSION_RENEW, {"id": session_id}, caller, renew, timeout_s=2.0)
+
+    async def lock_state(self, peer: Peer, args: LockKey, caller: Caller | None) -> LockState:
+        key = text_in(args, "key", NAME_CHARS_MAX)
+        describe = partial(self._leader.about_lock, key)
+        return await self._node.forwarder.call(LOCK_STATE, {"key": key}, caller, describe, timeout_s=2.0)
+
+    async def txn_read(self, peer: Peer, args: TxnRead, caller: Caller | None) -> TxnResult:
+        reads = Looks(args["parts"])
+        await self._node.barrier(args["mode"])
+        await self._node.watches.until_whole()
+        known, contact_ms = self._node.contact()
+        outcome = reads.outcome(self._node.store.tables, self._node.can(caller), self._node.who(caller))
+        return {"outcome": outcome, "known_leader": known, "last_contact_ms": contact_ms, "filtered": reads.is_filtered}
+
+    async def txn_denied(self, peer: Peer, args: TxnParts, caller: Caller | None) -> TxnErrors:
+        await self._node.barrier("default")
+        return denied_parts(args["parts"], self._node.can(caller), self._node.who(caller), self._node.store.tables)

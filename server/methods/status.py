@@ -1,0 +1,63 @@
+"""Handlers that report a server's status, list the servers, and configure the process log."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from rostra.runtime import log as logging
+from rostra.server.node.server_node import ServerNode
+from rostra.server.rpc.arguments import Peer
+from rostra.server.rpc.method import anyone, by_its_key, handle, method_table, text_in
+from rostra.wire.caller import Caller
+from rostra.wire.errors import BadRequest, Denied
+from rostra.wire.methods import Done, NoArguments
+from rostra.wire.methods.status import (
+    LIST_SERVERS,
+    LOG_CONFIGURE,
+    PING,
+    SERVER_METRICS,
+    STATUS_LEADER,
+    STATUS_PEERS,
+    ListedServer,
+    LogSettings,
+)
+
+
+class StatusMethods:
+    def __init__(
+        self, node: ServerNode, servers: Callable[[], list[ListedServer]], metrics: Callable[[], dict[str, Any]]
+    ) -> None:
+        self._node, self._servers, self._metrics = node, servers, metrics
+        self.table = method_table(
+            handle(PING, self.ping, anyone),
+            handle(STATUS_LEADER, self.leader, anyone),  # as in Consul
+            handle(STATUS_PEERS, self.peers, anyone),
+            handle(LIST_SERVERS, self.list_servers, by_its_key),
+            handle(SERVER_METRICS, self.metrics, by_its_key),
+            handle(LOG_CONFIGURE, self.configure_log, by_its_key),
+        )
+
+    async def ping(self, peer: Peer, args: NoArguments, caller: Caller | None) -> Done:
+        return ()
+
+    async def leader(self, peer: Peer, args: NoArguments, caller: Caller | None) -> str:
+        return next((f"{s['host']}:{s['port']}" for s in self._servers() if s["id"] == self._node.leader_id), "")
+
+    async def peers(self, peer: Peer, args: NoArguments, caller: Caller | None) -> list[str]:
+        return [f"{s['host']}:{s['port']}" for s in self._servers()]
+
+    async def list_servers(self, peer: Peer, args: NoArguments, caller: Caller | None) -> list[ListedServer]:
+        return [{**server, "fleet": len(self._node.store.tables.members.rows)} for server in self._servers()]
+
+    async def metrics(self, peer: Peer, args: NoArguments, caller: Caller | None) -> dict[str, Any]:
+        return self._metrics()
+
+    async def configure_log(self, peer: Peer, args: LogSettings, caller: Caller | None) -> Done:
+        if not peer.local:
+            raise Denied("only this host's agent may configure the server's logging")
+        try:
+            logging.configure(text_in(args, "level", 16), as_json=args["as_json"] is True)
+        except ValueError as e:
+            raise BadRequest(str(e)) from None
+        return ()

@@ -1,0 +1,47 @@
+"""The declared RPC methods are those that a server registers, and keep their released wire names."""
+
+from __future__ import annotations
+
+import importlib
+import pkgutil
+from pathlib import Path
+
+from rostra.wire import methods
+from rostra.wire.frames import pack
+from rostra.wire.methods import Method, StreamMethod
+from tests.support.acl_cluster import AclCluster
+
+#: Nodes of other versions call these. Add new names, but never rename or remove one.
+WIRE_NAMES = """
+    acl.check-method acl.explain acl.login acl.logout acl.oidc-callback acl.oidc-url acl.rights acl.seals-secrets
+    acl.secrets acl.token acl.who-can audit.read autopilot.health ca.bundles ca.configure ca.import ca.request
+    ca.rotate ca.status cluster-ca.rotate cluster-ca.status cluster-ca.trust-secret connect.sign connect.sign-agent
+    connections.answer connections.gather connections.orders coordinate.update feature.list flows.answer
+    flows.gather flows.questions glance.certificate glance.changes glance.disks glance.services heard
+    join-token.create join.attempts join.found lock.why log.configure member.force-leave member.leave member.restart
+    member.revoke node.certificate node.join node.report ping probe.ask probe.orders probe.proof raft.add-peer
+    raft.configuration raft.moved raft.remove-peer raft.transfer-leader raft.waiting recovery-key.set
+    recovery-key.status refusals.list refusals.report seal-key.give seal-key.take server.log server.metrics
+    server.telemetry servers session.held session.renew snapshot.restore snapshot.save status.leader status.peers
+    traffic.figures traffic.report txn.denied txn.read
+"""
+
+
+def declared() -> list[str]:
+    modules = [importlib.import_module(f"{methods.__name__}.{m.name}") for m in pkgutil.iter_modules(methods.__path__)]
+    return [value for module in modules for value in vars(module).values() if isinstance(value, Method | StreamMethod)]
+
+
+def test_wire_names_are_unchanged() -> None:
+    assert set(declared()) == set(WIRE_NAMES.split())
+
+
+def test_method_is_encoded_as_its_name() -> None:
+    assert [pack(method) for method in declared()] == [pack(str(method)) for method in declared()]
+
+
+async def test_declarations_match_registered_handlers(tmp_path: Path) -> None:
+    async with AclCluster(tmp_path, size=1) as cluster:
+        handlers = (await cluster.leading())._endpoint._handlers
+        registered = {name: handler.streams for name, handler in handlers.items()}
+        assert registered == {method: isinstance(method, StreamMethod) for method in declared()}
