@@ -1,1 +1,1 @@
-"""Who has written what: the log itself, kept where the journal would delete it, and read in a process of its own."""
+"""The audit log: Raft log segments that are archived instead of deleted, and a subprocess that reads them."""

@@ -1,10 +1,10 @@
-"""Reads the trail, in a process of its own: what was written, by whom, and whether it is as it was written.
+"""Reads and verifies the audit log, in a process of its own.
 
     python -m rostra.server.audit.read          with a query as JSON on stdin, see `Query`
 
-The answer is a JSON object a line. Each has a `Chain`, the hash of the line and of the `Chain` before, and the last one
-is signed by this server: so a saved answer can be checked anywhere (`check_lines`). Values of keys, secrets and hashes
-are in none.
+The output is one JSON object per line. Each has a `Chain`, the hash of the line and of the previous `Chain`, and this
+server signs the last one. So saved output can be verified anywhere (`check_lines`). It contains no KV values, secrets
+or token hashes.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from rostra.server.raft.journal import COMMIT, ENTRY, RESET, TRUNC_FROM, Damaged
 from rostra.server.state.entry import Entry, UnknownEntry, decode_entry
 
 BATCH = b"\x00"
-#: What of a command says on what it was done; never a value.
+#: The command fields that name the changed object. None of them holds a value.
 _NAMING = (
     *("key", "prefix", "name", "node", "id", "accessor", "source", "destination", "service", "service_id", "check_id"),
     *("method", "session", "token", "policy", "role", "kind", "trusts_secret", "why"),
@@ -40,9 +40,9 @@ Line = dict[str, Any]
 
 @dataclass(frozen=True)
 class Query:
-    """`directory`: the data directory of the server. `committed`: up to there its log is certain.
+    """A query of the audit log. `directory` is the server's data directory, and `committed` its commit index.
 
-    The last `limit` entries that fit; 0: all. `actor`, `kind` and `name` are parts of what an entry says.
+    It selects the last `limit` matching entries, or all if 0. `actor`, `kind` and `name` match substrings.
     """
 
     directory: str
@@ -62,8 +62,8 @@ class Query:
 
 
 def entries(paths: Iterable[Path], committed: int) -> Iterator[tuple[int, Entry]]:
-    """(index in the log, entry) of all that is certain, in order."""
-    waiting: dict[int, bytes] = {}  # in the log, and not certain yet
+    """Yield (Raft index, entry) for all committed entries of these segments, in order."""
+    waiting: dict[int, bytes] = {}  # appended, but not known to be committed
     for path in paths:
         for kind, index, command in logged(str(path), path.read_bytes(), int(path.name[8:])):
             if kind == ENTRY:
@@ -81,7 +81,7 @@ def _certain(waiting: dict[int, bytes], committed: int) -> Iterator[tuple[int, E
         command = waiting.pop(index)
         if command[:1] == BATCH:
             for data in msgpack.unpackb(memoryview(command)[1:]):
-                with contextlib.suppress(UnknownEntry):  # of a later version
+                with contextlib.suppress(UnknownEntry):  # written by a later version
                     yield index, decode_entry(data)
 
 
@@ -113,7 +113,7 @@ def _names(args: dict[str, Any]) -> Iterator[str]:
 
 
 def found(query: Query) -> Iterable[Line]:
-    """The lines that fit. For the last few, no more segments are read than hold them."""
+    """Return the matching lines. With a limit, read backwards only as many segments as needed."""
     server = Path(query.directory) / "server"
     paths = segments_in(server / "audit") + segments_in(server / "raft")
     few = 1 if query.limit else len(paths)
@@ -132,7 +132,7 @@ def found(query: Query) -> Iterable[Line]:
 
 
 def verified(directory: Path, is_ours: Callable[[bytes, bytes], bool]) -> Iterator[Line]:
-    """A line for each segment: whether it is whole. `is_ours(signature, data)`: did this server sign that?"""
+    """Yield each segment's integrity state. `is_ours(signature, data)` verifies this server's signature."""
     trail = directory / "server" / "audit"
     link, present = "", {path.name: path for path in segments_in(trail)}
     for line in read_chain(trail):
@@ -154,7 +154,7 @@ def verified(directory: Path, is_ours: Callable[[bytes, bytes], bool]) -> Iterat
 
 
 def _damage(path: Path) -> str:
-    """Which entry of a segment was changed, as far as its checksums say."""
+    """Describe where a segment was modified, as far as its checksums show."""
     last = 0
     try:
         for kind, index, _ in logged(str(path), path.read_bytes(), int(path.name[8:])):
@@ -168,7 +168,7 @@ def _damage(path: Path) -> str:
 
 
 def chained(lines: Iterable[Line], sign: Callable[[bytes], bytes], certificate_pem: str) -> Iterator[bytes]:
-    """The lines, each bound to those before, and a last one that is signed."""
+    """Encode the lines as a hash chain, followed by a signed final line."""
     chain, count = "", 0
     for line in lines:
         chain, count = _next_chain(chain, line), count + 1
@@ -184,7 +184,10 @@ def _next_chain(chain: str, line: Line) -> str:
 
 
 def check_lines(lines: Iterable[bytes]) -> tuple[int, str]:
-    """(how many entries, the certificate of who has signed them). Raises ValueError with the number of a wrong line."""
+    """Verify saved output. Return the number of entries and the signer's certificate.
+
+    Raises ValueError, which names the first invalid line.
+    """
     chain, number = "", 0
     end: Line = {}
     for number, text in enumerate(lines, 1):
@@ -225,7 +228,7 @@ def is_signed_by(certificate_pem: str, signature: str, chain: str) -> bool:
 
 
 def signer(directory: Path) -> Callable[[bytes], bytes]:
-    """Signs with the key of the node whose data directory that is."""
+    """Return a function that signs with the node key in this data directory."""
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec
 

@@ -1,9 +1,9 @@
-"""The trail: segments of the journal that the log needs no more, kept and sealed.
+"""Archives and seals the journal segments that the Raft log no longer needs.
 
-The journal deletes its segments whole, once a snapshot has what is in them. Here they are moved instead, so nothing is
-written twice and no write waits. `seal` gives each a line in the file `chain`: its SHA-256, hashed together with the
-line before and signed with this server's key. Whoever changes a byte of a segment, or a line, breaks the chain there.
-With the key of this server one could make another chain, and the trails of the others would say something else.
+The journal discards a segment once a snapshot covers it. The segment is moved here instead, so nothing is written twice
+and no write waits. `seal` adds a line for each to the file `chain`: its SHA-256, hashed together with the previous line
+and signed with this server's key. Changing a segment or a line breaks the chain there. This server's key could forge a
+chain, but that would disagree with the other servers' audit logs.
 
     <data_dir>/server/audit/journal-00000007      as the journal wrote it
     <data_dir>/server/audit/chain                 a JSON object for each, oldest first
@@ -26,19 +26,21 @@ from rostra.runtime.wall_clock import show_time
 log = get("audit")
 
 CHAIN = "chain"
-#: Of segments. The oldest go; their lines stay.
+#: Limit on the total size of the segments. The oldest are deleted, but their lines in `chain` stay.
 BYTES_MAX = 256 << 20
 
 
 class Trail:
-    """`sign` signs bytes with the key of this server; `wall()` gives seconds since 1970."""
+    """The archive of segments. `sign` signs with this server's key; `wall()` returns seconds since 1970."""
 
     def __init__(self, directory: Path, sign: Callable[[bytes], bytes], wall: Callable[[], float]) -> None:
         self._directory, self._sign, self._wall = directory, sign, wall
 
     def retire(self, segment: Path) -> None:
-        """What the log removes: a segment of the journal is kept. In the journal's lane, so it must be quick, and no
-        trouble of ours may stop the server."""
+        """Archive a journal segment that the Raft log removes, or delete any other file.
+
+        It runs in the journal's thread, so it must be quick, and a failure to archive must not stop the server.
+        """
         if segment.name.startswith("journal-") and segment.name[8:].isdecimal():
             try:
                 self._directory.mkdir(mode=0o700, exist_ok=True)
@@ -48,7 +50,7 @@ class Trail:
         segment.unlink(missing_ok=True)
 
     def seal(self) -> int:
-        """Sign what is new, and delete what is too old: how many are new. Reads whole segments: not for the loop."""
+        """Sign new segments, delete the oldest beyond the limit, and return the number of new ones. Blocks."""
         kept = segments_in(self._directory)
         lines = read_chain(self._directory)
         sealed = {line["segment"] for line in lines}
@@ -74,12 +76,12 @@ class Trail:
 
 
 def segments_in(directory: Path) -> list[Path]:
-    """By their numbers."""
+    """List a directory's journal segments in order."""
     return sorted(path for path in directory.glob("journal-*") if path.name[8:].isdecimal())
 
 
 def read_chain(directory: Path) -> list[dict[str, Any]]:
-    """Its lines. Raises ValueError for a line that is none."""
+    """Return the lines of the `chain` file. Raises ValueError for a malformed line."""
     try:
         text = (directory / CHAIN).read_text()
     except FileNotFoundError:
@@ -88,7 +90,7 @@ def read_chain(directory: Path) -> list[dict[str, Any]]:
 
 
 def next_link(link: str, about: dict[str, Any]) -> str:
-    """What a line is known by, given the one before."""
+    """Return the hash that links a segment's line to the previous `link`."""
     said = json.dumps([link, *(about[name] for name in ("segment", "at", "sha256"))])
     return hashlib.sha256(said.encode()).hexdigest()
 

@@ -1,9 +1,8 @@
-"""A dump of the state on its way out, and back: then every row is looked at before it may go into the log, for ever.
+"""Prepares a dump of the state for export, and validates an imported dump before it enters the Raft log.
 
-The bytes are the chunks of `state/snapshot.py`, one after the other. They come from a file, so nothing in them is
-believed: rows have the fields and types of theirs, belong to nodes that are there, and bear no index above that of the
-dump. The mesh's root can sign. Private keys are sealed (`ca/sealing.py`), and opened on their way back by servers
-alone.
+A dump is the concatenated chunks of `state/snapshot.py`. An imported one is untrusted: each row must have the right
+fields and types, belong to an existing node, and have no index above the dump's. The mesh's root must be able to sign.
+Private keys are sealed (`ca/sealing.py`), and only servers unseal them.
 """
 
 from __future__ import annotations
@@ -33,23 +32,23 @@ from rostra.wire.errors import BadRequest, RostraError
 from rostra.wire.feature_level import width_at
 from rostra.wire.frames import RPC_FRAME_BYTES_MAX, pack
 
-#: Above what any state reaches: JSON's numbers are exact up to there.
+#: No real index reaches this, the largest integer that JSON numbers represent exactly.
 INDEX_MAX = 1 << 53
 #: How many writes a lost cluster may have made after a snapshot. Its watchers have seen those indexes.
 LOST_WRITES_MAX = 10**9
-#: Tables whose rows are of a node, and where they name it.
+#: Tables whose rows belong to a node, with the position of the node's name.
 _OF_NODES = {"services": 0, "checks": 0, "sessions": 1, "losses": 0}
-#: What a session's row may have behind its fields, see `SessionRow`.
+#: The types of the optional fields at the end of a session's row, see `SessionRow`.
 _TAIL = (tuple, str, int)
-#: Made once: tables hold each other, and a core collects no cycles.
+#: Created once: tables form reference cycles, which the server process rarely collects.
 _EMPTY = Tables().all
 CA_TABLES = tuple(table.name for table in _EMPTY if table.part == "ca")
 
 
 def sealed(dump: Dump, secrets: Sequence[Secret], *, with_ca: bool = True) -> Dump:
-    """Return a dump, whose keys are open, as it may leave the cluster.
+    """Seal a dump's plain-text keys with the cluster secret, for export.
 
-    Without a cluster secret it has nothing of the mesh's CA, and only the hashes of tokens' secrets.
+    Without a cluster secret, the result has no mesh CA, and only the hashes of token secrets.
     """
     rows = dict(dump.rows)
     if not (secrets and with_ca):
@@ -66,11 +65,14 @@ def sealed(dump: Dump, secrets: Sequence[Secret], *, with_ca: bool = True) -> Du
 
 
 class DumpReader:
-    """`feed` gives the chunks that are good. Both raise BadRequest, or TooLarge."""
+    """Validates a dump incrementally. `feed` yields the valid chunks; it and `finish` raise BadRequest or TooLarge."""
 
     def __init__(self, level: int, keep: Collection[str] = (), secrets: Sequence[Secret] | None = None) -> None:
-        """`level`: in force where its state is to go. `keep`: parts to be left out. `secrets`: what opens the private
-        keys; None leaves them sealed, and nobody knows whether they fit."""
+        """Prepare to read a dump for a cluster at feature `level`, skipping the parts in `keep`.
+
+        `secrets` unseal the private keys. With None, the keys stay sealed and are not checked against their
+        certificates.
+        """
         self._unpacker = msgpack.Unpacker(
             use_list=False,
             strict_map_key=True,
@@ -79,11 +81,11 @@ class DumpReader:
             max_map_len=ITEMS_MAX,
         )
         self._keep, self._open_with = keep, secrets
-        self.for_the_log: Callable[[str, str], str] = lambda name, key: key  # a server seals it anew
+        self.for_the_log: Callable[[str, str], str] = lambda name, key: key  # a server seals the key again
         self.has_lost_token_key = False  # the tokens are restored, but their secrets cannot be shown
-        self._inactive: set[str] = set()  # the next root and former ones
-        self.index = 0  # of the dump, once it has begun
-        self._tables = {table.name: table for table in _EMPTY if table.stays is not True}  # that may follow
+        self._inactive: set[str] = set()  # the next root and previous ones
+        self.index = 0  # the dump's index, once its header is read
+        self._tables = {table.name: table for table in _EMPTY if table.stays is not True}  # may still follow
         self._widths = {table.name: width_at(table.make, level) for table in _EMPTY}
         self._nodes: set[str] = set()
         self._roots: list[RootRow] = []
@@ -216,7 +218,7 @@ class DumpReader:
         return name, self.for_the_log(name, key)
 
     def _token_key(self, key_id: str, sealed: str) -> list[tuple[str, str]]:
-        """Return the row for the log, or none if the key was sealed with the secret of another cluster."""
+        """Return the row for the Raft log, or no row if the key was sealed with another cluster's secret."""
         from rostra.server.ca.sealing import unseal
 
         try:
@@ -227,7 +229,7 @@ class DumpReader:
         return [(key_id, self.for_the_log(TOKEN_KEY + key_id, key))]
 
     def _check_ca(self) -> None:
-        """Where the root cannot sign, the mesh ends with its leaves."""
+        """Check that the mesh CA is consistent and can sign. Otherwise the mesh would fail when its leaves expire."""
         if self._ca is None and not self._roots and not self._keys and not self._inactive:
             return
         from rostra.server.ca.issue import is_key_of, signer_of
@@ -243,7 +245,7 @@ class DumpReader:
                 raise BadRequest(f"roots: the private key of root {root.id} is not there")
 
 
-#: What makes a whole entry of the row of a service-intentions entry.
+#: Completes the row of a service-intentions entry, which has no sources, for validation.
 _ANY_SOURCES = {"Sources": ({"Name": "*", "Action": "deny"},)}
 
 
@@ -252,26 +254,26 @@ def _of_ca_config(config: dict[str, Any]) -> list[str]:
 
 
 def _of_entry(entry: dict[str, Any]) -> list[str]:
-    """Whoever reads an entry relies on its decoded form."""
+    """Return a config entry's problems. It must be in normalized form, which its readers rely on."""
     return [] if checked(entry) == entry else ["an entry is not as a server would have written it"]
 
 
 def _of_requests(row: IntentionRow) -> list[str]:
     if not (row.permissions or row.jwt or row.drain_ms):
         return []
-    # Names of the older API need not be those of an entry, and each part has a bound of its own.
+    # The older API allows names that an entry does not, and each part has its own size limit.
     source = source_of(row._replace(source="-", description=""))
     entry = {"Kind": INTENTIONS, "Name": "-", "Sources": (source,)}
     return _of_entry(entry) + (_of_entry(entry | _ANY_SOURCES | {"JWT": row.jwt}) if row.jwt else [])
 
 
 def dry_restore(pieces: Iterable[bytes], level: int, keep: Collection[str] = ()) -> Tables:
-    """What an empty store has after a restore of this dump. Raises BadRequest, TooLarge where a server would."""
+    """Restore a dump into empty tables and return them. Raises BadRequest or TooLarge if a server would."""
     return load_dump(pieces, DumpReader(level, keep))
 
 
 def load_dump(pieces: Iterable[bytes], reader: DumpReader) -> Tables:
-    """As `dry_restore`, with a reader that the caller can inspect afterwards."""
+    """Load a dump into empty tables, through a reader that the caller can inspect afterwards."""
     loader = Loader(Tables())
     for piece in pieces:
         for chunk in reader.feed(piece):

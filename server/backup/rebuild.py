@@ -55,7 +55,7 @@ LOST_TERMS_MAX = 1_000_000
 
 
 def lost_servers(tables: Tables) -> list[MemberRow]:
-    """The servers that the cluster had when the snapshot was saved."""
+    """Return the servers that the cluster had when the snapshot was saved."""
     return [row for _, row in sorted(tables.members.rows.items()) if row.role == "server" and row.status != "left"]
 
 
@@ -64,7 +64,7 @@ def join_addresses(servers: list[MemberRow]) -> list[str]:
 
 
 def check_empty(directory: Path) -> None:
-    """Raises Conflict, which names the cluster that the directory belongs to, if any."""
+    """Raise Conflict unless the data directory is empty. The message names the directory's cluster, if any."""
     if not directory.exists() or not any(entry.name != "lost+found" for entry in directory.iterdir()):
         return
     stored = bootstrap_file.load(directory / "server" / bootstrap_file.FILE_NAME).committed
@@ -123,7 +123,7 @@ class Rebuild:
             self._apply(Deregister(node=server.name))
 
     def check_name(self, name: str) -> None:
-        """Raises Conflict if a client has the name that the server is to get."""
+        """Raise Conflict if a client already has the server's name."""
         if any(
             row.name.lower() == name.lower() for row in self.tables.members_like(name, "", "") if row.status != "left"
         ):

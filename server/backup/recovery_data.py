@@ -34,14 +34,14 @@ _LEFT_OUT = ("join_tokens", "replaced")
 
 @dataclass(slots=True)
 class RecoveryData:
-    """As read from a dump. `offset` is the number of bytes that precede it there."""
+    """Encrypted recovery data as read from a dump. `offset` is the number of bytes that precede it there."""
 
     key_id: str
     offset: int
     pieces: list[bytes] = field(default_factory=list)
 
     def open(self, key: RecoveryKey, dump: Iterable[bytes]) -> Tables:
-        """Return its tables. Raises BadRequest unless `dump` is the one that was saved with it."""
+        """Decrypt and return the tables. Raises BadRequest unless `dump` is the one that was saved with them."""
         plain = key.decrypt(b"".join(self.pieces))
         found, left = hashlib.sha256(), self.offset
         for piece in dump:
@@ -61,7 +61,7 @@ class RecoveryData:
 
 
 async def with_recovery_data(dump: Dump, private: Mapping[str, list[Any]]) -> Dump:
-    """Return `dump` with `private`, which is rows by table and includes the recovery key's row, encrypted."""
+    """Encrypt `private` and append it to `dump`. `private` has rows by table, including the recovery key's row."""
     from rostra.runtime.recovery_key import encrypt
 
     key = RecoveryKeyRow(*private["recovery-key"][0])

@@ -1,7 +1,6 @@
-"""Saved snapshots in the hands of `rostra snapshot`: each is restored into an empty store as a trial, in this process.
+"""Verifies and compares saved snapshots for `rostra snapshot`, by restoring them into an empty store in this process.
 
-A file gets its name once it is whole, on the disk, and could be restored from. Two states are compared as a restore
-would leave them. Servers have no part in any of this.
+A file gets its final name only when it is complete, on disk and restorable. No server is involved.
 """
 
 from __future__ import annotations
@@ -25,13 +24,13 @@ if TYPE_CHECKING:
     from rostra.runtime.recovery_key import RecoveryKey
 
 _INDEXES = frozenset(("create_index", "modify_index"))
-#: So many names of what a restore would change are shown, of each kind.
+#: Limit on the names that a restore preview lists for each kind of change.
 NAMES_MAX = 10
 
 
 @dataclass(frozen=True, slots=True)
 class Saved:
-    """A snapshot that could be restored from."""
+    """A snapshot that has passed a trial restore."""
 
     origin: Origin
     bytes: int  # of the file
@@ -40,11 +39,11 @@ class Saved:
 
     @property
     def rows(self) -> str:
-        """`12 kv, 3 nodes`."""
+        """The row counts as text, such as `12 kv, 3 nodes`."""
         return ", ".join(f"{len(t.rows)} {t.name}" for t in _shown(self.tables) if t.rows) or "no rows"
 
     def describe(self) -> list[tuple[str, str]]:
-        """What Consul shows of a snapshot, by its names, and then what else there is to know."""
+        """Return (label, value) of the fields that Consul shows for a snapshot, followed by Rostra's own."""
         origin = self.origin
         return [
             ("ID", origin.id),
@@ -61,7 +60,7 @@ class Saved:
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """What a restore does to one kind of rows, by their names."""
+    """The names of the rows that a restore adds, removes and changes in one table."""
 
     kind: str
     added: list[str]
@@ -69,7 +68,7 @@ class Change:
     changed: list[str]
 
     def describe(self) -> Iterator[str]:
-        """Nothing where nothing changes."""
+        """Yield a summary line and the changed names, or nothing if the table is unchanged."""
         kinds = (("added", "+", self.added), ("removed", "-", self.removed), ("changed", "~", self.changed))
         if counts := [f"{len(names)} {what}" for what, _, names in kinds if names]:
             yield f"{self.kind}: {', '.join(counts)}"
@@ -81,7 +80,7 @@ class Change:
 
 
 def look(file: IO[bytes], keep: Collection[str] = ()) -> Saved:
-    """Restore it into an empty store, without the parts to `keep`. Raises BadRequest, TooLarge."""
+    """Restore a snapshot into an empty store, omitting the parts in `keep`. Raises BadRequest, TooLarge."""
     archive = Archive(file)
     reader = DumpReader(archive.origin.level, keep)
     tables = load_dump(archive.state(), reader)
@@ -89,7 +88,9 @@ def look(file: IO[bytes], keep: Collection[str] = ()) -> Saved:
 
 
 def open_with_key(file: IO[bytes], key: RecoveryKey) -> Saved:
-    """As `look`, with the recovery data in its tables: private keys are in the clear. Raises BadRequest, TooLarge."""
+    """Load a snapshot together with its decrypted recovery data, which has private keys. Raises BadRequest,
+    TooLarge.
+    """
     saved = look(file)
     cluster_id, data = saved.origin.cluster_id, saved.recovery
     if data is None:
@@ -114,7 +115,9 @@ def open_with_key(file: IO[bytes], key: RecoveryKey) -> Saved:
 
 
 def save(path: Path, pieces: Iterable[bytes]) -> Saved:
-    """Write them to `path`; where anything fails, it is as it was. Raises OSError, BadRequest, TooLarge."""
+    """Write a snapshot atomically and verify it. A failure leaves `path` unchanged. Raises OSError, BadRequest,
+    TooLarge.
+    """
     with atomic_file(path) as file:
         for piece in pieces:
             file.write(piece)
@@ -122,14 +125,14 @@ def save(path: Path, pieces: Iterable[bytes]) -> Saved:
 
 
 def changes(present: Tables, saved: Tables) -> list[Change]:
-    """What a restore of `saved` would change. Both are of no use afterwards."""
+    """Return the changes that restoring `saved` would make. This consumes both arguments."""
     before = {table.name: dict(table.rows) for table in _shown(present)}
     take_over(saved, present)
     return [_compared(table, before[table.name]) for table in _shown(saved)]
 
 
 def _shown(tables: Tables) -> Iterator[Table[Any, Any]]:
-    """Those with things that have a name; the others are for the servers to remember."""
+    """Yield the tables of named user objects, omitting the servers' bookkeeping."""
     return (table for table in tables.all if table.make is not None and table.stays is not True)
 
 
@@ -144,7 +147,7 @@ def _compared(table: Table[Any, Any], before: dict[Any, Any]) -> Change:
 
 
 def _differs(row: Any, other: Any) -> bool:
-    """In more than its indexes."""
+    """Return whether two rows differ in more than their indexes."""
     return row != other and any(a != b for name, a, b in zip(row._fields, row, other) if name not in _INDEXES)
 
 

@@ -1,6 +1,7 @@
-"""Tries a root and its intermediate before the mesh gets them: by a handshake in memory, as two proxies do it.
+"""Tests a root and its intermediate before the mesh uses them, with an in-memory TLS handshake like that of two
+proxies.
 
-That finds what reading does not, such as constraints on names, purposes and the length of a path. Blocks.
+A handshake finds problems that parsing misses, such as constraints on names, key usage and path length. It blocks.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ CHAIN_CHARS_MAX = 16 << 10
 
 
 def tried_root(chain_pem: str, key_pem: str, trust_domain: str, now_ms: int, leaf_ttl_s: int) -> RootRow:
-    """The root at the end of a chain that begins with the certificate of this key. Raises BadRequest."""
+    """Test a chain that begins with the certificate of this key, and return its root. Raises BadRequest."""
     chain = _read(chain_pem)
     if not issue.is_key_of(key_pem, pem(chain[0])):
         raise BadRequest(
@@ -46,7 +47,9 @@ def tried_root(chain_pem: str, key_pem: str, trust_domain: str, now_ms: int, lea
 
 
 def tried_cross(cross_pem: str, root: RootRow, key_pem: str, present: RootRow, now_ms: int) -> str:
-    """It, where leaves of `root` are good with it under either root and under both. Raises BadRequest."""
+    """Return the cross-signed certificate if it makes leaves of `root` valid under either root and both. Raises
+    BadRequest.
+    """
     cross_pem = "".join(map(pem, _read(cross_pem)))
     for trusted in (present.cert_pem, root.cert_pem, present.cert_pem + root.cert_pem):
         _shake_hands(root, key_pem, cross_pem, trusted, now_ms)

@@ -1,7 +1,7 @@
-"""Exchanges the cluster CA while the cluster works, and says for whom that waits.
+"""Rotates the cluster CA without downtime, and reports which nodes the rotation waits for.
 
-An operator begins it at any server. The leader takes each next step when all nodes are ready for it, see
-`state/cluster_ca.py`. `table` is as that of `ClusterMethods`.
+An operator starts a rotation at any server. The leader takes each further step when all nodes are ready for it; see
+`state/cluster_ca.py`.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from rostra.wire.methods.ca import (
 
 log = get("cluster-ca")
 
-#: Nodes that one answer names.
+#: Limit on the nodes that one reply lists.
 SHOWN_MAX = 256
 
 
@@ -50,7 +50,7 @@ class ClusterCa:
         )
 
     async def care(self) -> None:
-        """The leader does this from time to time. Raises as a write does."""
+        """Advance the rotation if all nodes are ready. The leader calls this periodically. Raises RostraError."""
         tables = self._node.store.tables
         row = tables.cluster_ca.get("")
         if row is None or not (row.next_pem or row.former_pem):
@@ -66,10 +66,6 @@ class ClusterCa:
         log.info(done, ca=hash_of(trust_of(tables).ca_pem))
 
     async def status(self, peer: Peer, args: NoArguments, caller: Caller | None) -> ClusterCaStatus:
-        """{} -> {ca, step, since_ms, trusts_secret, awaited: [[node, status, version, role]], more: not shown}.
-
-        `ca`: the hash of the one in use. `step`: "" while nothing is changed, then "known" and "used".
-        """
         await self._node.barrier("default")
         tables = self._node.store.tables
         row, members = tables.cluster_ca.get("") or ClusterCaRow(), list(tables.members.rows.values())
@@ -84,14 +80,12 @@ class ClusterCa:
         }
 
     async def rotate(self, peer: Peer, args: NoArguments, caller: Caller | None) -> Done:
-        """{} -> (): another CA is made known. Raises Conflict where that goes on already."""
         cert_pem, key_pem = await asyncio.to_thread(create_cluster_ca, self._node.wall_ms())
         await self._node.own_write(BeginClusterCa(cert_pem, key_pem))
         log.info("cluster CA rotation started", to=hash_of(cert_pem))
         return ()
 
     async def trust_secret(self, peer: Peer, args: SecretTrust, caller: Caller | None) -> Done:
-        """{trusts: bool} -> (): whether `encrypt` lets nodes in. Raises Conflict where some still need it."""
         if type(args["trusts"]) is not bool:
             raise BadRequest("trusts must be true or false")
         await self._node.own_write(TrustSecret(args["trusts"]))

@@ -1,4 +1,6 @@
-"""What the first leader of a cluster makes: its CA, who its servers are, the mesh's first root and first entries."""
+"""Initializes a new cluster on its first leader: the cluster CA, the servers, the first mesh root and config
+entries.
+"""
 
 from __future__ import annotations
 
@@ -35,9 +37,9 @@ async def found(
     entries: str,
     autopilot: dict[str, Any] | None = None,
 ) -> None:
-    """Write whatever of it is missing. Raises as a write does.
+    """Write whichever parts of the initial state are missing. Idempotent. Raises RostraError.
 
-    `entries`: a list in JSON, or "". `autopilot`: fields of `SetAutopilot`.
+    `entries` is a JSON list of config entries, or "". `autopilot` has fields of `SetAutopilot`.
     """
     if not node.store.cluster_id:
         await _found_cluster(node, members)
@@ -51,14 +53,14 @@ async def found(
 
 
 async def _found_mesh(node: ServerNode, mesh_ca: MeshCa) -> None:
-    # Sealing needs a level, and that needs a word from every server. They have only just elected this one.
+    # Sealing needs a feature level, which every server must announce. Right after the election, some have not yet.
     deadline = node.clock() + MEETING_S
     while not all(server.level for server in node.level.announced()) and node.clock() < deadline:
         await asyncio.sleep(0.02)
     await node.level.raise_it()
     trust_domain, is_sealed = mesh_ca.first_trust_domain(), node.level.in_force >= SetAuthority.since
     if mesh_ca.first_config and not (is_sealed and _is_built_in(mesh_ca.first_config)):
-        return  # `MeshCa.keep` makes that one: a provider that is away must hold up no duty of the leader
+        return  # left to `MeshCa.keep`: an unreachable provider must not block the leader's duties
     if is_sealed:
         await mesh_ca.found(trust_domain)
     else:
@@ -71,13 +73,13 @@ async def _found_mesh(node: ServerNode, mesh_ca: MeshCa) -> None:
 
 
 def _is_built_in(config: str) -> bool:
-    """Whether the first root needs nothing that could be away or wrong: no provider, and no key of the operator's."""
+    """Return whether the first root needs neither an external provider nor a key from the operator."""
     stored, handed = read_config(json.loads(config))
     return settings_of(stored).provider == "consul" and not handed
 
 
 async def _write_missing(node: ServerNode, entries: str) -> None:
-    """All in one transaction, so their order does not matter. A refusal holds up no other duty."""
+    """Write the missing config entries in one transaction, so their order does not matter. A refusal is only logged."""
     try:
         await node.level.raise_it()
         wanted = await asyncio.to_thread(lambda: [*map(checked, json.loads(entries))])

@@ -1,9 +1,8 @@
-"""Certificates: the mesh's roots and leaves, the cluster CA and the certificates of nodes.
+"""Builds and signs certificates: the mesh's roots and leaves, the cluster CA and node certificates.
 
-Functions of their arguments and of fresh keys: time and serial numbers come from the caller. Called by the leader for
-roots and by every server for leaves and nodes, whose serial numbers are random. Knows neither where keys are stored nor
-who may ask. The mesh certificates have the fields of Consul's, so that Envoy and clients that look inside find what
-they expect; `runtime/tls/contexts.py` makes the requests.
+The caller supplies the time and the serial numbers, stores the keys and authorizes requests. The leader creates roots.
+Every server signs leaves and node certificates, with random serial numbers. Mesh certificates have the same fields as
+Consul's, which Envoy and other clients expect. `runtime/tls/contexts.py` creates the CSRs.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ from rostra.wire.errors import BadRequest, Internal
 ROOT_TTL_S = 87600 * 3600
 LEAF_TTL_S = 72 * 3600
 NODE_TTL_S = 8760 * 3600
-#: Certificates begin a little in the past: clocks of hosts differ.
+#: Certificates are backdated to allow for clock skew.
 SKEW_S = 60
 CSR_BYTES_MAX = 16 << 10
 
@@ -38,7 +37,7 @@ PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
 _CURVES = {256: ec.SECP256R1(), 384: ec.SECP384R1(), 521: ec.SECP521R1()}
 _COMMON_NAME_CHARS_MAX = 64  # RFC 5280, ub-common-name
-#: A node may be called as it likes: with dots it could be somebody else's host.
+#: Nodes choose their own names, and a name with dots could be somebody else's host.
 _HOST = re.compile(r"[A-Za-z0-9]([A-Za-z0-9-]*[A-Za-z0-9])?")
 
 
@@ -55,7 +54,7 @@ class LeafCertificate:
 
 
 def create_key(key_type: str = "ec", bits: int = 256) -> str:
-    """A private key as PEM. One of RSA can take seconds."""
+    """Generate a private key in PEM. An RSA key can take seconds."""
     return _key_pem(
         rsa.generate_private_key(65537, bits) if key_type == "rsa" else ec.generate_private_key(_CURVES[bits])
     )
@@ -64,7 +63,7 @@ def create_key(key_type: str = "ec", bits: int = 256) -> str:
 def create_root(
     trust_domain: str, now_ms: int, serial: int, *, key_pem: str = "", ttl_s: int = ROOT_TTL_S
 ) -> tuple[dict[str, Any], str]:
-    """A new root of the mesh: the fields of its RootRow, and its private key as PEM."""
+    """Create a mesh root. Return the fields of its RootRow, and its private key in PEM."""
     key_pem = key_pem or create_key()
     key = _load_key(key_pem)
     certificate = _issue(
@@ -83,7 +82,7 @@ def create_root(
 
 
 def root_row(chain: Sequence[x509.Certificate], trust_domain: str) -> RootRow:
-    """`chain` leads from the certificate that signs leaves to the root."""
+    """Build a RootRow from a chain that leads from the certificate that signs leaves up to the root."""
     *intermediates, root = chain
     public: Any = root.public_key()
     return RootRow(
@@ -102,7 +101,7 @@ def root_row(chain: Sequence[x509.Certificate], trust_domain: str) -> RootRow:
 
 
 def intermediate_request(key_pem: str, trust_domain: str) -> str:
-    """A certificate request (PEM) that asks a root to let this key sign leaves."""
+    """Create a CSR in PEM for an intermediate with this key."""
     key = _load_key(key_pem)
     name = x509.UniformResourceIdentifier(spiffe.AuthorityIdentity(trust_domain).uri)
     request = (
@@ -116,7 +115,7 @@ def intermediate_request(key_pem: str, trust_domain: str) -> str:
 
 
 def sign_intermediate(root_pem: str, root_key_pem: str, csr_pem: str, *, now_ms: int, ttl_s: int) -> str:
-    """The certificate for an `intermediate_request`. It ends with the root at the latest."""
+    """Sign the CSR of an intermediate. The certificate expires no later than the root."""
     root, request = x509.load_pem_x509_certificate(root_pem.encode()), x509.load_pem_x509_csr(csr_pem.encode())
     begin, end = _validity(now_ms, ttl_s)
     certificate = _issue(
@@ -134,7 +133,7 @@ def sign_intermediate(root_pem: str, root_key_pem: str, csr_pem: str, *, now_ms:
 
 
 def cross_sign(root_pem: str, root_key_pem: str, other_pem: str) -> str:
-    """The other root, as this one vouches for it."""
+    """Return the other root's certificate, cross-signed by this root."""
     root, other = (x509.load_pem_x509_certificate(text.encode()) for text in (root_pem, other_pem))
     certificate = _issue(
         root,
@@ -151,18 +150,18 @@ def cross_sign(root_pem: str, root_key_pem: str, other_pem: str) -> str:
 
 @functools.lru_cache(maxsize=32)
 def life_of(cert_pem: str) -> tuple[int, int]:
-    """Begin and end, in milliseconds since 1970."""
+    """Return a certificate's validity period, in milliseconds since 1970."""
     certificate = x509.load_pem_x509_certificate(cert_pem.encode())
     return _ms(certificate.not_valid_before_utc), _ms(certificate.not_valid_after_utc)
 
 
 def is_made_here(root: RootRow) -> bool:
-    """False for a root that an operator or a provider has brought."""
+    """Return whether the servers generated this root, rather than an operator or a provider."""
     return ".rostra.ca." in x509.load_pem_x509_certificate(root.cert_pem.encode()).subject.rfc4514_string()
 
 
 def signer_of(root: RootRow) -> str:
-    """The certificate that signs leaves under this root."""
+    """Return the certificate that signs leaves under this root."""
     return root.intermediates_pem[0] if root.intermediates_pem else root.cert_pem
 
 
@@ -178,9 +177,9 @@ def sign_leaf(
     hosts: Sequence[str] = (),
     addresses: Sequence[str] = (),
 ) -> LeafCertificate:
-    """A certificate for the key in `csr_pem` and the one identity `uri`, which the request must name too.
+    """Sign a leaf certificate for the key in `csr_pem` and the single identity `uri`.
 
-    Nothing but the key is taken from the request. Raises BadRequest for a request that is not exactly that.
+    Only the key is taken from the CSR. Raises BadRequest unless the CSR is valid and names exactly that identity.
     """
     try:
         identity = spiffe.parse(uri)
@@ -208,7 +207,7 @@ def sign_leaf(
 
 
 def is_key_of(key_pem: str, cert_pem: str) -> bool:
-    """Whether that private key is the certificate's."""
+    """Return whether the private key matches the certificate."""
     try:
         certificate = x509.load_pem_x509_certificate(cert_pem.encode())
         return _load_key(key_pem).public_key() == certificate.public_key()
@@ -217,12 +216,12 @@ def is_key_of(key_pem: str, cert_pem: str) -> bool:
 
 
 def serial_hex(serial: int) -> str:
-    """The serial number as Consul writes it: bytes in hexadecimal, colons between."""
+    """Format a serial number as Consul does: hexadecimal bytes separated by colons."""
     return serial.to_bytes((serial.bit_length() + 7) // 8 or 1, "big").hex(":")
 
 
 def _checked_request(csr_pem: str, uri: str) -> ec.EllipticCurvePublicKey:
-    """The key of a sound request for `uri`. Raises BadRequest."""
+    """Validate a CSR for `uri`, and return its public key. Raises BadRequest."""
     if len(csr_pem) > CSR_BYTES_MAX:
         raise BadRequest("certificate request: too long")
     try:
@@ -244,7 +243,7 @@ def _checked_request(csr_pem: str, uri: str) -> ec.EllipticCurvePublicKey:
 
 
 def _common_name(identity: spiffe.Identity, trust_domain: str) -> str:
-    """For people only; machines read the URI. Consul's form, shortened to what a common name may hold."""
+    """Return the common name in Consul's format, truncated to fit. It is only for display: peers check the URI."""
     match identity:
         case spiffe.ServiceIdentity(service=label, namespace=namespace):
             kind = f"svc.{namespace}"
@@ -270,7 +269,7 @@ def _suffix(trust_domain: str) -> str:
 
 
 def create_cluster_ca(now_ms: int, serial: int = 1) -> tuple[str, str]:
-    """A new CA for the certificates of nodes: (certificate PEM, private key PEM)."""
+    """Create a CA for node certificates. Return its certificate and its private key in PEM."""
     key = ec.generate_private_key(ec.SECP256R1())
     certificate = _issue(
         None,
@@ -298,11 +297,10 @@ def sign_node(
     ttl_s: int = NODE_TTL_S,
     address: str = "",
 ) -> str:
-    """The certificate (PEM) of a node for the key that it showed in TLS (`runtime.tls.peer_public_key`).
+    """Sign a node certificate in PEM for the key that the node presented in TLS.
 
-    It is good for HTTPS as well, under the node's name and, where it is proved, its `address`.
-
-    `role` (server or client) is there for people: what a node may do stands in the member list.
+    It is also valid for HTTPS, under the node's name and its verified `address`, if any. `role` (server or client) is
+    only for display: the member list determines what a node may do.
     """
     try:
         public = serialization.load_der_public_key(public_key_der)
@@ -351,7 +349,7 @@ def _issue(
     names: Sequence[x509.GeneralName] = (),
     identifier: x509.SubjectKeyIdentifier | None = None,
 ) -> x509.Certificate:
-    """`issuer` None: it signs its own certificate."""
+    """Build and sign a certificate. It is self-signed if `issuer` is None."""
     is_ca, own = usage == CA_USES, identifier or _key_identifier(public)
     authority = own if issuer is None else _identifier_of(issuer)
     builder = (
@@ -386,7 +384,7 @@ def _identifier_of(certificate: x509.Certificate) -> x509.SubjectKeyIdentifier:
 
 
 def _key_identifier(public: Any) -> x509.SubjectKeyIdentifier:
-    """SHA-256 of the whole SubjectPublicKeyInfo, as Consul has it (SigningKeyID is this)."""
+    """Return the SHA-256 of the whole SubjectPublicKeyInfo, which is Consul's SigningKeyID."""
     der = public.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
     return x509.SubjectKeyIdentifier(hashlib.sha256(der).digest())
 
@@ -396,7 +394,7 @@ def _name(common_name: str) -> x509.Name:
 
 
 def _validity(now_ms: int, ttl_s: int) -> tuple[datetime.datetime, datetime.datetime]:
-    """Whole seconds, because certificates know no others."""
+    """Return a validity period in whole seconds, the resolution of X.509."""
     now = _at(now_ms // 1000 * 1000)
     return now - datetime.timedelta(seconds=SKEW_S), now + datetime.timedelta(seconds=ttl_s)
 

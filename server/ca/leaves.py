@@ -1,4 +1,4 @@
-"""Signs the leaves of services and agents, at every server, as fast as the CA's configuration allows."""
+"""Signs leaf certificates for services and agents. Every server signs, within the CA's configured rate limits."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError
 from rostra.wire.methods.ca import SIGN_AGENT_LEAF, SIGN_LEAF, AgentCsr, ServiceCsr, SignedLeaf
 
-#: A request that would wait longer for its turn is refused.
+#: A request that the rate limit would delay for longer is refused.
 QUEUED_S = 5.0
 KEY_IS_LOST = (
     "no reachable server has the key that unseals the CA:"
@@ -36,7 +36,7 @@ KEY_IS_LOST = (
 
 
 async def present_ca(node: ServerNode) -> Authority:
-    """With all that was written before. Raises NoLeader."""
+    """Return the mesh CA's state after a read barrier. Raises NoLeader, also if there is no root yet."""
     await node.barrier("default")
     if not node.tables.roots.rows:
         raise NoLeader("the mesh CA is not ready yet: the leader creates the first root after its election")
@@ -48,7 +48,7 @@ def _of_the_service(can: Authorizer, tables: Tables, args: Arguments) -> bool:
 
 
 class LeafSigner:
-    """`table` is as that of `ClusterMethods`."""
+    """Handlers that sign leaf certificates. `signs_agents` enables those for `auto_encrypt`."""
 
     def __init__(self, node: ServerNode, keys: SealKeys, *, signs_agents: bool = False) -> None:
         self._node, self._keys, self._signs_agents = node, keys, signs_agents
@@ -61,7 +61,6 @@ class LeafSigner:
         )
 
     async def sign(self, peer: Peer, args: ServiceCsr, caller: Caller | None) -> SignedLeaf:
-        """{csr_pem, service} -> {cert_pem, serial, valid_after_ms, valid_before_ms, root_id, uri, service}"""
         service, csr_pem = text_in(args, "service", 255), text_in(args, "csr_pem", CSR_BYTES_MAX)
         ca = await present_ca(self._node)
         ingress = find_entry(self._node.tables, (INGRESS, service.lower()))
@@ -70,7 +69,6 @@ class LeafSigner:
         return {**await self._issue(ca, csr_pem, uri, hosts), "service": service}
 
     async def sign_agent(self, peer: Peer, args: AgentCsr, caller: Caller | None) -> SignedLeaf:
-        """{csr_pem, names} -> as `sign`, for the node that asks. `names` are further DNS names and addresses."""
         if not self._signs_agents:
             raise Denied("this server signs no certificates for agents: set auto_encrypt.allow_tls on all servers")
         member = self._node.tables.members.get(peer.name)

@@ -1,7 +1,7 @@
-"""What operators ask of the mesh CA, and what it does by itself. The decisions are those of `rotation.py`.
+"""The mesh CA's RPC handlers and its background task. `rotation.py` makes the decisions.
 
-Any server takes an operator's request. The leader takes the steps that are due. All that a rotation knows is in the
-log, so the next leader goes on with it.
+Any server handles an operator's request, and the leader performs the steps that are due. A rotation's whole state is in
+the Raft log, so a new leader continues it.
 """
 
 from __future__ import annotations
@@ -77,20 +77,20 @@ from rostra.wire.methods.ca import (
 log = get("mesh-ca")
 
 LOOK_S = 1.0
-#: A provider that has failed is asked again after so long: for the first root, and for an intermediate.
+#: Retry intervals after a provider has failed: for the first root, and for renewing an intermediate.
 FOUNDING_AGAIN_S, RENEWAL_AGAIN_S = 5.0, 600.0
 ALARM_AGAIN_S = 3600.0
 _T = TypeVar("_T")
 
 
 class _Outcome(NamedTuple):
-    """What an operator is told of a change."""
+    """The result of a configuration change or a rotation step."""
 
     is_rotating: bool = False
     warnings: tuple[str, ...] = ()
 
     def response(self, args: CaChange) -> CaChanged | bool:
-        """Agents that do not ask `with_warnings` expect only whether a rotation has begun."""
+        """Build the reply. Older agents do not send `with_warnings`, and expect only whether a rotation has begun."""
         return (
             CaChanged(is_rotating=self.is_rotating, warnings=self.warnings)
             if args.get("with_warnings")
@@ -99,10 +99,10 @@ class _Outcome(NamedTuple):
 
 
 class MeshCa:
-    """`table` is as that of `ClusterMethods`. `bound` gives the member whose key a peer has proved.
+    """Creates, configures and rotates the mesh CA. `bound` returns the member whose key a peer has proved.
 
-    `first_config`: for the first root, in JSON; "" is the usual one. `trust_domain`: of that root; "" derives it from
-    the cluster's ID. `token_dirs`: if not empty, the only directories from which credentials for Vault are read.
+    `first_config` is the first root's configuration in JSON, or "" for the default. `trust_domain` is that root's; ""
+    derives it from the cluster ID. If `token_dirs` is not empty, credentials for Vault are read only from there.
     """
 
     def __init__(
@@ -118,10 +118,10 @@ class MeshCa:
         self._trust_domain, self._token_dirs = trust_domain, token_dirs
         self._alarms = RateLimited(log, ALARM_AGAIN_S)
         self._renewal_at = 0.0
-        self._have_reported: set[str] = set()  # a moment ago
+        self._have_reported: set[str] = set()  # nodes whose reports are being rate limited
         self._opened: dict[str, str] = {}  # sealed secrets whose keys this server is known to have
-        self._changing = asyncio.Lock()  # keys are costly: one at a time is made
-        self._walking = asyncio.Lock()  # one thread walks all nodes, however many ask
+        self._changing = asyncio.Lock()  # serializes changes, because generating keys is expensive
+        self._walking = asyncio.Lock()  # only one status request at a time scans all nodes
         self.table = method_table(
             handle(CA_STATUS, self.status, operator_read),
             handle(CA_CONFIGURE, self.configure, operator_write),
@@ -137,7 +137,7 @@ class MeshCa:
         return self._trust_domain or f"{self._node.cluster_id}.consul"
 
     async def found(self, trust_domain: str) -> None:
-        """The first root. Raises as a write does."""
+        """Create the first root, unless one exists. Raises RostraError."""
         async with self._changing:  # the leader's duties and `keep` may both get here
             if not self._node.tables.roots.rows:
                 await self._make_first_root(trust_domain)
@@ -156,7 +156,7 @@ class MeshCa:
 
     async def _found_as_configured(self) -> None:
         node = self._node
-        await node.barrier("default")  # a former leader may have made it
+        await node.barrier("default")  # a previous leader may have created it
         if node.tables.roots.rows or node.clock() < self._renewal_at:
             return
         if node.level.in_force < SetAuthority.since:
@@ -169,7 +169,7 @@ class MeshCa:
             self._alarms.err("the mesh has no CA: connect.ca_config does not work; retrying", key=why, error=why)
 
     async def keep(self) -> None:
-        """For as long as the server runs."""
+        """Fetch seal keys and, on the leader, advance rotations and renew the intermediate, until cancelled."""
         while True:
             await asyncio.sleep(LOOK_S)
             try:
@@ -199,7 +199,7 @@ class MeshCa:
                 await self._adopt(ca, ca.config, await self._provider(ca), may_rotate=False)
 
     async def take_bundles(self, peer: Peer, args: TrustReport, caller: Caller | None) -> Done:
-        """{edition, holders: [fields of Holder]} -> (): what a node says of itself. Logged where it is news."""
+        """Write a node's trust report to the Raft log, if it has changed and a rotation needs it."""
         if type(args["edition"]) is not int or len(args["holders"]) > HOLDERS_MAX:
             raise BadRequest(f"a report has an edition, and at most {HOLDERS_MAX} holders")
         ca = await present_ca(self._node)
@@ -220,7 +220,6 @@ class MeshCa:
     # -- for operators ------------------------------------------------------------------------------------------------
 
     async def status(self, peer: Peer, args: CaStatusRequest, caller: Caller | None) -> CaHealth:
-        """{only_health?} -> what `status.py` says."""
         ca = await present_ca(self._node)
         opened, now_ms = await self._keys.opened(ca.secrets.items()), self._node.wall_ms()
         if args.get("only_health"):
@@ -229,7 +228,6 @@ class MeshCa:
             return await self._walk(status_of, ca, opened, now_ms)
 
     async def configure(self, peer: Peer, args: CaChange, caller: Caller | None) -> CaChanged | bool:
-        """{config, force: [node]} -> whether it waits for a new root."""
         (config, handed), forced = read_config(args["config"]), self._forced(args)
         self._check_level(config)
         async with self._changing:
@@ -264,7 +262,7 @@ class MeshCa:
             await beside(check_named_by_api, files, fields["Address"])
 
     async def rotate(self, peer: Peer, args: CaChange, caller: Caller | None) -> CaChanged | bool:
-        """{step, force: [node]} -> whether a rotation has begun. The root of a provider may be the same as before."""
+        """Perform a rotation step. "begin" starts no rotation if the provider's root is unchanged."""
         step, forced = text_in(args, "step", 16), self._forced(args)
         async with self._changing:
             ca = await self._to_change()
@@ -283,7 +281,6 @@ class MeshCa:
         return _Outcome().response(args)
 
     async def request(self, peer: Peer, args: NoArguments, caller: Caller | None) -> str:
-        """{} -> a certificate request in PEM. It is for the same key until a certificate of that is imported."""
         async with self._changing:
             ca = await self._to_change()
             key_pem = (await self._keys.opened(ca.secrets.items())).get(REQUEST_KEY)
@@ -294,7 +291,6 @@ class MeshCa:
             return await beside(issue.intermediate_request, key_pem, ca.active.trust_domain)
 
     async def take_chain(self, peer: Peer, args: CaChange, caller: Caller | None) -> CaChanged | bool:
-        """{chain_pem, force: [node]} -> whether it waits for a new root."""
         provider, forced = External(text_in(args, "chain_pem", CHAIN_CHARS_MAX)), self._forced(args)
         async with self._changing:
             ca = await self._to_change()
@@ -318,7 +314,9 @@ class MeshCa:
         *,
         may_rotate: bool = True,
     ) -> _Outcome:
-        """Get an intermediate. Under the active root it signs at once; under another root a rotation begins."""
+        """Get an intermediate from the provider. Use it at once if its root is the active one, else begin a
+        rotation.
+        """
         root, key_pem = await beside(self._intermediate, provider, config, ca.active.trust_domain, key_pem)
         now_ms, warnings = self._node.wall_ms(), warnings_of(config, root)
         if root.id == ca.active.id:
@@ -346,7 +344,7 @@ class MeshCa:
     def _intermediate(
         self, provider: Provider, config: dict[str, Any], trust_domain: str, key_pem: str
     ) -> tuple[RootRow, str]:
-        """The provider's root with a new intermediate, and the key of that. Blocks."""
+        """Return the provider's root with a new, tested intermediate, and the intermediate's private key. Blocks."""
         settings, now_ms = settings_of(config), self._node.wall_ms()
         key_pem = key_pem or issue.create_key(*settings.key)
         chain_pem = provider.sign(
@@ -373,7 +371,7 @@ class MeshCa:
         return provider_of(ca.config, ca.active.cert_pem, await self._of_active(ca), self._token_dirs)
 
     async def _of_active(self, ca: Authority) -> dict[str, str]:
-        """The secrets of the active root, by their kinds."""
+        """Return the active root's unsealed secrets, by kind."""
         opened = await self._keys.opened(pair for pair in ca.secrets.items() if pair[0].endswith(ca.active.id))
         return {name.removesuffix(ca.active.id): secret for name, secret in opened.items()}
 
@@ -385,7 +383,9 @@ class MeshCa:
         return {kind + root.id: seal(kind + root.id, secret) for kind, secret in secrets.items()}
 
     async def _walk(self, work: Callable[..., _T], ca: Authority, *args: object) -> _T:
-        """What looks at every node would hold the loop, so a thread does it with a copy."""
+        """Call `work(ca, nodes, *args)` in a thread with a copy of the nodes: scanning them would block the
+        event loop.
+        """
         return await asyncio.to_thread(work, ca, rotation.nodes_of(self._node.tables), *args)
 
     async def _to_change(self) -> Authority:
@@ -421,7 +421,7 @@ def _logged(warnings: list[str]) -> tuple[str, ...]:
 
 
 def _keeps_root(config: dict[str, Any], other: dict[str, Any]) -> bool:
-    """Whether no provider has to be asked for the other configuration."""
+    """Return whether the `other` configuration can be applied without asking a provider for a certificate."""
     old, new = settings_of(config), settings_of(other)
     has_same_key = old.key == new.key or new.provider == "external"
     return old.provider == new.provider and has_same_key and _is_same_vault(config, other)

@@ -43,7 +43,7 @@ def bound_member(node: ServerNode, peer: Peer) -> MemberRow:
 
 
 class NodeCertificates:
-    """`table` maps each RPC method's name to its handler and permission."""
+    """Handlers that issue node certificates and record trust anchors."""
 
     def __init__(self, node: ServerNode) -> None:
         self._node = node
@@ -56,15 +56,15 @@ class NodeCertificates:
         )
 
     async def node_certificate(self, peer: Peer, args: NoArguments, caller: Caller | None) -> NodeCertificate:
-        """-> {cert_pem, anchors_pem, trusts_secret}: the cluster CA's certificate for the peer's own key, name and
-        role, and whom it has to trust."""
         await self._node.barrier("default")
         member = bound_member(self._node, peer)
-        proved = peer.address if peer.address == member.address else ""  # what it says of itself is no proof
+        proved = peer.address if peer.address == member.address else ""  # an advertised address alone is no proof
         return await self.certificate_for(member, peer.public_key, proved)
 
     async def certificate_for(self, member: MemberRow, public_key: bytes, address: str) -> NodeCertificate:
-        """A certificate for a member, its key and address, all proved. Raises NoLeader where there is no CA yet."""
+        """Issue a certificate for a member whose key and address are verified. Raises NoLeader if there is no
+        CA yet.
+        """
         from rostra.server.ca.issue import sign_node
 
         store = self._node.store
@@ -75,7 +75,7 @@ class NodeCertificates:
         trust = trust_of(store.tables)
         wanted = (member.key_hash, member.name, member.node_id, member.role, address, trust)
         made = self._certificates.get(wanted)
-        # By the wall clock, as the certificate's own times are: one from before the clock was set is not given again.
+        # The cache uses the wall clock, like the certificate, so one issued before a clock jump is not reused.
         if made is not None and 0 <= time.time() - made[0] < CERTIFICATE_AGAIN_S:
             return made[1]
         certificate = await self._sign(
@@ -103,8 +103,6 @@ class NodeCertificates:
         return answer
 
     async def node_report(self, peer: Peer, args: AnchorReport, caller: Caller | None) -> bool:
-        """{anchors: [hex SHA-256], issuer?: hex SHA-256}: the trust anchors that the peer holds, and the CA of the
-        certificate that it shows. Logged when that is news."""
         anchors, issuer = args["anchors"], args.get("issuer", "")
         if type(anchors) is not tuple or len(anchors) > ANCHORS_MAX:
             raise BadRequest(f"anchors are a list of at most {ANCHORS_MAX}")
@@ -115,7 +113,7 @@ class NodeCertificates:
         return await self.report(bound_member(self._node, peer), anchors, issuer)
 
     async def report(self, member: MemberRow, anchors: tuple[str, ...], issuer: str) -> bool:
-        """True when it was news."""
+        """Write a node's anchors and issuer to the Raft log if they have changed. Return whether they had."""
         issuers = (issuer,) if issuer and self._node.level.in_force >= 3 else ()
         if member.anchors == anchors and (not issuers or member.issuer == issuer):
             return False
@@ -124,7 +122,7 @@ class NodeCertificates:
         return True
 
     async def _sign(self, sign: Callable[..., str], *args: object, **fields: object) -> str:
-        """A signature, made beside the loop."""
+        """Call `sign` in a thread. Raises RostraError if too many calls are pending."""
         if self._signing >= SIGNING_MAX:
             raise RostraError("too many certificate requests at once; try again")
         self._signing += 1

@@ -1,7 +1,7 @@
-"""This server's own certificate: of the cluster CA, renewed in time, and the anchors that it trusts are reported.
+"""Renews this server's certificate from the cluster CA, and reports its trust anchors.
 
-`server/run.py` keeps it at work for as long as the server lives. The leader signs, in the same way as for agents
-(`node_certificates.py`); until this server is in the log, there is nothing to ask for.
+`server/run.py` supervises the task. The certificate is issued in the same way as an agent's (`node_certificates.py`),
+so the server must first be a member in the state.
 """
 
 from __future__ import annotations
@@ -21,25 +21,25 @@ from rostra.wire.errors import NoLeader, RostraError, Timeout
 
 log = logging.get("server")
 
-#: How often this server looks whether its certificate is due and its report still true.
+#: How often the server checks whether its certificate needs renewal and its report is still current.
 EVERY_S = 60.0
-#: A new server gets it as soon as its cluster is founded: whoever joins by a token asks for it.
+#: Retries start fast: a node that joins with a token needs a new server to have its certificate right after bootstrap.
 RETRY_MIN_S, RETRY_S = 0.05, 1.0
 
 
 class OwnCertificate:
-    """`name`: what the node of `identity` is called."""
+    """The renewal task for this server's certificate. `name` is the server's node name."""
 
     def __init__(self, identity: NodeIdentity, node: ServerNode, certificates: NodeCertificates, name: str) -> None:
         self._identity, self._node, self._certificates, self._name = identity, node, certificates, name
         self._trust_changed = asyncio.Event()
 
     def trust_changed(self) -> None:
-        """The cluster CA is being changed."""
+        """Wake the task, because the cluster CA is being rotated."""
         self._trust_changed.set()
 
     async def keep(self) -> None:
-        """Ends only by cancellation."""
+        """Renew and report whenever necessary, until cancelled."""
         limited = logging.RateLimited(log, 600.0)
         wall, pause_s = WallClock(), RETRY_MIN_S
         while True:
@@ -62,7 +62,7 @@ class OwnCertificate:
                     await wall.until(self._identity.renew_at, self._trust_changed)
 
     async def _certify(self) -> bool:
-        """True when certificate and report are as they should be."""
+        """Renew the certificate if due, and report the anchors. Return False if the server is not a member yet."""
         identity, tables = self._identity, self._node.store.tables
         cluster, member = tables.cluster.get(""), tables.members.get(self._name)
         if cluster is None or not cluster.ca_cert_pem or member is None or member.key_hash != identity.key_hash:
@@ -75,7 +75,7 @@ class OwnCertificate:
             try:
                 await asyncio.shield(installing)
             finally:
-                await installing  # nothing stops a thread: a server that has stopped writes no more files
+                await installing  # a thread cannot be cancelled, and a stopped server must write no more files
             log.info("renewed the certificate from the cluster CA", renew_at=show_time(identity.renew_at))
         await self._certificates.report(member, identity.anchor_hashes, identity.issuer)
         return True

@@ -1,8 +1,8 @@
-"""Who has the key of a root: the servers themselves, Vault's PKI, or somebody outside.
+"""CA providers hold a root's key: the servers themselves, Vault's PKI, or an external party.
 
-A provider signs an intermediate now and then, and servers sign all leaves with that. So the mesh does not notice
-a provider that is away. Nothing that one gives is believed before `chain_check.py` has tried it. All here but `beside`
-blocks, and raises BadRequest.
+A provider only signs an intermediate occasionally, and servers sign all leaves with that, so a provider's outage does
+not affect the mesh. `chain_check.py` tests every certificate from a provider before it is used. Provider calls block,
+and raise BadRequest.
 """
 
 from __future__ import annotations
@@ -20,20 +20,20 @@ from rostra.server.state.ca import ROOT_KEY
 from rostra.server.state.rows import RootRow
 from rostra.wire.errors import BadRequest
 
-#: A provider has so long for one thing.
+#: Timeout for one call to a provider.
 PROVIDER_S = 20.0
 _T = TypeVar("_T")
 
 
 class Provider(Protocol):
     def secrets(self) -> dict[str, str]:
-        """What has to be kept to have this provider again, by the kind of secret."""
+        """Return the secrets that must be stored to use this provider again, by kind."""
 
     def sign(self, csr_pem: str, now_ms: int, ttl_s: int) -> str:
-        """PEM of a new intermediate, and of all above it up to the root."""
+        """Sign an intermediate. Return its chain up to the root, in PEM."""
 
     def cross_sign(self, root_pem: str, present: RootRow) -> str:
-        """PEM of another root as signed under `present`, and of any intermediates between the two."""
+        """Cross-sign another root under `present`. Return it with any intermediates between the two, in PEM."""
 
 
 @dataclass(frozen=True, repr=False)
@@ -55,7 +55,7 @@ class BuiltIn:
 
 @dataclass(frozen=True)
 class External:
-    """A person carries the request to the root, and brings `chain_pem` back."""
+    """An offline root: an operator has the CSR signed, and imports `chain_pem`."""
 
     chain_pem: str = ""
 
@@ -75,7 +75,7 @@ class External:
 
 
 def provider_of(config: dict[str, Any], root_pem: str, secrets: dict[str, str], token_dirs: Sequence[str]) -> Provider:
-    """That of a root which the CA has. `secrets` are what it gave to be kept, as far as they can be opened."""
+    """Return the provider of an existing root. `secrets` are those of its stored secrets that could be unsealed."""
     name = settings_of(config).provider
     if name == "external":
         return External()
@@ -89,7 +89,7 @@ def provider_of(config: dict[str, Any], root_pem: str, secrets: dict[str, str], 
 def new_provider(
     config: dict[str, Any], handed: dict[str, str], trust_domain: str, now_ms: int, token_dirs: Sequence[str] = ()
 ) -> Provider:
-    """The one that a configuration asks for. It generates a root, unless it is handed one or Vault has one."""
+    """Create the provider for a configuration. It generates a root, unless one is supplied or Vault has one."""
     settings = settings_of(config)
     if settings.provider == "external":
         return External()
@@ -107,7 +107,7 @@ def new_provider(
 
 
 async def beside(work: Callable[..., _T], *args: Any) -> _T:
-    """In a thread. Raises BadRequest."""
+    """Call `work` in a thread. Raises BadRequest after PROVIDER_S."""
     try:
         async with asyncio.timeout(PROVIDER_S):
             return await asyncio.to_thread(work, *args)

@@ -1,11 +1,11 @@
-"""How the mesh changes its root: pure functions from one `Authority` to the next.
+"""Root rotation of the mesh CA, as pure functions from one `Authority` to the next.
 
-    begin   the new root is handed out, and signs nothing
-    use     once all have said that they trust it, it signs; the one before is a former root
-    drop    a former root leaves when the last leaf of it has ended
+    begin   the new root is distributed, but signs nothing yet
+    use     when all nodes have reported that they trust it, it becomes active; the previous root stays trusted
+    drop    a previous root is removed when its last leaf certificate has expired
 
-No step depends on how long another one took. So a network that is broken delays a rotation, and does no more.
-Functions that an operator asks for raise Conflict, with what to do.
+No step depends on how long another one took, so a network partition only delays a rotation. The functions behind
+operator commands raise Conflict, with advice.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from rostra.server.state.rows import MemberRow, RootRow
 from rostra.server.state.tables import Tables
 from rostra.wire.errors import Conflict
 
-#: Each former root makes handshakes longer by one certificate.
+#: Each previous root adds one certificate to every handshake.
 ROOTS_MAX = 4
-#: An intermediate is renewed with this share of its life left, so that an alarm means that this has failed.
+#: An intermediate is renewed with this share of its lifetime left, so an alarm means that renewal has failed.
 RENEWAL_SHARE = 2 / 3
-#: Status by the share of its life that a certificate has left.
+#: Health status by the share of a certificate's lifetime that is left.
 ALARMS = (("critical", 0.1), ("warning", 0.5))
 CANNOT_SAY = "is not a built-in proxy, and cannot report its certificates"
 _HOLDS_NOTHING = "has not fetched its configuration from its agent: it is not running, or cannot get a leaf certificate"
@@ -34,7 +34,7 @@ _NAMED_MAX = 32
 
 
 class Straggler(NamedTuple):
-    """`holder`: the id of a service, or "" for the node's agent."""
+    """A certificate holder that a rotation waits for. `holder` is a service ID, or "" for the node's agent."""
 
     node: str
     holder: str
@@ -45,7 +45,7 @@ class Straggler(NamedTuple):
 
 
 class Nodes(NamedTuple):
-    """The members, and what each has said last. A copy, which a thread may read."""
+    """A copy of the members and their latest trust reports, which a thread may read."""
 
     members: tuple[MemberRow, ...]
     bundles: dict[str, BundlesRow]
@@ -68,7 +68,7 @@ class Life(NamedTuple):
 
 
 def lives(root: RootRow) -> list[Life]:
-    """Of the root, and of the intermediate that signs leaves. That one ends with the first of its chain that ends."""
+    """Return the validity periods of the root and of its intermediate, which expires with the earliest of its chain."""
     found = [Life("root", root.not_before_ms, root.not_after_ms)]
     if chain := [life_of(cert_pem) for cert_pem in root.intermediates_pem]:
         found.append(Life("intermediate", chain[0][0], min(ends_ms for _, ends_ms in chain)))
@@ -76,13 +76,15 @@ def lives(root: RootRow) -> list[Life]:
 
 
 def needs_intermediate(ca: Authority, now_ms: int) -> bool:
-    """Whether it is time for a new one, and that would last longer."""
+    """Return whether the intermediate is due for renewal, and a new one would expire later."""
     last = lives(ca.active)[-1]
     return last.ends_ms < ca.active.not_after_ms and last.share_left(now_ms) < RENEWAL_SHARE
 
 
 def chain_of(ca: Authority) -> str:
-    """What follows a leaf. It leads to the active root, and on to former ones for those who know no other."""
+    """Return the PEM chain that follows a leaf: up to the active root, then cross-signed certificates for previous
+    roots.
+    """
     formers = sorted(ca.formers.values(), key=lambda former: -former.since_ms)
     return "".join((*ca.active.intermediates_pem, *(former.cross_pem for former in formers)))
 
@@ -91,7 +93,11 @@ def chain_of(ca: Authority) -> str:
 
 
 def stragglers(ca: Authority, nodes: Nodes) -> Iterator[Straggler]:
-    """Who does not trust the next root; without one, who may show a leaf of a former root; else, who is away."""
+    """Yield the holders that are behind.
+
+    These do not trust the next root or, if there is none, may still present a leaf of a previous root. With a single
+    root, they are the nodes that cannot report.
+    """
     edition, active_id, rotation = edition_of(ca.roots), ca.active.id, ca.rotation
     for member in nodes.members:
         said = nodes.bundles.get(member.name)
@@ -109,7 +115,7 @@ def stragglers(ca: Authority, nodes: Nodes) -> Iterator[Straggler]:
             continue
         for holder in (Holder(*fields) for fields in said.holders):
             if not holder.can_say:
-                if not rotation.cross_pem:  # with it, new leaves are good under the root that it has
+                if not rotation.cross_pem:  # cross-signing makes new leaves valid under the root that it has
                     yield Straggler(member.name, holder.name, CANNOT_SAY)
             elif not holder.trusts:
                 yield Straggler(member.name, holder.name, _HOLDS_NOTHING)
@@ -136,12 +142,12 @@ def refuse_during_rotation(ca: Authority) -> None:
 
 
 def configure(ca: Authority, config: dict[str, Any], now_ms: int) -> Authority:
-    """Other settings under the same root."""
+    """Replace the configuration, keeping the active root."""
     return replace(ca, config=config, rotation=ca.rotation._replace(leaves_end_ms=_leaves_end_ms(ca, now_ms)))
 
 
 def with_root(ca: Authority, root: RootRow, secrets: dict[str, str]) -> Authority:
-    """It is listed, or has another intermediate. `secrets` are all that belong to it."""
+    """Add a root, or replace its intermediate. `secrets` replace all of that root's secrets."""
     root = root._replace(active=not ca.roots or root.id == ca.active.id)
     others = _without(ca, {root.id})
     return replace(others, roots=others.roots | {root.id: root}, secrets=others.secrets | secrets)
@@ -161,12 +167,12 @@ def begin(ca: Authority, nodes: Nodes, root: RootRow, secrets: dict[str, str], r
     if not rotation.cross_pem:
         away = stragglers(_without(ca, ca.formers), nodes)
         _refuse_to_cut_off(away, rotation.forced, "the active root cannot cross-sign the new one")
-    ca = without_request(ca)  # whoever has stolen the other keys has that one, too
+    ca = without_request(ca)  # if the other keys were stolen, so was the CSR's
     return replace(with_root(ca, root, secrets), rotation=rotation._replace(leaves_end_ms=ca.rotation.leaves_end_ms))
 
 
 def hold(ca: Authority, is_paused: bool, forced: Collection[str] = ()) -> Authority:
-    """Pause, or resume without waiting for these nodes."""
+    """Pause or resume the rotation. It no longer waits for the `forced` nodes."""
     if not ca.rotation.next_id:
         raise Conflict("no new root is pending: see `rostra connect ca status`")
     forced = tuple(sorted({*ca.rotation.forced, *forced}))
@@ -174,11 +180,11 @@ def hold(ca: Authority, is_paused: bool, forced: Collection[str] = ()) -> Author
 
 
 def roll_back(ca: Authority, now_ms: int) -> Authority:
-    """The next root is forgotten; else the last former one signs again. That needs no waiting: all trust it still."""
+    """Drop the pending root, or else reactivate the previous one. That needs no waiting: all nodes still trust it."""
     if ca.rotation.next_id:
         rotation = RotationRow(leaves_end_ms=ca.rotation.leaves_end_ms)
         return replace(_without(ca, {ca.rotation.next_id}), rotation=rotation)
-    # One that was rolled back itself is newer: those who were forced do not know it.
+    # Skip roots that were themselves rolled back: they are newer, and forced nodes do not know them.
     older = [one for one in ca.formers.values() if ca.roots[one.id].create_index < ca.active.create_index]
     if not older:
         raise Conflict("there is no previous root to roll back to")
@@ -190,7 +196,7 @@ def roll_back(ca: Authority, now_ms: int) -> Authority:
 
 
 def finish(ca: Authority, nodes: Nodes, forced: Collection[str]) -> Authority:
-    """Former roots leave now, before their time."""
+    """Remove the previous roots now, before their leaves have expired."""
     refuse_during_rotation(ca)
     _refuse_to_cut_off(
         stragglers(ca, nodes) if ca.formers else iter(()),
@@ -201,13 +207,16 @@ def finish(ca: Authority, nodes: Nodes, forced: Collection[str]) -> Authority:
 
 
 def next_step(ca: Authority, nodes: Nodes, now_ms: int, has_key: bool = True) -> tuple[str, Authority] | None:
-    """What is due by itself, with a sentence for the log. `has_key`: that of the active root can be opened."""
+    """Return the automatic step that is due, as (log message, new state), or None.
+
+    `has_key` says whether the active root's key can be unsealed.
+    """
     if ended := [former.id for former in ca.formers.values() if former.leaves_end_ms < now_ms]:
         return "a previous root is no longer trusted", _without(ca, ended)
     rotation = ca.rotation
     if not rotation.next_id or rotation.is_paused:
         return None
-    # A proxy gets no roots without a leaf. Where only the new root can sign one, they would wait for each other.
+    # A proxy gets no roots without a leaf. If only the new root can sign one, waiting for that proxy would deadlock.
     can_sign = has_key and not _has_ended(ca.active, now_ms)
     if any(can_sign or one.why != _HOLDS_NOTHING for one in stragglers(ca, nodes)):
         return None
@@ -221,7 +230,7 @@ def _has_ended(root: RootRow, now_ms: int) -> bool:
 
 
 def _use(ca: Authority, rotation: RotationRow, now_ms: int) -> Authority:
-    # It does not leave before an earlier one: the way from that to the active root leads through it.
+    # A root is not removed before an older one, whose chain to the active root passes through it.
     end_ms = max([_leaves_end_ms(ca, now_ms), *(one.leaves_end_ms for one in ca.formers.values())])
     former = FormerRow(ca.active.id, ca.config, rotation.cross_pem, now_ms, end_ms)
     return replace(
@@ -234,7 +243,7 @@ def _use(ca: Authority, rotation: RotationRow, now_ms: int) -> Authority:
 
 
 def _leaves_end_ms(ca: Authority, now_ms: int) -> int:
-    """When all leaves have ended that the active root has signed until now."""
+    """Return when the last leaf that the active root has signed so far expires."""
     return max(ca.rotation.leaves_end_ms, now_ms + (settings_of(ca.config).leaf_ttl_s + SKEW_S) * 1000)
 
 

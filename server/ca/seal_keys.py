@@ -1,7 +1,7 @@
-"""Keeps the mesh CA's secrets and the token keys out of journals and Raft's snapshots, which have them only sealed.
+"""Seal keys encrypt the mesh CA's secrets and the token keys in the Raft log and in Raft snapshots.
 
-Whoever seals makes a new key, and has a quorum write it to disk before the log gets anything of it. So a key survives
-what an entry survives. A server that lacks one asks the others. Keys travel only between members of Raft.
+A server that seals a secret generates a new key, and has a quorum store it on disk before it proposes the entry. So a
+key is as durable as the entry. A server that lacks a key fetches it from the others. Only Raft members receive keys.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ ASK_S = 2.0
 _KEY_BYTES = 32
 _SEALED = re.compile(r"sealed:([0-9a-f]{32}):(.*)")
 
-#: (name of a secret, the secret) -> what the log gets
+#: (a secret's name, the secret) -> the sealed text for the Raft log
 Sealer = Callable[[str, str], str]
 
 
@@ -47,7 +47,7 @@ def first_sealer(data_dir: Path) -> Sealer:
 
 
 class SealKeys:
-    """Those of one server. `table` is as that of `ClusterMethods`."""
+    """One server's store of seal keys, and the handlers that share them with other servers."""
 
     def __init__(self, node: ServerNode, data_dir: Path) -> None:
         self._node, self._directory = node, data_dir / DIRECTORY
@@ -59,7 +59,7 @@ class SealKeys:
         )
 
     async def sealer(self) -> Sealer:
-        """With a new key. Raises NoLeader where no quorum has taken it."""
+        """Generate a key, store it on a quorum, and return a function that seals with it. Raises NoLeader."""
         key, raft = os.urandom(_KEY_BYTES), self._node.raft
         voting = voters(raft.members) if raft is not None else frozenset()
         has_it = {self._node.node_id, *await self.ask_others(SEAL_KEY_STORE, {"key": key})}
@@ -71,7 +71,7 @@ class SealKeys:
         return _sealer(key)
 
     async def opened(self, secrets: Iterable[tuple[str, str]]) -> dict[str, str]:
-        """By name; without those whose key no server gives. What version 0.1 has stored is open already."""
+        """Unseal (name, stored text) pairs, omitting those whose key no server has. Version 0.1 stored plain text."""
         found, lost = {}, set()
         for name, stored in secrets:
             if not (sealed := _SEALED.match(stored)):
@@ -94,7 +94,7 @@ class SealKeys:
         if name not in self._keys:
             with suppress(OSError):
                 key = await asyncio.to_thread((self._directory / name).read_bytes)
-                if _name_of(key) == name:  # else it is damaged, and another server's takes its place
+                if _name_of(key) == name:  # otherwise it is damaged, and is fetched again
                     self._keys[name] = key
         return self._keys.get(name)
 
@@ -106,7 +106,7 @@ class SealKeys:
         self._keys[_name_of(key)] = key
 
     async def ask_others(self, method: Method[Request, Reply], args: RequestOf[Request]) -> dict[str, Reply]:
-        """The answers that come in time, by the id of the server."""
+        """Call a method on all other Raft members. Return the replies that arrive within ASK_S, by server ID."""
         node, answers = self._node, {}
 
         async def ask(server_id: str) -> None:
@@ -121,12 +121,10 @@ class SealKeys:
         return answers
 
     async def _give(self, peer: Peer, args: SealKeyName, caller: Caller | None) -> bytes | None:
-        """{name} -> that key, or None."""
         self._refuse_strangers(peer)
         return await self._own(bytes.fromhex(args["name"]).hex())
 
     async def _take(self, peer: Peer, args: SealKey, caller: Caller | None) -> Done:
-        """{key} -> (), once it is on disk."""
         self._refuse_strangers(peer)
         if type(args["key"]) is not bytes or len(args["key"]) != _KEY_BYTES:
             raise BadRequest(f"a key has {_KEY_BYTES} bytes")

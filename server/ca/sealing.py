@@ -1,7 +1,7 @@
-"""Private keys on their way into a snapshot, and back: only who has the cluster secret (`encrypt`) can read them.
+"""Encrypts private keys in saved snapshots, so that only holders of the cluster secret (`encrypt`) can read them.
 
-A snapshot goes to many who may read its keys and values, but must not speak as every service of the mesh for ten years:
-to the agent that saves it, to a backup server. A sealed key is base64 of a nonce and what AES-GCM made of it.
+A snapshot passes through agents and backup servers, which may read its data but must not be able to impersonate
+services. A sealed key is the base64 of a nonce followed by the AES-GCM ciphertext.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ _NONCE_BYTES = 12
 
 
 def seal(secret: Secret, name: str, key_pem: str) -> str:
-    """`name` is sealed with it: no key can take the place of another."""
+    """Encrypt a key. `name` is authenticated with it, so that keys cannot be swapped."""
     nonce = os.urandom(_NONCE_BYTES)
     return base64.b64encode(nonce + _cipher(secret).encrypt(nonce, key_pem.encode(), name.encode())).decode()
 
 
 def unseal(secrets: Sequence[Secret], name: str, sealed: str) -> str:
-    """The key, sealed with one of these secrets. Raises BadRequest."""
+    """Decrypt a key that was sealed with one of these secrets. Raises BadRequest."""
     try:
         data = base64.b64decode(sealed, validate=True)
     except ValueError:

@@ -1,4 +1,4 @@
-"""Which of a server's files may serve as credentials for Vault: those of an auth method, and the client certificate.
+"""Restricts which of a server's files may serve as Vault credentials, for an auth method or as a client certificate.
 
 Whoever configures the CA also chooses Vault's address, and would receive the credential there. So `token_dirs` limits
 the files whenever they are read. Without it, the API may name only files in `SECRET_DIRS`.
@@ -49,7 +49,9 @@ def check_named_by_api(files: dict[str, str], address: str) -> None:
 
 
 def _is_own_listener(address: str) -> bool:
-    """Whether root or this server's user listens at this loopback IP address. Any local user can open a port there."""
+    """Return whether root or this server's user listens at this loopback address. Any local user can open a
+    port there.
+    """
     parts = urlsplit(address)
     host = parts.hostname or ""
     try:

@@ -1,4 +1,4 @@
-"""The configuration of the mesh CA, with the names and bounds of Consul's `/v1/connect/ca/configuration`."""
+"""The configuration of the mesh CA, with the names and limits of Consul's `/v1/connect/ca/configuration`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _HOUR_S, _YEAR_S = 3600, 8760 * 3600
 
 
 class Settings(NamedTuple):
-    """What a configuration means. 0 is no limit."""
+    """A parsed CA configuration. A limit of 0 means unlimited."""
 
     provider: str
     leaf_ttl_s: int
@@ -60,7 +60,7 @@ def settings_of(config: Json) -> Settings:
 
 
 def read_config(given: Any) -> tuple[Json, dict[str, str]]:
-    """Return what is stored, and the secrets that came with it. Raises BadRequest with all errors.
+    """Validate a configuration. Return the part to store, and its secrets. Raises BadRequest with all errors.
 
     Among the secrets, `Params` is that of the `AuthMethod`, as JSON.
     """
@@ -98,7 +98,7 @@ def login_files(config: Json, handed: dict[str, str]) -> dict[str, str]:
 
 
 def is_unencrypted(config: Json) -> bool:
-    """Whether Vault is on another host and reached without TLS."""
+    """Return whether Vault is on another host and reached without TLS."""
     parts = urlsplit(config.get("Config", {}).get("Address", ""))
     return parts.scheme == "http" and not is_loopback(parts.hostname or "")
 
@@ -113,7 +113,7 @@ def with_cluster_id(config: Json, cluster_id: str) -> Json:
 
 
 class _Lifetime(Duration):
-    """Keeps its spelling: tools compare what they read with what they have written."""
+    """A duration that keeps its spelling, because tools compare what they read with what they wrote."""
 
     def read(self, given: Any, at: Cursor) -> Any:
         ns = super().read(given, at)

@@ -1,4 +1,4 @@
-"""What an operator is told of the mesh CA, in the shape of `GET /v1/connect/ca/status`. Pure."""
+"""Pure functions that build the response of `GET /v1/connect/ca/status`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from rostra.server.state.authority import Authority, Holder, signing_key_name
 from rostra.server.state.rows import RootRow
 from rostra.wire.methods.ca import CaHealth
 
-#: Names in one list.
+#: Limit on the names in one list.
 SHOWN_MAX = 256
 _ADVICE = {
     ("root", "consul"): "rostra connect ca rotate",
@@ -40,9 +40,9 @@ class CaStatus(CaHealth):
 
 
 def status_of(ca: Authority, nodes: Nodes, opened: Container[str], now_ms: int) -> CaStatus:
-    """`opened`: the names of the secrets that this server can open."""
+    """Return the CA's full status. `opened` has the names of the secrets that this server can unseal."""
     behind = list(stragglers(ca, nodes))
-    shown = nsmallest(SHOWN_MAX, behind, key=lambda one: (one.why == CANNOT_SAY, one))  # a sort lets no thread run
+    shown = nsmallest(SHOWN_MAX, behind, key=lambda one: (one.why == CANNOT_SAY, one))  # a sort would hold the GIL
     if ca.rotation.next_id:
         step = "paused" if ca.rotation.is_paused else "distributing"
     elif ca.formers:
@@ -66,13 +66,13 @@ def status_of(ca: Authority, nodes: Nodes, opened: Container[str], now_ms: int) 
 
 
 def health_of(ca: Authority, opened: Container[str], now_ms: int) -> CaHealth:
-    """The part that needs no look at the nodes."""
+    """Return the CA's health and alarms, which need no scan of the nodes."""
     alarms = sorted(_alarms(ca, opened, now_ms))
     return {"Health": alarms[0][0] if alarms else "passing", "Alarms": [text for _, text in alarms]}
 
 
 def warnings_of(config: dict[str, Any], root: RootRow) -> list[str]:
-    """Say what is probably not meant in a Vault configuration that works. This does not affect the CA's health."""
+    """Return warnings about a Vault configuration that works but is probably unintended. They do not affect health."""
     settings, given = settings_of(config), config.get("Config", {})
     if settings.provider != "vault":
         return []
@@ -119,7 +119,7 @@ def _root(ca: Authority, root: RootRow) -> dict[str, str]:
 
 
 def _bundles(ca: Authority, nodes: Nodes) -> list[dict[str, object]]:
-    """Nodes by the roots that all of their holders trust. While there is one root, nodes are not asked."""
+    """Group the nodes by the roots that all their holders trust. While there is only one root, nodes do not report."""
     holding: dict[tuple[str, ...], list[str]] = {}
     for member in nodes.members:
         said, trusted = nodes.bundles.get(member.name), set(ca.roots)

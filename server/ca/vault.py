@@ -36,9 +36,9 @@ GENERATE_S = 12.0
 
 @dataclass(frozen=True, repr=False)
 class Vault:
-    """`credential` is the token, or with an `AuthMethod` its `Params` as JSON.
+    """The Vault provider. `credential` is the token or, with an `AuthMethod`, its `Params` as JSON.
 
-    With `create_for`, a trust domain, `sign` first mounts the engine and generates a root if they are missing.
+    If `create_for` is a trust domain, `sign` first mounts the engine and generates a root if they are missing.
     """
 
     config: dict[str, Any]

@@ -56,7 +56,7 @@ class VaultClient:
         return replace(self, token=token)
 
     def data(self, path: str, body: dict[str, Any] | None = None, *, part: str = "data") -> dict[str, Any]:
-        """Like `request`, but return one object of the JSON response."""
+        """Send a request, and return one object of the JSON response."""
         response = self.request(path, body)
         with suppress(ValueError, LookupError, TypeError, RecursionError):
             if type(found := json.loads(response)[part]) is dict:
@@ -79,7 +79,9 @@ class VaultClient:
         return response
 
     def _errors(self, response: bytes) -> str:
-        """Pass on only what has Vault's form, because `Address` may name anything that a server can reach."""
+        """Extract error messages only if they have Vault's format: `Address` may name anything that a server
+        can reach.
+        """
         try:
             text = "; ".join(json.loads(response)["errors"])
         except (ValueError, LookupError, TypeError, RecursionError):

@@ -1,6 +1,6 @@
-"""Keeps the tokens for Vault alive. An intermediate is asked for only every few months, and few tokens last so long.
+"""Renews the Vault tokens, because an intermediate is requested only every few months and few tokens last that long.
 
-The leader renews each at half of its time: that of the active root, and those that a rotation or a rollback would use.
+The leader renews each token at half of its TTL: the active root's, and those that a rotation or a rollback would use.
 With an `AuthMethod` there is nothing to renew, because servers log in for each use.
 """
 
@@ -24,8 +24,8 @@ _MEND = "set a new token with `rostra connect ca set-config`"
 
 
 async def keep_tokens(node: ServerNode, keys: SealKeys, token_dirs: Sequence[str] = ()) -> None:
-    """For as long as the server runs."""
-    due: dict[str, float] = {}  # by the sealed token: one that is set anew is due at once
+    """Renew the tokens while this server leads, until cancelled."""
+    due: dict[str, float] = {}  # by sealed token, so a replaced token is due at once
     alarms = RateLimited(log, BETWEEN_S_MAX)
     while True:
         await asyncio.sleep(LOOK_S)

@@ -1,7 +1,7 @@
-"""What servers do about ACLs by themselves, and what agents ask of them.
+"""The leader's ACL duties, and the handlers that resolve and explain tokens.
 
-The leader begins them, makes the token of the configuration and removes those whose time is over. `table` is as that of
-`ClusterMethods`: an agent asks what a token may do, for what it answers on its own.
+The leader initializes the ACL system, creates the initial management token and deletes expired tokens. Agents resolve
+tokens here to authorize the requests that they serve locally.
 """
 
 from __future__ import annotations
@@ -41,14 +41,16 @@ from rostra.wire.methods.acl import (
 log = get("acl")
 
 RESET_FILE = "acl-bootstrap-reset"
-#: Tokens that are removed in one round of the leader's duties.
+#: Expired tokens that are deleted in one round of the leader's duties.
 ENDED_AT_ONCE = 64
-#: Tokens that are looked at in one turn of the loop, and shown in one answer.
+#: Rows that `who_can` evaluates before it yields to the event loop, and rows of each kind in its reply.
 ROWS_AT_ONCE, SHOWN_MAX = 16, 1000
 
 
 def reset_index(directory: Path) -> int:
-    """What an operator has written into the file, which allows one more bootstrap; 0 without it."""
+    """Return the index in the reset file, with which an operator allows another ACL bootstrap, or 0 if there is
+    none.
+    """
     try:
         return int(read_text(str(directory / RESET_FILE), 1024))
     except ValueError:
@@ -56,12 +58,12 @@ def reset_index(directory: Path) -> int:
 
 
 def _of_that_token(can: Authorizer, tables: Tables, args: Arguments) -> bool:
-    """Everybody may know what its own token may do."""
+    """Require acl:read, except to explain the caller's own token."""
     return not args.get("accessor") or can.acl_read()
 
 
 class Acls:
-    """`management` is the secret of a token that may do everything, from the configuration; "": none is made."""
+    """ACL handlers and leader duties. `management` is the configured initial management token's secret, or ""."""
 
     def __init__(
         self, node: ServerNode, rights: TokenAuthorizers, token_secrets: TokenSecrets, management: str = ""
@@ -76,7 +78,9 @@ class Acls:
         )
 
     async def care(self) -> None:
-        """The leader does this from time to time. Raises as a write does."""
+        """Initialize ACLs, create the management token, and delete expired tokens. The leader calls this
+        periodically.
+        """
         node, tables = self._node, self._node.store.tables
         if node.level.in_force < BeginAcls.since:
             return
@@ -89,7 +93,7 @@ class Acls:
             await self._token_secrets.settle()  # the key comes first, so that this secret is sealed, too
             accessor = str(uuid.uuid4())
             token = {"description": "Initial Management Token", "policies": (MANAGEMENT,)}
-            is_first = not state.bootstrapped  # then nobody else makes one
+            is_first = not state.bootstrapped  # bootstrapping also prevents a later `acl bootstrap`
             command = (
                 BootstrapAcls(accessor, self._management)
                 if is_first
@@ -104,7 +108,6 @@ class Acls:
     # -- what agents ask ------------------------------------------------------------------------------------------
 
     async def own_rights(self, peer: Peer, args: NoArguments, caller: Caller | None) -> TokenRules:
-        """{} -> {who, grants, default_allow, lists_keys}: what the caller's token may do. Raises Denied."""
         caller = caller or Caller()
         rights = self._rights(caller)
         assert isinstance(rights, PolicyAuthorizer)
@@ -116,16 +119,11 @@ class Acls:
         }
 
     async def own_token(self, peer: Peer, args: NoArguments, caller: Caller | None) -> OwnToken:
-        """{} -> {token: its row without the hash, names: of its policies and roles, by id}. Raises Denied."""
         row, tables = self._rights.token(caller or Caller()), self._node.store.tables
         found = [tables.policies.get(i) for i in row.policies] + [tables.roles.get(i) for i in row.roles]
         return {"token": tuple(row._replace(hash="")), "names": {one.id: one.name for one in found if one is not None}}
 
     async def explain(self, peer: Peer, args: Permission, caller: Caller | None) -> Explanation:
-        """{accessor, resource, name, verb} -> {accessor, allowed, rules: [{rule, source, decides}]}.
-
-        Of the caller's own token where no accessor is given. Raises Denied, NotFound.
-        """
         tables = self._node.store.tables
         resource, name, verb = _question(args)
         accessor = str(args.get("accessor", ""))
@@ -145,9 +143,6 @@ class Acls:
         }
 
     async def who_can(self, peer: Peer, args: Permission, caller: Caller | None) -> Grantees:
-        """{resource, name, verb} -> {tokens, roles: [[ID, name or description, what allows it]], more: how many are not
-        shown}. A token without a rule that decides has it from the default policy.
-        """
         resource, name, verb = _question(args)
         tables = self._node.store.tables
         found: dict[str, list[list[str]]] = {"tokens": [], "roles": []}
@@ -172,7 +167,7 @@ class Acls:
 
 
 def _question(args: Arguments) -> tuple[str, str, str]:
-    """(resource, name, verb). Raises BadRequest."""
+    """Validate and return a permission's (resource, name, verb). Raises BadRequest."""
     resource, name, verb = (str(args.get(word, "")) for word in ("resource", "name", "verb"))
     if resource not in RESOURCES or verb not in ("read", "list", "write"):
         raise BadRequest(f"{resource}:{verb}: the resources are {', '.join(RESOURCES)}; read, list or write")

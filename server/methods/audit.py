@@ -1,4 +1,4 @@
-"""What agents ask a server about its trail, and the sealing of it."""
+"""The handler that reads the audit log, and the task that seals it."""
 
 from __future__ import annotations
 
@@ -28,20 +28,22 @@ from rostra.wire.rpc import ServedBytes
 log = get("audit")
 
 SEAL_EVERY_S = 60.0
-#: Each reads files, in a process of its own.
+#: Concurrent readers. Each is a subprocess.
 READERS_MAX = 2
 _PIECE_BYTES = 64 << 10
 _ASKED = ("limit", "actor", "kind", "name", "verify")
 
 
 def _who_reads_all(can: Authorizer, tables: Tables, args: Arguments) -> bool:
-    """It names everything that was ever written, and everybody."""
+    """Require operator:read and acl:read, because the audit log names every written object and every token."""
     return can.operator_read() and can.acl_read()
 
 
 class Audit:
-    """`directory`: the data directory; None in development mode, which keeps nothing. `retire` takes what the log
-    removes."""
+    """A server's audit log. `directory` is the data directory, or None in development mode, which keeps no audit log.
+
+    The journal passes each segment that it no longer needs to `retire`.
+    """
 
     def __init__(self, node: ServerNode, directory: Path | None) -> None:
         self._node, self._directory = node, directory
@@ -54,7 +56,7 @@ class Audit:
         self.table = method_table(handle_stream(AUDIT_READ, self.read, _who_reads_all))
 
     async def keep(self) -> None:
-        """Ends only by cancellation."""
+        """Seal new segments periodically, until cancelled."""
         while True:
             await asyncio.sleep(SEAL_EVERY_S)
             if self._trail is None:
@@ -65,7 +67,7 @@ class Audit:
                 log.err("cannot seal the audit log; retrying", reason=str(e))
 
     async def read(self, peer: Peer, args: AuditQuery, caller: Caller | None, stream: ServedBytes) -> Done:
-        """{limit?, actor?, kind?, name?, verify?} -> lines of `audit/read.py`. Raises Conflict, Internal."""
+        """Run `audit/read.py` in a subprocess and stream its output. Raises Conflict, Internal."""
         if self._directory is None:
             raise Conflict("a development server keeps no audit log")
         raft = self._node.raft

@@ -1,7 +1,7 @@
-"""What the proxies of all hosts have counted of requests to services that are being split, for `rostra traffic`.
+"""Request counters of all proxies for services whose traffic is split, for `rostra traffic`.
 
-Agents report their counters again and again, and the leader keeps the last ones in memory. Nothing enters the log: a
-new leader knows them after the next reports.
+Agents report their counters periodically, and the leader keeps the latest report in memory. Nothing enters the Raft
+log: a new leader has them after the next reports.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ Row = tuple[str, str, str, tuple[int, ...]]
 
 
 def checked(rows: object) -> tuple[Row, ...]:
-    """Raises BadRequest."""
+    """Validate the rows of a report. Raises BadRequest."""
     if type(rows) is not tuple or len(rows) > OF_NODE_MAX or not all(map(_is_row, rows)):
         raise BadRequest(f"figures are at most {OF_NODE_MAX} rows of three names and {COUNTS_MAX} counters")
     return rows
@@ -35,6 +35,6 @@ class CanaryStats(LatestReports[Row]):
         super().__init__(ROWS_MAX, KEPT_S)
 
     def of(self, service: str, now: float) -> list[Row]:
-        """With the node in the place of the service."""
+        """Return the unexpired rows of a service, with the reporting node in place of the service's name."""
         wanted = service.lower()
         return [(node, *row[1:]) for node, row in self.current(now) if row[0] == wanted][: 8 * OF_NODE_MAX]

@@ -1,8 +1,8 @@
-"""Open connections of the mesh on all hosts: listed, or ended, for an operator. Nothing of it enters the log.
+"""Lists or closes the open mesh connections of all hosts. Nothing enters the Raft log.
 
-Each agent with a sidecar keeps a stream open, on which its server passes orders. The server that is asked gives an
-order to its own agents and to the other servers, which give it to theirs. An order names the services that the caller
-may read or write on that host, so no token travels to another host.
+Each agent with a sidecar keeps a stream open, on which its server sends queries. The called server fans a query out to
+its own agents and to the other servers, which pass it to theirs. A query names the services that the caller may read or
+write on that host, so no token is sent to another host.
 """
 
 from __future__ import annotations
@@ -38,18 +38,18 @@ from rostra.wire.scheduler import get_scheduler
 
 log = get("connections")
 
-#: So long a server waits for one host.
+#: Timeout for one host's response.
 HOST_S = 5.0
-#: So many lists, and as many orders to end, are under way at a server; so many hosts answer one at once.
+#: Concurrent queries per server (listing and closing count separately), and hosts that one query asks at a time.
 AT_ONCE_MAX, HOSTS_AT_ONCE = 8, 64
-#: Of the rows of one server's hosts.
+#: Limit on the total size of the rows from one server's agents.
 _ROWS_BYTES_MAX = 1 << 20
-#: In place of the name of a node that the caller may not read.
+#: Replaces the name of a node that the caller may not read.
 _HIDDEN = "…"
 
 
 class Connections:
-    """`table` is as that of `ClusterMethods`, `is_heard` as that of `Hosts`."""
+    """Handlers for mesh connections. `is_heard` tells whether a connected agent is still alive."""
 
     def __init__(
         self,
@@ -59,7 +59,7 @@ class Connections:
     ) -> None:
         self._node, self._servers = node, servers
         self._hosts = Hosts(is_heard, host_s=HOST_S, at_once=HOSTS_AT_ONCE)
-        self._under_way = Counter[bool]()  # by whether they end connections: who only looks keeps nobody from that
+        self._under_way = Counter[bool]()  # by `ends`, so that listing cannot block closing
         self.table = method_table(
             handle_stream(CONNECTIONS_QUERIES, self._hosts.hold, by_its_key),
             handle(CONNECTIONS_RESPOND, self.answer, by_its_key),
@@ -67,7 +67,7 @@ class Connections:
         )
 
     async def answer(self, peer: Peer, args: HostConnections, caller: Caller | None) -> Done:
-        """{id, about, rows}"""
+        """Accept an agent's response to a query."""
         told = args["about"], args["rows"]
         if any(type(part) is not bytes or len(part) > most for part, most in zip(told, CONNECTIONS_BYTES_MAX)):
             raise BadRequest("a response about connections is empty or too large")
@@ -77,10 +77,7 @@ class Connections:
     async def gather(
         self, peer: Peer, args: ConnectionsQuery, caller: Caller | None
     ) -> AllConnections | ConnectionsByNode:
-        """{source, destination, node, ends} -> {hosts: [[node, about, rows]], hides}. A silent host has no `about`.
-
-        Another server gets {node: [about, rows]} of the agents that are connected here.
-        """
+        """Query the hosts that have matching sidecars. For a calling server, query only this server's agents."""
         source, destination, only, ends = args["source"], args["destination"], args["node"], args["ends"]
         if type(ends) is not bool or any(type(one) is not str or len(one) > 255 for one in (source, destination, only)):
             raise BadRequest("source, destination and node are names of at most 255 characters")
@@ -119,7 +116,7 @@ class Connections:
         return {"hosts": hosts, "hides": hides}
 
     async def _services_by_host(self, can: Authorizer, only: str, ends: bool) -> tuple[dict[str, set[str]], bool]:
-        """The services with a sidecar that the caller may ask about, and whether there are others."""
+        """Return the services with a sidecar that the caller may query, by node, and whether ACLs hide any others."""
         if only and not can.node_read(only):
             raise Denied(f"{DENIED}: this needs node:read on {only}")
         tables, found, hides = self._node.tables, dict[str, set[str]](), False
@@ -138,7 +135,7 @@ class Connections:
     async def _ask_server(
         self, client: RpcClient, args: ConnectionsQuery, caller: Caller | None, told: ConnectionsByNode
     ) -> None:
-        with suppress(RostraError, TimeoutError):  # its hosts are silent then
+        with suppress(RostraError, TimeoutError):  # its hosts are then reported as silent
             async with asyncio.timeout(SERVER_S):
                 reply = await CONNECTIONS_OF_SERVER.call(client, args, *on_behalf_of(caller, client))
                 told |= cast(ConnectionsByNode, reply)
@@ -146,7 +143,7 @@ class Connections:
     async def _ask_hosts(
         self, services: dict[str, set[str]], order: tuple[str, str, bool], told: ConnectionsByNode
     ) -> None:
-        """Each gets [id, source, destination, ends, [service]]."""
+        """Query this server's agents, and add their responses to `told`."""
         room = _ROWS_BYTES_MAX
 
         async def ask(name: str) -> None:

@@ -1,7 +1,7 @@
-"""Flows of all hosts, merged on request. Nothing of them is kept here, and nothing enters the log.
+"""Merges the flow logs of all hosts on request. Servers store no flows, and nothing enters the Raft log.
 
-Each agent that has a ledger keeps a stream open, on which its server passes questions. The server that is asked puts a
-question to its own agents and to the other servers, which ask theirs. Each leaves out what the caller may not see.
+Each agent with a flow log keeps a stream open, on which its server sends queries. The called server fans a query out to
+its own agents and to the other servers, which ask theirs. Each server filters by the caller's permissions.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ from rostra.wire.methods.mesh import (
 from rostra.wire.rpc import RpcClient
 from rostra.wire.scheduler import get_scheduler
 
-#: So long a server waits for one host.
+#: Timeout for one host's response.
 HOST_S = 7.0
-#: Each question costs every host some work. So many are under way, so many wait, and so many hosts answer at once.
+#: A query costs every host some work. Limits on running queries, admitted queries, and hosts asked at a time.
 AT_ONCE_MAX, WAITING_MAX, HOSTS_AT_ONCE = 4, 64, 32
-#: A clock that is off by less counts as right.
+#: A smaller clock skew is ignored.
 SKEW_MS = 2000
 _ANSWER_BYTES_MAX = 4 << 20
 _TEXT_BYTES_MAX = 16 << 20
@@ -47,7 +47,7 @@ _TEXT_BYTES_MAX = 16 << 20
 
 @dataclass
 class _Merged:
-    """`hosts`: those that have answered, each with the milliseconds by which its clock is ahead."""
+    """The merged result of a flow query. `hosts` maps each host that responded to how far its clock is ahead, in ms."""
 
     question: FlowQuery
     can: Authorizer
@@ -60,7 +60,7 @@ class _Merged:
         self._may_see = lru_cache(4096)(partial(may_see, self.can))
 
     async def take(self, told: FlowBlocks, host: str = "", skew_ms: int = 0) -> None:
-        """Of that host, else of a server. Raises ValueError, TypeError and KeyError."""
+        """Merge the response of `host`, or of a server if `host` is "". Raises ValueError, TypeError and KeyError."""
         tallies, question = self.tallies, self.question
         node = host if "node" in question.by and self.can.node_read(host) else ""
         unit_ms = 1 if question.is_live else question.span_s * 1000
@@ -84,7 +84,7 @@ class _Merged:
                     tallies[flow] = tally
 
     async def packed(self) -> FlowBlocks:
-        """It empties itself, a little in each step."""
+        """Move the merged rows into packed blocks, yielding to the event loop after each block."""
         blocks, room = [], _ANSWER_BYTES_MAX
         for block in blocks_of(self.tallies.popitem() for _ in range(len(self.tallies))):
             room -= len(block)
@@ -94,7 +94,7 @@ class _Merged:
 
 
 class Flows:
-    """`table` is as that of `ClusterMethods`, `is_heard` as that of `Hosts`."""
+    """Handlers for flow queries. `is_heard` tells whether a connected agent is still alive."""
 
     def __init__(
         self,
@@ -112,17 +112,14 @@ class Flows:
         )
 
     async def answer(self, peer: Peer, args: HostFlows, caller: Caller | None) -> Done:
-        """{id, now_ms, blocks, is_partial}"""
+        """Accept an agent's response to a query."""
         if type(args["now_ms"]) is not int or args["now_ms"] >> 46:
             raise BadRequest("now_ms is not a valid time")
         self._hosts.answered(peer, args["id"], args)
         return ()
 
     async def gather(self, peer: Peer, args: FlowsQuery, caller: Caller | None) -> GatheredFlows:
-        """{question} -> {blocks, is_partial, hosts: {node: skew in ms}, hides, answered, silent: [node], now_ms}
-
-        Another server gets only the first three, of the agents that are connected here.
-        """
+        """Query all hosts and merge their flows. For a calling server, query only this server's agents."""
         merged = _Merged(FlowQuery.read(args["question"]), can := self._node.can(caller))
         if peer.role == "server":
             await self._ask_hosts(merged)
@@ -130,7 +127,7 @@ class Flows:
             return {"blocks": own["blocks"], "is_partial": own["is_partial"], "hosts": merged.hosts}
         async with self._turn():
             expected, sees_any = await self._hosts_of_the_mesh(can, merged.question)
-            if sees_any:  # else anybody could make all hosts read their files
+            if sees_any:  # otherwise anybody could make all hosts read their files
                 others = [self._ask_server(client, merged, caller) for _, client in self._servers()]
                 await asyncio.gather(self._ask_hosts(merged), *others)
             silent = expected - merged.hosts.keys()
@@ -154,9 +151,9 @@ class Flows:
             self._waiting -= 1
 
     async def _hosts_of_the_mesh(self, can: Authorizer, question: FlowQuery) -> tuple[set[str], bool]:
-        """The nodes with proxies of services that the caller may read, and whether it may read any."""
+        """Return the nodes with proxies of services that the caller may read, and whether it may read any service."""
         tables, found, sees_any = self._node.store.tables, set[str](), can.service_read("")
-        # Only the hosts of a destination know what was decided about it.
+        # Only a destination's hosts know the authorization decisions about it.
         only = question.destination.lower() if question.only_denied or "decision" in question.by else ""
         for name in [only] if only in tables.meshed_for else list(tables.meshed_for):
             await get_scheduler().wait_turn()
@@ -167,7 +164,7 @@ class Flows:
         return found, sees_any
 
     async def _ask_server(self, client: RpcClient, merged: _Merged, caller: Caller | None) -> None:
-        with suppress(RostraError, TimeoutError, ValueError):  # its hosts are silent then
+        with suppress(RostraError, TimeoutError, ValueError):  # its hosts are then reported as silent
             async with asyncio.timeout(SERVER_S):
                 args = FlowsQuery(question=merged.question)
                 told = await FLOWS_GATHER.call(client, args, *on_behalf_of(caller, client))

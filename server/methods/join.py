@@ -1,4 +1,4 @@
-"""New nodes that come with a join token: what they are told, and what operators are told of them.
+"""Handlers that create join tokens, admit nodes that present one, and list their attempts.
 
 A node that presents a join token may call only `node.join`.
 """
@@ -44,18 +44,18 @@ from rostra.wire.rpc import RpcClient
 
 log = get("joining")
 
-#: Attempts that each server remembers, for `rostra join why`; and how long the others may take to tell theirs.
+#: Join attempts that each server remembers for `rostra join why`, and the timeout for asking another server.
 ATTEMPTS_MAX, ASK_S = 256, 2.0
 TOO_MANY = "too many nodes have come from {} in a short time: try again in a moment"
 
 
 def _of_operators(can: Authorizer, tables: Tables, args: Arguments) -> bool:
-    """It lets nodes in, and each gets a token of its own."""
+    """Require operator:write and acl:write: a join token admits nodes, and each of them gets an ACL token."""
     return can.operator_write() and can.acl_write()
 
 
 class Joining:
-    """`servers()`: as the act `servers` lists them. `others()`: (name, client) of the other servers."""
+    """Join token handlers. `servers()` lists all servers; `others()` gives (name, RPC client) of the other ones."""
 
     def __init__(
         self,
@@ -78,9 +78,8 @@ class Joining:
         )
 
     async def create(self, peer: Peer, args: JoinTokenRequest, caller: Caller | None) -> NewJoinToken:
-        """{ttl_ms, role?, node?, uses?} -> {id, token, expires_ms}. The token is told this once. Raises BadRequest."""
         if args.get("role") == "server" and not (peer.local or peer.role == "server"):
-            # A server gets every secret of the cluster. A node that may only enrol must not make a server of itself.
+            # A server gets every secret of the cluster, so a client must not be able to promote itself.
             raise Denied("a join token for servers is made on the host of a server: run the command there")
         store = self._node.store
         cluster = store.tables.cluster.get("")
@@ -98,9 +97,9 @@ class Joining:
         return {"id": token_id, "token": text, "expires_ms": expires_ms}
 
     async def join(self, peer: Peer, args: NoArguments, caller: Caller | None) -> Joined:
-        """{} -> {cert_pem, anchors_pem, servers, token, role, datacenter}. `token`: the secret of the agent's own one.
+        """Enrol the node, and issue its certificate and its agent token. Raises Denied, Conflict.
 
-        A key that asks again gets the same, but for the token, which is another one then. Raises Denied, Conflict.
+        A retry with the same key gets the same reply, except for a new ACL token.
         """
         if not peer.join_token:
             raise Denied("Permission denied: only a node that shows a join token asks for this")
@@ -108,7 +107,7 @@ class Joining:
         try:
             if not self._pace.takes(peer.address, time.monotonic()):
                 raise Conflict(TOO_MANY.format(peer.address))
-            # What is sure to be refused writes nothing; and a name that is taken does not use the token up.
+            # Check first, so that a certain refusal writes nothing and a name conflict does not use up the token.
             known = in_use(tables, peer.join_token, peer.key_hash, self._node.wall_ms())
             if problem := refusal(known, peer.name, peer.key_hash, self._node.wall_ms()):
                 raise Denied(problem)
@@ -131,7 +130,7 @@ class Joining:
         return Joined(**certificate, servers=self._servers(), token=token, role=role, datacenter=self._node.datacenter)
 
     async def refusal(self, peer: Peer) -> str:
-        """Why that node would not be let in now, or "". Nothing is written, and no token used up. Raises BadRequest."""
+        """Return why the node would be refused now, or "". It writes nothing and uses no token. Raises BadRequest."""
         if not peer.join_token:
             return await self._enrolment.refusal(peer)
         if not self._pace.takes(peer.address, time.monotonic()):
@@ -145,20 +144,21 @@ class Joining:
         return problem
 
     async def _token_of(self, peer: Peer) -> tuple[str, str]:
-        """(the secret of a token with the rights of that node's agent, why there is none)."""
+        """Create an ACL token for the node's agent. Return (secret, ""), or ("", why there is none)."""
         if not self._has_acls:
             return "", ""
-        name = peer.name.lower()  # rules for nodes do not tell case apart
+        name = peer.name.lower()  # node rules are case-insensitive
         if not NAME.fullmatch(name):
             return "", "no agent token: an identity has a name of letters, digits, - and _"
         description = of_agent(peer.name, peer.join_token)
         made = [row for row in self._node.store.tables.tokens.rows.values() if row.description == description]
-        lost = sorted(made, key=lambda row: row.created_ms)[:-1]  # the last answer may still be on its way
+        lost = sorted(made, key=lambda row: row.created_ms)[:-1]  # the newest one's reply may still be in flight
         if lost:
             await self._node.own_write(DeleteTokens(tuple(row.accessor for row in lost)))
         secret = str(uuid.uuid4())
         own = ("node", name, (self._node.datacenter,))
-        token = {"description": description, "identities": (own, ("builtin/dns", "", ()))}  # it answers to DNS with it
+        # the agent serves DNS with it
+        token = {"description": description, "identities": (own, ("builtin/dns", "", ()))}
         await self._node.own_write(SetToken(str(uuid.uuid4()), token, secret=secret))
         return secret, ""
 
@@ -175,7 +175,6 @@ class Joining:
         )
 
     async def attempts(self, peer: Peer, args: NodeName, caller: Caller | None) -> Sequence[JoinAttempt]:
-        """{node} -> what became of its attempts to join by a token, at all servers that can be asked, latest last."""
         name = args["node"]
         if not isinstance(name, str):
             raise BadRequest("node is a name")

@@ -1,8 +1,7 @@
-"""Logins: a token of this cluster for what an identity provider has signed.
+"""Login handlers: they exchange a JWT or an OIDC authorization code for an ACL token.
 
-`Logins.table` is as that of `ClusterMethods`. `server/methods/identity_provider.py` talks to the providers, in threads.
-A login with a browser (OIDC) keeps nothing here between its two steps: what the second has to know comes back in
-`state`, sealed with a key that all servers have.
+`identity_provider.py` talks to the providers, in threads. An OIDC login keeps nothing on the server between its two
+steps: the callback gets what it needs from `state`, which is encrypted with a key that all servers have.
 """
 
 from __future__ import annotations
@@ -62,20 +61,20 @@ log = get("acl")
 T = TypeVar("T")
 
 BEARER_CHARS_MAX, META_MAX = 16_384, 32
-#: Logins of one method that wait for a thread; nobody else uses these.
+#: Logins of one auth method that may be pending, and the size of the thread pool that only logins use.
 WAITING_MAX, THREADS = 64, 8
-#: An agent gives up after 10 s.
+#: How long a login waits for a thread. An agent gives up after 10 s.
 TURN_S = 6.0
-#: Logouts of so long are one entry of the log: each makes all agents forget what they know.
+#: Logouts within this time are batched into one Raft entry, because each entry invalidates all agents' caches.
 TOGETHER_S = 0.5
-#: How long somebody has to log in with the browser.
+#: How long a user has to complete a login in the browser.
 STATE_S = 600
-#: What selectors speak of.
+#: The fields that the selectors of binding rules can use.
 SELECTED = Fields(value=ByName(Kind.TEXT), list=ByName(Kind.TEXTS))
 
 
 class Logins:
-    """`wall()` gives seconds since 1970."""
+    """Handlers for login and logout. `wall()` returns seconds since 1970."""
 
     def __init__(
         self,
@@ -87,7 +86,7 @@ class Logins:
         self._node, self._rights, self._wall = node, rights, wall
         self._providers = Providers()
         self._threads = ThreadPoolExecutor(THREADS, "login")
-        #: By method: how many wait, and their turns. No provider may take all threads.
+        #: By auth method: its pending logins, and a semaphore that keeps one provider from taking all threads.
         self._waiting: dict[str, int] = {}
         self._turns: dict[str, asyncio.Semaphore] = {}
         self._refusals = RateLimited(log, 10.0)
@@ -102,7 +101,6 @@ class Logins:
         )
 
     async def check_method(self, peer: Peer, args: AuthMethod, caller: Caller | None) -> Done:
-        """{type, config} -> (): the keys can be had. Raises BadRequest."""
         try:
             settings = read_settings(str(args["type"]), dict(args["config"]))
             await self._aside(self._providers.check, settings, time.monotonic() + PROVIDER_S)
@@ -114,7 +112,6 @@ class Logins:
         return ()
 
     async def login(self, peer: Peer, args: Login, caller: Caller | None) -> NewToken:
-        """{method, bearer, meta?} -> {token, secret}. Raises Denied."""
         method = self._method(args, "jwt")
         bearer = _text(args, "bearer", BEARER_CHARS_MAX)
         settings = read_settings(method.type, method.config or {})
@@ -122,7 +119,6 @@ class Logins:
         return await self._token(method, settings, claims, args.get("meta") or {})
 
     async def logout(self, peer: Peer, args: NoArguments, caller: Caller | None) -> Done:
-        """{} -> (): the caller's token is gone. Raises Denied for one that no login has made."""
         row = self._rights.token(caller or Caller())
         if row.accessor == ANONYMOUS:
             raise Denied("ACL not found")
@@ -142,7 +138,6 @@ class Logins:
     # -- over a browser (OpenID Connect Core 1.0, 3.1, with RFC 7636) -----------------------------------------------
 
     async def oidc_url(self, peer: Peer, args: OidcStart, caller: Caller | None) -> str:
-        """{method, redirect, nonce, meta?} -> the address that the browser goes to. Raises Denied, BadRequest."""
         method = self._method(args, "oidc")
         settings = read_settings(method.type, method.config or {})
         redirect, meta = _text(args, "redirect", 2048), args.get("meta") or {}
@@ -171,7 +166,6 @@ class Logins:
         return f"{at}{'&' if '?' in at else '?'}{urlencode(asked)}"
 
     async def oidc_callback(self, peer: Peer, args: OidcCallback, caller: Caller | None) -> NewToken:
-        """{method, state, code, nonce} -> as `login`. Raises Denied."""
         from cryptography.fernet import InvalidToken
 
         try:
@@ -277,7 +271,9 @@ class Logins:
     def _links(
         self, method: MethodRow, settings: Settings, said: dict[str, dict[str, Any]], unknown: Paths
     ) -> dict[str, Any]:
-        """What all binding rules that fit give together. A role or policy that is not there gives nothing."""
+        """Return the policies, roles and identities of all matching binding rules. Missing roles and policies are
+        skipped.
+        """
         tables = self._node.store.tables
         variables = bind_variables(settings, said["value"])
         known = {name: value for name, value in variables.items() if ("value", name) not in unknown}
@@ -334,7 +330,7 @@ def _top_level_name(claim: str) -> str:
 
 
 def _fits(row: BindingRow, said: dict[str, dict[str, Any]], unknown: Paths) -> bool:
-    """A selector that cannot be evaluated, or whose result depends on an `unknown` claim, matches nobody."""
+    """Evaluate a rule's selector. One that is invalid, or that depends on an `unknown` claim, does not match."""
     try:
         return not row.selector or compiled(row.selector, SELECTED, unknown)(said)
     except RostraError:
@@ -364,7 +360,7 @@ def _bound(row: BindingRow, text: str, values: dict[str, str]) -> str:
 
 
 def _is_allowed(redirect: str, allowed: tuple[str, ...]) -> bool:
-    """Of this host any port is as good as the one that is named (RFC 8252, 7.3)."""
+    """Check a redirect URI against the allowed ones. For loopback, any port matches (RFC 8252, 7.3)."""
     if redirect in allowed:
         return True
 

@@ -1,6 +1,6 @@
-"""What a server says of itself, for `/v1/agent/metrics` of the agent on its host: nested maps of numbers.
+"""Builds the server process's metrics, as nested maps, for `/v1/agent/metrics` of the agent on its host.
 
-`consul` has those that dashboards made for Consul ask for, under their names there; of autopilot only the leader knows.
+The `consul` map has the metrics that Consul dashboards use, under Consul's names. Only the leader reports `autopilot`.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ Row = TypeVar("Row")
 
 
 class LatestReports(Generic[Row]):
-    """Times are monotonic seconds. A report expires after `kept_s`."""
+    """The latest rows of each node. A report expires after `kept_s`; times are monotonic seconds."""
 
     def __init__(self, rows_max: int, kept_s: float) -> None:
         self._rows_max, self._kept_s = rows_max, kept_s

@@ -1,4 +1,4 @@
-"""The RPC methods that show and set the cluster's recovery key. `RecoveryKeys.table` is like that of `ClusterMethods`.
+"""Handlers that show and set the cluster's recovery key.
 
 The private key never reaches a server: the CLI generates it, and sends the public half.
 """
@@ -21,7 +21,7 @@ log = get("server")
 
 
 def _may_set(can: Authorizer, tables: Tables, args: Arguments) -> bool:
-    """With a snapshot, the key reveals every secret of the cluster."""
+    """Require operator:write and acl:write: with a snapshot, the key reveals every secret of the cluster."""
     return can.operator_write() and can.acl_write()
 
 
@@ -34,7 +34,6 @@ class RecoveryKeys:
         )
 
     async def status(self, peer: Peer, args: NoArguments, caller: Caller | None) -> RecoveryKeyStatus:
-        """{} -> {cluster_id, id, created_ms}. `id` is "" if the cluster has no recovery key."""
         node = self._node
         await node.barrier("default")
         row = node.tables.recovery_key.get("")
@@ -42,7 +41,6 @@ class RecoveryKeys:
         return {"cluster_id": node.store.cluster_id, "id": key_id, "created_ms": created_ms}
 
     async def set(self, peer: Peer, args: NewRecoveryKey, caller: Caller | None) -> RecoveryKeyStatus:
-        """{public_key, replaces} -> as `status`. Raises Denied, BadRequest, Conflict."""
         from rostra.runtime.recovery_key import encrypt, key_id
 
         if not peer.local:

@@ -1,7 +1,4 @@
-"""What agents get from a server, or send it, as streams of bytes: its log, a snapshot of the state, one to restore.
-
-Each takes (peer, arguments, caller, stream) and answers a msgpack value at the end, as acts do.
-"""
+"""Handlers with byte streams: following the process log and telemetry, and saving and restoring snapshots."""
 
 from __future__ import annotations
 
@@ -41,32 +38,31 @@ from rostra.wire.scheduler import get_scheduler
 
 log = get("server")
 
-#: Nothing is applied while the tables are copied: whoever saves in a loop waits for so many times as long in between.
+#: Copying the tables blocks the state machine. The next snapshot waits this many times as long as the last copy took.
 COPIES_APART = 20
 
 
 def _acl_write(can: Authorizer, tables: Tables, args: Arguments) -> bool:
-    """The state has all tokens: whoever puts another in its place may do everything."""
+    """Require acl:write: a snapshot contains all tokens, so restoring one grants every permission."""
     return can.acl_write()
 
 
 def _is_exported(can: Authorizer, tables: Tables, args: Arguments) -> bool:
-    """Whoever wrote the entry has allowed it, so the agent needs no token."""
+    """Allow without a token what the telemetry config entry enables: its author has authorized the export."""
     entry = find_entry(tables, OF_ALL) or {}
     return can.mesh_write() or bool(entry.get("Logs" if args.get("level") else "Tracing", {}).get("Enabled"))
 
 
 class Streams:
-    """`table` is as that of `ClusterMethods`."""
+    """Handlers for logs and snapshots. `secrets` are the cluster secrets, which seal private keys in snapshots."""
 
     def __init__(self, node: ServerNode, keys: SealKeys, secrets: Sequence[Secret]) -> None:
-        """`secrets`: the cluster's, under which private keys go into snapshots."""
         self._node, self._keys, self._secrets = node, keys, secrets
         self._may_copy = asyncio.Semaphore()
         self.table = method_table(
             handle_stream(SERVER_LOG, self.follow_log, self._agent_read),
             handle_stream(SERVER_TELEMETRY, self.follow_telemetry, _is_exported),
-            # Whoever reads all reads every key, and whoever replaces all writes them.
+            # Saving reads every key, and restoring writes every key.
             handle_stream(SNAPSHOT_SAVE, self.save, _acl_write),
             handle_stream(SNAPSHOT_RESTORE, self.restore, _acl_write),
         )
@@ -75,7 +71,6 @@ class Streams:
         return can.agent_read(self._node.name)
 
     async def follow_log(self, peer: Peer, args: LogSettings, caller: Caller | None, stream: ServedBytes) -> None:
-        """{level, as_json}: this process's lines, until the agent has enough of them."""
         if not peer.local:
             raise Denied("only the agent on a server's host may read its process log")
         with follow_log(str(args["level"]), as_json=args["as_json"] is True) as lines:
@@ -83,7 +78,6 @@ class Streams:
                 await stream.send_bytes(await lines.take())
 
     async def follow_telemetry(self, peer: Peer, args: LogLevel, caller: Caller | None, stream: ServedBytes) -> None:
-        """{level}: the lines of `node/spans.py`, and with a level those of the log, as JSON."""
         if not peer.local:
             raise Denied("only the agent on a server's host may read its telemetry")
         with follow_log(str(args["level"]), as_json=True) if args["level"] else nullcontext(LogLines()) as lines:
@@ -95,7 +89,6 @@ class Streams:
                 self._node.spans.listeners.remove(lines.add)
 
     async def save(self, peer: Peer, args: SaveRequest, caller: Caller | None, stream: ServedBytes) -> None:
-        """{mode} -> a map about the state, and then all that users have in it, at one index."""
         node = self._node
         await node.barrier(str(args["mode"]))
         await self._may_copy.acquire()
@@ -106,7 +99,7 @@ class Streams:
             apart_s = COPIES_APART * (time.monotonic() - began)
             asyncio.get_running_loop().call_later(apart_s, self._may_copy.release)
         dump = await self._to_leave(dump)
-        size = 0  # an archive says it first, and to pack rows twice costs less than to keep their bytes
+        size = 0  # the archive's header needs it, and packing twice costs less than keeping the bytes
         for chunk in dump.chunks():
             size += len(chunk)
             await get_scheduler().wait_turn()
@@ -128,7 +121,10 @@ class Streams:
             await get_scheduler().wait_turn()
 
     async def _to_leave(self, dump: Dump) -> Dump:
-        """Secrets that cannot be opened stay behind. Where the active root's is one of them, the whole CA does."""
+        """Prepare a dump for export: unseal its secrets, seal them with the cluster secret, and add the recovery data.
+
+        Secrets that cannot be unsealed are left out. If the active root's key is one of them, so is the whole mesh CA.
+        """
         opened = await self._keys.opened(dump.rows["secrets"]) if self._secrets or dump.own_rows else {}
         is_whole = all(signing_key_name(RootRow(*row)) in opened for row in dump.rows["roots"] if RootRow(*row).active)
         keys = await self._keys.opened((TOKEN_KEY + key_id, key) for key_id, key in dump.rows["token-keys"])
@@ -144,10 +140,7 @@ class Streams:
         return await with_recovery_data(public, private)
 
     async def restore(self, peer: Peer, args: RestoreRequest, caller: Caller | None, stream: ServedBytes) -> int:
-        """{level, cluster_id, keep} and what `save` gave behind its map -> the index at which it is the state.
-
-        Until the last entry nothing is replaced.
-        """
+        """Validate the uploaded dump and stage it in the Raft log. Only the last entry replaces the state."""
         node, upload, chunks, size = self._node, str(uuid.uuid4()), 0, 0
         if args["level"] > node.level.in_force:
             raise node.level.too_early("this snapshot", args["level"])
@@ -170,6 +163,6 @@ class Streams:
             return await node.own_write(ReplaceState(upload, chunks, 0 if is_ours else reader.index + LOST_WRITES_MAX))
         except BaseException:
             if chunks:
-                with suppress(RostraError):  # the leader does it later
+                with suppress(RostraError):  # otherwise the leader drops it later
                     await node.own_write(DropStagedState(upload), hold_s=2)
             raise

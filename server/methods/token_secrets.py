@@ -33,7 +33,7 @@ log = get("acl")
 
 LOOK_S = 1.0
 WARN_AGAIN_S = 3600.0
-#: So many secrets are decrypted in one turn of the loop.
+#: Secrets that are decrypted before yielding to the event loop.
 SECRETS_PER_TURN = 50
 
 
@@ -42,7 +42,7 @@ def _acl_write(can: Authorizer, tables: Tables, args: Arguments) -> bool:
 
 
 class TokenSecrets:
-    """`wants_sealed` is this server's setting. `table` is as that of `ClusterMethods`."""
+    """Seals and reveals token secrets, and manages the token key. `wants_sealed` is this server's setting."""
 
     def __init__(self, node: ServerNode, keys: SealKeys, wants_sealed: bool) -> None:
         self._node, self._keys, self._wants_sealed = node, keys, wants_sealed
@@ -69,7 +69,7 @@ class TokenSecrets:
         raise NoLeader("the leader does not have the key that seals token secrets yet; if that lasts, see its log")
 
     async def keep(self) -> None:
-        """Run for as long as the server does."""
+        """Call `settle` periodically, until cancelled."""
         while True:
             await asyncio.sleep(LOOK_S)
             await self.settle()
@@ -118,7 +118,7 @@ class TokenSecrets:
         log.info("the secrets of new tokens are sealed, and shown to acl:write")
 
     async def _others_agree(self, *, needs_all: bool) -> bool:
-        """Whether the other servers have this one's setting. `needs_all`: one that does not respond counts as no."""
+        """Return whether the other servers have the same setting. With `needs_all`, a silent server disagrees."""
         members = self._node.raft.members if self._node.raft else ()
         said = await self._keys.ask_others(ACL_SEALS_SECRETS, {})
         others = [one for one in members if one.id != self._node.node_id and (needs_all or one.id in said)]
@@ -138,11 +138,9 @@ class TokenSecrets:
         }
 
     async def _setting(self, peer: Peer, args: NoArguments, caller: Caller | None) -> bool:
-        """{} -> whether this server's setting is "sealed"."""
         return self._wants_sealed
 
     async def _reveal(self, peer: Peer, args: Accessors, caller: Caller | None) -> dict[str, str] | None:
-        """{accessors} -> {accessor: secret} of those that can be shown; None if the cluster does not seal secrets."""
         accessors, node = args["accessors"], self._node
         if len(accessors) > SECRETS_AT_ONCE_MAX:
             raise BadRequest(f"at most {SECRETS_AT_ONCE_MAX} secrets can be read at once")

@@ -1,4 +1,4 @@
-"""What the page asks of servers: all services in short, the last changes, their disks, a node's certificate."""
+"""Handlers for the web UI: service summaries, recent changes, disk space and the expiry of node certificates."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ TAGS_MAX = 32
 
 @dataclass(slots=True)
 class _Service:
-    health: int = 0  # passing, warning, critical
+    health: int = 0  # 0 passing, 1 warning, 2 critical
     instances: int = 0
     passing: int = 0
     mesh: str = ""
@@ -70,7 +70,6 @@ class Glance:
         )
 
     async def services(self, peer: Peer, args: SummaryRequest, caller: Caller | None, stream: ServedBytes) -> Done:
-        """{totals?} -> packed lists of (name, health, instances, passing, mesh, tags); or one of four sums."""
         totals = [0, 0, 0, 0]
         found = await self._summaries(self._node.can(caller), has_tags=not args.get("totals"))
         async for names in self._in_slices(found):
@@ -85,7 +84,7 @@ class Glance:
         return ()
 
     async def _summaries(self, can: Authorizer, *, has_tags: bool) -> dict[str, _Service]:
-        """A sidecar is no service of its own: it counts for the health of the one that it stands for."""
+        """Summarize the readable services by name. A sidecar is not listed, but affects the health of its service."""
         await self._node.watches.until_whole()
         tables, sees_node, sees_service = self._node.tables, cache(can.node_read), cache(can.service_read)
         instances = list(tables.services.rows.values())
@@ -120,7 +119,6 @@ class Glance:
             yield items[at : at + _AT_ONCE]
 
     async def changes(self, peer: Peer, args: NoArguments, caller: Caller | None) -> Sequence[RowFields]:
-        """{} -> [Change] of the last hour that the caller may see, the newest first."""
         can, since_ms = self._node.can(caller), self._node.wall_ms() - HOUR_MS
         found: list[RowFields] = []
         async for some in self._in_slices(reversed(self._node.store.recent)):
@@ -130,7 +128,6 @@ class Glance:
         return found
 
     async def disks(self, peer: Peer, args: DisksRequest, caller: Caller | None) -> dict[str, tuple[int, int]]:
-        """{own?} -> {server id: (bytes, free bytes)} of those that answer in time."""
         found: dict[str, tuple[int, int]] = {}
 
         async def ask(other: RpcClient) -> None:
@@ -146,7 +143,7 @@ class Glance:
         return found
 
     async def certificate(self, peer: Peer, args: NodeName, caller: Caller | None) -> int:
-        """{node} -> when the certificate ends that it shows now, in ms. The log does not know: this server calls it."""
+        """Connect to the node and read its certificate, whose expiry is not in the state."""
         if not isinstance(name := args.get("node"), str):
             raise BadRequest("the name of a node is missing")
         member = self._node.tables.members.get(name)

@@ -1,4 +1,4 @@
-"""What is too large, too deep or too many for the servers: the agent says so at once, over HTTP and in files."""
+"""The agent refuses at once, over HTTP and in files, whatever exceeds the servers' limits on size, depth or count."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def agent(module_processes: Processes) -> Agent:
 
 
 @pytest.mark.parametrize(("what", "extra", "bound"), HOSTILE, ids=[what for what, _, _ in HOSTILE])
-def test_what_the_servers_would_refuse_for_ever_is_refused_by_the_agent(
+def test_agent_refuses_what_exceeds_server_limits(
     agent: Agent, tmp_path: Path, what: str, extra: dict[str, Any], bound: str
 ) -> None:
     definition = {"Name": "hostile", **extra}
@@ -60,7 +60,7 @@ def test_what_the_servers_would_refuse_for_ever_is_refused_by_the_agent(
     assert "refuse a registration" not in agent.process.log
 
 
-def test_checks_that_come_one_by_one_meet_the_same_bound_and_all_that_were_accepted_are_in_the_catalog(
+def test_check_limit_applies_to_separate_registrations(
     agent: Agent,
 ) -> None:
     api = agent.api

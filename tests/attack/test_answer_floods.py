@@ -1,4 +1,4 @@
-"""An Envoy's admin and a collector of telemetry that answer the agent in the smallest pieces."""
+"""Envoy's admin API and a telemetry collector send their responses to the agent in tiny pieces."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def answering(answer: bytes) -> Any:
     return serve
 
 
-async def test_chunks_of_an_envoys_admin_wait_for_their_turn(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_envoy_admin_chunks_are_throttled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     answer = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n" + b"1\r\nx\r\n" * 1000 + b"0\r\n\r\n"
     monkeypatch.setattr("rostra.agent.envoy.admin.ANSWER_S", 120.0)
     with short_path(tmp_path / ADMIN_SOCKET) as path, counted_work() as work:

@@ -54,7 +54,7 @@ def folded(source: str, destination: str) -> tuple[str, str]:
 
 
 def rule(intentions: list[Triple], source: str, destination: str) -> bool:
-    """Who wins, told as plainly as it can be."""
+    """Return the winning intention, by a deliberately naive reference implementation."""
     best: tuple[int, bool] | None = None
     for named, target, action in intentions:
         if named in (source, "*") and target.lower() in (destination.lower(), "*"):
@@ -117,7 +117,7 @@ def _greet(connection: socket.socket) -> None:
 
 
 def allowed(ask: Asked, trust_domain: str, source: str, destination: str) -> tuple[bool, bool]:
-    """What check and authorize say."""
+    """Return the results of the check and authorize routes."""
     _, checked = ask("GET", f"{INTENTIONS}/check?source={source}&destination={destination}")
     uri = ServiceIdentity(trust_domain, "dc1", source).uri
     body = {"Target": destination, "ClientCertURI": uri, "ClientCertSerial": "1"}

@@ -1,5 +1,4 @@
-"""Targets of HTTP checks that send what never ends, in the smallest pieces: the agent goes on answering everybody else,
-and what it keeps of them is bounded."""
+"""HTTP check targets that send endless responses in tiny pieces. The agent stays responsive, and its memory limited."""
 
 from __future__ import annotations
 
@@ -28,12 +27,12 @@ TARGETS = {
     "interim answers without an end": (b"", b"HTTP/1.1 103 E\r\n\r\n" * 3000, "critical"),
     "garbage": (b"", b"\x00\n\r" * 20_000, "critical"),
 }
-#: What the agent may work while one request waits.
+#: Limit on the agent's work while one request waits.
 PATIENCE_S = 1.0
 
 
 class Target:
-    """Sends to whoever connects, as fast as it is taken."""
+    """A target that sends to every client as fast as the client reads."""
 
     def __init__(self, head: bytes, again: bytes) -> None:
         self._head, self._again = head, again
@@ -77,7 +76,7 @@ def check(agent: Agent, name: str) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("what", TARGETS)
-def test_a_target_that_never_ends_holds_nobody_up_and_its_status_line_decides(agent: Agent, what: str) -> None:
+def test_endless_response_blocks_nobody_and_its_status_decides(agent: Agent, what: str) -> None:
     head, again, status = TARGETS[what]
     targets = [Target(head, again) for _ in range(4)]
     slowest_s = 0.0

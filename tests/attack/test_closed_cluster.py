@@ -1,4 +1,6 @@
-"""Whoever has some right in a closed cluster tries to get more: it is refused, changes nothing and learns nothing."""
+"""Privilege escalation in a cluster with default-deny ACLs: each attempt is refused, changes nothing and leaks
+nothing.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +23,9 @@ from tests.support.processes import Agent, Answer, Cluster, Processes, dig, even
 
 pytestmark = pytest.mark.e2e
 
-#: Stands in all that nobody but its owner may see.
+#: Appears in all data that only its owner may see.
 MARKER = "s3cret-marker"
-#: What a team may do that runs one service, and has a corner of the keys.
+#: The permissions of a team that runs one service and owns one key prefix.
 TEAM = """
 key_prefix "app/" { policy = "write" }
 service "web" { policy = "write" }
@@ -59,7 +61,7 @@ class Closed:
             connection.close()
 
     def state(self) -> list[Any]:
-        """All that an attack could have changed, as the management token sees it."""
+        """Return everything that an attack could have changed, read with the management token."""
         state = {path: self.ask("GET", path, token=MANAGEMENT).json() for path in _STATE}
         for server in state["/v1/operator/raft/configuration"]["Servers"]:
             del server["LastIndex"]  # the servers' own writes move it
@@ -115,7 +117,7 @@ def closed(module_processes: Processes) -> Iterator[Closed]:
     assert "refused a request" in log
 
 
-def test_a_nodes_own_token_does_not_take_another_nodes_place(closed: Closed) -> None:
+def test_node_token_cannot_take_over_another_node(closed: Closed) -> None:
     """Each node that has joined by a token has one like this."""
     mine = {"NodeIdentities": [{"NodeName": "mine", "Datacenter": "dc1"}]}
     token = closed.ask("PUT", "/v1/acl/token", mine, token=MANAGEMENT).json()["SecretID"]
@@ -132,7 +134,7 @@ def _without_tokens(state: list[Any]) -> list[Any]:
     return [part for at, part in enumerate(state) if _STATE[at + 1] != "/v1/acl/tokens"]
 
 
-def test_an_intention_of_others_is_not_moved_away_by_its_id(closed: Closed) -> None:
+def test_foreign_intention_cannot_be_changed_by_id(closed: Closed) -> None:
     (theirs,) = closed.ask("GET", "/v1/connect/intentions", token=MANAGEMENT).json()
     moved = {"SourceName": "x", "DestinationName": "web", "Action": "allow"}
     reads = 'service "db" { policy = "read" } service "web" { policy = "write" intentions = "write" }'
@@ -143,8 +145,8 @@ def test_an_intention_of_others_is_not_moved_away_by_its_id(closed: Closed) -> N
     assert closed.ask("GET", "/v1/connect/intentions", token=MANAGEMENT).json() == [theirs]
 
 
-def test_a_check_of_others_is_not_overwritten_by_its_id(closed: Closed) -> None:
-    """In the catalog, where a service is registered on another's node; and at the agent, in other letters."""
+def test_foreign_check_cannot_be_overwritten_by_id(closed: Closed) -> None:
+    """Tried in the catalog, with a service on another team's node, and at the agent, with different letter case."""
     before = closed.state()
     for check in ("service:db-1", "SERVICE:DB-1", "serfHealth"):
         body = {
@@ -163,8 +165,8 @@ def test_a_check_of_others_is_not_overwritten_by_its_id(closed: Closed) -> None:
     assert closed.state() == before
 
 
-def test_what_is_waited_for_is_judged_when_it_comes(closed: Closed) -> None:
-    """A token that is gone meanwhile gets nothing, be it parked or a stream."""
+def test_blocking_query_is_authorized_again_when_it_returns(closed: Closed) -> None:
+    """A token that was deleted meanwhile gets nothing, from a blocking query or from a stream."""
 
     def made() -> tuple[str, str]:
         reads = {"Name": "reads", "Rules": 'service "db" { policy = "write" }'}
@@ -272,7 +274,7 @@ CHANGES: dict[str, tuple[str, str, Any]] = {
 
 
 @pytest.mark.parametrize("attack", CHANGES)
-def test_who_may_change_little_changes_no_more(closed: Closed, attack: str) -> None:
+def test_limited_token_cannot_write_more(closed: Closed, attack: str) -> None:
     method, path, body = CHANGES[attack]
     before = closed.state()
     answer = closed.ask(method, path.format(own=closed.accessor, policy=closed.policy), body)
@@ -315,7 +317,7 @@ READS = {
 
 
 @pytest.mark.parametrize("wanted", READS)
-def test_who_may_read_little_learns_no_more(closed: Closed, wanted: str) -> None:
+def test_limited_token_cannot_read_more(closed: Closed, wanted: str) -> None:
     answer = closed.ask("GET", READS[wanted])
     assert answer.status != 500 or "ermission denied" in answer.text, answer
     said = answer.text.replace(READS[wanted], "")
@@ -347,8 +349,8 @@ def test_a_guessed_token_opens_nothing(closed: Closed, guess: str) -> None:
     assert (answer.status, MARKER in answer.text) == (403, False), answer
 
 
-def test_one_request_has_one_token_and_the_last_word_is_not_the_attackers(closed: Closed) -> None:
-    """Whatever stands beside a token, in other places or twice, is no second chance."""
+def test_request_with_several_tokens_uses_only_one(closed: Closed) -> None:
+    """A second token, in another place or repeated, gives no second chance."""
     for headers in (
         {"X-Consul-Token": "x", "Authorization": f"Bearer {closed.token}"},
         {"X-Forwarded-For": "127.0.0.1", "X-Real-IP": "127.0.0.1"},
@@ -372,14 +374,14 @@ BODIES = {
 
 
 @pytest.mark.parametrize("trick", BODIES)
-def test_a_body_with_two_meanings_is_judged_by_the_one_that_counts(closed: Closed, trick: str) -> None:
+def test_ambiguous_body_is_authorized_as_it_is_applied(closed: Closed, trick: str) -> None:
     before = closed.state()
     answer = closed.ask("PUT", "/v1/agent/service/register", BODIES[trick])
     assert answer.status in (400, 403), answer
     assert closed.state() == before
 
 
-def test_a_body_that_unfolds_to_a_gigabyte_is_taken_as_it_is(closed: Closed) -> None:
+def test_compressed_body_is_not_inflated(closed: Closed) -> None:
     squeeze = zlib.compressobj(9, wbits=31)
     bomb = b"".join(squeeze.compress(bytes(1 << 20)) for _ in range(1 << 8)) + squeeze.flush()
     answer = closed.ask("PUT", "/v1/kv/app/bomb", bomb, headers={"Content-Encoding": "gzip"})
@@ -394,7 +396,7 @@ def test_a_body_that_unfolds_to_a_gigabyte_is_taken_as_it_is(closed: Closed) -> 
     ["(" * 50_000, "not " * 20_000 + "Name == a", " or ".join(["Name == a"] * 5000), 'Name matches "(a+)+$"'],
     ids=["brackets", "negations", "alternatives", "a pattern that never ends"],
 )
-def test_an_expression_that_is_a_bomb_is_refused_or_answered_at_once(closed: Closed, expression: str) -> None:
+def test_expensive_expression_is_refused_or_fast(closed: Closed, expression: str) -> None:
     from urllib.parse import quote
 
     answer = closed.ask("GET", f"/v1/agent/services?filter={quote(expression)}")
@@ -402,7 +404,7 @@ def test_an_expression_that_is_a_bomb_is_refused_or_answered_at_once(closed: Clo
     assert closed.ask("GET", "/v1/kv/app/own?raw").body == b"mine"
 
 
-def test_rules_that_are_a_bomb_are_refused_with_the_place(closed: Closed) -> None:
+def test_expensive_rules_are_refused_with_their_position(closed: Closed) -> None:
     for rules in ('key "a" ' + "{ b " * 20_000, "[" * 60_000, '{"a":' * 10_000):
         answer = closed.ask("PUT", "/v1/acl/policy", {"Name": "bomb", "Rules": rules}, token=MANAGEMENT)
         assert answer.status in (400, 500), answer
@@ -418,7 +420,7 @@ def test_dns_names_nothing_that_the_default_token_may_not_read(closed: Closed) -
 
 
 @pytest.mark.parametrize("said", [b"GET / HTTP/1.0\r\n\r\n", b"\x16\x03\x01" + bytes(60), b"\0\0\0\x02\x81\xa1", b""])
-def test_the_ports_of_the_cluster_say_nothing_to_a_stranger(closed: Closed, said: bytes) -> None:
+def test_cluster_ports_reveal_nothing_to_untrusted_clients(closed: Closed, said: bytes) -> None:
     for port in (closed.agent.ports.server, closed.agent.ports.serf):
         with socket.create_connection((closed.agent.api.host, port), timeout=10) as line:
             heard = b""

@@ -1,6 +1,6 @@
-"""Connections that end in every bad way leave nothing for the collector of cycles.
+"""Connections that end badly leave no reference cycles for the garbage collector.
 
-An agent collects when 100,000 objects have gathered, in one step: 120 ms for what 4,000 malformed requests left.
+A collection is one pause: it took 120 ms for what 4,000 malformed requests had left.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def _nothing_is_collected() -> Iterator[None]:
 
 
 def left() -> int:
-    """Connections that were made since the test began, and that something still holds."""
+    """Return the connections made since the test began that are still referenced."""
     return sum(issubclass(type(one), Connection | _Paced | TlsLayer) for one in gc.get_objects(0))
 
 
@@ -85,7 +85,7 @@ def test_a_connection_of_http_is_freed_when_it_ends(kind: str) -> None:
 
 
 @pytest.mark.parametrize(("port", "is_tls"), [(https, True), (grpc, True), (grpc, False)])
-def test_a_stranger_who_speaks_neither_tls_nor_http_2_leaves_nothing(port, is_tls: bool, tmp_path) -> None:
+def test_client_without_tls_or_http2_leaves_no_garbage(port, is_tls: bool, tmp_path) -> None:
     async def run() -> None:
         context = NodeIdentity.open(tmp_path, "a", [Secret(os.urandom(32))]).server_context() if is_tls else None
         async with port(context) as address:

@@ -47,14 +47,14 @@ def _ask(agent: Agent) -> None:
 
 @pytest.fixture
 def unhurt(agent: Agent) -> Iterator[None]:
-    """What must be as before once a flood has ended."""
+    """Check that the agent is unchanged after a flood."""
 
     def reads() -> float:
         return metric(agent, "server.counts.reads") + metric(agent, "server.counts.watches_opened")
 
     before, began = reads(), time.monotonic()
     yield
-    # A flood has thousands of questions. The agent's own work, such as anti-entropy, reads now and then.
+    # A flood has thousands of queries. The agent's own work, such as anti-entropy, reads occasionally.
     assert reads() - before <= 3 + (time.monotonic() - began) / 20
     assert agent.api.check_status("flooded") == "passing"
     eventually("UDP answers", lambda: agent.dig("flooded.node.consul") == [agent.host], 15)
@@ -62,9 +62,7 @@ def unhurt(agent: Agent) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("kind", ["tcp-same", "tcp-unknown", "udp-unknown", "udp-variants", "connects-same"])
-def test_a_flood_neither_holds_the_loop_nor_keeps_others_waiting_nor_costs_the_servers_a_read(
-    kind: str, agent: Agent, unhurt: None
-) -> None:
+def test_flood_blocks_nobody_and_causes_no_server_reads(kind: str, agent: Agent, unhurt: None) -> None:
     for _ in until_no_step_is_long(agent):
         answered = 0
         while answered <= 3:
@@ -91,5 +89,5 @@ def test_floods_of_30_s_leave_no_trace(kinds: list[str], agent: Agent, unhurt: N
             assert agent.api.check_status("flooded") == "passing"
         flood.done()
     assert len(waits) > 50
-    # What is kept for repeated questions is bounded, and no more than that stays.
+    # Only the limited cache of repeated queries stays.
     eventually("memory is back", lambda: metric(agent, "runtime.rss_bytes") < before * 1.1 + (64 << 20), 15)

@@ -44,7 +44,7 @@ def _seed() -> int:
 
 
 def _probe(udp: socket.socket, probe: bytes) -> None:
-    """The right answer to a right question, and before it whatever else there is: each reply is whole."""
+    """Check that a valid query gets the right response, and that all earlier responses are well-formed."""
     for _ in range(5):  # datagrams may be lost
         udp.send(probe)
         try:
@@ -86,11 +86,11 @@ def _attack(agent: Agent, count: int, seed: int) -> None:
     eventually("it answers over TCP", lambda: agent.dig("web.service.consul", tcp=True) == ["10.0.0.1"])
 
 
-def test_no_mutated_packet_stops_the_agent_or_gets_a_reply_that_cannot_be_read(agent: Agent) -> None:
+def test_mutated_packets_get_valid_responses_or_none(agent: Agent) -> None:
     _attack(agent, 4000, seed=1)
 
 
-def test_no_mutated_packet_gets_a_stranger_more_than_ten_times_its_size(module_processes: Processes) -> None:
+def test_amplification_for_untrusted_clients_is_at_most_tenfold(module_processes: Processes) -> None:
     """`make fuzz-dns` is the long form, with a new seed each time."""
     assert fuzz(target(module_processes), 17, 1500).packets == 1500
 
@@ -135,7 +135,7 @@ def test_100_000_random_names_cost_the_servers_nothing(agent: Agent) -> None:
 
 
 class _Liar(asyncio.DatagramProtocol):
-    """A recursor whose truth comes last: first come answers as somebody who cannot see the question would send them."""
+    """A recursor that sends forged responses, as an off-path attacker would, before the real one."""
 
     def __init__(self) -> None:
         self.seen: list[tuple[int, int]] = []  # (id, port)
@@ -191,7 +191,7 @@ async def _spoof(rounds: int) -> None:
         assert len(steps) > 0.8 * len(many)  # no counter
 
 
-async def test_only_the_recursors_own_answer_to_the_question_counts_and_ids_and_ports_cannot_be_guessed() -> None:
+async def test_forged_responses_are_ignored_and_ids_and_ports_are_random() -> None:
     await _spoof(200)
 
 

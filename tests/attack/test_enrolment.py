@@ -1,4 +1,4 @@
-"""Whoever knows `encrypt` may enrol: no name of a living node is taken over so, and no list grows without a bound."""
+"""Anybody who knows `encrypt` may enrol, but cannot take over a live node's name or grow a list without limit."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def identity_of(cluster: Cluster, name: str, directory: str) -> NodeIdentity:
 
 
 async def enter(server: Server, identity: NodeIdentity) -> RpcClient:
-    """The session of a node that answers no probe. Raises what it is refused with."""
+    """Connect as a node that responds to no probe. Raises the server's refusal."""
     said = {"name": identity.node_name, "node_id": identity.node_id, "address": "127.0.0.1", "serf_port": 1}
     connection, _, _ = await dial(
         "127.0.0.1", server.rpc_port, identity.client_context(), hello("rpc", **said), key_hash=None, timeout_s=30.0
@@ -47,7 +47,7 @@ async def enter(server: Server, identity: NodeIdentity) -> RpcClient:
 
 
 async def comes_in(server: Server, identity: NodeIdentity) -> None:
-    """It is let in in the end; what it was refused with is remembered for a second."""
+    """Retry until the node is admitted: a refusal is cached for a second."""
 
     async def is_in() -> bool:
         with contextlib.suppress(Conflict):
@@ -79,7 +79,7 @@ def row(server: Server, name: str) -> Any:
 
 
 async def fails(cluster: Cluster, name: str) -> None:
-    """Nobody hears it, it answers no probe, and every server has applied that it has failed."""
+    """Wait until the node, silent and unresponsive to probes, is marked failed on every server."""
 
     def is_silent() -> bool:
         server = cluster.leader()
@@ -107,7 +107,7 @@ async def leader_and_others(cluster: Cluster) -> tuple[Server, list[Server]]:
     return found, cluster.followers()
 
 
-async def test_the_name_of_a_failed_node_is_not_free_while_any_server_has_a_connection_of_it(tmp_path: Path) -> None:
+async def test_failed_nodes_name_stays_taken_while_it_is_connected(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         first, (second, third) = await leader_and_others(cluster)
         victim, thief = identity_of(cluster, "c2", "victim"), identity_of(cluster, "c2", "thief")
@@ -123,7 +123,7 @@ async def test_the_name_of_a_failed_node_is_not_free_while_any_server_has_a_conn
             await eventually(lambda: row(first, "c2").status == "alive")
 
 
-async def test_a_name_that_goes_to_another_key_takes_the_session_of_the_old_one_and_its_writes_with_it(
+async def test_name_takeover_ends_the_old_keys_connection_and_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with Cluster(tmp_path) as cluster:
@@ -161,7 +161,7 @@ async def test_a_name_that_goes_to_another_key_takes_the_session_of_the_old_one_
         await eventually(lambda: row(second, "c2").key_hash == victim.key_hash)
 
 
-async def test_a_join_token_for_the_name_does_not_wait_for_the_end_of_a_silent_connection(tmp_path: Path) -> None:
+async def test_join_token_for_the_name_overrides_a_silent_connection(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 2) as cluster:
         servers = cluster.servers.values()
         await eventually(lambda: all(c.node.level.in_force == LEVEL and c._identity.is_enrolled for c in servers))
@@ -175,7 +175,7 @@ async def test_a_join_token_for_the_name_does_not_wait_for_the_end_of_a_silent_c
         await eventually(lambda: not any(session.open for session in sessions))
 
 
-async def test_who_shows_another_key_is_not_heard_for_the_node_of_that_name(tmp_path: Path) -> None:
+async def test_heartbeat_with_another_key_is_ignored(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         server = cluster.servers["s1"]
         await enter(server, identity_of(cluster, "c2", "c2"))
@@ -188,7 +188,7 @@ async def test_who_shows_another_key_is_not_heard_for_the_node_of_that_name(tmp_
         assert list(server._leader._liveness.heard_at) == [("c2", row(server, "c2").key_hash)]
 
 
-async def test_what_a_follower_reports_it_reports_with_keys_and_a_malformed_report_is_refused(tmp_path: Path) -> None:
+async def test_follower_reports_have_keys_and_are_validated(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         first, (second, _) = await leader_and_others(cluster)
         caller = await eventually(lambda: second._peers.client(first._identity.node_id))
@@ -206,7 +206,7 @@ async def test_what_a_follower_reports_it_reports_with_keys_and_a_malformed_repo
 # -- how many ---------------------------------------------------------------------------------------------------------
 
 
-def test_one_address_enrols_a_whole_deployment_at_once_and_then_one_each_second() -> None:
+def test_enrolment_is_rate_limited_by_address_after_a_burst() -> None:
     pace = Pace()
     assert [pace.takes("10.0.0.1", 0.0) for _ in range(BURST + 1)] == [True] * BURST + [False]
     assert pace.takes("10.0.0.2", 0.0)
@@ -215,7 +215,7 @@ def test_one_address_enrols_a_whole_deployment_at_once_and_then_one_each_second(
     assert [pace.takes("10.0.0.1", 10_000.0) for _ in range(BURST + 1)] == [True] * BURST + [False]
 
 
-def test_the_addresses_of_one_network_of_ipv6_are_one_source_and_sources_are_bounded() -> None:
+def test_ipv6_network_is_one_source_and_sources_are_limited() -> None:
     pace = Pace()
     assert sum(pace.takes(f"2001:db8::{n:x}", 0.0) for n in range(2 * BURST)) == BURST
     assert pace.takes("2001:db8:0:1::1", 0.0)
@@ -224,9 +224,7 @@ def test_the_addresses_of_one_network_of_ipv6_are_one_source_and_sources_are_bou
     assert len(pace._left) <= enrolment.SOURCES_MAX
 
 
-async def test_names_that_somebody_enrols_and_leaves_are_bounded_and_go(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_abandoned_names_are_limited_and_expire(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(enrolment, "BURST", 6)
     monkeypatch.setattr(enrolment, "EACH_SECOND", 0.001)
     monkeypatch.setattr(duties, "UNUSED_S", 0.2)
@@ -242,7 +240,7 @@ async def test_names_that_somebody_enrols_and_leaves_are_bounded_and_go(
         assert row(server, "s1").status == "alive"
 
 
-async def test_where_too_many_names_are_unused_the_next_one_is_told_the_bound_and_what_to_do(
+async def test_refusal_for_too_many_unused_names_gives_the_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(enrolment, "UNUSED_MAX", 2)
@@ -255,12 +253,12 @@ async def test_where_too_many_names_are_unused_the_next_one_is_told_the_bound_an
         anchors = list(server._identity.anchor_hashes)
         await sessions[0].call("act", "node.report", {"anchors": anchors}, "")  # what every agent does at once
         await comes_in(server, identity_of(cluster, "c1", "c1"))
-        # Who has a name comes in, however many are unused.
+        # A node that already has a name is admitted, however many are unused.
         assert (await enter(server, identity_of(cluster, "x1", "x1"))).open
 
 
 @pytest.mark.long
-async def test_a_thousand_names_in_a_row_from_one_address_leave_no_more_than_the_burst(tmp_path: Path) -> None:
+async def test_thousand_enrolments_from_one_address_keep_only_the_burst(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         server, refused, began = cluster.servers["s1"], 0, time.monotonic()
         for n in range(1000):

@@ -1,4 +1,4 @@
-"""Targets of checks and callers of xDS that send HTTP/2 which is cheap to send and dear to read."""
+"""Check targets and xDS clients that send HTTP/2 frames which are cheap to send and expensive to parse."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def decoded(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 async def checked(kind: str, sent: bytes, at_once: int = 1) -> list[Result]:
-    """What checks say of a target that sends this and no more."""
+    """Return the results of checks against a target that sends only these bytes."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(OSError):
@@ -67,7 +67,7 @@ async def checked(kind: str, sent: bytes, at_once: int = 1) -> list[Result]:
 
 
 @pytest.mark.parametrize("kind", ["grpc", "h2ping"])
-async def test_targets_that_send_empty_frames_share_one_part_of_each_turn(kind: str) -> None:
+async def test_empty_frames_from_targets_share_one_budget(kind: str) -> None:
     with counted_frames() as work:
         results = await checked(kind, SETTINGS * 500, at_once=4)
     assert ({result.status for result in results}, work.units) == ({"critical"}, 2000)
@@ -88,7 +88,7 @@ asyncio.run(http2.ping(spec.CheckSpec(id="c", name="c", type="h2ping", h2ping="n
 """
 
 
-def test_the_first_check_loads_its_library_beside_the_loop() -> None:
+def test_first_check_imports_its_library_in_a_thread() -> None:
     threads = subprocess.check_output([sys.executable, "-P", "-c", FIRST_CHECK], text=True).split()
     assert threads
     assert "MainThread" not in threads
@@ -116,7 +116,7 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("patient")
-async def test_strangers_at_xds_share_one_part_of_each_turn() -> None:
+async def test_untrusted_xds_clients_share_one_budget() -> None:
     with counted_frames() as work:
         async with callers(SETTINGS * 50, 64):
             await eventually(lambda: work.units == 50 * 64)
@@ -124,7 +124,7 @@ async def test_strangers_at_xds_share_one_part_of_each_turn() -> None:
 
 
 @pytest.mark.usefixtures("patient")
-async def test_an_envoy_of_the_agent_does_not_wait_behind_strangers(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_own_envoy_does_not_wait_behind_untrusted_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     heard_at = list[int]()
     with counted_frames() as work:
         before(monkeypatch, H2Connection, "_receive_ping_frame", lambda _: heard_at.append(work.units))
@@ -134,7 +134,7 @@ async def test_an_envoy_of_the_agent_does_not_wait_behind_strangers(monkeypatch:
 
 
 @pytest.mark.usefixtures("patient")
-async def test_who_sends_xds_a_long_block_of_headers_loses_its_connection(decoded: list[int]) -> None:
+async def test_long_header_block_closes_the_xds_connection(decoded: list[int]) -> None:
     async with callers(SETTINGS + LONG_HEADERS) as (transport,):
         await eventually(lambda: decoded or transport.is_closing())
     assert decoded == []

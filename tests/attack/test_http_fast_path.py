@@ -1,6 +1,6 @@
-"""Answers of one request given for another: what pipelining clients did to plain ones through the short way of reads.
+"""Pipelined requests must not make the fast path send one request's response to another.
 
-A real HTTP server on a port of its own, its loop shared with the clients, so that each piece arrives by itself.
+The HTTP server is real, and shares its event loop with the clients, so that each piece arrives separately.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ async def api() -> AsyncIterator[Api]:
     await api.agent.results.close()
 
 
-async def test_what_a_client_pipelines_behind_a_slow_request_changes_nobodys_answers(api: Api) -> None:
+async def test_pipelining_behind_a_slow_request_mixes_up_no_responses(api: Api) -> None:
     victim, attacker = await Client.of(api), await Client.of(api)
     attacker.writer.write(get("nothing", "&index=99999&wait=100ms"))
     for key in ("a", "b"):
@@ -64,7 +64,7 @@ async def test_what_a_client_pipelines_behind_a_slow_request_changes_nobodys_ans
     assert api.agent.metrics.counter("http.hot") > 0
 
 
-async def test_two_pipelined_requests_change_nobodys_answers_whenever_the_second_comes(api: Api) -> None:
+async def test_two_pipelined_requests_mix_up_no_responses(api: Api) -> None:
     victim = await Client.of(api)
     for n in range(300):
         attacker = await Client.of(api)
@@ -81,10 +81,10 @@ async def test_two_pipelined_requests_change_nobodys_answers_whenever_the_second
 
 
 @pytest.mark.parametrize("digits", [1, 12, 13, 20, 300])
-async def test_a_body_is_no_request_however_its_length_is_written(api: Api, digits: int) -> None:
+async def test_body_is_never_parsed_as_a_request(api: Api, digits: int) -> None:
     client, inner = await Client.of(api), get("secret", "&smuggle")
     head = get("a", "&s").replace(b"\r\n\r\n", b"\r\nContent-Length: %0*d\r\n\r\n" % (digits, len(inner)))
-    await client.ask(inner)  # so that it is hot
+    await client.ask(inner)  # so that it takes the fast path
     for _ in range(4):
         client.writer.write(head)
         await asyncio.sleep(0.01)

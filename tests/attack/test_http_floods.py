@@ -34,7 +34,7 @@ def _flood(agent: Agent, seconds: float, *kinds: str) -> Flood:
 
 @pytest.fixture
 def unhurt(agent: Agent) -> Iterator[None]:
-    """What must be as before once a flood has ended."""
+    """Check that the agent is unchanged after a flood."""
     lines_before = agent.process.log.count("\n")
     yield
     assert agent.api.check_status("flooded") == "passing"
@@ -43,7 +43,7 @@ def unhurt(agent: Agent) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_flood_neither_holds_the_loop_nor_keeps_others_waiting(kind: str, agent: Agent, unhurt: None) -> None:
+def test_flood_blocks_nobody(kind: str, agent: Agent, unhurt: None) -> None:
     for _ in until_no_step_is_long(agent):
         answered = 0
         while answered <= 3:
@@ -86,14 +86,14 @@ def _hold(agent: Agent, count: int) -> None:
             connection.close()
 
 
-def test_connections_that_are_only_held_cost_others_nothing(agent: Agent, unhurt: None) -> None:
+def test_idle_connections_slow_nobody_down(agent: Agent, unhurt: None) -> None:
     for _ in until_no_step_is_long(agent):
         _hold(agent, IDLE)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-def test_five_thousand_connections_that_are_only_held_cost_others_nothing(agent: Agent, unhurt: None) -> None:
+def test_five_thousand_idle_connections_slow_nobody_down(agent: Agent, unhurt: None) -> None:
     """That so many come and go in one moment does cost: SECURITY.md says how much."""
     _hold(agent, 5000)
 

@@ -142,7 +142,7 @@ async def _told(api: Api, pieces: list[bytes]) -> bytes:
         writer.close()
 
 
-async def test_however_a_request_is_framed_and_cut_its_body_is_no_request(api: Api) -> None:
+async def test_no_framing_allows_request_smuggling(api: Api) -> None:
     taken = 0
     for framing in FRAMINGS:
         told = await asyncio.gather(*(_told(api, split) for split in _splits(framing + AFTER)))
@@ -158,7 +158,7 @@ async def test_however_a_request_is_framed_and_cut_its_body_is_no_request(api: A
     assert (await _told(api, [AFTER])).endswith(b"AFTER")
 
 
-async def test_a_body_that_breaks_right_behind_a_chunk_is_not_taken_for_whole(api: Api) -> None:
+async def test_body_truncated_after_a_chunk_is_refused(api: Api) -> None:
     reader, writer = await asyncio.open_connection(api.host, api.port)
     writer.write(PUT + b"Transfer-Encoding: chunked\r\nExpect: 100-continue\r\n\r\n4\r\nhalf")
     await reader.readuntil(b"Continue\r\n\r\n")
@@ -248,7 +248,7 @@ async def test_hostile_targets_are_refused_and_leave_no_key(api: Api, caplog: py
 
 
 @pytest.mark.parametrize("target", ["/v1/kv/ü", "/v1/kv/%C3%BC"])
-async def test_utf8_in_a_target_is_what_its_escapes_are_wherever_it_is_cut(api: Api, target: str) -> None:
+async def test_raw_utf8_in_a_target_equals_its_escapes(api: Api, target: str) -> None:
     put = f"PUT {target} HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Length: 1\r\n\r\nv".encode()
     for cut in range(1, 25):
         assert (await api.raw(put[:cut], put[cut:])).endswith(b"true")
@@ -281,7 +281,7 @@ async def test_a_client_that_closes_its_sending_side_gets_its_answers(
     api: Api, what: str, sent: bytes, answers: int, is_warm: bool, pause_s: float
 ) -> None:
     reader, writer = await asyncio.open_connection(api.host, api.port)
-    for _ in range(2 if is_warm else 0):  # so that its GET is hot
+    for _ in range(2 if is_warm else 0):  # so that its GET takes the fast path
         writer.write(GET)
         await reader.readuntil(b"AFTER")
     writer.write(sent)

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 T = TypeVar("T")
 
-#: Relative to the data directory. Sockets and locks are made anew at each start; `servers.json` is a client's.
+#: Relative to the data directory. Sockets and locks are recreated at each start; `servers.json` is a client's.
 PARTS = (
     "node-id",
     "tls",
@@ -41,11 +41,11 @@ PARTS = (
     "server/raft/witness.json",
     "server/raft/snapshot-*",
 )
-#: What pairs are made of.
+#: The parts that are also lost in pairs.
 HALVES = ("node-id", "tls", "tls/lived.json", "server", "server/bootstrap.json", "server/lived.json", "server/raft")
 WAYS = ("removed", "emptied", "older", "another's")
 
-#: What is no loss: the server starts and has everything.
+#: Harmless losses: the server starts and has all data.
 HARMLESS = {"tls/issued.pem", "tls/node.pem", "tls/anchors.pem", "server/raft/witness.json"}
 
 
@@ -133,7 +133,7 @@ def check(prepared: Servers, directory: Path, loss: Loss) -> Outcome:
 
 
 @pytest.mark.parametrize("loss", FEW, ids=str)
-def test_what_was_acknowledged_survives_a_loss_and_the_refusal_says_what_to_do(
+def test_acknowledged_writes_survive_a_loss_and_refusal_gives_advice(
     prepared: Servers, tmp_path: Path, loss: Loss
 ) -> None:
     check(prepared, tmp_path, loss)
@@ -141,7 +141,5 @@ def test_what_was_acknowledged_survives_a_loss_and_the_refusal_says_what_to_do(
 
 @pytest.mark.long
 @pytest.mark.parametrize("loss", [*singles(), *pairs()], ids=str)
-def test_what_was_acknowledged_survives_every_loss_of_one_part_or_two(
-    prepared: Servers, tmp_path: Path, loss: Loss
-) -> None:
+def test_acknowledged_writes_survive_the_loss_of_any_two_parts(prepared: Servers, tmp_path: Path, loss: Loss) -> None:
     check(prepared, tmp_path, loss)

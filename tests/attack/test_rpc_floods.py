@@ -1,5 +1,7 @@
-"""An enrolled agent that floods the RPC port with frames that cost it nothing: its connection gets its share of the
-loop, or its end with one line. Meanwhile the server goes on leading and answers everybody else."""
+"""An enrolled agent floods the RPC port with cheap frames. It is throttled, or disconnected with one log line.
+
+Meanwhile the server keeps its leadership and serves everybody else.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,7 @@ from tests.support.waiting import PATIENCE
 pytestmark = pytest.mark.slow
 
 FLOOD_S = 1.5
-#: What the server may work while a write and a read beside it wait.
+#: Limit on the server's work while a concurrent write and read wait.
 PATIENCE_S = 2.0
 BLOB_BYTES = 1 << 20
 
@@ -107,7 +109,7 @@ def save_and_cancel(i: int) -> bytes:
 ONE_HASH = msgpack.Packer().pack_map_pairs(
     [(name, 0) for name in itertools.islice(itertools.product((-1, -2), repeat=11), 1100)]
 )
-#: What no honest agent sends: its connection ends.
+#: Frames that no honest agent sends: the server closes the connection.
 VIOLATIONS = {
     "credit for nothing": (repeated(frame(pack((7, "credit", 1)))), "malformed credit"),
     "credit below zero": (repeated(frame(pack((7, "credit", -1)))), "malformed credit"),
@@ -122,7 +124,7 @@ VIOLATIONS = {
     ),
     "a map whose names all have one hash": (repeated(frame(b"\x93\x07" + pack("act") + ONE_HASH)), "malformed request"),
 }
-#: What one may: it gets its share.
+#: Frames that an agent may send: they are throttled.
 FLOODS = {
     "unknown verbs": repeated(frame(pack((7, "sing")))),
     "requests without arguments": repeated(frame(pack((7, "read")))),
@@ -135,7 +137,7 @@ FLOODS = {
 
 
 def flood(connection: ssl.SSLSocket, blobs: Iterator[bytes], until: float) -> bool:
-    """Send and take what is answered. True: the other side ended it."""
+    """Send frames and read the responses. Return True if the server closed the connection."""
     connection.setblocking(False)  # in one thread: a connection of OpenSSL does not bear two
     left, poll = memoryview(b""), select.poll()
     poll.register(connection, select.POLLIN | select.POLLOUT)
@@ -188,9 +190,7 @@ class Honest:
 
 
 @pytest.mark.parametrize("what", VIOLATIONS)
-def test_who_sends_what_no_agent_sends_is_dropped_with_one_line_and_nobody_else_waits(
-    victim: Victim, what: str
-) -> None:
+def test_malformed_flood_is_disconnected_and_blocks_nobody(victim: Victim, what: str) -> None:
     blobs, reason = VIOLATIONS[what]
     before = victim.lines("dropped a connection")
     with Honest(victim) as honest, victim.connect() as connection:
@@ -208,7 +208,7 @@ def test_who_sends_what_no_agent_sends_is_dropped_with_one_line_and_nobody_else_
 
 
 @pytest.mark.parametrize("what", FLOODS)
-def test_a_flood_of_requests_gets_its_share_and_nobody_else_waits(victim: Victim, what: str) -> None:
+def test_request_flood_is_throttled_and_blocks_nobody(victim: Victim, what: str) -> None:
     with Honest(victim) as honest, victim.connect() as connection:
         flood(connection, FLOODS[what](), time.monotonic() + FLOOD_S)
         eventually("others go on", lambda: honest.done > 3)

@@ -1,4 +1,4 @@
-"""What surrounds a process when it starts may be anything: it runs, or ends with one line that says why."""
+"""In any environment, a process either starts or exits with one line that gives the reason."""
 
 from __future__ import annotations
 
@@ -50,18 +50,18 @@ def test_paths_are_utf_8_in_every_locale(processes: Processes) -> None:
     assert (directory / "server" / "raft").is_dir()
 
 
-def test_an_argument_that_is_not_utf_8_is_told_in_one_line() -> None:
+def test_non_utf8_argument_is_reported_in_one_line() -> None:
     done = subprocess.run([*ROSTRA, "agent", "-dev", b"-node=a\xff"], capture_output=True, text=True, timeout=20)
     assert (done.returncode, done.stderr) == (1, "rostra: an argument is not UTF-8: '-node=a\\udcff'\n")
 
 
-def test_a_home_that_is_not_there_is_no_matter_for_a_development_agent(processes: Processes) -> None:
+def test_development_agent_needs_no_home(processes: Processes) -> None:
     processes.env |= {"HOME": "/proc/nowhere", "XDG_STATE_HOME": ""}
     agent = processes.agent("homeless", "-dev")
     eventually("it answers", lambda: agent.api.write_key("a", "b"), 20)
 
 
-def test_a_home_that_is_not_there_is_told_where_its_key_is_needed(processes: Processes) -> None:
+def test_missing_home_is_reported_if_its_key_is_needed(processes: Processes) -> None:
     data_dir = processes.directory / "c1"
     done = processes.rostra(
         "agent", f"-data-dir={data_dir}", "-bind=127.0.0.1", HOME="/proc/nowhere", XDG_STATE_HOME=""
@@ -76,7 +76,7 @@ def few_descriptors() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (8, 8))
 
 
-def test_too_few_descriptors_to_start_are_told_in_one_line(processes: Processes) -> None:
+def test_too_few_descriptors_are_reported_in_one_line(processes: Processes) -> None:
     agent = processes.agent("few", "-dev", preexec_fn=few_descriptors)
     assert agent.process.wait(60) == 1
     assert agent.process.log.startswith("rostra agent: 8 file descriptors are too few to start; the minimum is 64")
@@ -97,7 +97,7 @@ def stopped(processes: Processes) -> Agent:
     return agent
 
 
-def test_what_stands_in_the_way_of_a_servers_socket_is_named(processes: Processes, stopped: Agent) -> None:
+def test_obstacle_to_the_servers_socket_is_named(processes: Processes, stopped: Agent) -> None:
     assert stopped.data_dir is not None
     (stopped.data_dir / "server" / "core.sock").mkdir()
     status, lines = refused(processes, stopped)
@@ -109,9 +109,7 @@ def test_what_stands_in_the_way_of_a_servers_socket_is_named(processes: Processe
 
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("unshare") is None, reason="needs root and unshare")
 @pytest.mark.parametrize("part", [".", "server/raft", "tls"])
-def test_a_read_only_file_system_is_told_before_anything_is_started(
-    processes: Processes, stopped: Agent, part: str
-) -> None:
+def test_read_only_file_system_is_reported_before_start(processes: Processes, stopped: Agent, part: str) -> None:
     assert stopped.data_dir is not None
     place: Path = stopped.data_dir / part
     script = 'mount --bind "$0" "$0" && mount -o remount,ro,bind "$0" && exec "$@"'

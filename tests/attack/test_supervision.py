@@ -28,7 +28,7 @@ ATTEMPTS_S = 20.0  # the pauses between attempts grow to 10 s
 
 @contextlib.contextmanager
 def no_descriptors(pid: int) -> Iterator[None]:
-    """In here that process opens no file and no socket."""
+    """Prevent a process from opening files and sockets, within the context."""
     limits = resource.prlimit(pid, resource.RLIMIT_NOFILE)
     resource.prlimit(pid, resource.RLIMIT_NOFILE, (3, limits[1]))
     try:
@@ -38,7 +38,7 @@ def no_descriptors(pid: int) -> Iterator[None]:
 
 
 class KeptConnection:
-    """A connection from before the fault: while it lasts, nobody can make a new one."""
+    """A connection from before the outage, during which nobody can open a new one."""
 
     def __init__(self, agent: Agent) -> None:
         self._connection = http.client.HTTPConnection(agent.host, agent.ports.http, timeout=10)
@@ -75,7 +75,7 @@ def came_back(agent: Agent, old_pid: int) -> bool:
     return core_of(agent) not in (0, old_pid) and agent.api.write_key("after", "it")
 
 
-def test_a_core_that_was_killed_while_no_descriptor_was_free_comes_back(processes: Processes) -> None:
+def test_server_process_restarts_after_descriptor_shortage(processes: Processes) -> None:
     agent = processes.dev()
     asking, pid = KeptConnection(agent), agent.server_pid()
     assert (asking.core_up(), asking.core_state()) == (1.0, "up")
@@ -108,7 +108,7 @@ def moved_away(directory: Path) -> Iterator[None]:
         away.rename(directory)
 
 
-def test_a_core_that_was_killed_while_its_program_was_moved_away_comes_back(processes: Processes) -> None:
+def test_server_process_restarts_after_its_program_returns(processes: Processes) -> None:
     python, host = _python_that_can_move(processes.directory / "program"), new_host()
     ports = Ports.free(host)
     argv = ["agent", "-dev", "-node=moved", f"-bind={host}", f"-client={host}", *ports.flags]
@@ -127,7 +127,7 @@ def proxy_of(agent: Agent, unlike: int = 0) -> Callable[[], int]:
     return lambda: next((pid for pid in agent.proxy_pids() if pid != unlike), 0)
 
 
-def test_a_proxy_that_was_killed_while_no_descriptor_was_free_comes_back(processes: Processes) -> None:
+def test_proxy_restarts_after_descriptor_shortage(processes: Processes) -> None:
     agent = processes.dev()
     service = {"Name": "web", "Port": 80, "Connect": {"SidecarService": {}}}
     agent.api.done("/v1/agent/service/register", service)
@@ -139,7 +139,7 @@ def test_a_proxy_that_was_killed_while_no_descriptor_was_free_comes_back(process
 
 
 @pytest.mark.long
-def test_the_core_comes_back_from_a_fault_of_a_minute_that_is_said_once(processes: Processes) -> None:
+def test_server_process_restarts_after_a_minute_long_outage_logged_once(processes: Processes) -> None:
     agent = processes.dev()
     pid = agent.server_pid()
     with no_descriptors(agent.process.pid):

@@ -1,4 +1,4 @@
-"""The trail of the log: kept, sealed, read and checked, with a real journal."""
+"""Archiving, sealing, reading and verifying the audit log, with a real journal."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def written(tmp_path: Path) -> Written:
     return Written(tmp_path)
 
 
-def test_what_the_journal_deletes_can_still_be_read(written: Written) -> None:
+def test_segments_that_the_journal_discards_stay_readable(written: Written) -> None:
     kept = list((written.directory / "server" / "audit").glob("journal-*"))
     assert len(kept) > 2
     lines = written.ask()
@@ -98,7 +98,7 @@ def test_a_changed_byte_is_found_and_named(written: Written) -> None:
     assert written.states()[0] == "changed"
 
 
-def test_old_parts_go_when_there_are_too_many(written: Written, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oldest_segments_are_deleted_at_the_limit(written: Written, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trail_module, "BYTES_MAX", 2 * SEGMENT_BYTES)
     count = written.trail.seal()
     states = written.states()
@@ -107,7 +107,7 @@ def test_old_parts_go_when_there_are_too_many(written: Written, monkeypatch: pyt
     assert states[-1] == "whole"
 
 
-def test_a_saved_answer_can_be_checked_anywhere(written: Written) -> None:
+def test_saved_output_can_be_verified_offline(written: Written) -> None:
     certificate = (written.directory / "tls" / "node.pem").read_text()
     lines = list(chained(written.ask(limit=20), signer(written.directory), certificate))
     assert check_lines(lines) == (20, certificate)
@@ -126,7 +126,7 @@ def test_a_saved_answer_can_be_checked_anywhere(written: Written) -> None:
         check_lines(forged)
 
 
-def test_trouble_with_the_trail_never_stops_the_log(tmp_path: Path) -> None:
+def test_archive_failure_does_not_stop_the_raft_log(tmp_path: Path) -> None:
     (tmp_path / "audit").write_text("in the way")
     segment = tmp_path / "journal-00000001"
     segment.write_bytes(b"x")

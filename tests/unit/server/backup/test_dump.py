@@ -35,7 +35,7 @@ def read(*chunks: Any) -> list[bytes]:
     return found
 
 
-def test_a_dump_is_read_as_it_was_written_however_it_is_cut() -> None:
+def test_dump_round_trips_in_pieces_of_any_size() -> None:
     log = Log()
     log.do(FOUNDING)
     log.register("n1", {"name": "web", "meta": {"a": "b"}}, {"id": "c1", "output": "x" * 20_000})
@@ -83,12 +83,12 @@ def test_a_dump_is_read_as_it_was_written_however_it_is_cut() -> None:
         ((b"\xc1",), "no dump"),
     ],
 )
-def test_what_is_no_dump_is_refused_with_the_reason(chunks: Any, why: str) -> None:
+def test_invalid_dump_is_refused_with_the_reason(chunks: Any, why: str) -> None:
     with pytest.raises(BadRequest, match=why):
         read(*chunks)
 
 
-def test_nothing_nests_deeper_than_what_agents_may_write() -> None:
+def test_nesting_is_limited_as_for_agents() -> None:
     deep: Any = {}
     for _ in range(100):
         deep = {"a": deep}
@@ -112,7 +112,7 @@ def with_ca() -> tuple[Log, str]:
 
 
 def restored(data: bytes, *secrets: Any, keep: tuple[str, ...] = ()) -> Log:
-    """What another cluster has of it."""
+    """Restore the dump into another cluster."""
     reader, log = DumpReader(LEVEL, keep, secrets), Log()
     log.do(FOUNDING)
     chunks = list(reader.feed(data))
@@ -121,7 +121,7 @@ def restored(data: bytes, *secrets: Any, keep: tuple[str, ...] = ()) -> Log:
     return log
 
 
-def test_the_key_of_the_mesh_is_there_for_who_has_the_cluster_secret_alone() -> None:
+def test_mesh_key_needs_the_cluster_secret() -> None:
     log, key = with_ca()
     name = next(name for name in log.store.tables.secrets.rows if name.startswith("root:"))
     data = saved(log, SECRET)
@@ -137,12 +137,12 @@ def test_the_key_of_the_mesh_is_there_for_who_has_the_cluster_secret_alone() -> 
     assert dry_restore([data], LEVEL).roots.rows.keys() == {name.removeprefix("root:")}  # nobody opens anything for it
 
 
-def test_a_sealed_key_is_that_of_its_root_and_no_other() -> None:
+def test_sealed_key_is_bound_to_its_root() -> None:
     with pytest.raises(BadRequest):
         read(HEAD, ("secrets", [("root:a", seal(SECRET, "root:b", "KEY"))]))
 
 
-def test_a_state_without_a_cluster_secret_goes_out_without_the_meshs_ca() -> None:
+def test_dump_without_cluster_secret_omits_the_mesh_ca() -> None:
     log, _ = with_ca()
     tables = dry_restore([saved(log)], LEVEL)
     assert tables.kv.rows

@@ -1,4 +1,4 @@
-"""A file that bears a snapshot's name can be restored from; and what a restore would change is known before."""
+"""Every saved snapshot is restorable, and a preview shows what a restore would change."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def file(tmp_path: Path) -> Path:
     return tmp_path / "x.snap"
 
 
-def test_a_snapshot_is_for_its_owner_only_and_was_restored_from(log: Log, file: Path) -> None:
+def test_saved_snapshot_is_private_and_verified(log: Log, file: Path) -> None:
     data = snapshot_of(log.store)
     saved = save(file, [data[:100], data[100:]])
     assert file.read_bytes() == data
@@ -45,7 +45,7 @@ def test_a_snapshot_is_for_its_owner_only_and_was_restored_from(log: Log, file: 
     assert dict(saved.describe())["Index"] == str(log.store.index)
 
 
-def test_what_could_not_be_restored_from_gets_no_name_and_replaces_nothing(log: Log, file: Path) -> None:
+def test_unrestorable_snapshot_is_not_saved(log: Log, file: Path) -> None:
     data = snapshot_of(log.store)
     for pieces in ([data[:-1]], [b"No cluster leader"], []):
         with pytest.raises(BadRequest):
@@ -58,7 +58,7 @@ def test_what_could_not_be_restored_from_gets_no_name_and_replaces_nothing(log: 
     assert list(file.parent.iterdir()) == [file]
 
 
-def test_a_disk_without_room_keeps_no_part_of_a_snapshot(log: Log, file: Path) -> None:
+def test_full_disk_leaves_no_partial_snapshot(log: Log, file: Path) -> None:
     former = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, former[1]))  # the system refuses to write more than that
     try:
@@ -69,7 +69,7 @@ def test_a_disk_without_room_keeps_no_part_of_a_snapshot(log: Log, file: Path) -
     assert list(file.parent.iterdir()) == []
 
 
-def test_an_agent_that_goes_in_the_middle_leaves_nothing(log: Log, file: Path) -> None:
+def test_interrupted_download_leaves_no_file(log: Log, file: Path) -> None:
     def pieces() -> Iterator[bytes]:
         yield snapshot_of(log.store)[:100]
         raise ConnectionResetError
@@ -99,7 +99,7 @@ def test_a_preview_says_what_a_restore_changes_by_resource(log: Log) -> None:
     ]
 
 
-def test_a_preview_shows_no_part_that_stays(log: Log) -> None:
+def test_preview_omits_kept_parts(log: Log) -> None:
     now = snapshot_of(log.store)
     log.do(SetRoot(root("a"), "KEY"))
     other = snapshot_of(log.store, [parse_secret(generate_secret())])

@@ -1,4 +1,4 @@
-"""The certificates that the leader issues: as Consul's, good for openssl, and for nothing but what was allowed."""
+"""Issued certificates match Consul's, pass openssl's checks, and name only the authorized identity."""
 
 import asyncio
 import ssl
@@ -233,7 +233,7 @@ def public_der(key) -> bytes:
     return key.public_key().public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
 
 
-def test_a_node_certificate_stands_under_the_cluster_ca_and_names_node_and_role(tmp_path):
+def test_node_certificate_is_signed_by_the_cluster_ca_and_names_node_and_role(tmp_path):
     ca_cert, ca_key = create_cluster_ca(NOW_MS)
     key = ec.generate_private_key(ec.SECP256R1())
     pem = sign_node(

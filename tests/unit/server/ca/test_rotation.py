@@ -65,7 +65,7 @@ class Host:
 
 
 class World:
-    """It begins with a root as version 0.1 has made it."""
+    """A simulated cluster. It begins with a root as version 0.1 created it."""
 
     def __init__(self, seed: int = 0) -> None:
         self.servers, self.chance = LocalServers(), random.Random(seed)
@@ -136,7 +136,7 @@ class World:
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20))])
-def test_no_handshake_fails_in_ten_rotations_and_forty_lives_of_a_leaf_with_partitions(seed: int) -> None:
+def test_no_handshake_fails_in_ten_rotations_with_partitions(seed: int) -> None:
     world = World(seed)
     end_ms, used = world.now_ms + 40 * HOUR, set[str]()
     while world.now_ms < end_ms or len(used) <= 10:
@@ -155,7 +155,7 @@ def test_no_handshake_fails_in_ten_rotations_and_forty_lives_of_a_leaf_with_part
 
 
 @pytest.mark.parametrize("is_crossed", [True, False])
-def test_who_is_forced_takes_new_leaves_only_where_the_root_is_cross_signed(is_crossed: bool) -> None:
+def test_forced_node_accepts_new_leaves_only_with_cross_signing(is_crossed: bool) -> None:
     world = World()
     world.cut_off()
     for _ in range(2):
@@ -166,7 +166,7 @@ def test_who_is_forced_takes_new_leaves_only_where_the_root_is_cross_signed(is_c
         assert world.failed_handshakes() == ([] if is_crossed else [("s1", "a"), ("b", "a"), ("c", "a")])
 
 
-def test_a_root_that_is_not_cross_signed_is_refused_while_a_node_is_down_unless_that_is_named() -> None:
+def test_root_without_cross_signing_needs_force_for_a_down_node() -> None:
     world = World()
     world.tables.members.put("a", world.tables.members.rows["a"]._replace(status="failed"))
     with pytest.raises(Conflict, match="cut off:\na: its agent cannot be reached\nTo do it anyway: -force=a"):
@@ -175,7 +175,7 @@ def test_a_root_that_is_not_cross_signed_is_refused_while_a_node_is_down_unless_
 
 
 @pytest.mark.parametrize("is_crossed", [True, False])
-def test_a_program_that_cannot_say_is_waited_for_only_without_cross_signing(is_crossed: bool) -> None:
+def test_holder_that_cannot_report_is_awaited_only_without_cross_signing(is_crossed: bool) -> None:
     world = World()
     world.cut_off()
     new_id = world.begin(is_crossed=is_crossed)
@@ -184,7 +184,7 @@ def test_a_program_that_cannot_say_is_waited_for_only_without_cross_signing(is_c
     assert (world.ca.active.id == new_id) == is_crossed
 
 
-def test_a_paused_rotation_stands_and_one_that_is_rolled_back_leaves_nothing() -> None:
+def test_rotation_can_be_paused_and_rolled_back() -> None:
     world = World()
     before = world.ca
     world.begin()
@@ -206,7 +206,7 @@ def test_a_rollback_that_is_repeated_does_not_go_forward_again() -> None:
         rotation.roll_back(world.ca, world.now_ms)
 
 
-def test_a_proxy_without_a_leaf_does_not_hold_up_the_only_root_that_could_give_it_one() -> None:
+def test_proxy_without_a_leaf_does_not_deadlock_the_rotation() -> None:
     world = World()
     world.cut_off()
     world.begin()
@@ -216,7 +216,7 @@ def test_a_proxy_without_a_leaf_does_not_hold_up_the_only_root_that_could_give_i
     assert rotation.next_step(world.ca, world.nodes, world.now_ms, has_key=False) is not None
 
 
-def test_who_is_forced_twice_keeps_its_way_to_the_active_root_and_is_not_waited_for() -> None:
+def test_node_forced_twice_keeps_a_chain_to_the_active_root() -> None:
     world = World()
     for config in ({}, SHORT):
         world.write(rotation.configure(world.ca, config, world.now_ms))
@@ -230,7 +230,7 @@ def test_who_is_forced_twice_keeps_its_way_to_the_active_root_and_is_not_waited_
     assert status_of(world.ca, world.nodes, (), world.now_ms)["Step"] == "retiring"
 
 
-def test_a_former_root_stays_for_the_longest_leaf_that_it_has_signed() -> None:
+def test_previous_root_stays_until_its_last_leaf_expires() -> None:
     world = World()
     for config in ({}, SHORT):
         world.write(rotation.configure(world.ca, config, world.now_ms))
@@ -242,7 +242,7 @@ def test_a_former_root_stays_for_the_longest_leaf_that_it_has_signed() -> None:
     assert (len(world.ca.roots), len(world.ca.secrets)) == (1, 2)
 
 
-def test_a_former_root_goes_early_only_where_nobody_shows_a_leaf_of_it() -> None:
+def test_previous_root_is_removed_early_only_if_unused() -> None:
     world = World()
     world.begin()
     world.passes(0)
@@ -258,7 +258,7 @@ def test_a_former_root_goes_early_only_where_nobody_shows_a_leaf_of_it() -> None
 @pytest.mark.parametrize(
     ("hours", "is_due", "alarms"), [(300, False, 0), (400, True, 0), (510, True, 1), (910, True, 1)]
 )
-def test_an_intermediate_is_due_before_its_alarms_at_a_half_and_a_tenth(hours: int, is_due: bool, alarms: int) -> None:
+def test_intermediate_is_renewed_before_its_alarms(hours: int, is_due: bool, alarms: int) -> None:
     world = World()
     world.begin()
     world.passes(0)
@@ -269,7 +269,7 @@ def test_an_intermediate_is_due_before_its_alarms_at_a_half_and_a_tenth(hours: i
     assert (told["Health"] == "critical") == (hours > 900)
 
 
-def test_a_report_that_is_cut_short_hides_no_bundle() -> None:
+def test_truncated_report_hides_no_bundle() -> None:
     behind = Holder("z", ("old",))
     told = some_of_each([*(Holder(f"p{n}", ("new", "old")) for n in range(200)), behind])
     assert (len(told), behind in told) == (HOLDERS_MAX, True)
@@ -292,6 +292,6 @@ def test_a_report_that_is_cut_short_hides_no_bundle() -> None:
         (7, "must be an object"),
     ],
 )
-def test_a_configuration_is_refused_with_all_its_faults(given: Any, told: str) -> None:
+def test_invalid_configuration_reports_all_errors(given: Any, told: str) -> None:
     with pytest.raises(BadRequest, match=told):
         read_config(given)

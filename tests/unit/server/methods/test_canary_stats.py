@@ -1,4 +1,4 @@
-"""The leader's memory of what proxies have counted is bounded."""
+"""The leader's memory of proxy counters is limited."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from rostra.wire.errors import BadRequest
 ROW = ("api", "v2", "shared", (3, 1))
 
 
-def test_a_report_counts_until_it_is_old_or_has_made_room() -> None:
+def test_report_is_kept_until_it_expires_or_is_evicted() -> None:
     figures = CanaryStats()
     figures.take("n", checked((ROW,)), 0)
     assert (figures.of("API", 1), figures.of("api", KEPT_S)) == ([("n", *ROW[1:])], [])
@@ -22,6 +22,6 @@ def test_a_report_counts_until_it_is_old_or_has_made_room() -> None:
 
 
 @pytest.mark.parametrize("rows", [None, (ROW,) * 257, (ROW[1:],), ((*ROW[:3], (-1,)),), (("x" * 256, *ROW[1:]),)])
-def test_what_is_no_report_is_refused(rows: Any) -> None:
+def test_malformed_report_is_refused(rows: Any) -> None:
     with pytest.raises(BadRequest):
         checked(rows)
