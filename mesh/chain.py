@@ -1,7 +1,7 @@
-"""The discovery chain of a service: what its router, splitters and resolvers come to, as a graph that a proxy follows.
+"""Compile a service's router, splitters and resolvers into its discovery chain, the graph that a proxy follows.
 
-`compile_chain` gives it as `/v1/discovery-chain` of Consul 1.8 has it. Servers refuse every change after which it would
-raise, and they do so while they apply the log. So a version that refuses more, or less, needs a new level.
+The result has the format of `/v1/discovery-chain` in Consul 1.8. While they apply the Raft log, servers refuse any
+change that makes compilation fail. Changing what is refused therefore needs a new feature level.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ CONNECT_TIMEOUT_NS = 5 * SECOND
 #: Targets and splits that one chain may visit; nested splitters multiply.
 STEPS_MAX = 1024
 NESTING_MAX = 16
-#: What a chain reads of service-defaults.
+#: The fields of service-defaults that affect a chain.
 _OF_DEFAULTS = ("Kind", "Name", "Protocol", "MeshGateway", "ExternalSNI")
 
 
 class Options(NamedTuple):
-    """For whom it is compiled. `datacenter`: where the service is meant; `caller_datacenter`: where the proxy is.
+    """The context of a compilation. `datacenter` is the service's, and `caller_datacenter` the proxy's.
 
-    The last three are overrides of an upstream.
+    The last three fields are an upstream's overrides.
     """
 
     datacenter: str
@@ -42,7 +42,9 @@ class Options(NamedTuple):
 
 
 class Compiled(NamedTuple):
-    """`reasons`: by node, and for "Protocol", which entries made it so. `steps`: what it has cost."""
+    """A compiled chain. `reasons` names the entries behind each node and behind "Protocol". `steps` is the work
+    done.
+    """
 
     chain: Json
     reasons: dict[str, list[str]]
@@ -59,7 +61,7 @@ class _Target(NamedTuple):
         return ".".join(filter(None, (self.subset, self.service, "default", self.datacenter)))
 
     def towards(self, to: Json) -> _Target:
-        """What `to` does not name stays, but a subset is of one service."""
+        """Return the target that `to` redirects to. Unset fields are inherited, the subset only within one service."""
         service = to.get("Service", self.service)
         if service.lower() == self.service.lower():
             service = self.service
@@ -68,12 +70,12 @@ class _Target(NamedTuple):
 
 
 def compile_chain(service: str, find: Find, options: Options) -> Compiled:
-    """Raises BadRequest where the entries contradict each other."""
+    """Compile the discovery chain of a service. Raises BadRequest if the entries contradict each other."""
     return _Compiler(service, find, options).compiled()
 
 
 def entries_read(service: str, find: Find, datacenter: str) -> list[EntryKey]:
-    """The keys on which its chain depends under any options, whether there are such entries or not."""
+    """Return the keys of all entries, existing or not, on which the service's chain depends under any options."""
     keys = {GLOBAL, ("service-defaults", service.lower())}
 
     def noting(key: EntryKey) -> Json | None:
@@ -84,12 +86,12 @@ def entries_read(service: str, find: Find, datacenter: str) -> list[EntryKey]:
         try:
             compile_chain(service, noting, Options(datacenter, protocol=protocol))
         except BadRequest:
-            pass  # whoever compiles it from these entries is told the same
+            pass  # compiling the chain from these entries raises the same error
     return sorted(keys)
 
 
 def chain_part(entry: Json) -> Json:
-    """What chains can read of an entry."""
+    """Return the part of an entry that can affect a discovery chain."""
     if entry["Kind"] == "service-defaults":
         return {name: entry[name] for name in _OF_DEFAULTS if name in entry}
     part = {name: value for name, value in entry.items() if name != "Meta"}
@@ -100,7 +102,7 @@ def chain_part(entry: Json) -> Json:
 
 
 def protocol_of(service: str, find: Find) -> tuple[str, str]:
-    """What a service speaks, and the entry that says so; "" for that where none does."""
+    """Return a service's protocol and the title of the entry that sets it, or "" for the default."""
     own, general = find(("service-defaults", service.lower())), find(GLOBAL)
     if own and "Protocol" in own:
         return own["Protocol"], title(own)
@@ -139,7 +141,7 @@ class _Compiler:
     # -- by request -----------------------------------------------------------------------------------------------
 
     def _router(self, own: _Target) -> str:
-        """The name of the node at which requests for `own` begin."""
+        """Add the service's router, if it has one. Return the name of the chain's start node."""
         router = self._of_requests("service-router", own)
         if router is None:
             return self._splitter(own)
@@ -168,7 +170,7 @@ class _Compiler:
         return self._node("splitter", f"{target.service}.default", Splits=splits, LoadBalancer=hashing)
 
     def _splits(self, splitter: Json, own: _Target, way: tuple[str, ...]) -> Iterator[Json]:
-        """Those of nested splitters take the place of the one that leads to them."""
+        """Yield a splitter's splits, with nested splitters flattened."""
         self._because(way[0], f"{title(splitter)} sets {'the' if len(way) == 1 else 'nested'} weights")
         for split in splitter["Splits"]:
             self._step()
@@ -187,7 +189,7 @@ class _Compiler:
                     yield _split(share, inner["NextNode"], split, inner.get("Definition", {}))
 
     def _of_requests(self, kind: str, target: _Target) -> Json | None:
-        """The router or splitter of a whole service, unless the caller speaks no HTTP."""
+        """Return the target's router or splitter entry, or None for a subset or a caller that does not use HTTP."""
         entry = None if target.subset else self._find((kind, target.service.lower()))
         if entry is not None and self._options.protocol not in ("", *HTTP_PROTOCOLS):
             self._overridden.add("protocol")
@@ -221,7 +223,7 @@ class _Compiler:
         return self._node("resolver", target.id, Resolver=shown, LoadBalancer=resolver.get("LoadBalancer"))
 
     def _resolved(self, target: _Target) -> tuple[_Target, Json, list[str]]:
-        """Where redirects and default subsets lead, the resolver there, and why."""
+        """Follow redirects and default subsets. Return the final target, its resolver entry, and the reasons."""
         way: dict[_Target, None] = {}
         reasons = []
         while target not in way:
@@ -276,7 +278,7 @@ class _Compiler:
     # -- of all nodes ---------------------------------------------------------------------------------------------
 
     def _speaks(self, service: str) -> None:
-        """The first service sets the protocol. A proxy translates among the three of HTTP, so these may meet."""
+        """Check a service's protocol against the chain's, which the first service sets. HTTP protocols may be mixed."""
         protocol, entry = protocol_of(service, self._find)
         if not self._protocol:
             self._protocol = protocol
@@ -316,7 +318,9 @@ def _failovers(target: _Target, resolver: Json) -> list[_Target]:
 
 
 def _split(weight: float, next_node: str, outer: Json, inner: Json) -> Json:
-    """The later change of a header counts: a request meets the outer splitter first, a response the inner one."""
+    """Merge a nested split. The later header change wins: requests pass the outer splitter first, responses the
+    inner.
+    """
     changes = {
         name: _header_changes(first.get(name, {}), later.get(name, {}))
         for name, first, later in (("RequestHeaders", outer, inner), ("ResponseHeaders", inner, outer))

@@ -1,7 +1,7 @@
-"""Configuration entries: all kinds, and the way from what somebody wrote to an entry and back.
+"""All kinds of configuration entries: decoding, size limits, permissions and API rendering.
 
-An entry is a plain map in the decoded form of fields.py, with its `Kind` and `Name`. Names that differ by case only are
-one name, as those of services are.
+An entry is a plain map in the decoded form of fields.py, including `Kind` and `Name`. Like service names, entry names
+ignore case.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from rostra.wire.errors import BadRequest
 
 #: The kind, and the name in lower case.
 EntryKey = tuple[str, str]
-#: Gives the entry of a key, or None.
+#: Looks up an entry by key.
 Find = Callable[[EntryKey], Json | None]
 
 VALUES_MAX, CHARS_MAX = 10_000, 256 << 10
@@ -51,21 +51,21 @@ GLOBAL: EntryKey = ("proxy-defaults", "global")
 
 
 class Decoded(NamedTuple):
-    """With faults, `entry` is only what could be made out."""
+    """The result of decoding. If there are errors, `entry` holds only the readable fields."""
 
     entry: Json
     errors: list[FieldError]
 
 
 def kind_named(name: str) -> Kind:
-    """Raises BadRequest."""
+    """Return the kind with this name. Raises BadRequest."""
     if name not in KINDS:
         raise BadRequest(f"invalid config entry kind: {name[:64]}{did_you_mean(name, KINDS)}")
     return KINDS[name]
 
 
 def decode(given: Any, decoder: Decoder | None = None) -> Decoded:
-    """The entry that parsed JSON or HCL describes, and its faults. Never raises. `decoder` gets its patterns."""
+    """Decode an entry from parsed JSON or HCL. Never raises. `decoder` also collects its regular expressions."""
     decoder = decoder or Decoder()
     try:
         kind = _kind_in(given)
@@ -78,12 +78,12 @@ def decode(given: Any, decoder: Decoder | None = None) -> Decoded:
 
 
 def too_large(decoded: Any) -> list[str]:
-    """Why it is more than one entry may be. An entry is one row, which has to fit answers and saved snapshots."""
+    """Return an error if the entry is too large. An entry is one row, which must fit into responses and snapshots."""
     return size_problems(*size_of(decoded))
 
 
 def size_of(decoded: Any) -> tuple[int, int]:
-    """The number of values in a decoded entry or a part of one, itself included, and the number of characters."""
+    """Count the values, including `decoded` itself, and the characters in an entry or a part of one."""
     values, chars = [decoded], 0
     for value in values:
         if type(value) is str:
@@ -97,19 +97,19 @@ def size_of(decoded: Any) -> tuple[int, int]:
 
 
 def size_problems(values: int, chars: int) -> list[str]:
-    """As `too_large`, for a size that is already known."""
+    """Return an error if these counts from `size_of` exceed the limits of one entry."""
     fits = values <= VALUES_MAX and chars <= CHARS_MAX
     return [] if fits else [f"the entry is too large: it may have {VALUES_MAX} values and {CHARS_MAX} characters"]
 
 
 def show(entry: Json) -> Json:
-    """An entry as the API has it, without its indexes. `decode` reads it."""
+    """Render an entry for the API, without its indexes. `decode` accepts the result."""
     shown: Json = KINDS[entry["Kind"]].table.show(entry)
     return intentions.ranked(shown) if entry["Kind"] == INTENTIONS else shown
 
 
 def schema(kind: Kind) -> Json:
-    """The JSON Schema of what `show` gives. `decode` takes more: other spellings, and numbers as texts."""
+    """Return the JSON Schema of the output of `show`. `decode` also accepts other spellings, and numbers as strings."""
     head = {"$schema": "https://json-schema.org/draft/2020-12/schema", "title": kind.name, "description": kind.help}
     return head | kind.table.schema()
 
@@ -119,24 +119,24 @@ def key_of(entry: Json) -> EntryKey:
 
 
 def title(entry: Json) -> str:
-    """`service-router/web`."""
+    """Return a label such as `service-router/web`."""
     return f"{entry['Kind']}/{entry['Name']}"
 
 
 def services_of(entry: Json) -> list[str]:
-    """The other services to which it sends traffic, in lower case and in order."""
+    """Return the sorted, lower-case names of the services to which the entry sends traffic."""
     return sorted({name.lower() for name in KINDS[entry["Kind"]].services(entry)} - {"*"})
 
 
 def may_write(can: Authorizer, entry: Json) -> bool:
-    """A service's owner has to see those to which it sends its traffic."""
+    """Return whether `can` may write the entry. A service's owner also needs read access to the traffic's targets."""
     kind = KINDS[entry["Kind"]]
     others = services_of(entry) if kind.may_write is OF_SERVICE[1] else ()
     return kind.may_write(can, entry["Name"]) and all(map(can.service_read, others))
 
 
 def lines(errors: Iterable[object]) -> str:
-    """One for each. The first begins the text, since clients look for Consul's words there."""
+    """Join distinct errors, one per line. There is no heading, because clients match Consul's text at the start."""
     return "\n".join(dict.fromkeys(map(str, errors)))
 
 

@@ -1,4 +1,4 @@
-"""Why a call is allowed or denied, in words: for `rostra intention explain`, and for its route."""
+"""Explain why a call is allowed or denied, for `rostra intention explain` and its API route."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from rostra.mesh.plan import Policy
 
 
 def explain_call(policy: Policy, source: str, destination: str, request: HttpRequest) -> Json:
-    """`request` counts only where the intention that decides is about requests."""
+    """Return the decision, its reasons, and how to change it. `request` matters only for an L7 intention."""
     fitting, ruling = policy.fitting(source, destination), policy.ruling(source, destination)
     if isinstance(ruling, bool):
         allowed, (reasons, change) = ruling, _of_connection(source, destination, fitting, ruling)
@@ -29,7 +29,7 @@ def explain_call(policy: Policy, source: str, destination: str, request: HttpReq
 
 
 def _of_connection(source: str, destination: str, fitting: list[HttpIntention], allowed: bool) -> tuple[list[str], str]:
-    """Why, and what would change it."""
+    """Return the reasons for an L4 decision, and the change that would reverse it."""
     if fitting and (fitting[0].permissions or fitting[0].jwt):
         why = f"the intention has L7 rules, but {destination} uses tcp, so all connections are denied"
         return [why], f'set Protocol = "http" in the service-defaults of {destination}'

@@ -1,7 +1,7 @@
-"""Flows: what proxies count, how counts add up, and the figures that people read.
+"""Flows: the traffic counters that proxies report, and their aggregation into statistics.
 
-Both ends of a call count it. The source knows what its application saw, and how often it tried. The destination knows
-what the intentions decided. `flow_stats` makes one row of both, so that nothing counts twice.
+Both ends count each call. The source knows what its application saw and how often it retried. The destination knows
+what the intentions decided. `flow_stats` merges both into one row, so that no call is counted twice.
 """
 
 from __future__ import annotations
@@ -15,21 +15,21 @@ from rostra.wire.errors import BadRequest
 
 SOURCE, DESTINATION = "source", "destination"
 ALLOWED, DENIED = "allowed", "denied"
-#: A caller without a certificate, and all for which there was no room.
+#: Placeholder names for a caller without a certificate, and for flows beyond the size limit.
 UNKNOWN, OTHERS = "(unknown)", "(others)"
 MINUTE, HOUR, DAY = 60, 3600, 86_400
-#: By the seconds of a slot, for how long such slots are kept.
+#: Retention in seconds, by the length of a time slot.
 KEPT_S = {MINUTE: DAY, HOUR: 2 * DAY, DAY: 14 * DAY}
-#: Of one answer.
+#: Maximum flows in one response.
 FLOWS_MAX = 50_000
 NAME_CHARS_MAX = 256
 
 
 class Flow(NamedTuple):
-    """What is counted together. It is on disks and on the wire: new fields go to the end.
+    """The key under which calls are counted. It is stored and sent, so add new fields at the end.
 
-    `outcome`: "2xx" to "5xx", of connections "ok", and "failed" where there was no answer. Only answers have `node`,
-    and `time_ms`, at which a slot begins.
+    `outcome` is "2xx" to "5xx", "ok" for a connection, or "failed" without a response. Only query results have `node`
+    and `time_ms`, the start of the time slot.
     """
 
     reporter: str
@@ -49,7 +49,7 @@ class Flow(NamedTuple):
 
     @property
     def own(self) -> str:
-        """The service whose proxy has counted it."""
+        """Return the service whose proxy reported this flow."""
         return self.source if self.reporter == SOURCE else self.destination
 
     @property
@@ -57,23 +57,23 @@ class Flow(NamedTuple):
         return len("".join((*self[:7], self.subset, self.method, self.route)).encode())
 
 
-#: The words of `?by=`, each with its field and its name in an answer.
+#: The values of `?by=`, each with its field in `Flow` and its name in a response.
 DIMENSIONS = {name: (name, name.capitalize()) for name in Flow._fields[1:-1] if name != "outcome"}
 DIMENSIONS |= {"class": ("outcome", "Class"), "tls": ("tls", "TLS"), "time": ("time_ms", "Time")}
 
-#: The first and last time in Unix milliseconds, sums, and how many took at most each of BOUNDS_US. Zeros at its end are
-#: left out. SENT is what the source sent.
+#: The counters of one flow: first and last time in Unix milliseconds, sums, and a latency histogram over BOUNDS_US
+#: without trailing zeros. SENT is the bytes that the source sent.
 Tally = list[int]
 FIRST, LAST, COUNT, TRIES, SENT, RECEIVED, TOOK_US, BUCKETS = range(8)
-#: From 64 µs to nine minutes. The last bucket has all that took longer, too.
+#: From 64 µs to nine minutes. The last bucket also counts all slower calls.
 BOUNDS_US = tuple(64 << i for i in range(24))
 Tallies = dict[Flow, Tally]
-#: How many, their tries, bytes sent and received, and the microseconds of all (0: not known). They share one bucket.
+#: Calls, tries, bytes sent, bytes received, and total microseconds (0: unknown). All calls go into one bucket.
 Counts = tuple[int, int, int, int, int]
 
-#: A sum stays there, whatever a proxy claims.
+#: Sums saturate at this value, whatever a proxy reports.
 _SUM_MAX = 1 << 56
-#: Of one flow, so that a block holds all its rows.
+#: Limit for the names in one flow, so that a block of the flow log can hold all of its rows.
 _TEXT_BYTES_MAX = 2300
 _KINDS = [*map(type, Flow("", "", ""))]
 _FAILURES = ("5xx", "failed")
@@ -81,7 +81,7 @@ _BY_PATH = {"method", "route"}
 
 
 class FlowQuery(NamedTuple):
-    """`service`: at either end. `is_live`: the last single calls, in place of sums."""
+    """A query for flows. `service` matches either end. `is_live` asks for the latest single calls instead of sums."""
 
     since_s: int = 300
     by: tuple[str, ...] = (SOURCE, DESTINATION)
@@ -93,7 +93,7 @@ class FlowQuery(NamedTuple):
 
     @classmethod
     def read(cls, fields: Sequence[Any]) -> FlowQuery:
-        """Raises BadRequest."""
+        """Validate a query received as a list of fields. Raises BadRequest."""
         found = cls(*fields[: len(cls._fields)])
         if [*map(type, found)] != [*map(type, cls())] or max(map(len, found[2:5])) > NAME_CHARS_MAX:
             raise BadRequest(f"a service name in a flow query may have at most {NAME_CHARS_MAX} characters")
@@ -105,17 +105,17 @@ class FlowQuery(NamedTuple):
 
     @property
     def span_s(self) -> int:
-        """Of the slots that answer it."""
+        """Return the length of the time slots that serve this query."""
         if "time" in self.by:
             return MINUTE if self.since_s <= KEPT_S[MINUTE] else DAY
         return MINUTE if self.since_s <= 2 * HOUR else HOUR if self.since_s <= KEPT_S[HOUR] else DAY
 
     def begins(self, now_s: float) -> int:
-        """Unix seconds: the slot in which its time begins counts whole."""
+        """Return the start of the first time slot, in Unix seconds. That slot is counted in full."""
         return int(now_s - self.since_s) // self.span_s * self.span_s
 
     def reduced(self, flow: Flow) -> Flow | None:
-        """Without the details that it does not ask for; None where it is not meant."""
+        """Return the flow without the dimensions that the query does not group by, or None if it is filtered out."""
         source, destination, by = flow.source.lower(), flow.destination.lower(), self.by
         if (
             self.source.lower() not in ("", "*", source)
@@ -134,7 +134,7 @@ class FlowQuery(NamedTuple):
 
 
 def may_see(can: Authorizer, source: str, destination: str) -> bool:
-    """A flow names both services, and an intention of the destination."""
+    """Return whether `can` may read a flow, which reveals both services and an intention of the destination."""
     is_named = source not in (UNKNOWN, OTHERS)
     return (
         can.service_read(destination) and can.intention_read(destination) and (not is_named or can.service_read(source))
@@ -142,7 +142,10 @@ def may_see(can: Authorizer, source: str, destination: str) -> bool:
 
 
 def sees_all(can: Authorizer, question: FlowQuery) -> bool:
-    """By its rights alone: whether anything was left out would tell of flows that it may not see."""
+    """Return whether `can` may read every flow that the query could match.
+
+    Only permissions are used: reporting whether rows were actually filtered would reveal hidden flows.
+    """
     source, destination = (name.strip("*") for name in (question.source, question.destination))
     of_all = can.service_read_all("")
     into = may_see(can, UNKNOWN, destination) if destination else of_all and can.intention_read_all("")
@@ -177,7 +180,7 @@ def joined(one: Sequence[int], other: Sequence[int] | None) -> Tally:
 
 
 def read_row(row: Any) -> tuple[Flow, Tally]:
-    """Of a peer that may mean harm. Raises ValueError and TypeError."""
+    """Validate a row from an untrusted peer. Raises ValueError or TypeError."""
     fields, tally = row
     flow = Flow(*fields[: len(_KINDS)])
     if [*map(type, flow)] != _KINDS or not BUCKETS <= len(tally) <= BUCKETS + len(BOUNDS_US):
@@ -212,7 +215,7 @@ class _Sum:
     def take_ends(self, source: _Sum | None, destination: _Sum | None, *, is_matched: bool) -> None:
         """Add what both ends of one pair have counted. `is_matched`: the source's denied requests are marked."""
         if source and destination and destination.tally[COUNT] > 2 * source.tally[TRIES]:
-            source = None  # most calls come from where nobody counts, perhaps with a stolen certificate
+            source = None  # most calls come from a source that reports nothing, perhaps with a stolen certificate
         own = source or destination
         assert own is not None
         failed, denied = own.failed, own.denied
@@ -234,7 +237,7 @@ class _Sum:
 
 
 def flow_stats(tallies: Tallies, question: FlowQuery, now_s: float) -> Iterator[dict[str, Any]]:
-    """The rows of `GET /v1/connect/flows`, in order; times are Unix milliseconds."""
+    """Yield the sorted rows of `GET /v1/connect/flows`. Times are Unix milliseconds."""
     fields = [Flow._fields.index(DIMENSIONS[word][0]) for word in question.by]
     end, blocked = _end_for(question), _blocked_pairs(tallies)
     if not question.is_live:
@@ -263,7 +266,9 @@ def _pair_of(flow: Flow) -> tuple[str, str, int]:
 
 
 def _blocked_pairs(tallies: Tallies) -> set[tuple[str, str, int]]:
-    """The pairs whose destination has allowed nothing, or last denied the source as a whole and not one request."""
+    """Return the pairs whose destination allowed nothing, or last denied the source entirely rather than one
+    request.
+    """
     allowed_ms: dict[tuple[str, str, int], int] = {}
     for flow, tally in tallies.items():
         if flow.decision == ALLOWED:
@@ -342,13 +347,13 @@ def _match(tallies: Tallies, denials: list[Flow], candidates: list[Flow], allows
 
 
 def of_one_end(tallies: Tallies, end: str) -> Iterable[tuple[Flow, Tally]]:
-    """What that end has counted. The other one speaks for pairs of which it knows nothing."""
+    """Return the flows that `end` reported, and the other end's flows for pairs that `end` did not report."""
     known = {flow[1:3] for flow in tallies if flow.reporter == end}
     return (row for row in tallies.items() if row[0].reporter == end or row[0][1:3] not in known)
 
 
 def latency_ms(tally: Tally, quantile: float) -> float | None:
-    """As if the times in a bucket were spread evenly."""
+    """Estimate a latency quantile by linear interpolation within its bucket."""
     left = quantile * sum(tally[BUCKETS:])
     for low, high, n in zip((0, *BOUNDS_US), BOUNDS_US, tally[BUCKETS:]):
         if n and left <= n:
@@ -358,7 +363,7 @@ def latency_ms(tally: Tally, quantile: float) -> float | None:
 
 
 def _end_for(question: FlowQuery) -> str:
-    """Where the ends would put one call into different rows, only one of them counts."""
+    """Return the only end to use if the two ends would put a call into different rows, or "" to use both."""
     if question.is_live:
         return ""
     by = set(question.by)

@@ -1,6 +1,6 @@
-"""What the entries of gateways come to: which routes a listener has, which services lie behind it, and what is unbound.
+"""Resolve gateway entries: the routes of each listener, the services behind it, and unbound references.
 
-Servers, agents and the compiler for Envoy all ask here. Conditions have the words of Kubernetes' Gateway API.
+Servers, agents and the xDS compiler all use this module. Conditions use the terms of the Kubernetes Gateway API.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from rostra.mesh.hosts import Host
 
 INGRESS, TERMINATING, API = GATEWAYS = ("ingress-gateway", "terminating-gateway", "api-gateway")
 ROUTES = ("http-route", "tcp-route")
-#: The kinds of which gateways are made.
+#: The entry kinds that configure gateways.
 OF_GATEWAYS = (*GATEWAYS, *ROUTES, "inline-certificate", "file-system-certificate", "jwt-provider")
 
 
@@ -26,7 +26,7 @@ class Behind(NamedTuple):
 
 
 def behind(gateway: Json, routes: Iterable[Json]) -> Iterator[Behind]:
-    """`routes`: in the order of their names, here and below; those of other gateways do not count."""
+    """Yield the services behind a gateway. Throughout this module, `routes` is sorted by name and may be unrelated."""
     routes = list(routes)
     yield from (Behind({}, service) for service in gateway.get("Services", ()))
     for listener in gateway.get("Listeners", ()):
@@ -35,7 +35,7 @@ def behind(gateway: Json, routes: Iterable[Json]) -> Iterator[Behind]:
 
 
 def bound(gateway: Json, listener: Json, routes: Iterable[Json]) -> list[Json]:
-    """The routes that a listener follows. One for TCP follows only the first."""
+    """Return the routes that are bound to a listener. A TCP listener takes only the first."""
     found = [
         route
         for route in (routes if gateway["Kind"] == API else ())
@@ -45,19 +45,19 @@ def bound(gateway: Json, listener: Json, routes: Iterable[Json]) -> list[Json]:
 
 
 def parents(route: Json, gateway: str) -> list[Json]:
-    """Its references to that gateway."""
+    """Return the route's parent references to this gateway."""
     return [parent for parent in route.get("Parents", ()) if parent["Name"].lower() == gateway.lower()]
 
 
 def hosts_of(route: Json, listener: Json) -> list[str]:
-    """The host names that both have, in lower case."""
+    """Return the lower-case host names that both the route and the listener accept."""
     own = listener.get("Hostname", "*").lower()
     hosts = map(str.lower, route.get("Hostnames", (own,)))
     return sorted({host for host in hosts if host == own or (own[0] == "*" and host.endswith(own[1:]))})
 
 
 def certificate_names(ingress: Json, datacenter: str) -> list[str]:
-    """The DNS names in the leaf of an ingress gateway; none where no listener shows that leaf."""
+    """Return the DNS names for an ingress gateway's leaf certificate, or none if no listener serves it."""
     if not any("Enabled" in holder.get("TLS", ()) for holder in (ingress, *ingress.get("Listeners", ()))):
         return []
     hosts = {Host.of(host).domain for _, one in behind(ingress, ()) for host in one.get("Hosts", ())}
@@ -65,9 +65,9 @@ def certificate_names(ingress: Json, datacenter: str) -> list[str]:
 
 
 def tls_of(gateway: Json, listeners: Iterable[Json], service: Json) -> Json:
-    """The TLS settings of one port of an api-gateway. Its first listener with settings overrides the gateway's.
+    """Return the TLS settings of one api-gateway port. Its first listener with settings overrides the gateway's.
 
-    `service` is that of its tcp-route, or {}. The `SDS` of that service overrides both.
+    `service` is the service of the port's tcp-route, or {}. Its `SDS` overrides both.
     """
     general = gateway.get("TLS", {})
     own: Json = next((one["TLS"] for one in listeners if one.get("TLS")), {})
@@ -87,7 +87,7 @@ def certificates_of(listener: Json) -> list[EntryKey]:
 
 
 def references(entry: Json) -> list[EntryKey]:
-    """The certificates and jwt-providers that a gateway or a route names."""
+    """Return the keys of the certificates and jwt-providers that a gateway or route refers to."""
     listeners, rules = entry.get("Listeners", ()), entry.get("Rules", ())
     holders = [listener.get(name, {}) for listener in listeners for name in ("Default", "Override")]
     holders += [one.get("Filters", {}) for rule in rules for one in (rule, *rule.get("Services", ()))]
@@ -97,7 +97,7 @@ def references(entry: Json) -> list[EntryKey]:
 
 
 def conditions(entry: Json, find: Find, tcp_routes: Iterable[Json]) -> tuple[Json, ...]:
-    """`Status.Conditions` of an api-gateway or a route."""
+    """Compute `Status.Conditions` of an api-gateway or a route."""
     found = [_condition("Accepted")]
     for kind, name in references(entry):
         if find((kind, name)) is None:
@@ -124,7 +124,7 @@ def _unbound(route: Json, parent: Json, gateway: Json | None, rivals: list[Json]
 
 
 def _misfit(route: Json, parent: Json, listener: Json) -> tuple[str, ...]:
-    """A reason and a sentence; nothing where the listener takes the route."""
+    """Return the reason code and message if the listener does not accept the route, or else ()."""
     name = listener["Name"]
     if parent.get("SectionName", name) != name:
         return "NoMatchingParent", f"the gateway has no listener {parent['SectionName']}"

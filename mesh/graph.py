@@ -1,7 +1,7 @@
-"""Whether entries fit together: protocols, circles, subsets, and what a deletion would break.
+"""Validate configuration entries against each other: protocols, cycles, subsets, and deletions that break references.
 
-Only what a change can reach is looked at. Servers ask while they apply the log, so a version that refuses more, or
-less, needs a new level.
+Only the entries that a change can affect are checked. Servers run this while they apply the Raft log, so changing what
+is refused needs a new feature level.
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ from rostra.mesh.kinds.intentions import providers_of
 from rostra.mesh.kinds.parts import HTTP_PROTOCOLS
 from rostra.wire.errors import BadRequest
 
-#: The entry before and after; None where there is none.
+#: The entry before and after a change; None if it does not exist.
 Change = tuple[Json | None, Json | None]
-#: Gives the entries among whose `needs` this is, in the order of their keys.
+#: Returns the sorted keys of the entries whose `needs` include this key.
 Users = Callable[[EntryKey], Iterable[EntryKey]]
 
 _ROUTING = ("service-router", "service-splitter", "service-resolver")
-#: Every server's loop waits for this check. So many steps are 5,000 services that each have a splitter.
+#: The check blocks every server's event loop. This limit allows 5,000 services that each have a splitter.
 _STEPS_MAX = 30_000
 
 
 def needs(entry: Json) -> list[EntryKey]:
-    """What can break it: proxy-defaults, and ("service", name) for all entries of a service."""
+    """Return the keys whose change can invalidate the entry. ("service", name) stands for all entries of a service."""
     if entry["Kind"] == INTENTIONS:
         return sorted({("jwt-provider", name.lower()) for name in providers_of(entry)})
     services = [("service", name) for name in services_of(entry)]
@@ -35,7 +35,7 @@ def needs(entry: Json) -> list[EntryKey]:
 
 
 def contradictions(changes: Iterable[Change], find: Find, users: Users, datacenter: str) -> Iterator[str]:
-    """What is wrong after these changes. `find` and `users` know the entries as they are then."""
+    """Yield the errors that these changes cause. `find` and `users` must reflect the state after the changes."""
     reached: list[EntryKey] = []
     for old, new in changes:
         key = key_of(new or old or {})
@@ -67,19 +67,19 @@ def contradictions(changes: Iterable[Change], find: Find, users: Users, datacent
 
 
 def contradictions_among(entries: Mapping[EntryKey, Json], datacenter: str = "dc1") -> list[str]:
-    """What is wrong where these are all entries that there are."""
+    """Return the errors in a complete set of entries."""
     changes = [(entry, entry) if "MutualTLSMode" in entry else (None, entry) for entry in entries.values()]
     return list(dict.fromkeys(contradictions(changes, entries.get, lambda _: (), datacenter)))
 
 
 def missing_providers(intentions: Json, find: Callable[[EntryKey], object]) -> list[str]:
-    """A sentence for each jwt-provider that a service-intentions entry names in vain."""
+    """Return an error for each missing jwt-provider that a service-intentions entry refers to."""
     missing = [name for kind, name in needs(intentions) if find((kind, name)) is None]
     return [f"Referenced JWT Provider does not exist. Provider Name: {name}" for name in missing]
 
 
 class _Chains:
-    """Compiles each once."""
+    """Compiles each discovery chain at most once, and collects the errors."""
 
     def __init__(self, find: Find, datacenter: str) -> None:
         self._find, self._datacenter = find, datacenter
@@ -88,7 +88,7 @@ class _Chains:
         self.errors: dict[str, None] = {}
 
     def protocol(self, service: str) -> str:
-        """That of its chain; "" where the chain is among `errors`."""
+        """Return the protocol of the service's chain, or "" if compilation failed."""
         if service in self._protocols:
             return self._protocols[service]
         found = ""
@@ -100,7 +100,7 @@ class _Chains:
             whole = compile_chain(service, self._find, Options(self._datacenter))
             self._steps += whole.steps
             self._largest = max(self._largest, (whole.steps, service))
-            if not whole.chain["StartNode"].startswith("resolver:"):  # a proxy of TCP takes another way
+            if not whole.chain["StartNode"].startswith("resolver:"):  # a TCP proxy gets a different chain
                 self._steps += compile_chain(service, self._find, Options(self._datacenter, protocol="tcp")).steps
             found = whole.chain["Protocol"]
         except BadRequest as error:
@@ -129,7 +129,7 @@ def _of_entry(old: Json, entry: Json, find: Find) -> Iterator[str]:
 
 
 def _listened(entry: Json) -> list[tuple[str, str]]:
-    """Each service of an ingress or a route, with the protocol by which it is reached there."""
+    """Return each service of an ingress gateway or route, with the protocol of its listener."""
     if entry["Kind"] != "ingress-gateway":
         return [(name, entry["Kind"].removesuffix("-route")) for name in services_of(entry)]
     listeners = entry.get("Listeners", ())

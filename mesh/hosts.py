@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 
 class Host(NamedTuple):
-    """`domain` may start or end with a wildcard. `port` has no leading zeros, and is "" if none was given."""
+    """A normalized host. `domain` may start or end with a wildcard. `port` has no leading zeros, and may be ""."""
 
     domain: str
     port: str = ""

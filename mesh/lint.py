@@ -1,6 +1,6 @@
-"""What is lawful in entries, and probably not meant: rules that nothing reaches, rules that open much, ways to nowhere.
+"""Warn about valid entries that are probably mistakes: unreachable rules, overly broad rules, and unknown targets.
 
-The answer to a write has the remarks about that entry, and `rostra intention lint` those about a set of files.
+The response to a write includes the warnings for that entry. `rostra intention lint` checks a set of files.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from rostra.mesh.proxy_config import warnings
 from rostra.wire.durations import MILLISECOND, format_duration
 
 ONLY_TCP = "only Envoy inspects requests: on a host without it, sources with Permissions or a JWT are denied"
-#: Each rule is compared with so many before it, and a catch-all is found anywhere.
+#: Each rule is compared with this many preceding rules, and with the first catch-all.
 _COMPARED_MAX = 32
 
 
 class LintWarning(NamedTuple):
-    """`rule`: a stable name for programs."""
+    """One warning about an entry. `rule` is a stable identifier for programs."""
 
     rule: str
     message: str
@@ -35,9 +35,9 @@ class LintWarning(NamedTuple):
 
 
 def remarks(entry: Json, find: Find, default_allow: bool | None = None) -> Iterator[LintWarning]:
-    """About one entry. `find` knows at least what the chain of its name reads.
+    """Yield the warnings for one entry. `find` must cover the entries of that service's discovery chain.
 
-    `default_allow`: the cluster's default intention policy, or None if it is not known.
+    `default_allow` is the cluster's default intention policy, or None if it is unknown.
     """
     if entry["Kind"] in _OF_KIND:
         yield from _OF_KIND[entry["Kind"]](entry, find)
@@ -48,7 +48,7 @@ def remarks(entry: Json, find: Find, default_allow: bool | None = None) -> Itera
 def remarks_among(
     entries: Mapping[EntryKey, Json], default_allow: bool | None = None
 ) -> Iterator[tuple[Json, LintWarning]]:
-    """About all entries that there are, each with its entry."""
+    """Yield each warning, with its entry, for a complete set of entries."""
     named = {name for _, name in entries}
     for entry in entries.values():
         for remark in remarks(entry, entries.get, default_allow):
@@ -62,7 +62,7 @@ def remarks_among(
 
 
 def unnameable(name: str, at: Path = ()) -> Iterator[LintWarning]:
-    """About the source or the destination of an intention."""
+    """Warn if an intention's source or destination cannot be a service name in a certificate."""
     if name != ANY and not can_be_service(name):
         yield LintWarning("never-matches", f'"{name}" is not a valid service name in a certificate', at)
 
@@ -120,9 +120,9 @@ def _left_to_default(entry: Json, find: Find, *, is_known: bool) -> Iterator[Lin
 
 
 def _overruled_deny(source: str, destination: str, own: Json, general: Json) -> str:
-    """The deny that would decide without the intention `source => destination`, or "".
+    """Return the deny intention that would apply without `source => destination`, or "".
 
-    `own` and `general` have the action of each source, for this destination and for `*`.
+    `own` and `general` map each source to its action, for this destination and for `*`.
     """
     if source == ANY:
         denied = (name for name, action in general.items() if action == "deny" and (name == ANY or name not in own))
@@ -207,7 +207,7 @@ def _unreachable(matches: Sequence[Json], at: Path) -> Iterator[LintWarning]:
 
 
 class _Demands(NamedTuple):
-    """What a match asks of a request, in a form that is quickly compared."""
+    """The conditions of an HTTP match, normalized for fast comparison."""
 
     prefix: str
     is_any_case: bool
@@ -224,7 +224,7 @@ class _Demands(NamedTuple):
         return cls(prefix, is_any_case, frozenset(match.get("Methods", ())), frozenset(map(repr, tests)))
 
     def covers(self, later: _Demands) -> bool:
-        """Whether it surely fits every request that `later` fits."""
+        """Return whether this match certainly accepts every request that `later` accepts."""
         has_methods = not self.methods or frozenset() < later.methods <= self.methods
         has_paths = later.prefix.startswith(self.prefix) and self.is_any_case >= later.is_any_case
         return has_methods and has_paths and self.tests <= later.tests

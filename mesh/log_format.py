@@ -1,7 +1,7 @@
-"""The keys of an access log, and the operators of Envoy that a format may have.
+"""Access log keys, and the Envoy format operators that a custom format may use.
 
-An agent fills formats in itself, for both kinds of proxies. Envoy never sees one: it is asked for single operators of
-this list, and none of them reads a file or the environment.
+The agent expands formats itself, for both kinds of proxy. Envoy never receives a format, only single operators from
+this allow list, none of which reads a file or the environment.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ KEYS = {
         downstream_local_address downstream_remote_address requested_server_name upstream_transport_failure_reason""",
     )
 }
-#: Those that Rostra adds. Their operators are the same in capitals.
+#: The keys that Rostra adds. Each one's operator is the key in upper case.
 OWN_KEYS = ("service", "engine", "direction", "source", "destination", "denied_by", "trace_id", "span_id")
 KEY_OF = {operator: key for key, operator in KEYS.items()} | {key.upper(): key for key in OWN_KEYS}
-#: Envoy's usual line, and then who has called whom.
+#: Envoy's default line, followed by the caller and the destination.
 TEXT_LINE = (
     '[%START_TIME%] "%REQ(:METHOD)% %REQ(X-ENVOY-ORIGINAL-PATH?:PATH)% %PROTOCOL%" %RESPONSE_CODE% %RESPONSE_FLAGS% '
     '%BYTES_RECEIVED% %BYTES_SENT% %DURATION% %RESP(X-ENVOY-UPSTREAM-SERVICE-TIME)% "%REQ(X-FORWARDED-FOR)%" '
@@ -53,7 +53,7 @@ _EXTRA = re.compile(
 
 
 def extras(logs: Json) -> list[str]:
-    """The operators of its format for which there is no key, and for which Envoy may be asked."""
+    """Return the allowed operators in a format that have no standard key, and must be requested from Envoy."""
     found = {match[1].upper() for match in _operators(logs)} - KEY_OF.keys()
     return sorted(filter(_EXTRA.fullmatch, found))[:EXTRAS_MAX]
 
@@ -66,7 +66,9 @@ def errors(logs: Json) -> Iterator[str]:
 
 
 def filled(form: Any, line: Json, levels: int = 8) -> Any:
-    """A decoded JSONFormat with the values of that line. An operator that stands alone keeps its type."""
+    """Expand a parsed JSONFormat with a log line's values. A string that is just one operator keeps the value's
+    type.
+    """
     if isinstance(form, str):
         alone = OPERATOR.fullmatch(form)
         return _value(alone, line) if alone else OPERATOR.sub(lambda match: _text(match, line), form)
@@ -76,7 +78,7 @@ def filled(form: Any, line: Json, levels: int = 8) -> Any:
 
 
 def as_text(form: str, line: Json) -> str:
-    """Values are escaped as in JSON, so that a caller can forge neither a field nor a line."""
+    """Expand a TextFormat. Values are JSON-escaped, so that a caller cannot forge a field or a line."""
     return OPERATOR.sub(lambda match: json.dumps(_text(match, line))[1:-1], form.removesuffix("\n"))
 
 

@@ -1,7 +1,7 @@
-"""A proxy's settings: its registration over the service-defaults of its service, and those over proxy-defaults.
+"""Merge a proxy's settings: its registration overrides service-defaults, which overrides proxy-defaults.
 
-Registrations are maps with the names of definition files, as the catalog keeps them. For an upstream the order is, from
-weak to strong: its own protocol, `UpstreamConfig.Defaults`, `UpstreamConfig.Overrides`, the registration.
+Registrations use the snake_case names of definition files, as in the catalog. For an upstream the precedence is, from
+lowest to highest: its own protocol, `UpstreamConfig.Defaults`, `UpstreamConfig.Overrides`, the registration.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _IN_CONFIG = (
 
 
 def merged(proxy: Json, find: Find) -> Json:
-    """The registration `proxy`, with what the entries say where it says nothing."""
+    """Return the registration's `proxy` block, with unset values filled in from configuration entries."""
     general = find(GLOBAL) or {}
     own = find(("service-defaults", proxy.get("destination_service_name", "").lower())) or {}
     config = general.get("Config", {}) | snake({name: own[name] for name in _IN_CONFIG if name in own})
@@ -43,7 +43,7 @@ def merged(proxy: Json, find: Find) -> Json:
 
 
 def has_listener(upstream: Json) -> bool:
-    """Whether the proxy listens for this upstream. One that is `centrally_configured` may only carry settings."""
+    """Return whether the proxy listens for this upstream. A `centrally_configured` one may only carry settings."""
     return bool(upstream.get("local_bind_port") or upstream.get("local_bind_socket_path"))
 
 
@@ -69,7 +69,7 @@ def _set(**fields: Any) -> Json:
 
 
 def snake(value: Any) -> Any:
-    """Fields of an entry, with the names that they have in a registration."""
+    """Convert an entry's field names, recursively, to the snake_case of registrations."""
     if isinstance(value, dict):
         return {re.sub(r"(?<=[a-z])(?=[A-Z0-9])", "_", name).lower(): snake(one) for name, one in value.items()}
     return tuple(map(snake, value)) if isinstance(value, tuple) else value

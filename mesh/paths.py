@@ -1,13 +1,13 @@
-"""Classes of paths: the ledger keeps `/users/*/cart`, without numbers and without the query.
+"""Group request paths into classes such as `/users/*/cart`, so that the flow log stores no IDs or queries.
 
-A word stays, be it a user's name. `*` stands for one segment that is no word, and `**` at the end for any rest.
+Segments that look like words are kept, even user names. `*` replaces any other segment, and a final `**` the rest.
 """
 
 from __future__ import annotations
 
 import re
 
-#: Applications differ in what such a path means, or it was cut.
+#: The class of truncated paths, and of paths that applications interpret differently.
 ODD = "(odd)"
 ANY_PATH = "/**"
 CHARS_MAX, _SEGMENTS_MAX = 256, 5
@@ -15,12 +15,12 @@ _is_word = re.compile(
     r"[A-Za-z]?[a-z_.-]{0,23}(?:[A-Z][a-z]{2,15}\.?){0,4}(?:(?<=[a-z])[0-9]{1,2})?|[A-Z]{2,5}|[a-z][0-9]{1,2}[a-z]{1,5}[0-9]?"
 ).fullmatch
 _is_odd = re.compile(r"^[^/]|[;#\\]|//|/\.\.?(?:/|$)|%(?!20|3[aA]|40|[89a-fA-F][0-9a-fA-F])").search
-#: Of gRPC: /package.v1.Service/Method.
+#: A gRPC path: /package.v1.Service/Method.
 _is_call = re.compile(r"/(?:[a-z][a-z0-9_]{0,23}\.){1,5}[A-Z][A-Za-z]{1,40}/[A-Z][A-Za-z]{1,40}").fullmatch
 
 
 def class_of(path: str) -> str:
-    """`path` has no query."""
+    """Return the class of a path, which must have no query string."""
     if not 0 < len(path) < CHARS_MAX or _is_odd(path):
         return ODD
     if _is_call(path):
@@ -31,12 +31,12 @@ def class_of(path: str) -> str:
 
 
 def wider(route: str) -> str:
-    """For where there are too many classes: all below its first segment."""
+    """Widen a class to everything below its first segment. Used when there are too many classes."""
     return f"/{route.split('/')[1]}/**" if route.count("/") > 1 else ANY_PATH
 
 
 def fits(route: str, wanted: str, *, is_prefix: bool) -> bool | None:
-    """Whether the paths of a class are that plain path, or begin with it. None: some may."""
+    """Return whether the paths of a class equal `wanted`, or start with it if `is_prefix`. None means that some may."""
     if not route.startswith("/"):
         return None
     known, star, _ = route.partition("*")

@@ -1,7 +1,7 @@
-"""What a change of entries does to who may call whom: the pairs, and the requests, that are newly allowed or denied.
+"""Compare two sets of intentions: which service pairs and requests become allowed or denied.
 
-Services that no intention names are all treated alike, so `*` stands for them. For pairs the plan is complete. For
-requests it tries those that the permissions themselves suggest, and says where others may differ too.
+`*` stands for all services that no intention names. The result is complete for pairs. For requests it tests samples
+derived from the permissions, and reports when other requests may differ too.
 """
 
 from __future__ import annotations
@@ -18,14 +18,16 @@ from rostra.mesh.fields import Json
 from rostra.mesh.kinds.intentions import intentions_of
 from rostra.mesh.kinds.parts import HTTP_PROTOCOLS, METHODS
 
-#: Of one pair, each with every method.
+#: Maximum sample requests per pair. Each is tested with every method.
 _SAMPLES_MAX = 256
 #: Stands for the rest of a path.
 _MORE = "…"
 
 
 class Effect(NamedTuple):
-    """`outcome`: "allowed", "denied", or "changed" where it may be either. `requests`: which ones; "" for all."""
+    """One change in authorization. `outcome` is "allowed", "denied", or "changed" (either). Empty `requests`
+    means all.
+    """
 
     source: str
     destination: str
@@ -50,7 +52,7 @@ class Policy:
         }
 
     def fitting(self, source: str, destination: str) -> list[HttpIntention]:
-        """Those that speak of this pair, the strongest first."""
+        """Return the intentions that match this pair, highest precedence first."""
         pairs = dict.fromkeys(product((destination.lower(), ANY), (source, ANY)))
         return [found for to, of in pairs if (found := self.of.get(to, {}).get(of))]
 
@@ -58,7 +60,7 @@ class Policy:
         return protocol_of(destination, self._find)[0] in HTTP_PROTOCOLS
 
     def ruling(self, source: str, destination: str) -> bool | HttpIntention:
-        """Whether all is allowed, or the intention that decides request by request."""
+        """Return the decision for all of the pair's traffic, or the L7 intention that decides per request."""
         allowed, winner = decide(source, destination, self.fitting(source, destination), self.default_allow)
         if isinstance(winner, HttpIntention) and (winner.permissions or winner.jwt) and self.speaks_http(destination):
             return winner._replace(source=source, destination=destination)
@@ -66,7 +68,7 @@ class Policy:
 
 
 def plan(before: Policy, after: Policy) -> Iterator[Effect]:
-    """By destination and source."""
+    """Yield the effects of changing `before` to `after`, sorted by destination and source."""
     was, now = before.of.get(ANY, {}), after.of.get(ANY, {})
     general = was.keys() | now.keys()
     moved = {source for source in general if was.get(source) != now.get(source)}
@@ -79,7 +81,7 @@ def plan(before: Policy, after: Policy) -> Iterator[Effect]:
             if rulings[0] != rulings[1]:
                 for outcome, requests in _differences(*rulings, after.default_allow):
                     yield Effect(source, destination, outcome, requests)
-                # That proxy denies whatever is decided request by request.
+                # The built-in proxy denies all connections that need an L7 decision.
                 if True in rulings and False not in rulings:
                     outcome = "allowed" if rulings[1] is True else "denied"
                     yield Effect(source, destination, outcome, "all connections, at the built-in proxy")
@@ -115,7 +117,7 @@ def _differences(
 
 
 def _samples(matches: list[Json], jwts: list[Json]) -> Iterator[HttpRequest]:
-    """One path for each class that exact paths and prefixes tell apart, with the headers and tokens that are named."""
+    """Yield sample requests: each exact path and prefix, combined with the headers and JWTs that the rules mention."""
     paths = {match.get("PathExact") or match.get("PathPrefix", "/") + _MORE for match in (*matches, {})}
     headers = {repr(one): one for one in map(_headers, ({}, *matches))}
     tokens = {repr(one): one for one in ({}, *(_token(provider) for jwt in jwts for provider in jwt["Providers"]))}

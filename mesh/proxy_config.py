@@ -1,6 +1,7 @@
-"""The keys of `proxy.config` and of an upstream's `config`, with what each may hold.
+"""The schemas of `proxy.config` and of an upstream's `config`.
 
-Consul takes anything there, and so do we. A proxy ignores what is wrong, and the answer to the write warns of it.
+Like Consul, Rostra accepts anything there. A proxy ignores invalid keys, and the response to the write warns about
+them.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from rostra.mesh.merge import snake
 
 
 class _Objects(Type):
-    """A text with objects of JSON, and commas between. They are Envoy's own configuration: an *escape hatch*."""
+    """A string of comma-separated JSON objects with raw Envoy configuration: an *escape hatch*."""
 
     def read(self, given: Any, at: Cursor) -> Any:
         try:
@@ -42,7 +43,7 @@ def _host_port(text: str) -> Iterator[str]:
 
 
 def _tags(tags: list[str]) -> Iterator[str]:
-    """Prometheus refuses a whole page for one label that is there twice, and the proxies of a host share a page."""
+    """Reject reserved and duplicate tags. One duplicate label makes Prometheus refuse the metrics of the whole host."""
     seen = {"le"}
     for name in (tag.partition("=")[0].lower() for tag in tags):
         label = re.sub(r"\W", "_", name)
@@ -91,7 +92,7 @@ UPSTREAM = Table(
 
 
 def usable(table: Table, config: Json | None) -> Json:
-    """The keys that have no fault, decoded. All names are in snake_case."""
+    """Return the valid keys of `config`, decoded and in snake_case."""
     decoder = Decoder()
     found = table.read(config or {}, Cursor(decoder)) or {}
     wrong = {error.path[0] for error in decoder.errors if error.path}
@@ -100,12 +101,12 @@ def usable(table: Table, config: Json | None) -> Json:
 
 
 def is_escape_hatch(key: str) -> bool:
-    """Whether this key lets its writer make Envoy read files, or send to any socket."""
+    """Return whether this key can make Envoy read files or send to any socket."""
     return key.startswith("envoy_") and key.endswith(("_json", "_url"))
 
 
 def warnings(proxy: Json) -> Iterator[str]:
-    """About the `proxy` of a registration."""
+    """Yield a warning for each invalid `config` key in a registration's `proxy` block."""
     decoder = Decoder()
     PROXY.read(proxy.get("config") or {}, Cursor(decoder, ("Config",)))
     for i, upstream in enumerate(proxy.get("upstreams") or ()):

@@ -1,7 +1,7 @@
-"""Flows that really happened, put to other intentions; and the intentions that would allow just those flows.
+"""Replay recorded flows against other intentions, and suggest intentions that allow exactly the recorded flows.
 
-The ledger has no headers, no tokens and only classes of paths. Where a permission asks for more, the evaluator judges
-the best case and the worst. If they differ, the flow's fate is unknown, and is said to be.
+The flow log has no headers or JWTs, and only classes of paths. If a permission needs more, both the best and the worst
+case are evaluated. If they differ, the result is reported as unknown.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from rostra.mesh.kinds.parts import METHODS, can_be_service
 from rostra.mesh.plan import Policy
 
 UNSURE = "unknown"
-#: What `simulate` and `suggest` have to know of a flow.
+#: The flow dimensions that `simulate` and `suggest` need.
 BY = ("source", "destination", "method", "route", "decision")
 #: An edge with fewer calls is marked as rare.
 RARE = 10
-#: More words below one path are taken for names, of which the next will be another.
+#: More distinct segments than this below one path are treated as variable, and become a prefix.
 _SIBLINGS_MAX, _PERMISSIONS_MAX = 12, 64
 
 
@@ -39,7 +39,7 @@ class Change(NamedTuple):
 
 
 def judged(policy: Policy, flow: Flow) -> tuple[str, str]:
-    """ALLOWED, DENIED or UNSURE, and by which rule."""
+    """Return ALLOWED, DENIED or UNSURE for a flow, and the rule that decides."""
     fitting, ruling = policy.fitting(*flow[1:3]), policy.ruling(*flow[1:3])
     rule = spelled(fitting[0] if fitting else None)
     if OTHERS in flow[1:3]:
@@ -63,7 +63,7 @@ def judged(policy: Policy, flow: Flow) -> tuple[str, str]:
 
 
 def simulate(tallies: Tallies, before: Policy, after: Policy) -> dict[Change, tuple[int, int]]:
-    """With the number of calls, and the time of the last."""
+    """Return the flows whose decision would change, each with its number of calls and the time of the last call."""
     found: dict[Change, tuple[int, int]] = {}
     for flow, tally in of_one_end(tallies, DESTINATION):
         if flow.source == UNKNOWN or before.ruling(*flow[1:3]) == after.ruling(*flow[1:3]):
@@ -78,9 +78,9 @@ def simulate(tallies: Tallies, before: Policy, after: Policy) -> dict[Change, tu
 
 
 def suggest(rows: Iterable[Json], present: Policy, entries: dict[str, Json]) -> Iterator[Json]:
-    """An entry for each destination of these rows of the API. It allows no more than `entries`, those of today, do.
+    """Yield a service-intentions entry for each destination in these API rows. None allows more than the current one.
 
-    Only a destination's own word counts: a source could claim any call, and so be given the right to it.
+    Only the destination's reports are used: a source could otherwise gain access by reporting any call.
     """
     seen: dict[str, dict[str, list[Json]]] = {}
     for row in rows:
@@ -92,7 +92,7 @@ def suggest(rows: Iterable[Json], present: Policy, entries: dict[str, Json]) -> 
             ruling = present.ruling(source, destination)
             if ruling is False:
                 continue
-            # Permissions that somebody wrote may ask for headers and claims, of which the ledger knows nothing.
+            # Keep existing permissions: they may test headers and claims, which the flow log does not record.
             permissions = list(ruling.permissions) if isinstance(ruling, HttpIntention) else []
             is_wide = False
             if not permissions and present.speaks_http(destination):
@@ -109,7 +109,9 @@ def suggest(rows: Iterable[Json], present: Policy, entries: dict[str, Json]) -> 
 
 
 def _as_far_as_known(permission: Json, flow: Flow) -> tuple[Json, bool | None]:
-    """What the evaluator can judge of it, and whether the rest fits. None: it may."""
+    """Return the part of a permission that can be evaluated for the flow, and whether the rest matches (None:
+    unknown).
+    """
     match = dict(permission["HTTP"])
     rest: list[bool | None] = [None] if match.pop("Header", None) or "JWT" in permission else []
     if not flow.method and match.pop("Methods", None):
@@ -122,7 +124,7 @@ def _as_far_as_known(permission: Json, flow: Flow) -> tuple[Json, bool | None]:
 
 
 def _permissions(rows: list[Json]) -> list[Json]:
-    """None where some calls have no class that a permission could name."""
+    """Return permissions that allow these calls, or [] if some call cannot be expressed as a permission."""
     methods: dict[tuple[str, str], set[str]] = {}
     siblings = Counter(route.rpartition("/")[0] for route in {row["Route"] for row in rows})
     for row in rows:

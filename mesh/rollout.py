@@ -1,4 +1,4 @@
-"""A canary's arithmetic: the splitter after a shift, what was counted in a window, and what follows from it."""
+"""Calculations for canary rollouts: shifted splitter weights, traffic within a time window, and rollback limits."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import NamedTuple
 from rostra.mesh.fields import Json
 from rostra.wire.errors import BadRequest
 
-#: Envoy counts how many requests took at most so long.
+#: The upper bounds of Envoy's latency histogram buckets.
 BOUNDS_MS = (1, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10_000, 30_000, 60_000, 3_600_000)
 #: Why requests failed. Agents report a counter for each, in this order.
 CAUSES = (
@@ -22,12 +22,12 @@ CAUSES = (
     "gRPC error",
 )
 _OTHER_CAUSE, _CALLERS_SHOWN_MAX = "other 5xx", 10
-#: Fewer failures end no window early: one is chance.
+#: With fewer failures than this, a window is never aborted early, because they may be chance.
 _FAILURES_MIN = 5
 
 
 class Window(NamedTuple):
-    """`within`: how many answers took at most each of BOUNDS_MS."""
+    """The traffic in one observation window. `within` is the cumulative latency histogram over BOUNDS_MS."""
 
     requests: int = 0
     failures: int = 0
@@ -38,7 +38,7 @@ class Window(NamedTuple):
         return 100 * self.failures / max(1, self.requests)
 
     def latency_ms(self, quantile: float) -> float:
-        """Interpolated within its bucket; 0 without answers."""
+        """Estimate a latency quantile by interpolation within its bucket. Return 0 if there were no responses."""
         rank = quantile * self.within[-1]
         for low, high, below, count in zip((0, *BOUNDS_MS), BOUNDS_MS, (0, *self.within), self.within):
             if count >= rank > 0:
@@ -46,7 +46,7 @@ class Window(NamedTuple):
         return 0.0
 
     def plus(self, before: Iterable[Json], after: Iterable[Json], subset: str) -> Window:
-        """With what happened between two answers of `/v1/connect/traffic`. Counters that fell have begun anew."""
+        """Add the traffic between two responses of `/v1/connect/traffic`. A counter that fell is treated as reset."""
 
         def counts(rows: Iterable[Json]) -> dict[tuple[str, str], list[int]]:
             those = (row for row in rows if row["Subset"] == subset)
@@ -94,7 +94,7 @@ class Callers:
                     self.failures[key[2]] = self.failures.get(key[2], Counter()) + rise
 
     def lines(self) -> list[str]:
-        """The callers with the most failures first, then the denials."""
+        """Return report lines: the callers with the most failures first, then the denials."""
         ranked = sorted(self.failures.items(), key=lambda pair: (-pair[1].total(), pair[0]))
         found = [
             f"from {source}: {causes.total()} failed ({_listed(causes)})"
@@ -112,14 +112,16 @@ def _listed(counts: Counter[str]) -> str:
 
 
 class Bounds(NamedTuple):
-    """`latency_ms`: of the 99th percentile; 0: any."""
+    """The limits that a canary must meet. `latency_ms` applies to the 99th percentile; 0 is no limit."""
 
     error_percent: float
     latency_ms: float
     requests_min: int
 
     def broken_by(self, window: Window, *, is_over: bool) -> str:
-        """Why the canary has to go; "" where nothing says so. Before the window's end only twice the errors do."""
+        """Return why the canary must be rolled back, or "". Before the window ends, only twice the error limit
+        counts.
+        """
         is_enough = window.requests >= self.requests_min
         is_plain = window.failures >= _FAILURES_MIN and window.error_percent > 2 * self.error_percent
         if is_plain or (is_over and is_enough and window.error_percent > self.error_percent):
@@ -135,7 +137,9 @@ def is_leg(split: Json, service: str, subset: str) -> bool:
 
 
 def shifted(splits: Sequence[Json], service: str, subset: str, percent: float) -> list[Json]:
-    """That subset gets so much, and the other legs keep their proportions. Raises BadRequest where there are none."""
+    """Give `subset` this percentage, and scale the other splits proportionally. Raises BadRequest if that is
+    ambiguous.
+    """
     own = next((one for one in splits if is_leg(one, service, subset)), {"ServiceSubset": subset})
     others, rest = [one for one in splits if one is not own], 10_000 - round(percent * 100)
     weights = [round(one.get("Weight", 0) * 100) for one in others]

@@ -1,7 +1,7 @@
-"""Virtual addresses: what an application dials to reach a service through a transparent proxy.
+"""Virtual IPs, which an application dials to reach a service through a transparent proxy.
 
-An address is a hash of the service's name within 240.0.0.0/4, which no network routes (RFC 1112). So nobody hands them
-out, and they are the same on every host and for ever. Two names with one address get no traffic by it.
+An address is a hash of the service's name within 240.0.0.0/4, which no network routes (RFC 1112). Addresses therefore
+need no allocation, and are the same on every host forever. If two names collide, neither gets traffic by that address.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""What results do to a check: thresholds before a change, the status of a whole service, and the bound on output.
+"""Check results: status thresholds, the aggregate status of a service, and output truncation.
 
-Pure: probes report results, `agent/registration/local.py` feeds them here and owns the timers. Nothing here knows how a
-result came about.
+Pure: `agent/registration/check_runner.py` passes in the results of probes, and owns the timers.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ _ORDER = {PASSING: 0, WARNING: 1, CRITICAL: 2, MAINTENANCE: 3}
 
 
 class Result(NamedTuple):
-    """What one run of a probe found."""
+    """The result of one run of a probe."""
 
     status: str
     output: str
@@ -26,7 +25,7 @@ class Result(NamedTuple):
 
 @dataclass(slots=True)
 class Thresholds:
-    """Counts results in a row, and says which status they add up to."""
+    """Counts consecutive results, so that a status changes only after enough successes or failures."""
 
     success_before_passing: int = 0
     failures_before_warning: int = 0
@@ -39,7 +38,7 @@ class Thresholds:
         return cls(spec.success_before_passing, spec.failures_before_warning, spec.failures_before_critical)
 
     def observe(self, status: str) -> str | None:
-        """The status after a result of `status`; None while there are too few such results to change anything."""
+        """Count a result. Return the check's new status, or None while no threshold is reached."""
         if status != CRITICAL:
             self._successes += 1
             self._failures = 0
@@ -54,12 +53,12 @@ class Thresholds:
 
 
 def expired_output(last_output: str) -> str:
-    """The output of a TTL check that nobody renewed in time."""
+    """Return the output of a TTL check that was not renewed in time."""
     return f"TTL expired (last output before timeout follows): {last_output}" if last_output else "TTL expired"
 
 
 def cap_reported(output: str, bytes_max: int, *, remark_bytes: int = 0) -> str:
-    """Output that a client sent for a TTL check, cut behind its beginning. `remark_bytes` more are no reason to cut."""
+    """Truncate output to its first `bytes_max` bytes, unless it is at most `remark_bytes` too long."""
     raw = output.encode()
     if len(raw) <= bytes_max + remark_bytes:
         return output
@@ -67,13 +66,13 @@ def cap_reported(output: str, bytes_max: int, *, remark_bytes: int = 0) -> str:
 
 
 def cap_captured(tail: bytes, total: int) -> str:
-    """Output of a script: the `tail` that was kept of `total` bytes, with a line that says so."""
+    """Decode the `tail` of a script's output, with a note if it is less than all `total` bytes."""
     text = tail.decode(errors="replace")
     return text if total <= len(tail) else f"Captured {len(tail)} of {total} bytes\n...\n{text}"
 
 
 def aggregate(checks: Iterable[CheckRow]) -> str:
-    """The status of what these checks watch: the worst of them, and maintenance above all."""
+    """Return the worst status of these checks. Maintenance ranks worse than critical."""
     worst = PASSING
     for check in checks:
         status = MAINTENANCE if is_maintenance(check.id) else check.status

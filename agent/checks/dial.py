@@ -1,4 +1,4 @@
-"""The connection of a check: only to where checks may go, whatever the target's name resolves to."""
+"""Open a check's TCP connection, only to addresses that `check_targets` allows, whatever the name resolves to."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from aiohappyeyeballs import start_connection
 from rostra.wire.address import is_address
 from rostra.wire.targets import Targets
 
-HAPPY_EYEBALLS_S = 0.25  # RFC 8305: how long one address has before the next is tried beside it
+HAPPY_EYEBALLS_S = 0.25  # RFC 8305: the delay before the next address is tried in parallel
 
 
 class Refused(Exception):
-    """No address of the target is one to which checks may connect."""
+    """None of the target's addresses is allowed for checks."""
 
 
 async def dial(host: str, port: int, targets: Targets) -> socket.socket:
-    """A connected socket. Raises OSError (socket.gaierror for an unknown name) or Refused."""
+    """Return a connected socket. Raises OSError (socket.gaierror for an unknown name) or Refused."""
     infos: list[Any]
     if is_address(host):
         is_v6 = ":" in host

@@ -1,8 +1,9 @@
-"""The Docker check: a program in a container, by the engine's API (https://docs.docker.com/reference/api/engine/).
+"""The Docker check: run a program in a container through the engine API
+(https://docs.docker.com/reference/api/engine/).
 
-The engine is that of `DOCKER_HOST`, by default `unix:///var/run/docker.sock`; podman answers the same. Its socket
-belongs to a group, which the agent's user has to be in. Exit statuses count as those of scripts. The engine cannot stop
-a program that it has started: one that outlasts the timeout goes on in its container.
+The engine is at `DOCKER_HOST`, by default `unix:///var/run/docker.sock`; Podman also works. The agent's user must be in
+the socket's group. Exit statuses mean the same as for scripts. The engine cannot stop a program that it has started, so
+one that exceeds the timeout keeps running in its container.
 """
 
 from __future__ import annotations
@@ -26,11 +27,11 @@ _ANSWER_BYTES_MAX = 64 << 10
 
 
 class _Refused(Exception):
-    """The engine says no."""
+    """The engine responded with an error status."""
 
 
 async def run(spec: CheckSpec, _targets: Targets = ANYWHERE) -> Result:
-    """One run of `spec.args` in the container. Never raises for what the engine does."""
+    """Run `spec.args` once in the container. Engine errors become a critical result."""
     engine = os.environ.get("DOCKER_HOST", _SOCKET)
     if not engine.startswith("unix://"):
         return Result(CRITICAL, f"DOCKER_HOST is {engine!r}: only unix:// is supported, the engine of this host")

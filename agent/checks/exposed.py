@@ -1,8 +1,8 @@
-"""`Expose.Checks`: the agent runs a service's HTTP and gRPC checks through listeners of its Envoy.
+"""`Expose.Checks`: run a service's HTTP and gRPC checks through listeners of its Envoy.
 
-That reaches an application which only its proxy can reach. `agent/proxycfg/envoy_snapshots.py` says which checks an
-Envoy exposes, and `agent/registration/local.py` asks where to send each probe. Checks over TLS are not exposed: they
-connect directly.
+This reaches applications that only their proxy can reach. `agent/proxycfg/envoy_snapshots.py` declares which checks an
+Envoy exposes, and `agent/registration/check_runner.py` looks up where to send each probe. Checks over TLS are not
+exposed, and connect directly.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class ExposedChecks:
         self._range = range(max(ports[0], 1), ports[1] + 1)
         self._registered, self._is_taken = registered, is_taken
         self._ports: dict[str, int] = {}  # by check ID
-        #: By proxy: its host, and the checks that it exposes. Two stand for one Envoy while that reconnects.
+        #: By proxy: its host, and the checks that it exposes. A reconnecting Envoy briefly has two entries.
         self._served: dict[object, tuple[str, set[str]]] = {}
 
     def expose(
@@ -60,11 +60,11 @@ class ExposedChecks:
         self._served.pop(proxy, None)
 
     def port_of(self, check_id: str) -> int:
-        """The port through which the check runs; 0 if it connects directly."""
+        """Return the listener port of an exposed check, or 0 if the check connects directly."""
         return self._ports.get(check_id, 0) if self._host_of(check_id) else 0
 
     def routed(self, spec: CheckSpec) -> CheckSpec:
-        """The check with the proxy's listener as its target, if it is exposed."""
+        """Return the check with the proxy's listener as its target if it is exposed, or else unchanged."""
         if not (port := self.port_of(spec.id)) or _path_of(spec) is None:
             return spec
         listener = host_port(self._host_of(spec.id), port)

@@ -1,8 +1,8 @@
-"""A check that flaps is held at its worst status until it is calm.
+"""Flap damping: hold a flapping check at its worst status until it is stable.
 
-Each time that a check gets worse adds 1 to its score, which halves every two minutes. A hold begins above one score and
-ends at a lower one. So bad news never waits, good news waits two minutes at most, and few changes reach the log.
-Pure: `agent/registration/local.py` gives the results and the time, and owns the timer.
+Each change for the worse adds 1 to the check's score, which halves every two minutes. A hold starts above one score and
+ends at a lower one. Failures are thus never delayed, recoveries are delayed by at most two minutes, and few changes
+reach the Raft log. Pure: `agent/registration/check_runner.py` passes in the results and the time, and owns the timer.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ _RANKS = {PASSING: 0, WARNING: 1, CRITICAL: 2}
 
 @dataclass(slots=True)
 class Flaps:
-    """What one check has found of late. Times are monotonic seconds."""
+    """The flap damping state of one check. Times are monotonic seconds."""
 
-    status: str = CRITICAL  # the last one that it found
+    status: str = CRITICAL  # of the latest result
     held_until: float = -math.inf
     _worst: str = CRITICAL  # since the hold began
     _worst_at: float = 0.0  # the check had that status until then
@@ -35,12 +35,12 @@ class Flaps:
         return now < self.held_until
 
     def observe(self, status: str, now: float) -> str:
-        """The status that counts, now that the check has found `status`."""
+        """Record a result, and return the status to report during a hold."""
         was_held, has_fallen = self.is_held(now), _rank(status) > _rank(self.status)
         if self.status == self._worst:
             self._worst_at = now
         self.status = status
-        # Warnings can keep a hold for ever, and must not keep an old failure with it.
+        # Repeated warnings can extend a hold forever, and must not keep an old critical status with it.
         is_past = has_fallen and now - self._worst_at >= HALF_LIFE_S
         if not was_held or is_past or _rank(status) > _rank(self._worst):
             self._worst = status

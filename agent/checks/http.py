@@ -1,9 +1,8 @@
-"""The HTTP check: one request on a connection of its own; 2xx is passing, 429 is warning, all else critical.
+"""The HTTP check: one request on a new connection. 2xx is passing, 429 is warning, and anything else is critical.
 
-A small HTTP/1.1 client: a check needs no pool and no cookies. The status line decides (`wire/response.py`). The body
-changes nothing, and need not end: at the timeout a check has its answer if its target has sent a head. Redirects are
-followed as Go's client does, ten at most, unless the check disables them.
-Bytes of the other side get their share of the loop (`wire/scheduler.py`).
+This is a minimal HTTP/1.1 client without pooling or cookies. Only the status line decides, so the check has its result
+even if the body is unfinished at the timeout. Unless disabled, up to ten redirects are followed as in Go's client.
+Parsing shares the event loop fairly through `wire/scheduler.py`.
 """
 
 from __future__ import annotations
@@ -26,12 +25,12 @@ from rostra.wire.targets import ANYWHERE, Targets
 
 _REDIRECTS_MAX = 10
 _TOKEN = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
-#: Of a check's headers, what another host must not see to which it was redirected.
+#: Headers that are dropped on a redirect to another host.
 _SECRET = frozenset(("authorization", "www-authenticate", "cookie", "cookie2"))
 
 
 async def run(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
-    """One request, and those to which it is redirected. Never raises for what the other side does."""
+    """Send the request and follow redirects. Network and protocol errors become a critical result."""
     method = asked = spec.method.upper() or "GET"
     url, location = spec.http, ""
     try:
@@ -90,7 +89,7 @@ def _redirects_to(spec: CheckSpec, response: Response) -> str:
 async def _exchange(
     spec: CheckSpec, method: str, parts: Url, first: Url, location: str, targets: Targets, limit: asyncio.Timeout
 ) -> Response:
-    """The answer to one request: its head, and what came of its body in time."""
+    """Send one request. Return the response, with as much of its body as arrived before the timeout."""
     secure = parts.scheme == "https"
     context = await asyncio.to_thread(check_context, spec.tls_skip_verify) if secure else None
     request = _request(spec, method, parts, first, location)
@@ -106,7 +105,7 @@ async def _exchange(
         await exchange.decided
         if not _redirects_to(spec, exchange.response):
             when = limit.when()
-            limit.reschedule(None)  # the status is known: it is only the body that may be late
+            limit.reschedule(None)  # the status is known, so a late body is not an error
             left = max(0.0, when - asyncio.get_running_loop().time()) if when is not None else None
             await asyncio.wait((exchange.ended,), timeout=left)
         return exchange.response
@@ -115,7 +114,7 @@ async def _exchange(
 
 
 class Exchange(asyncio.Protocol):
-    """The connection of one request."""
+    """The connection for one request. `decided` resolves when the status is known, and `ended` after the body."""
 
     def __init__(self, request: bytes, response: Response) -> None:
         self.response = response
@@ -154,7 +153,7 @@ class Exchange(asyncio.Protocol):
             self._transport.resume_reading()
 
     def _handle(self) -> bool:
-        """What has come, as far as there is room in this turn. Whether that was all."""
+        """Parse the received data within the scheduler's budget. Return whether all of it was parsed."""
         response, room = self.response, self._turns.has_budget
         is_all = True
         try:
@@ -191,18 +190,18 @@ class Exchange(asyncio.Protocol):
         self.abort()
 
     def abort(self) -> None:
-        """Nothing more is wanted."""
+        """Close the connection and resolve both futures."""
         for future in (self.decided, self.ended):
             if not future.done():
                 future.set_result(None)
             elif not future.cancelled():
-                future.exception()  # nobody may be left to look
+                future.exception()  # mark it as retrieved, since there may be no waiter
         if self._transport is not None:
             self._transport.abort()
 
 
 def _request(spec: CheckSpec, method: str, parts: Url, first: Url, location: str) -> bytes:
-    """`location`: the Location that led here from `first`, if one did."""
+    """Encode a request. `location` is the Location header that redirected here from `first`, or ""."""
     header: dict[str, tuple[str, ...]] = {
         "Host": (parts.place,),
         "User-Agent": ("Consul Health Check",),

@@ -1,6 +1,7 @@
-"""Checks over HTTP/2: a ping (RFC 9113 §6.7), and gRPC's health protocol (https://grpc.io/docs/guides/health-checking/).
+"""Checks over HTTP/2: a ping (RFC 9113 §6.7), and gRPC's health protocol
+(https://grpc.io/docs/guides/health-checking/).
 
-The library h2 speaks the protocol, this brings it the bytes: few of them, for both answers are short.
+The h2 library implements the protocol. This module does the IO, and limits how much is read.
 """
 
 from __future__ import annotations
@@ -27,18 +28,18 @@ if TYPE_CHECKING:
     from h2.connection import H2Connection
 
 _PING = b"rostra!?"
-#: More than any server has to say before its answer.
+#: More than a server needs to send up to the end of its response.
 _BYTES_MAX, _HEADERS_BYTES_MAX, _PIECE_BYTES = 64 << 10, 4096, 4096
 #: `ServingStatus` of grpc.health.v1, by number.
 _SERVING = {0: "UNKNOWN", 1: "SERVING", 2: "NOT_SERVING", 3: "SERVICE_UNKNOWN"}
 
 
 class _Failed(Exception):
-    """Why there is no answer."""
+    """The check failed; the message becomes its output."""
 
 
 async def ping(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
-    """Passing where the other side answers a ping. Never raises for what it does."""
+    """Pass if the server acknowledges an HTTP/2 ping. Errors become a critical result."""
 
     async def asked(connection: H2Connection, events: AsyncGenerator[Any]) -> str:
         from h2.events import PingAckReceived
@@ -53,7 +54,7 @@ async def ping(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
 
 
 async def grpc(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
-    """Passing where the service says SERVING. `spec.grpc`: `host:port` of the server, or `host:port/service`."""
+    """Pass if the gRPC health service reports SERVING. `spec.grpc` is `host:port` or `host:port/service`."""
     address, _, service = spec.grpc.partition("/")
 
     async def asked(connection: H2Connection, events: AsyncGenerator[Any]) -> str:
@@ -86,7 +87,7 @@ async def grpc(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
 
 
 async def _ask(spec: CheckSpec, address: str, use_tls: bool, targets: Targets, asked: Any) -> Result:
-    """What `asked(connection, events)` says on a new connection."""
+    """Run `asked(connection, events)` on a new connection, and turn its output or error into a result."""
     if not _load_h2.cache_info().currsize:
         await asyncio.to_thread(_load_h2)
     from h2.config import H2Configuration
@@ -125,7 +126,7 @@ async def _ask(spec: CheckSpec, address: str, use_tls: bool, targets: Targets, a
 async def _events(
     connection: H2Connection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
 ) -> AsyncGenerator[Any]:
-    """What comes, until the connection ends. Whatever `connection` has to send goes out before each wait."""
+    """Yield HTTP/2 events until the connection closes. Pending output is sent before each read."""
     left, frames = _BYTES_MAX, Frames(_HEADERS_BYTES_MAX)
     while left > 0:
         writer.write(connection.data_to_send())
@@ -143,7 +144,7 @@ async def _events(
 
 
 def _varint(number: int) -> bytes:
-    """As protobuf writes a length."""
+    """Encode a protobuf varint."""
     out = bytearray()
     while number > 0x7F:
         out.append(number & 0x7F | 0x80)
@@ -153,5 +154,5 @@ def _varint(number: int) -> bytes:
 
 @lru_cache(maxsize=1)
 def _load_h2() -> None:
-    """It takes some 20 ms: done once, and not on the loop."""
+    """Import h2. That takes about 20 ms, so call this on a thread."""
     importlib.import_module("h2.connection")

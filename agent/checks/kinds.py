@@ -1,9 +1,8 @@
-"""The kinds of check: what of a definition asks for each, what it needs besides, and what finds its result.
+"""The check types: the definition fields that select each type, and the probe that runs it.
 
-A new kind is one object in `KINDS`. Definitions (`agent/definitions/definition.py`), registrations in the catalog
-(`agent/api/catalog.py`) and the running agent (`agent/registration/local.py`) ask this table. Names of fields are
-those of definitions; error texts are Consul's. A kind that is unknown here, as a newer version may have left it, is
-never run.
+To add a type, add an entry to `KINDS`. Definitions (`agent/definitions/definition.py`), catalog registrations
+(`agent/api/catalog.py`) and `agent/registration/check_runner.py` all use that table. Error texts are Consul's. A check
+of an unknown type, which a newer version may have stored, is never run.
 """
 
 from __future__ import annotations
@@ -18,21 +17,21 @@ from rostra.agent.checks.spec import TIMEOUT_DEFAULT_S, CheckSpec
 from rostra.wire.errors import BadRequest
 from rostra.wire.targets import Targets
 
-#: Connects only where `Targets` allows it.
+#: Runs a check once. It must connect only to addresses that `Targets` allows.
 Probe = Callable[[CheckSpec, Targets], Awaitable[Result]]
 
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """`probe` finds a result once an interval; without one, results come from elsewhere: reports, or other checks."""
+    """One check type. `probe` runs once per interval. Without one, results come from TTL updates or other checks."""
 
     name: str
-    asked_by: tuple[str, ...]  # fields; any of them asks for it
-    also: tuple[str, ...] = ()  # fields that have to be there, too
+    asked_by: tuple[str, ...]  # any of these fields selects the type
+    also: tuple[str, ...] = ()  # fields that must also be set
     needs: tuple[str, ...] = ()  # fields without which a catalog registration is not of this kind
     probe: Probe | None = None
     timeout_s: float = TIMEOUT_DEFAULT_S  # where the definition has none
-    runs_programs: bool = False  # only where the operator allows it, and never more often than its interval
+    runs_programs: bool = False  # must be enabled by the operator, and never runs more often than its interval
 
 
 async def _refuse(spec: CheckSpec, _targets: Targets) -> Result:
@@ -42,7 +41,7 @@ async def _refuse(spec: CheckSpec, _targets: Targets) -> Result:
 TTL = Kind("ttl", ("ttl",))
 ALIAS = Kind("alias", ("alias_node", "alias_service"))
 
-#: Where a definition asks for several, the first one counts.
+#: If a definition matches several types, the first one applies.
 KINDS = (
     Kind("grpc", ("grpc",), (), ("interval",), http2.grpc),
     Kind("http", ("http",), (), ("interval",), http.run),
@@ -71,13 +70,13 @@ def of(spec: CheckSpec) -> Kind:
 
 
 def shown_as(given: Mapping[str, Any]) -> str:
-    """The name of the kind that a catalog registration describes, which need not be one that an agent could run."""
+    """Return the name of the type that a catalog registration describes, even if no agent could run the check."""
     said = {name for name, value in given.items() if _is_set(value)}
     return next((kind.name for kind in KINDS if said.issuperset(kind.needs) and not said.isdisjoint(kind.asked_by)), "")
 
 
 def asked_for(given: Mapping[str, Any]) -> Kind:
-    """The kind that a definition asks for. Raises BadRequest where it asks for none, or for what no kind can do."""
+    """Return the check type that a definition selects. Raises BadRequest if there is none, or if fields conflict."""
     said = {name for name, value in given.items() if _is_set(value)}
     asked = [kind for kind in KINDS if not said.isdisjoint(kind.asked_by) and said.issuperset(kind.also)]
     is_probed = any(kind.probe for kind in asked)

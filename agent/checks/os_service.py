@@ -1,4 +1,4 @@
-"""The check of a unit of systemd: passing while it is active."""
+"""The OS service check, which passes while a systemd unit is active."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _NAME = re.compile(r"[A-Za-z0-9:_.\\@-]{1,255}")
 
 
 async def run(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
-    """Asks `systemctl`, which nothing but the name of a unit is given."""
+    """Run `systemctl is-active`, after validating that the argument is a unit name."""
     if not _NAME.fullmatch(spec.os_service) or spec.os_service.startswith("-"):
         return Result(CRITICAL, f"{spec.os_service[:64]!r} is not a valid service name")
     found = await script.run(replace(spec, args=("systemctl", "is-active", spec.os_service)), targets)

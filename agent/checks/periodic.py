@@ -1,6 +1,6 @@
-"""When a check is due: the next run of one that the agent runs itself, or the next report of a service (TTL).
+"""Check scheduling: the loop that runs a probe, and the deadline of a TTL check.
 
-`agent/registration/local.py` keeps one task or deadline per check, is told each result, and decides what it changes.
+`agent/registration/check_runner.py` keeps one task or deadline per check, and applies the results.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ async def run_periodically(
     settles_s: float,
     random: Callable[[], float],
 ) -> None:
-    """From start to start the interval; a run that takes longer delays the next, never overlaps it.
+    """Run `probe` once per interval, measured from start to start. A slow run delays the next; runs never overlap.
 
-    A service, or a sidecar's process, is often registered just before it listens. So until the first success the
-    pause grows from a quarter of a second to the interval; a script is not run more often than it asks for.
-    For a sidecar's port that holds after each failure: it is closed for a moment when it passes to or from Envoy.
-    `is_critical`: whether the check is, whatever its last result was.
+    Services and sidecars are often registered just before they listen. So until the first success, the pause grows from
+    a quarter of a second to the interval, except for scripts. A sidecar's port check does this after every failure,
+    because the port closes briefly when it moves to or from Envoy. `is_critical` returns whether the check's status, as
+    opposed to its last result, is critical.
     """
     loop, kind = asyncio.get_running_loop(), kinds.of(spec)
     await asyncio.sleep(settles_s + random() * min(spec.interval_s, FIRST_RUN_WITHIN_S))
@@ -53,7 +53,7 @@ async def run_periodically(
 
 
 class Deadline:
-    """Calls `expired` once, `ttl_s` after the last `renew`. Starts running when made."""
+    """A timer that calls `expired` once, `ttl_s` after its creation or the last `renew`."""
 
     __slots__ = ("_expired", "_handle", "_loop", "ttl_s")
 

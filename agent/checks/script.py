@@ -1,8 +1,8 @@
-"""The script check: a program's exit status, run under `wrapper.py` so that it dies with the agent.
+"""The script check: exit status 0 is passing, 1 is warning, and anything else is critical. No shell is involved.
 
-Exit 0 is passing, 1 is warning, everything else critical. No shell is involved. The agent and the wrapper hold the ends
-of a socket pair: the answer comes over it, and closing it ends the script. The wrapper is started from a worker thread,
-because starting a process takes longer than a step of the loop may.
+The script runs under `wrapper.py`, so that it dies with the agent. A socket pair connects the agent and the wrapper: it
+carries the result, and closing it kills the script. The wrapper is started from a worker thread, because spawning a
+process would block the event loop too long.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ _GRACE_S = 5.0  # the wrapper ends the script at the timeout; only a wrapper tha
 
 
 async def run(spec: CheckSpec, _targets: Targets = ANYWHERE) -> Result:
-    """One run of the script; when this task is cancelled, the script is killed."""
+    """Run the script once. Cancelling this task kills the script."""
     ours, theirs = socket.socketpair()
     ours.setblocking(False)
     writer: asyncio.StreamWriter | None = None
     try:
         try:
             process = await asyncio.to_thread(_start, spec, theirs)
-        except (OSError, ValueError) as error:  # the latter also: an argument that no program can be given
+        except (OSError, ValueError) as error:  # ValueError also covers invalid arguments, such as one with a NUL
             return Result(CRITICAL, f"cannot start a script: {error}")
         reader, writer = await asyncio.open_connection(sock=ours)
         try:

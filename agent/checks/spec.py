@@ -1,7 +1,6 @@
-"""One check as it is kept and run, whatever its kind: flat, so that files of other versions can be read.
+"""`CheckSpec`, the stored form of a check of any type. It is flat, so that files from other versions can be read.
 
-`agent/definitions/definition.py` makes specs of definitions, `agent/registration/local.py` keeps them, `kinds.py` knows
-which fields count for which kind.
+`agent/definitions/definition.py` builds specs from definitions. `kinds.py` lists the fields that each type uses.
 """
 
 from __future__ import annotations
@@ -10,13 +9,13 @@ from dataclasses import dataclass, field
 
 TIMEOUT_DEFAULT_S = 10.0
 OUTPUT_BYTES_MAX = 4096
-#: The name of the check that a sidecar's port gets.
+#: The name of a sidecar's default TCP check.
 SIDECAR_LISTENING = "Connect Sidecar Listening"
 
 
 @dataclass(frozen=True, slots=True)
 class CheckSpec:
-    """What to run, how often, and how many results it takes to change the status."""
+    """The settings of one check: its target, its interval, and its status thresholds."""
 
     id: str
     name: str

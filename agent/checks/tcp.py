@@ -19,7 +19,7 @@ from rostra.wire.targets import ANYWHERE, Targets
 
 
 async def run(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
-    """One attempt to connect. Never raises for what the other side does."""
+    """Try to connect once. Network and TLS errors become a critical result."""
     address = spec.tcp
     try:
         host, name = split_address(address)
@@ -57,7 +57,7 @@ async def _handshake(spec: CheckSpec, host: str, port: int, targets: Targets) ->
 
 
 def split_address(address: str) -> tuple[str, str]:
-    """Host and port of `host:port` or `[v6]:port`. Raises ValueError in the words of Go's dialer."""
+    """Split `host:port` or `[v6]:port`. Raises ValueError with the messages of Go's dialer."""
     host, colon, port = address.rpartition(":")
     if not colon:
         raise ValueError(f"dial tcp: address {address}: missing port in address")
@@ -69,7 +69,7 @@ def split_address(address: str) -> tuple[str, str]:
 
 
 def port_number(port: str) -> int | None:
-    """The number that `port` is, none at all being 0; None for the name of a service. Raises ValueError for no port."""
+    """Parse a port number. Return 0 for "", and None for a service name. Raises ValueError if it is out of range."""
     if not port:
         return 0
     if not re.fullmatch(r"[+-]?[0-9]+", port):
@@ -80,7 +80,7 @@ def port_number(port: str) -> int | None:
 
 
 def _service_port(name: str) -> int:
-    """By /etc/services, which small images lack. Raises ValueError."""
+    """Look up a port name in /etc/services, or in a built-in list because small images lack that. Raises ValueError."""
     try:
         return socket.getservbyname(name.lower(), "tcp")
     except (OSError, ValueError):
@@ -95,7 +95,7 @@ _SERVICES |= {"pop3": 110, "pop3s": 995, "smtp": 25, "ssh": 22, "telnet": 23}
 
 
 def describe(error: BaseException, host: str, port: int) -> str:
-    """Why a connection did not open, in the words that operators know from Consul's checks."""
+    """Describe a connection error with the same text as Consul's checks."""
     target = host_port(host, port)
     if isinstance(error, socket.gaierror):
         return f"dial tcp: lookup {host}: no such host"

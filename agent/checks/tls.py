@@ -11,7 +11,7 @@ from rostra.runtime.client_tls import client_context
 
 
 class AgentTls(NamedTuple):
-    """What `enable_agent_tls_for_checks` adds, as PEM: more CAs, and a client certificate followed by its key."""
+    """The PEM data that `enable_agent_tls_for_checks` adds: CAs, and a client certificate followed by its key."""
 
     anchors: str = ""
     certificate_and_key: str = ""
@@ -21,14 +21,14 @@ _agent_tls = AgentTls()
 
 
 def use_agent_tls(agent_tls: AgentTls) -> None:
-    """Apply it to all checks from their next run on."""
+    """Use these certificates for all checks from their next run on."""
     global _agent_tls
     _agent_tls = agent_tls
     _context.cache_clear()
 
 
 def check_context(skip_verify: bool, protocol: str = "") -> ssl.SSLContext:
-    """`protocol` is for ALPN. Loading the system's CAs takes tens of milliseconds, so call this on a thread."""
+    """Return a TLS context with ALPN `protocol`. Loading the system's CAs is slow, so call this on a thread."""
     return _context(skip_verify, protocol, _agent_tls)
 
 

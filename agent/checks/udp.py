@@ -1,4 +1,4 @@
-"""The UDP check: a datagram goes to host:port. Only a refusal is critical: who says nothing may be well."""
+"""The UDP check: send a datagram to host:port. A refusal is critical, but silence passes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _MESSAGE = b"rostra"
 
 
 async def run(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
-    """One datagram, and what comes of it within the timeout. Never raises for what the other side does."""
+    """Send one datagram, and wait up to the timeout for a refusal. Errors become a critical result."""
     host, port, loop = "", 0, asyncio.get_running_loop()
     refused: OSError | ValueError
     try:
@@ -42,11 +42,11 @@ async def run(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
 
 
 async def _send(family: int, place: tuple[Any, ...], timeout_s: float) -> None:
-    """Raises OSError for a refusal, not for silence."""
+    """Send the datagram and wait. Raises OSError for a refusal, but not for a timeout."""
     loop = asyncio.get_running_loop()
     with socket.socket(family, socket.SOCK_DGRAM) as line, suppress(TimeoutError):
         line.setblocking(False)
-        line.connect(place)  # so that the kernel tells of a refusal
+        line.connect(place)  # only a connected socket receives ICMP errors
         async with asyncio.timeout(timeout_s):
             await loop.sock_sendall(line, _MESSAGE)
             await loop.sock_recv(line, 1)

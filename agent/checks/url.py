@@ -1,7 +1,7 @@
-"""The URL of an HTTP check, read as Go's client reads it: what Consul's agents could ask, ours can ask too.
+"""Parse the URL of an HTTP check as Go's client does, so that any URL that works with Consul also works here.
 
-Brackets around an IPv4 address are taken, ports are numbers, a relative Location is of the place that sent it. No URL
-is shown with its password.
+Brackets around an IPv4 address are accepted, ports must be numbers, and a relative Location is resolved against the URL
+that sent it. Passwords are masked in all messages.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Url:
 
 
 def masked(text: str) -> str:
-    """`text` with `***` for the password of the URL in it; of one that cannot be read too."""
+    """Replace the password of a URL in `text` with `***`, even if the URL is malformed."""
 
     def mask(found: re.Match[str]) -> str:
         info, at, place = found[2].rpartition("@")
@@ -53,7 +53,7 @@ def _masked_info(info: str) -> str:
 
 
 def parse(url: str) -> Url:
-    """Raises ValueError with a reason in the words of Go's parser and client."""
+    """Parse a URL. Raises ValueError with the messages of Go's parser and client."""
     if _CONTROL.search(url):
         raise _unreadable(url, "net/url: invalid control character in URL")
     rest = url.partition("#")[0]
@@ -110,7 +110,7 @@ def _unreadable(url: str, reason: str) -> ValueError:
 
 
 def joined(base: Url, location: str) -> str:
-    """The URL that a Location of an answer from `base` means."""
+    """Resolve the Location header of a response from `base` to an absolute URL."""
     if _SCHEME.match(location):
         return location
     if location.startswith("//"):

@@ -1,10 +1,9 @@
-"""The program between the agent and the script of a check: it sees to it that nothing of the script outlives either.
+"""The process between the agent and a check's script, which ensures that the script leaves no processes behind.
 
-Run as a plain file, `python -I -S wrapper.py FD TIMEOUT_S BYTES_MAX PROGRAM ARG…`: it imports five small modules, so a
-check costs one short start. The script gets a process group of its own. The group is killed when the agent's end of FD
-closes, since the agent has died or given up. It is also killed when the time is over, and when the script has ended but
-left something behind. The answer goes over FD: `<exit code> <timed out 0|1> <bytes of output in all>\\n` and the last
-BYTES_MAX of the output.
+It runs as a plain file with few imports, so that it starts quickly: `python -I -S wrapper.py FD TIMEOUT_S BYTES_MAX
+PROGRAM ARG…`. The script gets its own process group. The group is killed when the agent's end of FD closes, at the
+timeout, and when the script exits. The result is written to FD: a line `<exit code> <timed out 0|1> <total output
+bytes>`, then the last BYTES_MAX bytes of the output.
 """
 
 import errno
@@ -29,7 +28,7 @@ def main(argv: list[str]) -> None:
             setpgroup=0,
             setsigdef=[signal.SIGINT, signal.SIGPIPE],
         )
-    except (OSError, ValueError) as error:  # the latter: a program without a name
+    except (OSError, ValueError) as error:  # ValueError: the program name is empty
         os.write(lifeline, _answer(-1, False, _not_started(program[0], error)))
         return
     os.close(out_write)
@@ -43,11 +42,11 @@ def main(argv: list[str]) -> None:
     try:
         os.write(lifeline, _answer(os.waitstatus_to_exitcode(status), timed_out, tail, total))
     except OSError:
-        pass  # nobody is left to hear it
+        pass  # the agent is gone
 
 
 def _watch(lifeline: int, out: int, ended: int, timeout_s: float, keep: int) -> tuple[bytes, int, bool]:
-    """Collects output until the script ends, the time is over or the agent is gone."""
+    """Collect output until the script exits, the timeout expires, or the agent is gone."""
     poll = select.poll()
     for fd in (lifeline, out, ended):
         poll.register(fd, select.POLLIN)

@@ -1,8 +1,8 @@
-"""The agent's configuration: flags, JSON and HCL files → one frozen `Config`, or every problem at once.
+"""Load the agent's configuration from flags, JSON and HCL files into a frozen `Config`, or report all problems.
 
-`agent/settings/table.py` and `ignored.py` are the table. `loading.py` reads, `problems.py` collects and applies
-precedence, and `rules.py` checks settings against each other. This package runs before anything heavy is loaded: it
-imports the standard library, and modules of ours that import no more than that.
+`agent/settings/table.py` and `ignored.py` list the keys. `loading.py` reads them, `problems.py` collects values and
+applies precedence, and `rules.py` validates settings against each other. This package runs early at startup, so it must
+import no third-party libraries, directly or indirectly.
 """
 
 from rostra.agent.config.ignored import UNUSED

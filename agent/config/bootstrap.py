@@ -1,7 +1,7 @@
-"""Checks what a server's files say about the mesh's first state: `connect.ca_config` and `config_entries.bootstrap`.
+"""Validate a server's initial mesh settings: `connect.ca_config` and `config_entries.bootstrap`.
 
-Both are validated as the API validates them, so that `rostra validate` names their errors. Both may hold keys, so they
-are kept as secrets, in JSON. `rules.py` imports this module only if one of them is given.
+They get the same validation as in the API, so that `rostra validate` reports their errors. Both may contain private
+keys, so they are kept as secrets, in JSON. `rules.py` imports this module only if one of them is set.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def _settle_ca(found: LoadState) -> None:
 
 
 def _usable_fields(found: LoadState, given: dict[str, tuple[str, Any]]) -> dict[str, Any]:
-    """Leave out, each with a warning, the keys that Consul passes over or that only Consul acts on."""
+    """Return the supported keys of `ca_config`, and warn about each of the others."""
     from rostra.server.ca.settings import CONFIG, OF_A_VAULT
 
     provider, origin = found.values["ca_provider"], found.origin("ca_config")

@@ -1,7 +1,7 @@
-"""Finds faults in the services and checks of configuration files, before anything is started with them.
+"""Validate the services and checks of configuration files before the agent starts.
 
-`agent/config/rules.py` calls it for `rostra agent` and `rostra validate` alike, with the rules of the running agent
-(`agent/definitions/definition.py`); so both say the same, and where.
+`rules.py` calls this for both `rostra agent` and `rostra validate`. It applies the rules of the running agent
+(`agent/definitions/definition.py`), and adds the position of each error.
 """
 
 from __future__ import annotations
@@ -32,9 +32,10 @@ def problems(
     bind_address: str = "",
     warn: Callable[[str], object] = lambda text: None,
 ) -> Iterator[tuple[str, str, str]]:
-    """(where, "service" or "check", what is wrong). `data_dir`: services that were registered over HTTP count too.
+    """Yield (position, "service" or "check", message) for each invalid definition.
 
-    `warn` gets a line for each definition that is accepted in another form.
+    A check may belong to a service that was registered over HTTP and is stored in `data_dir`. `warn` receives a line
+    for each definition that is accepted with changes.
     """
     known: set[str] = set()
 
@@ -74,7 +75,7 @@ def problems(
 
 
 def one_line(message: str) -> str:
-    """Several problems in the shape of Consul's API, as one line of a log."""
+    """Flatten a multi-error message in Consul's format into one log line."""
     lines = [line.strip() for line in message.splitlines() if line.strip()]
     told = [line.removeprefix("* ") for line in lines if line.startswith("* ")]
     return "; ".join(told or lines)

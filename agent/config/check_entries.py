@@ -1,9 +1,9 @@
-"""What servers do not judge of a configuration entry, because it takes time: patterns, filters and certificates.
+"""Validate the parts of a configuration entry that are too slow for servers: regular expressions, filters,
+certificates.
 
-`mesh/` judges all else, and the leader does that again. So whoever uses a pattern or a filter has to bear a faulty one.
-
-Rules that are stricter than an earlier release's belong here, too. Servers check the entries of a restored snapshot
-with `mesh/`, so a new rule there would make them refuse older snapshots.
+`mesh/` validates everything else, and only that is repeated by the leader. Code that uses a regular expression or
+filter must therefore tolerate an invalid one. Rules that are stricter than in an earlier release also belong here:
+servers validate restored snapshots with `mesh/`, so a new rule there would make them refuse older snapshots.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def read_entry(given: Any, ignored: list[Path] | None = None) -> Decoded:
 
 
 async def read_entry_in_turns(given: Any, ignored: list[Path] | None = None) -> Decoded:
-    """The same on an agent's loop."""
+    """Do the same as `read_entry`, but yield to the event loop between the slow steps."""
     decoder = Decoder(ignored)
     decoded = decode(given, decoder)
     for _ in _judge(decoded.entry, decoder):
@@ -79,7 +79,7 @@ def _shared_hosts(ingress: Json) -> Iterator[FieldError]:
 
 
 def _of_keys(keys: Json) -> list[FieldError]:
-    """Envoy would refuse the listener of each service that names this provider."""
+    """Validate a JWKS source. With an invalid one, Envoy would reject the listener of every service that uses it."""
     try:
         if "Remote" in keys:
             url = urlsplit(keys["Remote"]["URI"])

@@ -1,7 +1,7 @@
-"""Which entries of a configuration directory are read.
+"""Select the files to read from a configuration directory.
 
-An entry that is named like a configuration file and cannot be read is an error: it may be the one that enables ACLs.
-Other entries are named in a warning, except for hidden files and editors' backups.
+An entry that is named like a configuration file but is unreadable is an error, because it may be the one that enables
+ACLs. Other skipped entries are listed in a warning, except for hidden files and editor backups.
 """
 
 from __future__ import annotations
@@ -50,8 +50,9 @@ def files_in(found: LoadState, directory: str, *, has_format: bool) -> list[str]
 
 
 def _is_from_init(path: str) -> bool:
-    """Whether this is the recovery key or a data directory. `rostra init` may put both here, and nobody expects them
-    to be read."""
+    """Return whether this is a recovery key or data directory, which `rostra init` may put here. They need no
+    warning.
+    """
     is_data_directory = any(os.path.exists(os.path.join(path, own)) for own in ("node-id", "founding.key"))
     return is_data_directory or os.path.basename(path) == "recovery.key"
 
@@ -70,7 +71,7 @@ def why_not(path: str, error: OSError) -> str:
 
 
 def _is_masked(path: str) -> bool:
-    """Whether /dev/null is linked or mounted there, the usual way to disable a packaged file."""
+    """Return whether /dev/null is linked or mounted at `path`, the usual way to disable a packaged file."""
     try:
         return os.path.samefile(path, os.devnull)
     except OSError:

@@ -15,7 +15,9 @@ from rostra.wire.durations import SECOND, parse_duration
 
 
 class Ignored(NamedTuple):
-    """`names`: keys, and flags with their dash. `warns_if`: the values that get a warning; None if it is harmless."""
+    """A group of ignored keys and flags (with their dash). `warns_if` selects the values to warn about; None:
+    harmless.
+    """
 
     names: tuple[str, ...]
     reason: str
@@ -27,7 +29,7 @@ def harmless(names: str, reason: str) -> Ignored:
 
 
 def unsupported(names: str, reason: str, warns_if: Callable[[Any], bool] = bool) -> Ignored:
-    """By default, all values but false, zero and empty ones get the warning."""
+    """Declare unsupported keys. By default, every value except false, zero and empty ones causes a warning."""
     return Ignored(tuple(names.split()), reason, warns_if)
 
 

@@ -1,7 +1,7 @@
-"""Flags, JSON and HCL files → one frozen `Config`, or every problem at once.
+"""Read flags, JSON and HCL files into a frozen `Config`, or report all problems at once.
 
-Keys that nobody knows are errors. Definitions are handed on as plain maps (`Definition`). null is "not set", and "" in
-lists and maps of strings. `wire/hcl.py` is imported only where there is a file to read.
+Unknown keys are errors. Definitions are passed on as plain maps (`Definition`). null means "not set", or "" inside
+lists and maps of strings. The HCL parser is imported only if there is a file to read.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from rostra.runtime import inputs
 from rostra.runtime.flags import take_flags
 
 if TYPE_CHECKING:
-    # Imported where a file is read: an agent that is told all by flags needs no parser.
+    # Imported lazily: an agent that is configured only by flags needs no parser.
     from rostra.wire import hcl
 
 #: Keys of early Consul versions. The most similar key, `grpc`, means something else, so it must not be suggested.
@@ -37,13 +37,13 @@ _REMOVE_IT = "; current Consul does not accept it either, so remove it"
 
 
 def load(argv: Sequence[str], running: Config | None = None, *, as_writer: bool = False) -> Config:
-    """The configuration that these arguments (without program and noun) and the files they name make up.
+    """Load the configuration from these arguments (without program and command) and the files that they name.
 
-    Raises ConfigErrors with all problems. For the same key, later files win over earlier ones, flags over files, and
-    -hcl over flags; lists are joined, those of the flags first. Between different keys of one setting,
-    `agent/settings/table.py` decides. `running` is the configuration of an agent that reloads: settings that need a
-    restart keep their values from there, and `needs_restart` names them. With `as_writer`, root reads the secrets that
-    a file refers to only with the permissions of whoever else can change that file.
+    Raises ConfigErrors with all problems. For the same key, later files override earlier ones, flags override files,
+    and -hcl overrides flags; lists are concatenated, flags first. `agent/settings/table.py` ranks the different keys of
+    one setting. On a reload, pass the `running` configuration: settings that need a restart keep their values, and are
+    listed in `needs_restart`. With `as_writer`, root reads the secrets that a file refers to with the permissions of
+    whoever else can change that file.
     """
     loading = Loading()
     flags = loading.read_flags(argv)
@@ -68,12 +68,12 @@ def load(argv: Sequence[str], running: Config | None = None, *, as_writer: bool 
 
 
 def validate(paths: Sequence[str], format: str = "") -> Config:
-    """What `load` makes of these files and directories alone (`rostra validate`)."""
+    """Load only these files and directories, for `rostra validate`. Raises ConfigErrors."""
     return load([*([f"-config-format={format}"] if format else []), *(f"-config-file={path}" for path in paths)])
 
 
 def read_definitions(path: str) -> list[Definition]:
-    """The service definitions of one file, for `rostra services register`. Raises ConfigErrors."""
+    """Return the service definitions of one file, for `rostra services register`. Raises ConfigErrors."""
     loading = Loading()
     loading.read_file(path, "")
     if loading.problems:
@@ -82,7 +82,7 @@ def read_definitions(path: str) -> list[Definition]:
 
 
 def usage() -> str:
-    """The help text of all flags."""
+    """Return the help text of all flags."""
     lines = []
     extra = [
         ("config-file", "<path>", "JSON or HCL file to read. Repeatable."),
@@ -111,7 +111,7 @@ def _default_for_help(name: str) -> str:
 
 
 class Loading(LoadState):
-    """Reads flags and files into what is found."""
+    """The loader, which reads flags and files into its `LoadState`."""
 
     # -- flags
 
@@ -134,7 +134,7 @@ class Loading(LoadState):
         return flags
 
     def take_flag(self, name: str, text: str, *, lists: bool) -> None:
-        """Lists are taken before the files, single values after them."""
+        """Apply one flag. Call it with `lists` before reading the files, and without for single values afterwards."""
         kind = _FLAGS[name]
         if lists != (kind.combine is not None):
             return
@@ -202,7 +202,7 @@ class Loading(LoadState):
     def known(
         self, document: hcl.Document, value: Json, names: Mapping[str, object], prefix: str
     ) -> Iterator[tuple[str, str, object, str]]:
-        """Of each key that is known: its name, as it is written, its value, and where. The others are problems."""
+        """Yield the name, original spelling, value and position of each known key. Report unknown keys as problems."""
         for raw, item in value.items():
             name = _find(raw, names)
             if name is None:
@@ -325,7 +325,7 @@ class Loading(LoadState):
                 self.unused[given.key or name] = None
 
     def keep_running(self, running: Config) -> tuple[str, ...]:
-        """Put the running agent's values where a restart is needed. The settings that say something else now."""
+        """Keep the running values of the settings that need a restart. Return the names of those that changed."""
         kept = {name: getattr(running, name) for name, setting in SETTINGS.items() if not setting.reloadable}
         changed = tuple(
             self.origin(name)[1] or SETTINGS[name].name for name, value in kept.items() if self.values[name] != value
@@ -406,7 +406,7 @@ _FLAGS: dict[str, Kind] = {
 
 @cache
 def _tree() -> Json:
-    """All known keys: nested dicts down to a field's name, `_UNUSED_LEAF` or `_Definitions`."""
+    """Return all known keys as nested dicts. A leaf is a field name of `Config`, `_UNUSED_LEAF` or `_Definitions`."""
     leaves: Json = dict.fromkeys(UNUSED, _UNUSED_LEAF)
     leaves |= {key: name for name, setting in SETTINGS.items() for key in setting.keys}
     tables = {"service": SERVICE, "services": SERVICE, "check": CHECK, "checks": CHECK, "watches": WATCH}
@@ -422,12 +422,12 @@ def _tree() -> Json:
 
 
 def _may_be_directory(path: str) -> bool:
-    """A link that leads nowhere and has no file's suffix stands for a directory."""
+    """Return whether `path` is a directory, or a dangling link without a configuration file suffix."""
     return os.path.isdir(path) or (os.path.islink(path) and not os.path.exists(path) and not path.endswith(SUFFIXES))
 
 
 def _find(raw: str, known: Mapping[str, object]) -> str | None:
-    """The known key that is meant: case does not count, and CamelCase is snake_case."""
+    """Return the known key that `raw` spells, ignoring case and underscores."""
     if raw in known:
         return raw
     folded = raw.replace("_", "").lower()

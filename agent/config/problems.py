@@ -1,6 +1,6 @@
-"""What a load has found so far: values, where each was set, and all that is wrong.
+"""The state of a configuration load: values, their origins, problems and warnings.
 
-`loading.py` fills it from flags and files, `rules.py` settles what belongs together.
+`loading.py` fills it from flags and files, and `rules.py` validates the settings against each other.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ BAD: Any = object()
 
 
 class Problem(NamedTuple):
-    """One thing that is wrong: `where` is `file:line:column`, `-flag` or empty; `key` is the dotted key or empty."""
+    """One configuration error. `where` is `file:line:column`, `-flag` or empty; `key` is the dotted key or empty."""
 
     where: str
     key: str
@@ -45,7 +45,7 @@ class Given(NamedTuple):
 
 
 class LoadState:
-    """Of one load."""
+    """Everything that one load has collected so far."""
 
     def __init__(self) -> None:
         self.given: dict[str, Given] = {}  # by key; `choose` makes `values` of it
@@ -64,7 +64,7 @@ class LoadState:
         self.services: list[Definition] = []
         self.checks: list[Definition] = []
         self.watches: list[Definition] = []
-        self.is_incomplete = False  # something could not be read at all: what is missing is then no problem
+        self.is_incomplete = False  # a source was unreadable, so missing settings are not reported
 
     def problem(self, where: str, key: str, message: str) -> None:
         self.problems.append(Problem(where, key, message))
@@ -92,7 +92,7 @@ class LoadState:
         self.given[key] = given
 
     def choose(self) -> None:
-        """Give each setting the value of its first key that was given, in whichever file and order."""
+        """Give each setting the value of its highest-ranked key, regardless of file order."""
         for name, setting in SETTINGS.items():
             ranked = [self.given[key] for key in (*(setting.keys or [name]), *setting.inherits) if key in self.given]
             if not ranked:
@@ -133,16 +133,16 @@ class LoadState:
             self.problem(where, key, message)
 
     def reject_setting(self, field_name: str, message: str) -> None:
-        """A problem with a setting's value, told where it was set."""
+        """Report a problem with a setting's value, at the position where it was set."""
         self.problem(*self.origin(field_name), message)
 
     def origin(self, field_name: str) -> tuple[str, str]:
-        """Where a setting was given, and by which key."""
+        """Return the position and key by which a setting was given."""
         return self.origins.get(field_name, ("", SETTINGS[field_name].name))
 
 
 def _is_alias(key: str, other: str) -> bool:
-    """Whether two keys of a setting are its old and new name, as opposed to a default and an override for HTTPS."""
+    """Return whether two keys of a setting are its old and new name, rather than a default and its HTTPS override."""
     return ("https" in key) == ("https" in other)
 
 
@@ -162,7 +162,7 @@ def stamp(path: str) -> object:
 
 
 def describe(value: Any) -> str:
-    """What a value is, in words; not the value itself where it may be a secret or long."""
+    """Describe a value for an error message, without quoting strings, which may be secret or long."""
     if isinstance(value, bool):
         return "true" if value else "false"
     if value is None:

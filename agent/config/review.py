@@ -24,7 +24,7 @@ _NOT_SUPPORTED = "not supported: "
 
 
 class Finding(NamedTuple):
-    """What Rostra does with one key. `where` is file:line:column. It is empty for something that no file sets."""
+    """The verdict on one key. `where` is file:line:column, or empty if no file sets the key."""
 
     where: str
     key: str

@@ -1,8 +1,7 @@
-"""Rules between settings: names, addresses and ports are settled, and what cannot be together is told.
+"""Validate settings against each other, and derive the final names, addresses and ports.
 
-`settle` is called once all flags and files are read, `settle_definitions` once it is known which of the settings count.
-Definitions are checked as the running agent checks them (`agent/config/check_definitions.py`, imported only where a
-file has some).
+Call `settle` after all flags and files are read, and `settle_definitions` once the effective settings are known.
+Definitions are validated by `check_definitions.py`, which is imported only if a file has any.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ _UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12
 _HOST_NAME = re.compile(r"(?:[\w-]{1,63}\.){0,32}(?=[\w-]*[A-Za-z])[\w-]{1,63}\.?", re.ASCII)
 RECURSORS_PER_NAME_MAX = 4
 TAGGED_ADDRESSES_MAX, TAGGED_CHARS_MAX = 64, 255
-#: What every answer begins with must not end it, nor begin another one.
+#: A valid response header. It must not allow header injection or response splitting.
 _HEADER = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+: [\t -~\xa0-\xff]*")
 
 
@@ -394,7 +393,7 @@ def settle_definitions(found: LoadState) -> None:
 
 
 def _drop_servers_service(found: LoadState) -> None:
-    """Consul starts with a definition that has the ID of the servers' own service, which its leader overwrites."""
+    """Drop, with a warning, a service that has the servers' reserved ID. Consul also starts with such a definition."""
     from rostra.agent.registration.bounds import SERVERS_SERVICE
 
     for definition in list(found.services):
@@ -439,7 +438,7 @@ def _is_local(address: str) -> bool:
 
 
 def pick_address(addresses: Sequence[str], *, ipv6: bool) -> str:
-    """The one private address of a host that binds to all; ValueError says what to do where it is not one."""
+    """Choose the address to advertise on a host that binds to all. Raises ValueError with advice if it is ambiguous."""
     family = [a for a in addresses if (":" in a) == ipv6 and not _is_local(a)]
     private = family if ipv6 else [a for a in family if _is_private(a)]
     if len(private) == 1:
@@ -459,7 +458,7 @@ def _is_private(address: str) -> bool:
 
 
 def host_addresses() -> list[str]:
-    """The addresses of this host's interfaces, without link-local ones."""
+    """Return the addresses of this host's interfaces, except link-local ones."""
     import array
     import fcntl
     import struct

@@ -25,7 +25,7 @@ _WHY_NOT_AS_ROOT = (
 
 
 def is_reference(value: Any) -> bool:
-    """Whether a value is a block. In JSON and HCL alike, one block may be a list of one."""
+    """Return whether a value is a block, or a list of one block, and so may refer to a secret."""
     return isinstance(value, dict) or (isinstance(value, list) and len(value) == 1 and isinstance(value[0], dict))
 
 

@@ -154,7 +154,9 @@ def _can_read_cas(found: LoadState, prefix: str, files: HttpsFiles) -> bool:
 
 
 def _check_certificate(found: LoadState, prefix: str, files: HttpsFiles) -> None:
-    """An expired certificate must not keep DNS and the mesh from starting, but a reload does not switch to one."""
+    """Validate a certificate and key. An expired one is a warning at startup, so that DNS and the mesh run, but fails a
+    reload.
+    """
     from datetime import UTC, datetime
 
     found.watch(files.cert)
@@ -188,6 +190,6 @@ def _check_ciphers(found: LoadState, prefix: str, files: HttpsFiles) -> None:
 
 
 def _complain_once(found: LoadState, field_name: str, message: str) -> None:
-    """Both ports may have the same file from `tls.defaults`."""
+    """Report a problem unless it is already reported: both ports may use the same file from `tls.defaults`."""
     if (*found.origin(field_name), message) not in found.problems:
         found.reject_setting(field_name, message)

@@ -1,7 +1,7 @@
-"""The status of a check that mirrors another service's health, computed from the checks of that service's node.
+"""Alias checks, which mirror the health of another service or node.
 
-For a service of its own node `agent/registration/local.py` calls `alias_result`, which is pure, whenever one of those
-checks or services changes; a service of another node is followed by watches.
+For a target on this node, `check_runner.py` calls the pure `alias_result` whenever the target changes. A target on
+another node is followed with watches.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def alias_result(node: str, service_id: str, checks: Iterable[CheckRow], *, service_exists: bool) -> Result:
-    """The worst of the node's own checks and those of `service_id`; without a service id, of the node's own."""
+    """Return the worst status among the node's own checks and, if `service_id` is set, those of that service."""
     status, output = PASSING, "No checks found."
     for check in checks:
         if check.service_id and check.service_id != service_id:
@@ -41,7 +41,7 @@ def alias_result(node: str, service_id: str, checks: Iterable[CheckRow], *, serv
 
 
 def follow(spec: CheckSpec, results: Results, observe: Callable[[Result], None]) -> Callable[[], None]:
-    """Mirror a service of another node, from watches of that node. Returns what ends it."""
+    """Watch a service on another node and report its health to `observe`. Return a function that stops the watches."""
     from rostra.server.state.catalog import NodeServices
     from rostra.server.state.health import NodeChecks
 

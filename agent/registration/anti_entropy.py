@@ -44,13 +44,13 @@ if TYPE_CHECKING:
 
 FULL_EVERY_S = 60.0
 RETRY_S = 15.0
-BEHIND_TELL_S = 10.0  # while there is no leader, it is tried again every second
-#: How long a change waits for the catalog, and all changes together once it cannot be reached.
+BEHIND_TELL_S = 10.0  # while there is no leader, the sync is retried every second
+#: How long a caller waits for the catalog. Once the catalog is unreachable, all callers share this time.
 SETTLE_WITHIN_S = 2.0
-#: For so long after a write the watches may still show what was before it. Where they do longer, the catalog is read.
+#: How long the watches may lag behind a write. If they lag longer, the catalog is read directly.
 WATCH_LAG_S = 0.5
-_AT_ONCE = 16  # writes on their way at the same time
-#: Where `create_index` and `modify_index` stand in each kind of row.
+_AT_ONCE = 16  # concurrent writes
+#: The position of `create_index`, which `modify_index` follows, in each row type.
 _INDEXES_AT: dict[type, int] = {row: row._fields.index("create_index") for row in (NodeRow, ServiceRow, CheckRow)}
 
 log = _log.get("agent.sync")
@@ -58,7 +58,7 @@ log = _log.get("agent.sync")
 
 @dataclass(frozen=True, slots=True)
 class NodeIdentity:
-    """What the agent says about its node."""
+    """The node's own data, as the agent registers it in the catalog."""
 
     name: str
     id: str
@@ -70,7 +70,7 @@ class NodeIdentity:
 
 @dataclass(frozen=True, slots=True)
 class NodeView:
-    """The services and checks of one node, as somebody sees them. `node` is None where it is not registered."""
+    """The services and checks of one node, in the agent or in the catalog. `node` is None if it is not registered."""
 
     node: NodeRow | None
     services: Mapping[str, ServiceRow]
@@ -78,7 +78,7 @@ class NodeView:
 
     @classmethod
     def of(cls, node_rows: Mapping[Key, Row], check_rows: Mapping[Key, Row]) -> NodeView:
-        """From the answers of `catalog.node` and `health.node`."""
+        """Build a view from the results of the queries `catalog.node` and `health.node`."""
         node = node_rows.get(("",))
         services = (read_row(ServiceRow, row) for key, row in node_rows.items() if key[0] == "s")
         checks = (read_row(CheckRow, row) for row in check_rows.values())
@@ -91,17 +91,17 @@ class NodeView:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One command, and whose token it needs: that of a service or check, or with "" the agent's own."""
+    """One catalog write. `token_of` is the ID of the service whose token it needs, or "" for the agent's token."""
 
     command: Register | Deregister
     token_of: str = ""
     what: str = ""
-    stage: int = 1  # those of one stage are written together; a later one builds on it
+    stage: int = 1  # the steps of one stage are written concurrently; later stages depend on them
     removed_checks: tuple[str, ...] = ()  # IDs, including those that go with a removed service
 
     @property
     def check_ids(self) -> tuple[str, ...]:
-        """The checks that the command writes or removes."""
+        """Return the IDs of the checks that the command writes or removes."""
         if isinstance(self.command, Register):
             return tuple(check["id"] for check in self.command.checks)
         return self.removed_checks
@@ -131,7 +131,7 @@ def plan(
     is_server: bool = False,
     deferred: frozenset[str] = frozenset(),
 ) -> list[Step]:
-    """The commands that make `catalog` agree. A check in `deferred` is not sent for its output alone."""
+    """Return the writes that make `catalog` match. A check in `deferred` is not written if only its output differs."""
     services, checks = _of_each_id(services, checks)
     node_is_known = catalog.node is not None and _same_node(identity, catalog.node)
     due: dict[str, list[CheckRow]] = {}  # by service
@@ -156,7 +156,7 @@ def plan(
 def _of_each_id(
     services: Mapping[str, ServiceRow], checks: Mapping[str, CheckRow]
 ) -> tuple[Mapping[str, ServiceRow], Mapping[str, CheckRow]]:
-    """Of ids that differ by case only the one that came last, as in the catalog: both would be written for ever."""
+    """Keep only the last of IDs that differ by case, as the catalog does. Otherwise both would be rewritten forever."""
     last, last_check = ({i.lower(): i for i in ids} for ids in (services, checks))
     if len(last) < len(services):
         services = {i: services[i] for i in last.values()}
@@ -171,7 +171,7 @@ def _of_each_id(
 
 
 def tags_to_adopt(services: Mapping[str, ServiceRow], catalog: NodeView) -> dict[str, tuple[str, ...]]:
-    """Tags that others gave to services which allow it (EnableTagOverride): the catalog's are the truth for those."""
+    """Return the catalog's tags for services with EnableTagOverride whose local tags differ."""
     return {
         service_id: catalog.services[service_id].tags
         for service_id, service in services.items()
@@ -188,7 +188,7 @@ def _removals(
     catalog: NodeView,
     is_server: bool,
 ) -> Iterable[Step]:
-    # A service that is here in another spelling is registered in it, and the catalog takes that over.
+    # A service whose local ID differs only by case is not removed: registering it updates the catalog's spelling.
     ids, check_ids = {i.lower() for i in services}, {i.lower() for i in checks}
     gone: dict[str, list[str]] = {  # service ID -> its checks
         i: [] for i in catalog.services if i.lower() not in ids and not (is_server and i == SERVERS_SERVICE)
@@ -256,7 +256,7 @@ def _same_check(ours: CheckRow, theirs: CheckRow | None, *, ignore_output: bool)
 
 
 class _Watches:
-    """This node's rows in the catalog, as its two watches show them. `changed(service IDs, check IDs)` reports news."""
+    """This node's catalog rows, from two watches. `changed(service IDs, check IDs)` is called after each update."""
 
     def __init__(
         self, services: Live[object], checks: Live[object], changed: Callable[[list[str], list[str]], None]
@@ -278,7 +278,7 @@ class _Watches:
         return await self._services.ready(timeout_s) and await self._checks.ready(timeout_s)
 
     def picture(self, scope: Scope) -> NodeView:
-        """The node, and the services and checks in `scope`."""
+        """Return the node, and the services and checks in `scope`."""
         node_rows, check_rows = self._services.rows, self._checks.rows
         keys = [("",), *(("s", i) for folded in scope.services for i in self._service_ids[folded])]
         return NodeView.of(
@@ -304,14 +304,14 @@ class _Write(NamedTuple):
 
 
 class _Written:
-    """Rows that were written of late, laid over those of the watches, which may be older."""
+    """Recent writes, overlaid on the rows of the watches, which may lag behind."""
 
     def __init__(self) -> None:
         self._rows: dict[tuple[str, str], _Write] = {}  # by "node", "service" or "check", and the ID in lower case
         self._due: list[tuple[float, tuple[str, str]]] = []  # a heap; an entry is stale if its row has another time
 
     def note(self, step: Step, ours: NodeView) -> None:
-        """`ours` is what the command was made of."""
+        """Record a successful write. `ours` holds the rows from which the command was built."""
         command = step.command
         if isinstance(command, Register):
             if not command.skip_node_update:
@@ -341,8 +341,11 @@ class _Written:
         self._rows[key] = _Write(row_id, row, until)
 
     def expire(self, watches: _Watches) -> bool:
-        """Forget the writes whose time is over. False if the watches do not show one of them: then only a read tells
-        whether the watches are late or somebody else wrote, and `confirm` must follow."""
+        """Forget the writes whose grace period has expired.
+
+        Return False if the watches do not show one of them. Only a read can then tell whether the watches lag or
+        somebody else wrote, and `confirm` must follow.
+        """
         now = time.monotonic()
         while self._due and self._due[0][0] <= now:
             until, key = self._due[0]
@@ -356,7 +359,7 @@ class _Written:
         return True
 
     def laid_over(self, seen: NodeView, scope: Scope | None = None) -> NodeView:
-        """`seen`, corrected by the writes in `scope`, or by all."""
+        """Return `seen` with the recent writes in `scope` (default: all) applied."""
         if scope is None:
             scope = Scope(*({i for its, i in self._rows if its == what} for what in ("service", "check")))
 
@@ -373,9 +376,9 @@ class _Written:
         )
 
     def confirm(self, read: NodeView, hidden_s: float | None) -> None:
-        """The watches get more time for what a read has shown. The rest holds no longer.
+        """Extend the grace period of the writes that `read` confirms, and forget the others.
 
-        `hidden_s`: the read has left out rows that the token may not see. A missing one counts as there for so long.
+        Pass `hidden_s` if ACLs filtered the read: a missing row is then assumed to exist for that long.
         """
         rows, self._rows, self._due = self._rows, {}, []
         shown = _by_folded_id(read)
@@ -386,12 +389,12 @@ class _Written:
                 self._put(what, row_id, row, hidden_s)
 
     def due_at(self) -> float | None:
-        """When `expire` should be called next, by the monotonic clock."""
+        """Return the monotonic time at which `expire` should be called next."""
         return self._due[0][0] if self._due else None
 
 
 def _by_folded_id(picture: NodeView) -> dict[tuple[str, str], Any]:
-    """The rows, keyed as `_Written` keys them: a write hides a row in any other spelling, too."""
+    """Return the rows by type and lower-case ID, like `_Written`: a write also hides other spellings of its ID."""
     rows: dict[tuple[str, str], Any] = {("node", ""): picture.node} if picture.node is not None else {}
     rows |= {("service", i.lower()): row for i, row in picture.services.items()}
     return rows | {("check", i.lower()): row for i, row in picture.checks.items()}
@@ -405,7 +408,7 @@ def _shows(there: Any, row: Any) -> bool:
 
 @dataclass(eq=False, repr=False)
 class AntiEntropy:
-    """Runs `plan` whenever it may have something to say, and writes what it says."""
+    """The sync loop: runs `plan` whenever the agent and the catalog may differ, and writes the resulting commands."""
 
     local: LocalAgent
     servers: Servers
@@ -418,19 +421,19 @@ class AntiEntropy:
     random: Callable[[], float] = _random.random
 
     def __post_init__(self) -> None:
-        #: Held while a round writes. Who holds it keeps this node's rows as they are.
+        #: Held while a round writes. Acquire it to keep this node's catalog rows unchanged.
         self.writing = asyncio.Lock()
         self._wake = asyncio.Event()
         self._full_due = True
-        self._changes = 0  # of what is here, so far
-        self._through = -1  # the changes that the last round that was done began after
+        self._changes = 0  # number of local changes so far
+        self._through = -1  # value of `_changes` at the start of the last completed round
         self._scope = Scope()  # of the next round
         #: By service ID in lower case ("": the node): the steps that were refused when it was last compared, and why.
         self._refusals: dict[str, list[tuple[Step, str]]] = {}
         #: Set when `refused_services` may have changed.
         self.refusals_changed = asyncio.Event()
         self._retry_at: float | None = None  # monotonic; set while there are refusals
-        self._waiting: dict[asyncio.Future[None], int] = {}  # -> the change that has to be through
+        self._waiting: dict[asyncio.Future[None], int] = {}  # -> the change number that the caller waits for
         self._failing_since: float | None = None
         self._failure = ""
         self._omits_locality = False  # until the next full round, see `_send`
@@ -458,7 +461,7 @@ class AntiEntropy:
         await self._tasks.stop()
 
     def trigger(self) -> None:
-        """Compare all services and checks soon. Many calls in one turn of the loop are one comparison."""
+        """Schedule a comparison of all services and checks. Calls within one loop iteration are coalesced."""
         self._changes += 1
         self._compare_soon([*self.local.services, *self._refusals], self.local.checks)
 
@@ -472,9 +475,10 @@ class AntiEntropy:
         self._wake.set()
 
     async def settled(self, *service_ids: str, within_s: float = SETTLE_WITHIN_S) -> str:
-        """Wait until the catalog has what is here now. "", or why it has not got these ("" is the node itself).
+        """Wait until the catalog reflects the local state. Return "", or why one of `service_ids` is not synced.
 
-        Once the catalog could not be reached for `within_s` nobody waits for it, until a round is through again.
+        The ID "" is the node itself. Once the catalog has been unreachable for `within_s`, calls return immediately
+        until a round succeeds.
         """
         if self._through < self._changes:
             began = time.monotonic()
@@ -510,7 +514,7 @@ class AntiEntropy:
 
     async def _run(self) -> None:
         while True:
-            # Watches hold rows of this one node only; they also tell when a reconnection brought another picture.
+            # The watches cover only this node. They also fire if a reconnection brings different rows.
             token, self._full_due = self.tokens.agent, True
             services = self.results.live(NodeServices(self.identity.name), token=token)
             checks = self.results.live(NodeChecks(self.identity.name), token=token)
@@ -518,7 +522,7 @@ class AntiEntropy:
                 await self._run_with(token, watches)
 
     async def _run_with(self, token: str, watches: _Watches) -> None:
-        """For as long as that is the agent's token."""
+        """Run sync rounds until the agent's token changes."""
         while token == self.tokens.agent:
             try:
                 if await watches.ready(60.0):
@@ -532,7 +536,7 @@ class AntiEntropy:
             except RostraError as error:
                 why = self.tokens.named(error, token).message
                 self._fail(why)
-                self._wake.clear()  # a watch that is refused wakes as one that has an answer does
+                self._wake.clear()  # a refused watch also sets the event
                 self._behind.warn("cannot update the catalog; retrying", error=why)
                 await self._sleep(min(1.0, self._retry_pause_s()))
 
@@ -576,7 +580,7 @@ class AntiEntropy:
             self._failing_since = time.monotonic()
 
     def _settle(self, change: int) -> None:
-        """A round is through that began after `change`."""
+        """Record a completed round that started after `change`, and wake the callers that wait for it."""
         self._through = change
         self._failing_since, self._failure = None, ""
         for waiter, awaited in self._waiting.items():
@@ -584,7 +588,11 @@ class AntiEntropy:
                 waiter.set_result(None)
 
     async def _read(self, is_full: bool) -> NodeView:
-        """Only a full round writes again what the token may not see. Soon after it, a round removes what has to go."""
+        """Read this node's rows from the servers.
+
+        Only a full round rewrites rows that ACLs hide from the agent's token. A round shortly after it removes obsolete
+        rows.
+        """
         token = self.tokens.agent
         services = await self.results.fetch(NodeServices(self.identity.name), token=token)
         checks = await self.results.fetch(NodeChecks(self.identity.name), token=token)
@@ -593,7 +601,9 @@ class AntiEntropy:
         return read if is_full else self._written.laid_over(read)
 
     async def _compare(self, catalog: NodeView, *, scope: Scope, is_full: bool) -> bool:
-        """Write the differences within `scope`. False while anything is refused: others must not wait for that."""
+        """Write the differences within `scope`. Return False if any write stays refused; that does not block the
+        others.
+        """
         local = self.local
         services = {one.row.id: one for i in sorted(scope.services) for one in local.inventory.services_like(i)}
         checks = {one.row.id: one for i in sorted(scope.checks) for one in local.inventory.checks_like(i)}
@@ -621,14 +631,14 @@ class AntiEntropy:
         for stage in sorted({step.stage for step in steps}):
             of_stage = [step for step in steps if step.stage == stage]
             for start in range(0, len(of_stage), _AT_ONCE):
-                # All of them end before the next round begins: a write that is late must not undo what came after it.
+                # Wait for all writes before the next round, so that a late write cannot undo a newer one.
                 done = await asyncio.gather(*map(write, of_stage[start : start + _AT_ONCE]), return_exceptions=True)
                 for error in done:
                     if error is not None:
                         raise error
         before = {step.what for i in scope.services for step, _ in self._refusals.pop(i, ())}
         for what in before - {step.what for refused in refusals.values() for step, _ in refused}:
-            self._refused.pop(what, None)  # it is wanted no longer
+            self._refused.pop(what, None)  # the write is no longer needed
         self._refusals |= refusals
         if before or refusals:
             self.refusals_changed.set()
@@ -638,7 +648,9 @@ class AntiEntropy:
         return not self._refusals
 
     async def _write(self, step: Step) -> str:
-        """What the servers refused it with, or "". A lost leader is raised: then nothing else would pass either."""
+        """Write one step. Return the servers' refusal, or "". Raise on leader loss or timeout, which affect all
+        writes.
+        """
         service = None if step.token_of in self.local.withheld else self.local.services.get(step.token_of)
         token = self._token_for(service)
         try:
@@ -681,13 +693,13 @@ class AntiEntropy:
         return self.retry_s * (1.0 + self.random())
 
     async def _sleep(self, seconds: float | None) -> None:
-        """Until somebody triggers, or `seconds` are over."""
+        """Sleep until the next trigger, or for at most `seconds`."""
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._wake.wait()
 
     async def _full_timer(self) -> None:
-        """Every minute; and whenever the session with the servers was lost and is back."""
+        """Request a full round periodically, and after each reconnection to the servers."""
         loop = asyncio.get_running_loop()
         due, was_connected = loop.time() + self.full_every_s * (1.0 + self.random()), self.servers.connected
         while True:

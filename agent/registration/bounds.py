@@ -1,8 +1,8 @@
-"""How a service and its checks are cut into commands, and what cannot be registered at all: too large, or not ours.
+"""Size limits and reserved IDs of registrations, and how a service and its checks are split into commands.
 
-`agent/registration/anti_entropy.py` sends these commands. An agent refuses at once a registration that the servers
-would refuse for ever, and names the bound: over HTTP (`agent/registration/local.py`) and in files
-(`agent/config/check_definitions.py`). The bounds are those of `wire/bounds.py`, which the servers use, too.
+`anti_entropy.py` sends the commands. A registration that the servers would always refuse is rejected immediately with
+its limit, over HTTP (`local.py`) and in files (`agent/config/check_definitions.py`). The limits come from
+`wire/bounds.py`, which the servers also use.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from rostra.wire.errors import BadRequest, TooLarge
 from rostra.wire.feature_level import newer_fields
 from rostra.wire.frames import RPC_FRAME_BYTES_MAX, pack
 
-#: One command holds so many checks and so many characters of them, or one check alone, beside the largest service.
+#: Maximum checks, and characters of checks, in one command. A single larger check is sent alone.
 CHECKS_AT_ONCE, CHECK_CHARS_AT_ONCE = 64, 32 << 10
 SERVICE_BYTES_MAX = RPC_FRAME_BYTES_MAX // 2
 CHECK_BYTES_MAX = RPC_FRAME_BYTES_MAX // 4
-#: The service by which a server is found. The leader registers it.
+#: The service through which servers are discovered. The leader registers it.
 SERVERS_SERVICE = "consul"
 #: Put before the reserved ID of a check that an earlier release accepted.
 RENAMED = "renamed:"
@@ -35,7 +35,7 @@ _SERVICE_ITEMS_MAX = ITEMS_MAX - CHECKS_AT_ONCE * len(CheckRow._fields) - len(Re
 
 
 def service_fields(row: ServiceRow) -> dict[str, Any]:
-    """What a command says of a service; the rest is the servers' to know.
+    """Return the fields of a service that a Register command carries. The servers fill in the rest.
 
     Newer fields are left out while they are empty, so that older servers accept the command.
     """
@@ -44,13 +44,13 @@ def service_fields(row: ServiceRow) -> dict[str, Any]:
 
 
 def check_fields(row: CheckRow) -> dict[str, Any]:
-    """As above. The name and tags of the service would be repeated for each check."""
+    """Return the fields of a check that a Register command carries, without the service's name and tags."""
     left_out = ("node", "service_name", "service_tags", "create_index", "modify_index")
     return {n: v for n, v in row._asdict().items() if n not in left_out}
 
 
 def in_commands(checks: Iterable[CheckRow]) -> Iterator[tuple[CheckRow, ...]]:
-    """The checks, as many at a time as go into one command."""
+    """Yield the checks in batches that each fit into one command."""
     some: list[CheckRow] = []
     chars = 0
     for check in checks:
@@ -84,7 +84,7 @@ def refuse_reserved(service_id: str, checks: Iterable[CheckSpec], *, is_server: 
 
 
 def renamed(spec: CheckSpec, warn: Callable[[str], object]) -> CheckSpec:
-    """The check under an ID that is not reserved. `warn` is told if that is another one."""
+    """Return the check with an ID that is not reserved. Call `warn` if it had to be renamed."""
     if not is_reserved(spec.id):
         return spec
     warn(f"check ID {spec.id!r} is reserved, so the check runs as {RENAMED + spec.id!r}; give it another ID")
@@ -92,7 +92,7 @@ def renamed(spec: CheckSpec, warn: Callable[[str], object]) -> CheckSpec:
 
 
 def check_bytes(node: str, spec: CheckSpec) -> int:
-    """The size of a check in the catalog, with its longest output. Raises BadRequest if it alone is too large."""
+    """Return a check's size in the catalog with its longest output. Raise BadRequest if the check is too large."""
     row = CheckRow(node, spec.id, spec.name, spec.status, spec.notes, service_id=spec.service_id, type=spec.type)
     command = Register(node, checks=(check_fields(row),))
     return _bytes(command, f"check {spec.id[:64]!r}", CHECK_BYTES_MAX) + spec.output_bytes_max
@@ -133,13 +133,16 @@ def _bytes(command: Register, what: str, bytes_max: int) -> int:
 
 
 def ports_of(row: ServiceRow) -> list[tuple[str, int]]:
-    """Its own address and ports, then those of its upstreams."""
+    """Return the addresses and ports of a service, followed by those of its upstreams."""
     named = [(row.address, one["port"]) for one in row.ports if not one["default"]]
     return [(row.address, row.port), *named, *upstream_listeners(row)]
 
 
 def refuse_taken_ports(sidecar: LocalService, present: Inventory) -> None:
-    """After a restart either could get the port, and what the other's application sends there. Raises BadRequest."""
+    """Raise BadRequest if an upstream port of `sidecar` is used by the sidecar of another service.
+
+    After a restart either sidecar could bind the port, and would receive the other application's traffic.
+    """
     own = sidecar.row
     for host, port in upstream_listeners(own) if wants_supervision(sidecar) else ():
         for other_id in present.services_by_upstream_port[port]:

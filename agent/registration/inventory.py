@@ -42,7 +42,7 @@ class Index(Generic[K]):
 
 
 class Inventory:
-    """Callers read the attributes. They may replace a stored row if its IDs and ports stay the same."""
+    """Indexed services and checks. Callers may replace a stored row directly if its IDs and ports stay the same."""
 
     def __init__(self, node: str) -> None:
         self._node = node
@@ -58,15 +58,15 @@ class Inventory:
         self._checks_by_service: Index[str] = Index()
 
     def services_like(self, service_id: str) -> list[LocalService]:
-        """The services with this ID in any case, oldest first."""
+        """Return the services with this ID, ignoring case, oldest first."""
         return [self.services[i] for i in self.service_spellings[service_id.lower()]]
 
     def checks_like(self, check_id: str) -> list[LocalCheck]:
-        """The checks with this ID in any case, oldest first."""
+        """Return the checks with this ID, ignoring case, oldest first."""
         return [self.checks[i] for i in self.check_spellings[check_id.lower()]]
 
     def checks_of(self, service_id: str) -> list[LocalCheck]:
-        """The checks of a service, or with "" those of the node itself."""
+        """Return the checks of a service, or for "" those of the node."""
         return [self.checks[i] for i in self._checks_by_service[service_id]]
 
     def check_count(self, service_id: str) -> int:
@@ -120,6 +120,6 @@ class Inventory:
 
 
 def upstream_listeners(row: ServiceRow) -> list[tuple[str, int]]:
-    """The local address and port of each upstream of a proxy."""
+    """Return the local address and port of each upstream of a proxy."""
     upstreams = [one for one in (row.proxy or {}).get("upstreams", ()) if one.get("local_bind_port")]
     return [(one.get("local_bind_address", "127.0.0.1"), one["local_bind_port"]) for one in upstreams]

@@ -1,13 +1,12 @@
-"""What this node should have registered: its services and checks, and the running of those checks.
+"""The agent's local registry: the services and checks that this node should have in the catalog.
 
-The agent is the authority for its node: `agent/registration/anti_entropy.py` makes the catalog agree with `services`
-and `checks`. Changes come from HTTP (`agent/api/agent/services.py`), from configuration files and from the checks
-themselves. Changes by callers are made whole, also where the caller goes away, and one at a time for each service and
-check. They are on disk before they are visible, and `on_change` announces them. A check keeps its status over
-re-registration and restarts; a change of output alone is announced at most once per `check_update_interval_s`. One that
-flaps is held.
+The agent is the authority for its node, and `anti_entropy.py` makes the catalog match. Changes come from HTTP
+(`agent/api/agent/services.py`), configuration files and check results. A caller's change runs to completion even if the
+caller is cancelled, and changes to one service or check are serialized. A change is on disk (`store.py`) before it is
+visible, and `on_change` announces it. `check_runner.py` runs the checks.
 
-A change costs the same however many other services and checks there are: look things up in `inventory.py`, never scan.
+The cost of a change must not depend on the number of services and checks: use the indexes of `inventory.py`, never
+scan.
 """
 
 from __future__ import annotations
@@ -72,14 +71,14 @@ log = _log.get("agent.local")
 
 CHECK_UPDATE_INTERVAL_S = 300.0
 REAP_EVERY_S = 30.0
-#: An output that was cut, or whose time has expired, says so beside what is left of it.
+#: Extra room for the note that says an output was truncated or its TTL expired.
 REMARK_BYTES = 128
 STATUS_TELL_S = 10.0
 #: How long a sidecar that passed may take to listen again after a restart of the agent.
 SIDECAR_SETTLES_S = 5.0
 STOP_S = 1.0
-#: In a check's file: it may wait at the start for a service from a configuration file. Earlier releases dropped such
-#: checks but left their files, and these must not put a service back into maintenance.
+#: Marks a check file whose service may be registered later, from a configuration file. Earlier releases dropped such
+#: checks but left their files, and those files must not put a service back into maintenance.
 _WAITS = "waits_for_service"
 
 _P = ParamSpec("_P")
@@ -87,7 +86,7 @@ _T = TypeVar("_T")
 
 
 def _whole(change: Callable[_P, Coroutine[Any, Any, _T]]) -> Callable[_P, Coroutine[Any, Any, _T]]:
-    """A method of LocalAgent that is done to its end, also where the caller is cancelled: nothing is left half done."""
+    """Make a method of LocalAgent run to completion even if its caller is cancelled."""
 
     @wraps(change)
     async def done(*args: _P.args, **kwargs: _P.kwargs) -> _T:
@@ -102,14 +101,14 @@ def _whole(change: Callable[_P, Coroutine[Any, Any, _T]]) -> Callable[_P, Corout
 
 @dataclass(eq=False, repr=False, kw_only=True)
 class LocalAgent:
-    """Constructed without IO; `start` loads what an earlier run kept."""
+    """The registry of this node's services and checks. The constructor does no IO; `start` loads the stored state."""
 
     node: str
     is_server: bool = False
     data_dir: Path | None = None
     bind_address: str = "127.0.0.1"
     scripts: Scripts = field(default_factory=Scripts)
-    targets: Targets = ANYWHERE  # of checks and proxies
+    targets: Targets = ANYWHERE  # networks that checks and proxies may connect to
     results: Results | None = None
     sidecar_ports: tuple[int, int] = (21000, 21255)
     expose_ports: tuple[int, int] = (21500, 21755)
@@ -121,14 +120,13 @@ class LocalAgent:
     random: Callable[[], float] = _random.random
     port_is_busy: Callable[[str, int], bool] = port_is_busy_here
     wall: Callable[[], float] = time.time
-    readings: int = 1  # of configuration files, so far
+    readings: int = 1  # how often the configuration files have been read
 
     def __post_init__(self) -> None:
         self.inventory = Inventory(self.node)
         self.services, self.checks = self.inventory.services, self.inventory.checks
         #: IDs of services that are kept out of the catalog, see `withhold`.
         self.withheld: set[str] = set()
-        #: What is being announced. For callbacks of `on_change`.
         self.last_change = Change()
         self._unannounced = Change()
         self._files = Files(self.data_dir)
@@ -140,13 +138,13 @@ class LocalAgent:
         self._ongoing: set[asyncio.Task[Any]] = set()
         self._started = asyncio.Event()
         self._listeners: dict[str | None, list[Callable[[], None]]] = {}  # by service ID; None: of all changes
-        self._states: dict[str, dict[str, Any]] = {}  # check id -> what was kept of it
+        self._states: dict[str, dict[str, Any]] = {}  # stored states by check ID
         #: By service ID, then check ID: stored checks whose service is not registered (yet).
         self._orphans: dict[str, dict[str, dict[str, Any]]] = {}
         self._misnamed: list[tuple[str, CheckSpec]] = []  # (reserved ID that its file still has, the renamed check)
 
     async def start(self) -> None:
-        """Restore what was registered before; services of configuration files are registered after this."""
+        """Restore the stored registrations. Register the services of configuration files afterwards."""
         for kept in await self._files.load(STATES):
             self._states[kept.get("id", "")] = kept
         await self._ports.load()
@@ -179,7 +177,7 @@ class LocalAgent:
     def _ended(self, task: asyncio.Task[Any]) -> None:
         self._ongoing.discard(task)
         if not task.cancelled():
-            task.exception()  # told to the caller, who may have gone
+            task.exception()  # mark it as retrieved: the caller may have been cancelled
 
     def on_change(self, callback: Callable[[], None], *, service_id: str | None = None) -> Callable[[], None]:
         """Call `callback()` after each change, or only after those of one service's definition. Returns the remover.
@@ -209,7 +207,9 @@ class LocalAgent:
         from_file: bool = False,
         can: Authorizer = EVERYTHING,
     ) -> str:
-        """Add or replace a service with its checks and its sidecar; its id. Raises BadRequest, Denied, Conflict."""
+        """Add or replace a service with its checks and sidecar, and return its ID. Raises BadRequest, Denied,
+        Conflict.
+        """
         wanted = parse_service(definition, node=self.node)
         named = [f"service {wanted.row.id}", f"service {wanted.row.id + SIDECAR_SUFFIX}"]
         async with self._change(*named, *(["sidecar ports"] if wanted.sidecar is not None else [])):
@@ -227,7 +227,9 @@ class LocalAgent:
         token: str = "",
         can: Authorizer = EVERYTHING,
     ) -> list[str]:
-        """What `register_service` would change, by names alone: definitions may have secrets. It refuses the same."""
+        """Dry-run `register_service`. Return only the names of what would change, because definitions may hold
+        secrets.
+        """
         await self._started.wait()
         found = []
         for wanted, _ in self._with_sidecar(parse_service(definition, node=self.node), False, can):
@@ -251,7 +253,7 @@ class LocalAgent:
     def _with_sidecar(
         self, wanted: ServiceDefinition, from_file: bool, can: Authorizer
     ) -> list[tuple[ServiceDefinition, str]]:
-        """The service, and its sidecar with the service's id. Raises what speaks against them."""
+        """Validate and authorize a service and its sidecar. Return each with its parent service's ID, or ""."""
         parts = [(wanted, "")]
         if wanted.sidecar is not None:
             parts.append((self._complete_sidecar(wanted.sidecar), wanted.row.id))
@@ -299,7 +301,7 @@ class LocalAgent:
 
     @_whole
     async def service_maintenance(self, service_id: str, enable: bool, reason: str = "", *, token: str = "") -> None:
-        """Put a service into maintenance, or take it out. Raises NotFound."""
+        """Enable or disable maintenance mode for a service. Raises NotFound."""
         service = self.services.get(service_id)
         if service is None:
             raise NotFound(f'No service registered with ID "{service_id}"')
@@ -312,7 +314,7 @@ class LocalAgent:
         await self._maintenance(maintenance_row(self.node, "node", NODE_MAINTENANCE, reason), enable, token)
 
     def report_proxy_problem(self, proxy_id: str, output: str) -> None:
-        """Shows a problem of a proxy among the checks of its service; "" takes it away."""
+        """Show a proxy's problem as a check of its service. An empty `output` removes the check."""
         check_id, proxy = PROXY_PROBLEM + proxy_id, self.services.get(proxy_id)
         before = self.checks.get(check_id)
         if proxy is not None and output:
@@ -335,7 +337,7 @@ class LocalAgent:
             self._changed()
 
     def adopt_tags(self, service_id: str, tags: tuple[str, ...]) -> None:
-        """Take over tags that somebody else wrote into the catalog, where the service allows it."""
+        """Adopt the tags that somebody else wrote to the catalog (EnableTagOverride)."""
         service = self.services.get(service_id)
         if service is None or service.row.tags == tags:
             return
@@ -346,7 +348,7 @@ class LocalAgent:
         self._changed()
 
     def checks_of(self, service_id: str) -> list[LocalCheck]:
-        """The checks of a service, or with "" those of the node itself."""
+        """Return the checks of a service, or for "" those of the node."""
         return self.inventory.checks_of(service_id)
 
     # -- checks ---------------------------------------------------------------------------------------------------
@@ -360,7 +362,7 @@ class LocalAgent:
         from_file: bool = False,
         can: Authorizer = EVERYTHING,
     ) -> str:
-        """Add or replace one check; the id of its service, if any. Raises BadRequest, NotFound, Denied."""
+        """Add or replace one check, and return its service's ID, or "". Raises BadRequest, NotFound, Denied."""
         spec = parse_check(definition, from_file=from_file)
         refuse_reserved("", (spec,), is_server=self.is_server, from_file=from_file)
         spec = _renamed(spec)
@@ -382,7 +384,7 @@ class LocalAgent:
 
     @_whole
     async def deregister_check(self, check_id: str) -> None:
-        """Raises NotFound."""
+        """Remove one check. Raises NotFound."""
         known = self.checks.get(check_id)
         owner_id = known.row.service_id if known is not None else ""
         async with self._change(f"check {check_id}", f"service {owner_id}"):
@@ -404,7 +406,7 @@ class LocalAgent:
                 self._changed()
 
     async def set_ttl_status(self, check_id: str, status: str, output: str = "") -> None:
-        """What the service says about itself; its time starts anew. Raises NotFound when it is no TTL check."""
+        """Set the status of a TTL check and restart its timer. Raises NotFound if there is no such TTL check."""
         check = self.checks.get(check_id)
         if check is None or check.spec is None or check.ttl is None:
             raise NotFound(f'CheckID "{check_id}" does not have associated TTL')
@@ -413,17 +415,19 @@ class LocalAgent:
         self._keep_state(check)
 
     def deferred_outputs(self, among: Iterable[str] | None = None) -> frozenset[str]:
-        """Checks, of these IDs or of all, whose output changed too soon after the last time to tell the catalog."""
+        """Return the IDs of the checks, optionally `among` these, whose new output is held back by the update
+        interval.
+        """
         return frozenset(i for i in (self.checks if among is None else among) if self.checks[i].output_timer)
 
     def over_http(self) -> tuple[list[LocalService], list[CheckSpec]]:
-        """What did not come from files."""
+        """Return the services and checks that were registered over HTTP."""
         checks = [c.spec for c in self.checks.values() if c.spec is not None and not c.from_file]
         return [s for s in self.services.values() if not s.from_file], checks
 
     @_whole
     async def put_back(self, services: list[LocalService], specs: list[CheckSpec]) -> None:
-        """What `over_http` gave, as far as files have taken its place since."""
+        """Restore those results of `over_http` that configuration files have since replaced."""
         for service in services:
             if self.services.get(service.row.id) is not service:
                 own = [spec for spec in specs if spec.service_id == service.row.id]
@@ -439,13 +443,13 @@ class LocalAgent:
 
     @asynccontextmanager
     async def _change(self, *names: str) -> AsyncIterator[None]:
-        """One change of a thing ("service ID", "check ID") at a time, and none before the earlier run's are back.
+        """Wait for `start`, then lock the named items ("service ID", "check ID") for one change.
 
-        Changes of different things wait for the disk together. Only what is done without waiting is done at once.
+        Changes to different items share their disk writes. Only code between two awaits is atomic.
         """
         await self._started.wait()
         async with AsyncExitStack() as held:
-            for name in sorted(set(names)):  # all in one order, so that no two wait for each other
+            for name in sorted(set(names)):  # a fixed order prevents deadlocks
                 lock = self._changing.get(name)
                 if lock is None:
                     lock = self._changing[name] = asyncio.Lock()
@@ -459,7 +463,7 @@ class LocalAgent:
         from_file: bool,
         replace_existing_checks: bool,
     ) -> None:
-        """Each with the service whose sidecar it is, or "". All become visible at once, when they are on disk."""
+        """Store the services that `_with_sidecar` returned, then make them all visible at once."""
         services: list[tuple[LocalService, list[CheckSpec]]] = []
         dropped: list[LocalCheck] = []
         for wanted, sidecar_of in parts:
@@ -518,7 +522,7 @@ class LocalAgent:
             check.row = check.row._replace(service_name=row.name, service_tags=row.tags)
 
     def _put_check(self, spec: CheckSpec, from_file: int) -> None:
-        """Run `spec` from now on. A check that was there keeps its status; one that did not change keeps running."""
+        """Start running `spec`. A replaced check keeps its status, and an unchanged check keeps running."""
         before = self.checks.get(spec.id)
         if before is not None and before.spec == spec and before.row.service_id == spec.service_id:
             before.from_file = from_file
@@ -550,7 +554,7 @@ class LocalAgent:
         self._add_check(check)
         if before is not None and before.spec is not None:
             check.flaps, check.row = before.flaps, row._replace(definition=before.row.definition)
-            if before.row.definition:  # a hold goes on, unless the new definition switches it off
+            if before.row.definition:  # flap damping continues, unless the new definition disables it
                 self._set(check, check.flaps.status, row.output)
         check.critical_since = time.monotonic() if check.flaps.status == CRITICAL else None
         self._start_check(check, spec, kept)
@@ -568,7 +572,7 @@ class LocalAgent:
                 check.stop = follow(spec, self.results, lambda result: self._observe(check, _capped(result, spec)))
         else:
             owner = self.services.get(spec.service_id)
-            # Its process starts along with this agent: what it was before is true until it has had time to listen.
+            # A sidecar's process starts with the agent, so keep the stored status until it has had time to listen.
             settles = kept is not None and check.row.status != CRITICAL and owner is not None and bool(owner.sidecar_of)
             work = partial(
                 run_periodically,
@@ -601,7 +605,7 @@ class LocalAgent:
         self._unannounced.checks.add(check.row.id)
 
     def _drop_check(self, check: LocalCheck) -> list[tuple[str, str]]:
-        """Ends it. The files that are to be removed."""
+        """Stop and remove a check. Return its files, for the caller to delete."""
         self._stop_check(check)
         self.inventory.remove_check(check.row.id)
         self._unannounced.checks.add(check.row.id)
@@ -625,7 +629,7 @@ class LocalAgent:
     # -- sidecars -------------------------------------------------------------------------------------------------
 
     def _complete_sidecar(self, sidecar: ServiceDefinition) -> ServiceDefinition:
-        """The sidecar with a port, and with the default checks where it brought none."""
+        """Return the sidecar with a port assigned, and with the default checks if it defines none."""
         row = sidecar.row
         before = self.services.get(row.id)
         port = row.port or (before.row.port if before is not None else 0)
@@ -652,16 +656,19 @@ class LocalAgent:
         self._keep_state(check)
 
     def _set(self, check: LocalCheck, status: str, output: str) -> None:
-        """The only place where a check changes. A new status is announced now, a new output alone perhaps later."""
+        """Apply a result; only this method changes a check's status. A change of output alone may be announced
+        later.
+        """
         if self.checks.get(check.row.id) is not check:
-            return  # a probe that was under way when its check went
+            return  # the check was removed while its probe was running
         shown = "" if self.discard_output else cap_reported(output, self.output_bytes_max, remark_bytes=REMARK_BYTES)
         row, loop = check.row, asyncio.get_running_loop()
         check.row = check.after(status, shown, loop.time(), may_hold=not self.disable_flap_damping)
         is_news = check.row.status != row.status or check.row.definition != row.definition
         if is_news or row.definition:
             check.end_timers()
-        if check.row.definition:  # it is held, and this result counts then unless another one comes
+        # the status is held; apply this result when the hold expires, unless a newer one arrives
+        if check.row.definition:
             check.hold_timer = loop.call_at(check.flaps.held_until, self._set, check, status, output)
         if check.row is row:
             return
@@ -678,7 +685,7 @@ class LocalAgent:
             check.output_timer = loop.call_at(check.quiet_until, self._announce_output, check)
 
     def _tell_status(self, check: LocalCheck, *, was: str) -> None:
-        """One line for each change, without the output, which may hold anything; few for a check that flaps."""
+        """Log a status change, rate limited. The output is left out because it may contain secrets."""
         row = check.row
         level, service = "info" if row.status == PASSING else "warn", {"service": row.service_id}
         fields = {"check": row.id, **(service if row.service_id else {}), "status": row.status, "was": was}
@@ -711,13 +718,13 @@ class LocalAgent:
         self._observe(check, _capped(result, check.spec))
 
     async def _reap(self) -> None:
-        """Deregister services that have been critical for as long as their definition allows."""
+        """Run `reap_critical` periodically."""
         while True:
             await asyncio.sleep(REAP_EVERY_S)
             await self.reap_critical()
 
     async def reap_critical(self) -> None:
-        """One round of it."""
+        """Deregister the services that have been critical for longer than `deregister_critical_service_after`."""
         now = time.monotonic()
         for check in list(self.checks.values()):
             spec, since = check.spec, check.critical_since
@@ -727,7 +734,7 @@ class LocalAgent:
                 log.info(
                     "deregistering a service that was critical for too long", service=spec.service_id, check=spec.id
                 )
-                with suppress(NotFound):  # somebody was faster
+                with suppress(NotFound):  # already deregistered
                     await self.deregister_service(spec.service_id)
 
     # -- files ----------------------------------------------------------------------------------------------------
@@ -797,7 +804,7 @@ class LocalAgent:
         return False
 
     def limit(self, targets: Targets) -> None:
-        """From the next run of each check on, and for the proxies at once."""
+        """Restrict the networks that proxies (immediately) and checks (from their next run) may connect to."""
         if targets.networks != self.targets.networks:
             self.targets = targets
             self._unannounced.proxies.update(i for i, service in self.services.items() if service.row.kind)

@@ -1,9 +1,8 @@
-"""The agent's own files: what was registered with it, the state of checks, and the ports of sidecars.
+"""JSON files in the agent's data directory: registrations, check states and sidecar ports.
 
-`agent/registration/local.py` calls it. Each file is JSON, 0600, written beside its place and renamed over it. `save`
-and `remove` are durable when they return, by `wal.py`; all that come while the disk is busy wait for it once.
-`save_soon` is for state that changes often: the last value per file wins and is written in the background without
-fsync. All disk work is done in one worker thread, in order. Without a directory nothing is kept.
+Each file has mode 0600 and is replaced atomically. `save` and `remove` are durable when they return (see `wal.py`), and
+concurrent calls share one fsync. `save_soon` is for state that changes often: the last value wins, and is written in
+the background without fsync. One worker thread does all disk work, in order. Without a directory nothing is stored.
 """
 
 from __future__ import annotations
@@ -29,12 +28,12 @@ log = _log.get("agent.files")
 T = TypeVar("T")
 
 CLOSE_S = 0.5
-#: The kind that `save_soon` writes. `recent` must not speak of it, or it would bring back an older state.
+#: The kind that `save_soon` writes. It stays out of the write-ahead log, whose replay would restore an older state.
 STATES = "checks/state"
 
 
 class _Wanted(NamedTuple):
-    """A file as it shall be: `data` None is no file at all."""
+    """A pending write. If `data` is None, the file is deleted."""
 
     path: Path
     data: bytes | None
@@ -55,11 +54,11 @@ class Files:
         self._committing: asyncio.Task[None] | None = None
 
     async def save(self, kind: str, name: str, value: Any) -> None:
-        """Raises Internal when the value is not safely on disk."""
+        """Write a file durably. Raises Internal if that fails."""
         await self._commit({(kind, name): orjson.dumps(value)})
 
     async def remove(self, *files: tuple[str, str]) -> None:
-        """Each is (kind, name); those that are not there are none of its business."""
+        """Delete files, each given as (kind, name). Missing files are ignored."""
         await self._commit(dict.fromkeys(files))
 
     async def _commit(self, files: dict[tuple[str, str], bytes | None]) -> None:
@@ -82,14 +81,14 @@ class Files:
                 raise outcome
 
     async def _commit_all(self) -> None:
-        """Batch after batch, until nobody has asked for more."""
+        """Commit the pending writes in batches until none are left."""
         try:
             while self._wanted:
                 batch, self._wanted = self._wanted, []
                 newest = {wanted.path: wanted.data for wanted in batch}
                 try:
                     failed: dict[Path, OSError] = await self._run(self._commit_batch, newest)
-                except Exception as error:  # nobody may wait for ever
+                except Exception as error:  # every waiter must get an outcome
                     failed = dict.fromkeys(newest, OSError(str(error)))
                 for wanted in batch:
                     if wanted.done.done():
@@ -103,25 +102,26 @@ class Files:
             self._committing = None
 
     def save_soon(self, name: str, value: Any) -> None:
-        """The state of a check. Errors are logged: it is not worth failing a request."""
+        """Write a check's state in the background. Errors are only logged, since they should not fail a request."""
         if self._thread is None or self._is_closed:
             return
         path = self._path(STATES, name)
-        with self._soon_lock:  # if the thread took the former value in between, nobody would come for this one
+        # otherwise the thread could take the previous value in between, and this one would never be written
+        with self._soon_lock:
             known = path in self._soon
             self._soon[path] = orjson.dumps(value)
         if not known:
             self._thread.submit(self._write_soon, path)
 
     async def load(self, kind: str) -> list[dict[str, Any]]:
-        """The readable files of a kind; an unreadable one is named in the log and left alone."""
+        """Return the contents of all files of a kind. Unreadable files are logged and left in place."""
         if self._directory is None:
             return []
         loaded: list[dict[str, Any]] = await self._run(self._load, kind)
         return loaded
 
     async def close(self) -> None:
-        """Waits for what was promised to `save_soon`. A disk may hang, and others have to end, too: so not for ever."""
+        """Flush the writes of `save_soon`, waiting at most CLOSE_S so that a hung disk cannot block shutdown."""
         if self._committing is not None:
             await asyncio.gather(self._committing, return_exceptions=True)
         self._is_closed = True
@@ -146,7 +146,7 @@ class Files:
         return list(_read_all(self._directory, kind))
 
     def _commit_batch(self, files: dict[Path, bytes | None]) -> dict[Path, OSError]:
-        """Make all files so, durably; those that could not be, and why."""
+        """Write or delete the files durably. Return the error for each one that failed."""
         assert self._recent is not None
         self._recent.replay()
         failed: dict[Path, OSError] = {}
@@ -182,7 +182,7 @@ class Files:
 
 
 def is_kept(directory: Path, kind: str, name: str) -> bool:
-    """Whether an agent with this data directory has such a file. One that cannot be looked at has none."""
+    """Return whether this data directory has such a file. An inaccessible file counts as missing."""
     try:
         return _path(directory, kind, name).exists()
     except OSError:
@@ -190,7 +190,7 @@ def is_kept(directory: Path, kind: str, name: str) -> bool:
 
 
 def read_kept(kind: type[T], kept: Mapping[str, Any]) -> T:
-    """A row or spec that a newer or older version may have written: unknown fields are passed over."""
+    """Build a row or spec from stored JSON. Unknown fields, which another version may have written, are ignored."""
     return kind(**{name: frozen(value) for name, value in kept.items() if name in kind.__annotations__})
 
 

@@ -1,7 +1,7 @@
-"""Who serves which listener of a proxy: Envoy those that speak HTTP, the built-in proxy all others. Pure.
+"""Choose the proxy for each listener: Envoy for HTTP protocols, the built-in proxy for all others. Pure.
 
-So a sidecar may have both, and another protocol for one upstream ends no connection to the others. A gateway and a
-transparent proxy are Envoy's as a whole. `proxy.config.engine` gives all of a sidecar to one of the two.
+A sidecar may therefore run both, and changing one upstream's protocol closes no connections to the others. Gateways and
+transparent proxies use only Envoy. `proxy.config.engine` forces one proxy for a whole sidecar.
 """
 
 from __future__ import annotations
@@ -16,12 +16,14 @@ from rostra.mesh.kinds.parts import HTTP_PROTOCOLS
 from rostra.mesh.proxy_config import AT_START, PROXY, is_escape_hatch, usable
 from rostra.server.state.rows import ServiceRow
 
-#: Begins the ID of each service that Nomad registers.
+#: The ID prefix of the services that Nomad registers.
 NOMAD_PREFIX = "_nomad-"
 
 
 class ProxyChoice(NamedTuple):
-    """`is_apart`: it cannot share an Envoy. `at_start`: its keys for the bootstrap."""
+    """The proxies that one service needs. `is_apart`: it cannot share an Envoy. `at_start`: Envoy bootstrap
+    settings.
+    """
 
     has_builtin: bool = True
     has_envoy: bool = False
@@ -30,7 +32,7 @@ class ProxyChoice(NamedTuple):
 
 
 def wants_supervision(service: LocalService) -> bool:
-    """Whether the agent runs this proxy's processes. Nomad runs those of its tasks."""
+    """Return whether the agent runs this proxy's processes. Nomad runs the proxies of its own tasks."""
     row = service.row
     is_ours = (row.kind in GATEWAYS or (row.kind == SIDECAR and service.sidecar_of)) and not row.id.startswith(
         NOMAD_PREFIX
@@ -39,27 +41,30 @@ def wants_supervision(service: LocalService) -> bool:
 
 
 def service_of(proxy: ServiceRow) -> str:
-    """Whose leaf it shows. A gateway is itself, whatever its registration says besides."""
+    """Return the service whose leaf certificate the proxy presents. For a gateway that is always its own name."""
     return str((proxy.proxy or {}).get("destination_service_name", "")) if proxy.kind == SIDECAR else proxy.name
 
 
 def settings_of(proxy: ServiceRow) -> Json:
-    """Its `proxy`, to be merged with central defaults."""
+    """Return the `proxy` block of a registration, ready to be merged with the central defaults."""
     given = proxy.proxy or {}
     return given if proxy.kind == SIDECAR else {"destination_service_name": proxy.name, "config": _config(given)}
 
 
 def uses_envoy(proxy: Json, listener: Json) -> bool:
-    """`proxy` is merged. `listener`: one of its upstreams, or itself for the public one."""
+    """Return whether Envoy serves `listener`: an upstream of the merged `proxy`, or `proxy` itself for the
+    public one.
+    """
     if (engine := _config(proxy).get("engine")) in ("builtin", "envoy"):
         return bool(engine == "envoy")
     return proxy.get("mode") == "transparent" or str(_config(listener).get("protocol")).lower() in HTTP_PROTOCOLS
 
 
 def divide(kind: str, proxy: Json, takes_hatches: bool, can_run_envoy: bool = True) -> ProxyChoice:
-    """An escape hatch needs the names that Consul gives, and strangers can overload a gateway: both stay apart.
+    """Decide which proxies a service needs, and whether it gets its own Envoy.
 
-    `Expose.Checks` does not require Envoy: on a host without it, checks connect directly.
+    Escape hatches rely on Consul's resource names, and untrusted clients can overload a gateway, so neither shares an
+    Envoy. `Expose.Checks` does not require Envoy: on a host without it, checks connect directly.
     """
     listeners = (proxy, *(proxy.get("upstreams") or ()))
     envoys = [kind != SIDECAR or uses_envoy(proxy, listener) for listener in listeners]

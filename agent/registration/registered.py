@@ -1,4 +1,4 @@
-"""What an agent knows of one of its services or checks, beside the row that the catalog gets."""
+"""The agent's local state of a service or check, in addition to its catalog row."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ class LocalService:
     row: ServiceRow
     token: str = ""
     sidecar_of: str = ""  # id of the service whose definition asked for this proxy
-    from_file: int = 0  # which reading of the configuration files had it; 0: it came over HTTP, and is kept on disk
-    is_new: bool = True  # the catalog has not got it yet: what others have written there is of an earlier one
+    from_file: int = 0  # the reading of the configuration files that defined it; 0: registered over HTTP, and stored
+    is_new: bool = True  # not synced yet, so catalog changes by others belong to an earlier registration
     saved_checks: frozenset[str] = frozenset()  # IDs of the checks in this service's file; others have their own file
 
 
 @dataclass(slots=True, eq=False)
 class LocalCheck:
-    """`spec` is None for maintenance and for remarks, which nothing runs."""
+    """A registered check and its timers. `spec` is None for maintenance and proxy problems, which are never run."""
 
     row: CheckRow
     spec: CheckSpec | None = None
@@ -38,8 +38,8 @@ class LocalCheck:
     from_file: int = 0
     thresholds: Thresholds = field(default_factory=Thresholds)
     flaps: Flaps = field(default_factory=Flaps)
-    critical_since: float | None = None  # monotonic; by what it finds, and not by a hold
-    changes: int = 0  # of what it finds
+    critical_since: float | None = None  # monotonic; follows the results, not the status that flap damping holds
+    changes: int = 0  # how often the result's status has changed
     ttl: Deadline | None = None
     task: asyncio.Task[None] | None = None
     stop: Callable[[], None] = lambda: None
@@ -49,18 +49,18 @@ class LocalCheck:
     size_bytes: int = 0  # what it counts towards its service's size limit, see bounds.py
 
     def alias_target(self, node: str) -> str | None:
-        """The service on `node` that this check is an alias of ("": the node itself), or None."""
+        """Return the service on `node` that this check is an alias of ("": the node itself), or None."""
         spec = self.spec
         is_local_alias = spec is not None and spec.type == ALIAS.name and spec.alias_node in ("", node)
         return spec.alias_service if spec is not None and is_local_alias else None
 
     @property
     def is_damped(self) -> bool:
-        """An alias is as calm as the checks that it copies."""
+        """Return whether flap damping applies. An alias needs none, because the checks that it mirrors are damped."""
         return self.spec is not None and not self.spec.disable_flap_damping and self.spec.type != ALIAS.name
 
     def after(self, status: str, output: str, now: float, *, may_hold: bool = True) -> CheckRow:
-        """Counts a result, and gives the row that follows from it. A held row changes only for the worse."""
+        """Record a result and return the resulting row. While flap damping holds the status, it can only get worse."""
         row, flaps = self.row, self.flaps
         if status != flaps.status:
             self.changes += 1
@@ -74,7 +74,7 @@ class LocalCheck:
         return row._replace(status=worst, output=output, definition={FLAP_SCORE: round(flaps.score(now), 1)})
 
     def shown(self, now: float) -> CheckRow:
-        """The catalog has the score with which a hold began; this has the present one."""
+        """Return the row with the current flap score. The catalog keeps the score from the start of the hold."""
         row = self.row
         return row._replace(definition={FLAP_SCORE: round(self.flaps.score(now), 1)}) if row.definition else row
 
@@ -84,7 +84,7 @@ class LocalCheck:
         self.output_timer = self.hold_timer = None
 
     def to_keep(self, wall: float) -> dict[str, Any]:
-        """What the next run of the agent begins with. It knows no score, so it gets what the check has found."""
+        """Return the state to restore after a restart. The flap score is not stored, so it has the undamped status."""
         row = self.row
         if self.flaps.status != row.status:
             row = row._replace(status=self.flaps.status, output="")
@@ -104,13 +104,13 @@ class Change:
 
 
 def maintenance_row(node: str, what: str, check_id: str, reason: str) -> CheckRow:
-    """The check that takes a "node" or a "service" out of answers."""
+    """Return the critical check that puts a "node" or a "service" into maintenance mode."""
     name, notes = f"{what.capitalize()} Maintenance Mode", reason or _NO_REASON.format(what)
     return CheckRow(node, check_id, name, CRITICAL, notes, type="maintenance")
 
 
 def proxy_problem_check(node: str, check_id: str, service: LocalService, output: str) -> LocalCheck:
-    """The check that shows the problems of a proxy among the checks of `service`."""
+    """Return the check that shows a proxy's problem among the checks of `service`."""
     row = CheckRow(node, check_id, "Envoy has a problem", PASSING, output=output[:1024], service_id=service.row.id)
     row = row._replace(service_name=service.row.name, service_tags=service.row.tags)
     return LocalCheck(row, token=service.token, from_file=service.from_file)

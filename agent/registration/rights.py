@@ -1,4 +1,4 @@
-"""What a caller must be allowed to register something at an agent."""
+"""The ACL permissions that registering a service or check with an agent requires."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ def authorize_registration(
     services: Sequence[ServiceRow],
     checks: Iterable[CheckSpec],
 ) -> None:
-    """Raises Denied unless `can` may write all that is registered, and all that it replaces.
+    """Raise Denied unless `can` may write everything that the registration adds or replaces.
 
-    Asked once the definition is read, so that no spelling is missed, and at the moment at which it counts. A proxy
-    is found as its destination, so that name counts as well as its own. The refusal names what was asked for alone.
-    A check that runs a program runs it as the agent's user: that takes the right to change the agent.
+    Call it after parsing, so that no spelling is missed, and under the registration's lock. A proxy is discovered under
+    its destination's name, so it needs write permission on both names. The error names only services from the request.
+    A check that runs a program runs it as the agent's user, and therefore needs `agent:write`.
     """
     new = {row.id: row.name for row in services}
     names = {*new.values(), *(mesh_destination(row) or row.name for row in services)}
     names |= {found.row.name for service_id in new for found in present.services_like(service_id)}
     for spec in checks:
         for found in present.services_like(spec.alias_service) if spec.alias_node in ("", node) else ():
-            if not can.service_read(found.row.name):  # its output shows that of the other's checks
+            if not can.service_read(found.row.name):  # an alias shows the output of the target's checks
                 raise Denied(f"{DENIED}: Missing service:read on the service that an alias follows")
         if kinds.of(spec).runs_programs and not can.agent_write(node):
             raise Denied(f"{DENIED}: Missing agent:write on {node}, which a check that runs a program needs")

@@ -36,7 +36,7 @@ class ServiceToken:
 
     @classmethod
     def of(cls, wanted: ServiceDefinition, local: LocalAgent) -> ServiceToken:
-        """Raises BadRequest if the definition cannot have one."""
+        """Describe the token for a service definition. Raises BadRequest if the definition cannot have one."""
         row, node = wanted.row, local.node
         if wanted.token:
             raise BadRequest("the definition has a token already: remove it, or omit -create-token")

@@ -1,7 +1,7 @@
-"""Which port a sidecar gets that names none: the one that it had before, else the first of the range that nobody has.
+"""Assign ports to sidecars that define none: the sidecar's previous port, or else the first free one in the range.
 
-`agent/registration/local.py` asks, one at a time. A port is remembered on disk when its sidecar has gone, and goes to
-another one only where no other port is free.
+`local.py` serializes the calls. An assignment stays on disk after its sidecar is deregistered, and the port is reused
+only if no other is free.
 """
 
 from __future__ import annotations
@@ -16,7 +16,9 @@ from rostra.wire.errors import Conflict
 
 
 class SidecarPorts:
-    """`ports`: the first and the last of the range. `is_busy`: whether something listens at an address and port."""
+    """The stored port assignments. `ports` is the inclusive range; `is_busy` tests whether something listens on
+    a port.
+    """
 
     def __init__(self, files: Files, ports: tuple[int, int], is_busy: Callable[[str, int], bool]) -> None:
         self._files, self._is_busy = files, is_busy
@@ -28,7 +30,9 @@ class SidecarPorts:
             self._remembered.update(kept.get("ports", {}))
 
     def choose(self, sidecar_id: str, address: str, is_taken: Callable[[int], bool]) -> int:
-        """`is_taken`: whether a registration has a port. Raises Conflict when there is none left."""
+        """Return a port for the sidecar. `is_taken` tests whether a registration uses a port. Raises Conflict if none
+        is free.
+        """
         known = self._remembered.get(sidecar_id, 0)
         if self._low <= known <= self._high and not is_taken(known):
             return known
@@ -43,7 +47,7 @@ class SidecarPorts:
         )
 
     async def keep(self, sidecar_id: str, port: int, *, still: Container[str]) -> None:
-        """Remember it, durably. When there are more than the range has, only those of `still` are remembered."""
+        """Store an assignment durably. If there are more assignments than ports, keep only the sidecars in `still`."""
         is_in_range = self._low <= port <= self._high  # no other port is ever chosen
         if self._remembered.get(sidecar_id) == (port if is_in_range else None):
             return
@@ -55,7 +59,7 @@ class SidecarPorts:
 
 
 def port_is_busy_here(address: str, port: int) -> bool:
-    """Whether something on this host listens there already. An address of another host is judged by all of ours."""
+    """Return whether something on this host listens at the address and port. A host name is tested as 0.0.0.0."""
     try:
         is_v6 = ipaddress.ip_address(address).version == 6
     except ValueError:

@@ -1,13 +1,13 @@
-"""What became of the agent's files of late, in one file: one wait for the disk, however many of them change.
+"""A write-ahead log for the agent's files, so that any number of changes needs only one fsync.
 
-A change is written to its own file, which may still be in the machine's memory, and to the end of `recent`, which is
-not. After a crash of the machine `replay` makes the files from it; after one of the agent they are as they should be.
-An agent that stops in order leaves no `recent`: older versions know nothing of it, nor do people who remove files.
+Each change is written to its own file without fsync, and appended durably to the log file `recent`. After a machine
+crash, `replay` rebuilds the files from the log; after a process crash they are already correct. A clean shutdown
+removes the log, because older versions, and operators who delete files, do not know about it.
 
     line := CRC-32 of the rest (8 hex digits) SPACE json
-    json := {"boot": id}, the first one, or {"file": name, "data": text or null where there shall be no such file}
+    json := {"boot": id} in the first line, then {"file": name, "data": text, or null for a deleted file}
 
-All of this waits for the disk: it runs in the one thread of `local_files.py`.
+All of this blocks on the disk, and runs in the worker thread of `local_files.py`.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ import orjson
 from rostra.runtime.files import sync, write_durably
 
 BYTES_MAX = 4 << 20
-#: How long an agent that stops waits for the disk at most.
+#: The longest time that shutdown waits for the disk.
 END_S = 0.3
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 class WriteAheadLog:
-    """`directory` has the files that it stands for, one folder deep."""
+    """The log for the files in the subdirectories of `directory`."""
 
     def __init__(self, directory: Path, *, boot_id: str = "") -> None:
         self._directory = directory
@@ -39,17 +39,17 @@ class WriteAheadLog:
         self._boot_id = boot_id or _this_boot()
         self._fd = -1
         self._size = self._begun_with = 0
-        self._changed: set[Path] = set()  # files that may not be on the disk by themselves
+        self._changed: set[Path] = set()  # files that may not have been flushed to disk yet
         self._is_replayed = False
 
     def replay(self) -> None:
-        """To be called before a file is read; later calls do nothing. Raises OSError."""
+        """Restore the files from the log after a reboot. Call it before reading; it is idempotent. Raises OSError."""
         if self._is_replayed:
             return
         first, *lines = _read_lines(self._path) or [{}]
         newest = {self._directory / str(line["file"]): line["data"] for line in lines}
         if newest and (not self._boot_id or first.get("boot") != self._boot_id):
-            for path, data in newest.items():  # it stands for them still: nothing here waits for the disk
+            for path, data in newest.items():  # the log still covers these files, so they need no fsync
                 if data is None:
                     path.unlink(missing_ok=True)
                 elif _read(path) != data.encode():
@@ -58,7 +58,7 @@ class WriteAheadLog:
         self._is_replayed = True
 
     def note(self, files: Mapping[Path, bytes | None]) -> None:
-        """The files are so already, and durably when this returns. Raises OSError."""
+        """Make changes durable that were already written to their files. Raises OSError."""
         self._changed |= files.keys()
         if self._fd < 0 or self._size > BYTES_MAX + 2 * self._begun_with:
             self._begin()
@@ -67,12 +67,12 @@ class WriteAheadLog:
         try:
             _write_all(self._fd, lines)
             os.fdatasync(self._fd)
-        except OSError:  # nobody knows what is in it now
+        except OSError:  # the log's contents are now unknown
             self._begin()
         self._size += len(lines)
 
     def end(self) -> None:
-        """Have the files on the disk by themselves, and go. Where that takes too long, all stays as it is."""
+        """Flush the changed files and delete the log. If that takes longer than END_S, leave the log in place."""
         self.close()
         until = time.monotonic() + END_S
         with suppress(OSError):
@@ -91,7 +91,7 @@ class WriteAheadLog:
             self._fd = -1
 
     def _begin(self) -> None:
-        """Once more from the beginning, with the files that are there. Those that are gone are so for good."""
+        """Rewrite the log from the changed files that still exist. Deletions are flushed first, and need no entry."""
         self.close()
         self._sync_folders()
         self._changed = {path for path in self._changed if path.exists()}
@@ -123,7 +123,7 @@ def _checked(value: dict[str, Any]) -> bytes:
 
 
 def _read_lines(path: Path) -> list[dict[str, Any]]:
-    """Up to the first that is not whole: nobody was told that it is safe."""
+    """Return the log's entries up to the first incomplete one, which was never acknowledged."""
     found: list[dict[str, Any]] = []
     with suppress(FileNotFoundError):
         for line in path.read_bytes().split(b"\n"):
@@ -142,7 +142,7 @@ def _read(path: Path) -> bytes | None:
 
 
 def write_whole(path: Path, data: bytes) -> None:
-    """The whole file in the place of `path`; it may not be on the disk yet."""
+    """Replace a file atomically, without fsync."""
     for directory in (path.parent.parent, path.parent):  # `parents` would not give its mode to both
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     beside = path.with_suffix(".tmp")

@@ -1,6 +1,6 @@
-"""Kinds of values for addresses, each of which may be a go-sockaddr template.
+"""Parsers for address settings, each of which may be a go-sockaddr template.
 
-A template is evaluated whenever the configuration is read. The modules for that are imported only if there is one.
+Templates are evaluated whenever the configuration is read. Their modules are imported only if there is one.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ def _with_fallback(kind: Kind, replacement: Any, consequence: str) -> Kind:
 
 
 def advertised(version: int = 0) -> Kind:
-    """An address that others can connect to, of this IP version if one is given."""
+    """Make a parser for an address that others can connect to, optionally of one IP version."""
 
     def read(value: Any) -> str:
         address: str = ADDRESS.read(value)
@@ -79,7 +79,7 @@ def advertised(version: int = 0) -> Kind:
 
 
 def list_of(read_one: Callable[[str], list[Any]]) -> Kind:
-    """A list of strings, each of which stands for any number of items."""
+    """Make a parser for a list of strings, each of which `read_one` expands to any number of items."""
 
     def read(value: Any) -> tuple[Any, ...]:
         return tuple(item for text in TEXTS.read(value) for item in read_one(text))

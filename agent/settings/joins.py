@@ -16,7 +16,9 @@ _PAIR = re.compile(r"""\s*([\w-]+)\s*=\s*("(?:[^"\\]|\\.)*"|'[^']*'|[^\s"']\S*)(
 
 
 class Provider(NamedTuple):
-    """`modules`: those of its SDK. `selectors`: the sets of keys, of which exactly one must be given."""
+    """A cloud auto-join provider: its SDK's `modules`, and `selectors`, the key sets of which exactly one must be
+    given.
+    """
 
     modules: tuple[str, ...]
     selectors: tuple[tuple[str, ...], ...]

@@ -50,7 +50,7 @@ from rostra.agent.settings.tolerant import (
 from rostra.agent.settings.writers import Writer
 from rostra.runtime.consul_version import ANNOUNCED, default_consul_api
 
-#: Where Envoy looks for its agent.
+#: The default port on which Envoy connects to its agent.
 GRPC_PORT = 8502
 _TO_65535 = r"(?:[1-5]?\d{1,4}|6[0-4]\d{3}|65[0-4]\d\d|655[0-2]\d|6553[0-5])"
 _FACILITIES = "KERN|USER|MAIL|DAEMON|AUTH|SYSLOG|LPR|NEWS|UUCP|CRON|AUTHPRIV|FTP|LOCAL[0-7]"
@@ -85,12 +85,12 @@ class Setting(NamedTuple):
     keys: tuple[str, ...]  # by precedence
     flag: str
     help: str
-    reloadable: bool  # a running agent takes another value over, see agent/reload.py
+    reloadable: bool  # a reload applies a new value, see agent/reload.py
     inherits: tuple[str, ...]  # keys of other settings that apply if none of `keys` is given, by precedence
 
     @property
     def name(self) -> str:
-        """As an operator knows it."""
+        """Return the name that operators use: the main key, or else the flag."""
         return self.keys[0] if self.keys else f"-{self.flag}"
 
 
@@ -104,23 +104,23 @@ def setting(
     can_reload: bool = False,
     inherits: str = "",
 ) -> Any:
-    """A field of Config: `keys` are dotted configuration keys (several are separated by spaces)."""
+    """Declare a field of Config. `keys` are dotted configuration keys, separated by spaces."""
     metadata = {"setting": Setting(kind, tuple(keys.split()), flag, help, can_reload, tuple(inherits.split()))}
     if isinstance(default, dict):
         return field(default_factory=dict, metadata=metadata)
     return field(default=default, metadata=metadata)
 
 
-#: The same, of which a running agent takes another value over.
+#: Declares a setting that a reload applies without a restart.
 reloadable = partial(setting, can_reload=True)
 
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """What the agent was told, with defaults filled in and addresses settled. Times are in seconds."""
+    """The agent's effective configuration, with defaults filled in and addresses resolved. Times are in seconds."""
 
     # fmt: off
-    # Who and where
+    # Identity and role
     dev: bool = setting(False, SWITCH, "", "dev",
         "Development mode: run one in-memory server on 127.0.0.1, open to every user of this host.")
     server: bool = setting(False, SWITCH, "server", "server", "Run a server on this node.")
@@ -469,7 +469,7 @@ class Config:
         "Store tokens that are set through the HTTP API in the data directory.")
     # fmt: on
 
-    # Collected, not set
+    # Derived by the loader
     services: tuple[Definition, ...] = ()
     checks: tuple[Definition, ...] = ()
     watches: tuple[Definition, ...] = ()
@@ -478,14 +478,14 @@ class Config:
     #: With `check_tls`, what its files contain: the CAs, and the certificate followed by its key.
     check_anchors: str = field(default="", repr=False)
     check_certificate: Secret = Secret()
-    #: Of a new cluster's mesh, from `connect.ca_config.cluster_id`; "" lets the cluster's own ID decide.
+    #: The trust domain of a new cluster, from `connect.ca_config.cluster_id`; "" derives it from the cluster's ID.
     trust_domain: str = ""
     warnings: tuple[str, ...] = ()
     #: Those of the warnings that `rostra doctor` repeats.
     concerns: tuple[str, ...] = ()
-    #: Those of the concerns that are faults for `rostra doctor`, because a protection is missing.
+    #: The concerns that make `rostra doctor` fail, because a protection is missing.
     exposures: tuple[str, ...] = ()
-    #: Settings that differ from those of the running agent, which keeps its own until it is started anew.
+    #: Changed settings that take effect only after a restart.
     needs_restart: tuple[str, ...] = ()
     #: If root loaded it with `as_writer`: who else can change its files.
     writer: Writer | None = None
@@ -494,7 +494,7 @@ class Config:
 
     @property
     def node_addresses(self) -> dict[str, str]:
-        """All tagged addresses of this node. As in Consul, the advertised ones override `tagged_addresses`."""
+        """Return all tagged addresses of this node. As in Consul, the advertised ones override `tagged_addresses`."""
         lan = self.advertise_addr or self.bind_addr
         tagged = dict(self.tagged_addresses)
         for name, address, ipv4, ipv6 in (
@@ -511,7 +511,7 @@ class Config:
 
     @property
     def intentions_default_allow(self) -> bool:
-        """Whether a connection that no intention speaks of is allowed."""
+        """Return whether a connection that matches no intention is allowed."""
         if self.default_intention_policy:
             return self.default_intention_policy == "allow"
         return not (self.acl_enabled and self.acl_default_policy == "deny")

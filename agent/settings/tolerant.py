@@ -128,7 +128,7 @@ def empty_as(default: str, kind: Kind) -> Kind:
 
 
 def whole_up_to(most: int, least: int = 0) -> Kind:
-    """A number outside of `least` to `most` becomes the nearer of the two."""
+    """Make a parser that clamps an integer to the range from `least` to `most`, with a warning."""
 
     def read(value: Any) -> int:
         number: int = WHOLE.read(value)
@@ -140,7 +140,7 @@ def whole_up_to(most: int, least: int = 0) -> Kind:
 
 
 def duration_up_to(most_s: float, default_s: float, *, may_be_zero: bool = False) -> Kind:
-    """A duration that is too long becomes `most_s`, and one that is too short the default."""
+    """Make a parser that replaces too long a duration with `most_s`, and too short a one with the default."""
 
     def read(value: Any) -> float:
         if isinstance(value, str) and value.startswith("-"):

@@ -1,4 +1,4 @@
-"""Who besides root can change a configuration file.
+"""Find out which user besides root can change a configuration file, and act with that user's permissions.
 
 A configuration names files to read and programs to run. When root examines one for `rostra doctor`, it must not do more
 on the file's behalf than the file's writer could do.

@@ -1,11 +1,11 @@
-"""The table of each kind of configuration entry. Names, defaults and the first words of refusals are Consul's.
+"""The schema of each kind of configuration entry. Names, defaults and the start of error messages follow Consul.
 
-kind.py        what a kind declares
-parts.py       blocks and rules that stand in several kinds
+kind.py        the class `Kind`
+parts.py       tables and rules that several kinds share
 defaults.py    service-defaults, proxy-defaults, mesh, exported-services
 routing.py     service-router, service-splitter, service-resolver
 intentions.py  service-intentions, jwt-provider
 gateways.py    the three gateways, their routes and certificates
-traffic.py     those that Consul lacks: fault-injection, rate-limit
-telemetry.py   telemetry, and what of it counts for one proxy
+traffic.py     kinds that Consul lacks: fault-injection, rate-limit
+telemetry.py   telemetry, and the resulting policy for one proxy
 """

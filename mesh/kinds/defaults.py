@@ -1,4 +1,4 @@
-"""What holds for a service, for all proxies, and for the mesh as a whole."""
+"""The kinds service-defaults, proxy-defaults, mesh and exported-services."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The edges of the mesh: gateways that let requests in and out, their routes and their certificates."""
+"""The kinds for ingress, terminating and API gateways, and for their routes and certificates."""
 
 from __future__ import annotations
 
@@ -243,7 +243,7 @@ API_GATEWAY = Kind(
 
 
 class _Test(Table):
-    """`Match` says how `Value` is meant."""
+    """A match condition of an http-route. `Match` selects how `Value` is compared."""
 
     def __init__(self, ways: str, *more: Field) -> None:
         way = Field("Match", Text(ways, 'match type "{}" is not supported'), "Type of comparison.")
@@ -359,7 +359,7 @@ INLINE_CERTIFICATE = Kind(
     needed("Certificate", LONG_TEXT, "In PEM format, followed by its chain."),
     needed("PrivateKey", LONG_TEXT, "In PEM format."),
     since="1.15",
-    permissions=(OF_MESH[1], OF_MESH[1]),  # a reader has the key
+    permissions=(OF_MESH[1], OF_MESH[1]),  # reading the entry reveals the private key
 )
 FILE_CERTIFICATE = Kind(
     "file-system-certificate",

@@ -1,4 +1,4 @@
-"""Who may call a service, down to paths, headers and claims; and whose tokens count."""
+"""The kinds service-intentions (L4 and L7 authorization) and jwt-provider."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from rostra.mesh.kinds.kind import OF_MESH, Kind
 from rostra.mesh.kinds.parts import COUNT, LONG_TEXT, NAME, SWITCH, TEXT, exactly_one, how_many, needed
 from rostra.wire.durations import HOUR, MILLISECOND, format_duration, parse_duration
 
-#: Each source of an entry holds a copy of what the entry asks of tokens.
+#: Limited because each source stores a copy of the entry's JWT requirement.
 SOURCES_MAX = 2048
 _JWT_CHARS_MAX, _JWT_COPIES_CHARS_MAX = 2048, 256 << 10
 _NO_ACTION = "Action must be set to 'allow' or 'deny'"
@@ -23,7 +23,7 @@ _ACTION = Text("allow deny", _NO_ACTION)
 
 
 def intentions_of(entry: Json) -> list[HttpIntention]:
-    """One for each source of a service-intentions entry."""
+    """Return one intention for each source of a service-intentions entry."""
     found = []
     for source in entry["Sources"]:
         action, permissions = source.get("Action", ""), source.get("Permissions", ())
@@ -33,13 +33,13 @@ def intentions_of(entry: Json) -> list[HttpIntention]:
 
 
 def providers_of(entry: Json) -> set[str]:
-    """The jwt-providers that a service-intentions entry names."""
+    """Return the names of the jwt-providers that a service-intentions entry refers to."""
     holders = [entry, *(each for source in entry.get("Sources", ()) for each in source.get("Permissions", ()))]
     return {provider["Name"] for holder in holders for provider in holder.get("JWT", {}).get("Providers", ())}
 
 
 def drain_ms(open_connections: str) -> int:
-    """What `OpenConnections` means: 0 to close them, KEEP, or how long they may go on. Raises ValueError."""
+    """Parse `OpenConnections` into 0 (close), KEEP, or a drain time in milliseconds. Raises ValueError."""
     if open_connections in ("", "close", "keep"):
         return KEEP if open_connections == "keep" else 0
     ns = parse_duration(open_connections)
@@ -49,7 +49,7 @@ def drain_ms(open_connections: str) -> int:
 
 
 def open_connections(ms: int) -> str:
-    """The reverse of `drain_ms`; "" for the default."""
+    """Format a result of `drain_ms`, with "" for the default."""
     return "keep" if ms == KEEP else format_duration(ms * MILLISECOND) if ms else ""
 
 
@@ -160,7 +160,7 @@ INTENTIONS = Kind(
 
 
 def ranked(shown: Json) -> Json:
-    """A shown entry with the precedence of each source, the strongest first."""
+    """Add `Precedence` to each source of a rendered entry, and sort the sources by it, highest first."""
     sources = [source | {"Precedence": precedence(source["Name"], shown["Name"])} for source in shown["Sources"]]
     return shown | {"Sources": sorted(sources, key=lambda source: (-source["Precedence"], source["Name"]))}
 

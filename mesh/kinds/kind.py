@@ -1,4 +1,4 @@
-"""What a kind of configuration entry declares: its fields, who may read and write it, and which others it names."""
+"""The declaration of a configuration entry kind: its fields, ACL permissions, and the services it refers to."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from rostra.acl.authorizer import Authorizer
 from rostra.mesh.fields import Field, Json, MapOf, Rule, Table, Text, Unread
 from rostra.mesh.kinds.parts import NAME, TENANCY
 
-#: Asked with the entry's name.
+#: A permission check that receives the entry's name.
 May = Callable[[Authorizer, str], bool]
 
-#: Each is who may read, and who may write.
+#: Pairs of read and write permission checks.
 OF_SERVICE: tuple[May, May] = (lambda can, name: can.service_read(name), lambda can, name: can.service_write(name))
 OF_MESH: tuple[May, May] = (lambda can, _: can.mesh_read(), lambda can, _: can.mesh_write())
 OF_GATEWAY: tuple[May, May] = (OF_SERVICE[0], OF_MESH[1])
-#: Every proxy needs these.
+#: Readable by anyone, because every proxy needs these entries.
 PUBLIC: tuple[May, May] = (lambda can, _: True, OF_MESH[1])
 
 
@@ -27,7 +27,7 @@ def _meta(meta: Json) -> Iterator[str]:
             yield f'Meta value for key "{key[:256]}" exceeds maximum length 512'
 
 
-#: What every entry may have besides its own fields.
+#: The fields that all kinds have.
 EVERY_ENTRY = (
     Field("Meta", MapOf(Text(), count_max=64), "Notes for people and tools.", rule=_meta),
     *TENANCY,
@@ -36,9 +36,10 @@ EVERY_ENTRY = (
 
 
 class Kind:
-    """`only_name`: there is one such entry, of this name. `services(entry)`: those to which it sends traffic.
+    """One kind of configuration entry.
 
-    `has_effect`: whether any proxy of today acts on it. The answer to a write says so where none does.
+    With `only_name`, a single entry of that name can exist. `services(entry)` returns the services to which an entry
+    sends traffic. If `has_effect` is false, no proxy acts on the kind, and the response to a write says so.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Blocks and rules that stand in several kinds of entries."""
+"""Field types, tables and validation rules that several kinds of entries share."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ METHODS = "GET HEAD POST PUT PATCH DELETE CONNECT OPTIONS TRACE"
 
 
 class _Name(Text):
-    """Names get into logs, certificates and terminals."""
+    """A name. It must be printable, because names end up in logs, certificates and terminals."""
 
     def read(self, given: Any, at: Cursor) -> Any:
         name = super().read(given, at)
@@ -37,7 +37,7 @@ class _Name(Text):
 
 
 class _Default(Text):
-    """Clients send "default" where they mean nothing."""
+    """A namespace or partition. It accepts only "default", which clients send when the field is unset."""
 
     def read(self, given: Any, at: Cursor) -> Any:
         if given not in ("", "default"):
@@ -57,12 +57,12 @@ TENANCY = (
 
 
 def is_name(text: str) -> bool:
-    """Whether NAME takes it."""
+    """Return whether the type NAME accepts this text."""
     return len(text) <= NAME.chars_max and text.isprintable()
 
 
 def can_be_service(name: str) -> bool:
-    """Whether a certificate can say it."""
+    """Return whether the name can be the service in a SPIFFE ID."""
     try:
         return name != "*" and bool(ServiceIdentity("mesh.consul", "dc1", name).uri)
     except BadIdentity:
@@ -70,12 +70,12 @@ def can_be_service(name: str) -> bool:
 
 
 def needed(name: str, type: Any, help: str) -> Field:
-    """A field that has to be there."""
+    """Make a required field."""
     return Field(name, type, help, required=f"{name} is required")
 
 
 def how_many(value: Json, names: str) -> int:
-    """Of these fields, with spaces between, so many are set."""
+    """Count how many of the space-separated fields are set."""
     return sum(name in value for name in names.split())
 
 
@@ -85,7 +85,7 @@ def exactly_one(names: str, message: str = "") -> Rule:
 
 
 def _alone(name: str) -> Field:
-    """Ignored, a rule about another cluster's service would count for the one of that name here."""
+    """Make a peering field that is refused. If it were ignored, a rule for a remote service would apply locally."""
     return Field(
         name, NAME, "Refused: there is no peering.", rule=lambda _: [f"{name} is set, but there is no peering"]
     )
@@ -119,7 +119,7 @@ _TOKEN = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
 
 
 def one_line(text: str) -> Iterator[str]:
-    """For what stands in the head of a request."""
+    """Reject control characters in text that goes into an HTTP request line or header."""
     if re.search(r"[\x00-\x08\x0a-\x1f\x7f]", text):
         yield f"{text[:64]!r} has a control character"
 
@@ -143,9 +143,9 @@ def _changeable(headers: Json | tuple[str, ...]) -> Iterator[str]:
 
 
 def tries_fit(retries: Json, timeouts: Json) -> Iterator[str]:
-    """A try that may take as long as its request leaves no time for the next."""
+    """Require PerTryTimeout to be shorter than RequestTimeout, so that there is time for a retry."""
     each, whole = retries.get("PerTryTimeout", 0), timeouts.get("RequestTimeout", 0)
-    if each and not whole:  # else that of a resolver would count, which may change
+    if each and not whole:  # otherwise a resolver's timeout would apply, which can change later
         yield "PerTryTimeout requires a RequestTimeout, which limits all attempts together"
     if 0 < whole <= each:
         tries = retries.get("NumRetries", 1) + 1
@@ -204,7 +204,7 @@ METHOD_LIST = Field(
     "HTTP methods to match. Default: all.",
     rule=lambda methods: (f'Methods contains "{method}" more than once' for method in repeated(methods)),
 )
-#: Envoy takes 1,024 bytes.
+#: Envoy accepts at most 1,024 bytes.
 NAMED = Field("Name", Text(chars_max=256), "Name to look for.", rule=one_line, required="missing required Name field")
 _PRESENT = Field("Present", SWITCH, "Matches if it is present, with any value.")
 _EXACT = Field("Exact", TEXT, "The exact value.")
@@ -335,7 +335,7 @@ INSTANCE_LEVEL = Field("InstanceLevel", Table(*RATE, title="Rate"), "Limit for a
 
 # -- TLS --------------------------------------------------------------------------------------------------------------
 
-#: By their names at IANA, those of BoringSSL.
+#: Cipher suite names: IANA to BoringSSL.
 CIPHERS = {
     f"TLS_{exchange}_WITH_{cipher}": prefix + short
     for exchange, prefix in (("ECDHE_ECDSA", "ECDHE-ECDSA-"), ("ECDHE_RSA", "ECDHE-RSA-"), ("RSA", ""))
@@ -352,7 +352,7 @@ _TLS_VERSION = Text("TLS_AUTO TLSv1_0 TLSv1_1 TLSv1_2 TLSv1_3")
 
 
 def tls_block(*more: Field, prefix: str = "TLS", title: str = "") -> Table:
-    """Versions and ciphers; the names of the versions begin with `prefix`."""
+    """Make a table of TLS versions and cipher suites. The version fields start with `prefix`."""
 
     def rule(tls: Json) -> Iterator[str]:
         low, high = (tls.get(prefix + end, "TLS_AUTO") for end in ("MinVersion", "MaxVersion"))

@@ -1,4 +1,4 @@
-"""The three steps of a discovery chain: a router chooses by request, a splitter by chance, a resolver the instances."""
+"""The kinds that make up a discovery chain: service-router, service-splitter and service-resolver."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def _services(destinations: Iterable[Json]) -> list[str]:
 
 
 def http_match(route: Json) -> Json:
-    """What a request has to be like for this route; {} where all are."""
+    """Return the route's HTTP match conditions, or {} if it matches all requests."""
     match: Json = route.get("Match", {}).get("HTTP", {})
     return match
 
@@ -63,7 +63,8 @@ _DESTINATION = Table(
 class _Route(Table):
     def show(self, value: Json) -> Json:
         shown: Json = super().show(value)
-        if "Methods" in http_match(value) and "Destination" in value:  # only then does Consul 1.8 say it
+        # Consul 1.8 shows the namespace only in this case
+        if "Methods" in http_match(value) and "Destination" in value:
             shown["Destination"]["Namespace"] = "default"
         return shown
 
@@ -97,7 +98,7 @@ def _splitter(entry: Json) -> Iterator[str]:
 
 
 def subsets_named(entry: Json) -> list[tuple[str, str]]:
-    """Each service and subset that a router or a splitter names, once. Other kinds have none."""
+    """Return the distinct (service, subset) pairs that a router or splitter refers to. Other kinds have none."""
     legs = (*_routed_to(entry), *entry.get("Splits", ()))
     return sorted({(to.get("Service", entry["Name"]), to["ServiceSubset"]) for to in legs if "ServiceSubset" in to})
 
@@ -183,7 +184,7 @@ def _resolver(entry: Json) -> Iterator[str]:
 
 
 def datacenters_of(resolver: Json) -> set[str]:
-    """Those that its redirect and its failovers name."""
+    """Return the datacenters that a resolver's redirect and failovers refer to."""
     return {
         name for to in _resolved_to(resolver) for name in (to.get("Datacenter"), *to.get("Datacenters", ())) if name
     }
@@ -225,13 +226,13 @@ def _balancer(balancer: Json) -> Iterator[str]:
 
 
 def ring_sizes(balancer: Json) -> tuple[int, int]:
-    """The least and the most places of a `ring_hash`."""
+    """Return the minimum and maximum ring size of a `ring_hash` load balancer."""
     ring = balancer.get("RingHashConfig", {})
     low = ring.get("MinimumRingSize", min(1024, ring.get("MaximumRingSize", 1024)))
     return low, ring.get("MaximumRingSize", max(low, 8192))
 
 
-#: Each caller's Envoy builds the ring anew when an instance comes or goes.
+#: Limited because each caller's Envoy rebuilds the ring whenever the instances change.
 _RING_MAX = 1 << 18
 HASHING = ("ring_hash", "maglev")
 _COOKIE = Table(

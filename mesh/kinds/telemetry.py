@@ -1,6 +1,6 @@
-"""The kind telemetry: where spans, metrics and logs go, and how many.
+"""The kind telemetry: destinations and sampling of traces, metrics and logs.
 
-Only the entry `global` says where to and in which form. The owner of a service says how much of its own traffic.
+Only the entry `global` sets destinations and formats. A service's entry sets the sampling of its own traffic.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ _OF_SERVICE = {
 
 
 class Policy(NamedTuple):
-    """What counts for one proxy, with defaults. Each part is empty where it is off."""
+    """The effective telemetry settings of one proxy, with defaults. A disabled part is empty."""
 
     tracing: Json = {}
     logs: Json = {}
 
 
 def policy_of(service: str, find: Callable[[tuple[str, str]], Json]) -> Policy:
-    """`find` gives {} for an entry that is not there. That of the service is asked for only where it can count."""
+    """Return a service's policy. `find` returns {} for a missing entry, and is called only for entries that matter."""
     general, defaults = find(OF_ALL), find(("proxy-defaults", "global"))
     logs, backend = general.get("AccessLogs", defaults.get("AccessLogs")), general.get("Backend")
     own = find(("telemetry", service)) if backend or logs is not None else {}

@@ -1,4 +1,4 @@
-"""Kinds that Consul lacks: faults on purpose, and rates for each caller."""
+"""The kinds fault-injection and rate-limit, which Consul lacks."""
 
 from __future__ import annotations
 
