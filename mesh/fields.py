@@ -25,19 +25,19 @@ from rostra.wire.pattern import whole_pattern
 T = TypeVar("T")
 Json = dict[str, Any]
 Path = tuple[str | int, ...]
-#: Gives a sentence for each thing that is wrong with a decoded value.
+#: A validation rule, which yields a message for each error in a decoded value.
 Rule = Callable[[Any], Iterable[str]]
 
-#: Nobody reads more, and the nearest name of each takes time.
+#: Further errors are dropped: nobody reads them, and each name suggestion takes time.
 ERRORS_MAX = 50
 _COMPARED_MAX = 1000
-#: In one entry.
+#: Maximum regular expressions in one entry.
 PATTERNS_MAX = 256
 _OPAQUE_DEPTH_MAX = 8
 
 
 class FieldError(NamedTuple):
-    """`is_decoding`: a name or a type is wrong. Else the value was understood, and breaks a rule."""
+    """One error in the input. `is_decoding` is true for a wrong name or type, and false for a violated rule."""
 
     message: str
     path: Path = ()
@@ -132,7 +132,9 @@ class Decoder:
         return decoded if isinstance(collection, MapOf) else tuple(decoded.values())
 
     def compile_patterns(self) -> Iterator[None]:
-        """Notes those that RE2 refuses, in steps: one can take milliseconds, so decoding itself compiles none."""
+        """Compile the collected regular expressions and report invalid ones. Yields before each, because one can take
+        milliseconds.
+        """
         for text, at in self.patterns.items():
             yield
             try:
@@ -142,7 +144,7 @@ class Decoder:
 
 
 class Cursor(NamedTuple):
-    """Where a value stands. `prefix` is how Consul's messages name that place, such as `Route[0] `."""
+    """The position of a value during decoding. `prefix` starts messages about it, such as Consul's `Route[0] `."""
 
     decoder: Decoder
     path: Path = ()
@@ -171,12 +173,12 @@ def dotted(path: Path, chars_max: int | None = 128) -> str:
 
 
 def folded(name: str) -> str:
-    """What all spellings of a field's name have in common."""
+    """Normalize a field name by dropping case and underscores."""
     return name.replace("_", "").lower()
 
 
 def is_ignorable(name: str, value: Any) -> bool:
-    """Whether an unknown field may be ignored: it names the only partition, or its value is empty.
+    """Return whether an unknown field may be ignored: it is empty, or it names the default partition.
 
     Empty values are null, 0, "", false, and lists and objects that hold only such values.
     """
@@ -192,7 +194,7 @@ def is_ignorable(name: str, value: Any) -> bool:
 
 
 def did_you_mean(word: str, known: Iterable[str]) -> str:
-    """`; did you mean "x"?` where something known is close, else nothing."""
+    """Return `; did you mean "x"?` for the closest known name, or "" if none is close."""
     spelled = {folded(name): name for name in known}
     close = difflib.get_close_matches(folded(word[:64]), spelled, n=1)
     return f'; did you mean "{spelled[close[0]]}"?' if close else ""
@@ -202,17 +204,17 @@ def did_you_mean(word: str, known: Iterable[str]) -> str:
 
 
 class Type:
-    """What a field holds."""
+    """The type of a field, which decodes and renders its values."""
 
     #: Shown for an absent field that Consul always shows.
     empty: ClassVar[object] = None
 
     def read(self, raw: Any, at: Cursor) -> Any:
-        """The decoded value; None where it is of another type. Faults are noted at `at`."""
+        """Return the decoded value, or None if `raw` has the wrong type. Errors are reported through `at`."""
         raise NotImplementedError
 
     def show(self, value: Any) -> Any:
-        """A decoded value as the API has it."""
+        """Render a decoded value for the API."""
         return value
 
     def schema(self) -> Json:
@@ -221,7 +223,7 @@ class Type:
 
 @dataclass(frozen=True)
 class Text(Type):
-    """`words`: the only values, with spaces between. `message`: Consul's sentence for another one, with `{}` for it."""
+    """A string. `words` lists the allowed values, separated by spaces, and `message` is Consul's error for others."""
 
     words: str = ""
     message: str = '"{}" is not supported'
@@ -245,7 +247,7 @@ class Text(Type):
 
 
 class Pattern(Text):
-    """A regular expression in RE2's syntax, which has to fit the whole of a text."""
+    """A regular expression in RE2 syntax that must match a whole string."""
 
     def read(self, raw: Any, at: Cursor) -> Any:
         text, seen = super().read(raw, at), at.decoder.patterns
@@ -261,7 +263,7 @@ class Pattern(Text):
 
 @dataclass(frozen=True)
 class Number(Type):
-    """`digits`: so many decimals are kept. `message`: Consul's sentence for one that is out of bounds."""
+    """A number in a range, rounded to `digits` decimals. `message` is Consul's error for one out of range."""
 
     low: int = 0
     high: int = 2**32 - 1
@@ -299,7 +301,7 @@ class Switch(Type):
 
 @dataclass(frozen=True)
 class Duration(Type):
-    """`negative`: the sentence for a negative one, "" where that is lawful. Consul shows some `as_number`."""
+    """A duration. `negative` is the error for a negative one; "" allows it. `as_number` renders nanoseconds."""
 
     negative: str = "{} must not be negative"
     as_number: bool = False
@@ -323,7 +325,7 @@ class Duration(Type):
 
 
 class Opaque(Type):
-    """An object whose keys are its reader's business."""
+    """A JSON object with arbitrary keys and values."""
 
     def read(self, raw: Any, at: Cursor) -> Any:
         pairs = _pairs(raw)
@@ -339,7 +341,7 @@ class Opaque(Type):
 
 
 class Unread(Type):
-    """What servers add to an entry, so that one that was read can be written again."""
+    """A field that servers add to responses. It is ignored, so that an entry that was read can be written back."""
 
     def read(self, raw: Any, at: Cursor) -> Any:
         return ""
@@ -385,23 +387,23 @@ class MapOf(Collection):
 
 @dataclass(frozen=True)
 class Field:
-    """One line of a table."""
+    """One field of a table."""
 
     name: str
     type: Type
     help: str = ""
-    #: The version of Consul that brought it, or "Rostra"; "" where it is as old as what it stands in.
+    #: The Consul version that added the field, or "Rostra"; "" if it is as old as its table.
     since: str = ""
-    #: What holds where it is not set, as the API would show it.
+    #: The effective value if the field is not set, in the API's format.
     default: Any = None
     rule: Rule | None = None
-    #: The sentence for its absence, where it has to be there.
+    #: The error message if the field is missing; "" if it is optional.
     required: str = ""
-    #: Consul shows it even where it is not set; its default is shown then.
+    #: Render the field, with its default, even if it is not set, as Consul does.
     always: bool = False
-    #: Zero is another thing than not set.
+    #: Zero or false differs from not set.
     keeps_zero: bool = False
-    #: A former name.
+    #: A previous name that is still accepted.
     alias: str = ""
     #: The name in the HTTP API, for fields whose `name` is in snake_case.
     api: str = ""
@@ -472,7 +474,7 @@ class Table(Type):
                 shown[field.name] = field.type.show({})
             elif field.always:
                 shown[field.name] = field.type.empty if field.default is None else field.default
-        # A newer server may know more fields. Left out, they would be lost by whoever reads, changes and writes.
+        # Keep fields that only a newer server knows, or a read-modify-write would lose them.
         return shown | {name: more for name, more in value.items() if name not in shown}
 
     def schema(self) -> Json:
@@ -484,7 +486,7 @@ class Table(Type):
 
 
 def repeated(things: Iterable[T]) -> Iterator[T]:
-    """Each one that was there before."""
+    """Yield each item that equals an earlier one."""
     seen = set()
     for thing in things:
         if thing in seen:
@@ -507,7 +509,7 @@ def _field_schema(field: Field) -> Json:
 
 
 def _pairs(raw: Any) -> list[tuple[str, Any]] | None:
-    """The members of an object. HCL makes a list of a block that is written more than once."""
+    """Return an object's keys and values, or None if it is no object. HCL turns a repeated block into a list."""
     blocks = raw if type(raw) in (list, tuple) else (raw,)
     if not all(type(block) is dict and all(type(name) is str for name in block) for block in blocks):
         return None
@@ -519,7 +521,7 @@ def _is_number(value: Any) -> bool:
 
 
 def _plain(value: Any, levels: int) -> Any:
-    """Raises ValueError for what JSON cannot say."""
+    """Return a canonical copy of a JSON value. Raises ValueError if it is not JSON, or is nested too deeply."""
     if value is None or type(value) in (str, bool) or _is_number(value):
         return value
     if levels and type(value) in (list, tuple):

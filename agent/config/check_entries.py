@@ -29,7 +29,7 @@ _OF_KEY = {"RSA": "ne", "EC": "xy", "OKP": "x", "oct": "k"}
 
 
 def read_entry(given: Any, ignored: list[Path] | None = None) -> Decoded:
-    """As `mesh.entries.decode`, with these faults, too. For `ignored`, see `Decoder`."""
+    """Decode an entry like `mesh.entries.decode`, and also run the slow validations. For `ignored`, see `Decoder`."""
     decoder = Decoder(ignored)
     decoded = decode(given, decoder)
     for _ in _judge(decoded.entry, decoder):

@@ -1,9 +1,9 @@
-"""What a service and its checks may say, and how files and bodies of requests say it.
+"""Service, check and watch definitions, and the decoding of request bodies. The schema system is `mesh/fields.py`.
 
-schema.py       each field once, with its help
-values.py       kinds of values: how each is read
-fields.py       an object by its table
-definition.py   a definition → rows of the catalog and specs of checks
-proxy_limits.py the limits of a proxy's snapshot that a definition can exceed
-watch.py        what can be watched, and the question that it makes
+schema.py        the tables of fields; `types.py` has their scalar types
+values.py        value parsers, shared with the agent's settings
+fields.py        decodes a request body or definition by its table
+definition.py    turns a definition into catalog rows and check specs; `location.py` validates its ports
+proxy_limits.py  the limits of a proxy's snapshot that a definition can exceed
+watch.py         the watch types and their API requests
 """

@@ -1,9 +1,8 @@
-"""Service and check definitions, as Consul's JSON or HCL spells them, turned into rows and check specs.
+"""Turn service and check definitions, in Consul's JSON or HCL spelling, into catalog rows and check specs.
 
-Called by `agent/registration/local.py` for definitions from HTTP and from configuration files. Pure: it knows no clock,
-no sockets and no registered services, so a sidecar without a port keeps port 0 until `local.py` picks one. Maps whose
-keys belong to the user (meta, header, tagged addresses, proxy config) are taken as they are. Error texts are Consul's
-where it has one. Which fields there are is `schema.py`'s, and how they are read `fields.py`'s.
+Pure: it knows no clock, sockets or registered services, so a sidecar without a port keeps port 0 until
+`agent/registration/local.py` assigns one. The keys of user maps (meta, header, tagged addresses, proxy config) are kept
+as written. Error texts are Consul's if it has one. `schema.py` lists the fields.
 """
 
 from __future__ import annotations
@@ -32,9 +31,9 @@ INTERVAL_MIN_S = 1.0
 DEREGISTER_AFTER_MIN_S = 60.0
 SIDECAR_SUFFIX = "-sidecar-proxy"
 
-_SAME = tuple(f.name for f in fields(CheckSpec) if f.name in CHECK.by_name)  # in a definition and in a spec
+_SAME = tuple(f.name for f in fields(CheckSpec) if f.name in CHECK.by_name)  # same name in a definition and a spec
 _DURATIONS = tuple(f.name for f in CHECK.by_name.values() if f.type is types.DURATION)
-#: A duration of a definition -> the seconds of a spec.
+#: Maps a definition's duration fields to the spec's fields in seconds.
 _SECONDS = {name: f"{name}_s" for name in _DURATIONS if f"{name}_s" in CheckSpec.__slots__}
 _COUNTS = ("success_before_passing", "failures_before_critical", "failures_before_warning")
 _META_PAIRS_MAX = 64
@@ -44,18 +43,18 @@ _META_KEY = re.compile(r"[A-Za-z0-9_-]+")
 
 
 class ScriptsDisabled(Denied):
-    """This agent runs no scripts, or none that came over HTTP."""
+    """Script checks are disabled on this agent, entirely or for registrations over HTTP."""
 
 
 @dataclass(frozen=True, slots=True)
 class Scripts:
-    """Whose script checks are run."""
+    """The sources from which script checks are allowed."""
 
     remote: bool = False  # enable_script_checks: registered over HTTP
     local: bool = False  # enable_local_script_checks: from configuration files
 
     def allow(self, spec: CheckSpec, from_file: bool) -> None:
-        """Raises ScriptsDisabled."""
+        """Raise ScriptsDisabled if the check runs a program and its source is not allowed to."""
         if not kinds.of(spec).runs_programs or (self.local if from_file else self.remote):
             return
         if from_file and self.remote:
@@ -78,18 +77,17 @@ class ServiceDefinition:
     checks: tuple[CheckSpec, ...]
     token: str = ""
     sidecar: ServiceDefinition | None = None
-    default_sidecar_checks: bool = False  # only on a sidecar: none were given, the agent's own apply
+    default_sidecar_checks: bool = False  # a sidecar that defines no checks, and gets the default ones
 
 
 def parse_service(raw: Any, *, node: str) -> ServiceDefinition:
-    """The service that `raw` defines for `node`. Raises DecodeError or BadRequest."""
+    """Parse and validate a service definition for `node`. Raises DecodeError or BadRequest."""
     return _service(read(SERVICE, raw), node)
 
 
 def parse_check(raw: Any, *, from_file: bool = False) -> CheckSpec:
-    """A check registered on its own, for the node or (with ServiceID) for a service. In a file an id is name enough.
-
-    Raises as above.
+    """Parse and validate a standalone check. In a file, an ID can replace the name. Raises DecodeError or
+    BadRequest.
     """
     given = read(CHECK, raw)
     given["id"] = given["id"] or given["check_id"] or given["name"]
@@ -99,7 +97,7 @@ def parse_check(raw: Any, *, from_file: bool = False) -> CheckSpec:
 
 
 def expand_sidecar_checks(sidecar: ServiceDefinition, *, listener: str, parent_id: str) -> ServiceDefinition:
-    """The sidecar with the two checks that it gets when none were given: its listener, and its service's health."""
+    """Return the sidecar with its two default checks: a TCP check of its listener, and an alias of its service."""
     sidecar_id = sidecar.row.id
     checks = (
         CheckSpec(
@@ -122,7 +120,7 @@ def expand_sidecar_checks(sidecar: ServiceDefinition, *, listener: str, parent_i
 
 
 def with_ip_addresses(row: ServiceRow) -> ServiceRow:
-    """The service with its own address among the tagged ones, where that is an IP address and they lack it."""
+    """Return the service with default `lan_ipvN` and `wan_ipvN` tagged addresses, if its address is an IP address."""
     try:
         version = ipaddress.ip_address(row.address).version
     except ValueError:
@@ -133,13 +131,13 @@ def with_ip_addresses(row: ServiceRow) -> ServiceRow:
 
 
 def listener_address(proxy: ServiceRow, bind_address: str) -> str:
-    """Where the public listener of a proxy binds: its config says so, else its own address, else the agent's."""
+    """Return the bind address of a proxy's public listener: from its config, its own address, or else the agent's."""
     config = (proxy.proxy or {}).get("config") or {}
     return str(config.get("bind_address") or proxy.address or bind_address)
 
 
 def _service(given: dict[str, Any], node: str, *, parent: ServiceRow | None = None) -> ServiceDefinition:
-    """`parent`: the service whose sidecar this is."""
+    """Validate a decoded service definition. For a sidecar, `parent` is its service."""
     if parent is not None:
         _complete_sidecar(given, parent)
     name = given["name"] or given["service"]
@@ -189,7 +187,7 @@ def _service(given: dict[str, Any], node: str, *, parent: ServiceRow | None = No
 
 
 def _complete_sidecar(given: dict[str, Any], parent: ServiceRow) -> None:
-    """Name, tags and meta come from the parent unless given; ID, kind and destination are the agent's to choose."""
+    """Fill in a sidecar's defaults from its parent service. The agent always chooses the ID."""
     if given["id"]:
         raise _errors("A SidecarService cannot specify an ID as this is managed by the agent")
     if given["connect"] and given["connect"]["sidecar_service"] is not None:
@@ -219,7 +217,7 @@ def _complete_sidecar(given: dict[str, Any], parent: ServiceRow) -> None:
 def _service_checks(given: dict[str, Any], service_id: str, service_name: str) -> Iterator[CheckSpec]:
     single, several = given["check"], given["checks"] or []
     says_anything = single and (
-        any(value for name, value in single.items() if name != "h2ping_use_tls")  # on where nobody names it
+        any(value for name, value in single.items() if name != "h2ping_use_tls")  # true by default
         or any(single[name] is not None for name in _DURATIONS)
     )
     checks = [single, *several] if says_anything else several
@@ -274,8 +272,7 @@ def _check_weights(passing: int, warning: int) -> None:
 
 
 def meta_problem(meta: Mapping[str, str], *, has_consuls: bool = False) -> str:
-    """What is wrong with the metadata of a node or service; "" where nothing is. `has_consuls`: it may have keys that
-    Consul has set."""
+    """Return the first error in node or service metadata, or "". `has_consuls` allows the reserved prefix `consul-`."""
     if len(meta) > _META_PAIRS_MAX:
         return f"Node metadata cannot contain more than {_META_PAIRS_MAX} key/value pairs"
     for key, value in meta.items():

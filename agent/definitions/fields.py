@@ -120,18 +120,18 @@ def drop_empty_unknown(table: Table, raw: Any, *, is_json: bool = True) -> list[
 
 
 def quoted(name: str) -> str:
-    """A name that a client chose, as printable ASCII in quotes."""
+    """Quote a client-supplied name for a message, truncated and as printable ASCII."""
     return json.dumps(name[:_NAME_CHARS_MAX])
 
 
 def listed(problems: Sequence[str]) -> str:
-    """Several problems in the shape that Consul's clients show."""
+    """Format several problems like Consul's multi-error messages."""
     head = "1 error occurred:" if len(problems) == 1 else f"{len(problems)} errors occurred:"
     return "\n".join([head, *(f"\t* {problem}" for problem in problems)]) + "\n\n"
 
 
 def stored(given: Json, table: Table) -> Json:
-    """What is set of an object that was read, as rows keep it."""
+    """Return the non-empty fields of a decoded object, in the form that rows store."""
     kept: Json = {}
     for name, value in given.items():
         form = table.by_name[name].type
@@ -147,7 +147,7 @@ def stored(given: Json, table: Table) -> Json:
 
 
 def frozen(value: Any) -> Any:
-    """`value` with its lists as tuples, which is what comes back from the wire; so local and catalog rows compare."""
+    """Convert lists to tuples recursively, as the wire codec does, so that local rows compare equal to catalog rows."""
     if isinstance(value, Mapping):
         return {str(k): frozen(v) for k, v in value.items()}
     if isinstance(value, list | tuple):

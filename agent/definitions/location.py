@@ -48,7 +48,7 @@ def locality_of(given: Mapping[str, str] | None) -> dict[str, str]:
 
 
 def socket_path_problem(path: str) -> str:
-    """Why no Unix socket can have this path; "" if one can."""
+    """Return why `path` is not a valid Unix socket path, or ""."""
     if not path.isprintable():
         return "must not contain unprintable characters"
     if (size := len(os.fsencode(path))) > SOCKET_PATH_BYTES_MAX:

@@ -23,7 +23,7 @@ from rostra.wire.errors import BadRequest
 _IN_IDENTITY = Text(PART_CHARS_MAX, is_name=True)
 _PORT_NAME = Text(PORT_NAME_CHARS_MAX, is_name=True)
 _PORT = Whole(0, 65535)
-#: As long as the trust domain of every cluster.
+#: A placeholder with the length of every cluster's trust domain.
 _TRUST_DOMAIN = "00000000-0000-0000-0000-000000000000.consul"
 
 
@@ -103,7 +103,7 @@ def _problems(row: ServiceRow, bind_address: str) -> Iterator[str]:
 
 
 def _check_own_name(field: str, name: str | None) -> Iterator[str]:
-    """A proxy needs a certificate, whose SPIFFE ID has this name as a path segment."""
+    """Yield the reasons why the name cannot be a path segment in the SPIFFE ID of the proxy's certificate."""
     yield from _check(field, _IN_IDENTITY, name)
     if not name:
         return
@@ -118,7 +118,7 @@ def _check_own_name(field: str, name: str | None) -> Iterator[str]:
 
 
 def _check(field: str, kind: Kind, value: Any) -> Iterator[str]:
-    """An empty value stands for a default, which is within the limits."""
+    """Yield an error if the value exceeds the snapshot's limit. An empty value means a default, and always passes."""
     try:
         if value:
             kind.check(value)

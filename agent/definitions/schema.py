@@ -23,7 +23,7 @@ _ACRONYMS = {
 
 
 def api_name(name: str) -> str:
-    """`check_id` as the API writes it: `CheckID`."""
+    """Convert a snake_case name to the API's spelling, such as `check_id` to `CheckID`."""
     return "".join(_ACRONYMS.get(word, word[:1].upper() + word[1:]) for word in name.split("_"))
 
 
@@ -154,7 +154,7 @@ PROXY = Table(
 LOCALITY = Table(fields(types.TEXT, "region zone"))
 _COMMON = (
     *fields(types.TEXT, id="unique ID on the node; default: `name`", name="service name; required"),
-    *fields(types.TEXT, "service", in_files=False),  # as the catalog calls a name
+    *fields(types.TEXT, "service", in_files=False),  # the catalog's alias of `name`
     *fields(
         types.TEXT,
         kind="`connect-proxy`, `api-gateway`, `ingress-gateway` or `terminating-gateway`",
@@ -190,7 +190,8 @@ def _with_connect(sidecar: Table) -> Table:
     )
 
 
-SERVICE = _with_connect(_with_connect(Table(_COMMON)))  # a sidecar of a sidecar is refused, but in Consul's words
+# a nested sidecar is decoded, then refused with Consul's message
+SERVICE = _with_connect(_with_connect(Table(_COMMON)))
 HTTP_HANDLER = Table(
     fields(types.TEXT, path="URL to which the data is sent; required", method="HTTP method; default `POST`"),
     fields(types.HEADER, header="request headers: a list of values for each name"),
@@ -222,7 +223,7 @@ WATCH = Table(
     ),
     fields(HTTP_HANDLER, http_handler_config="settings of a handler of type `http`; see below"),
 )
-#: What docs/reference/configuration.md explains.
+#: The tables that docs/reference/configuration.md documents.
 EXPLAINED = {
     "service": SERVICE,
     "check": CHECK,

@@ -62,7 +62,7 @@ def _whole(value: object) -> int:
 
 
 def _nanoseconds(value: object) -> int:
-    """Of a Go duration, or a number of them."""
+    """Convert a Go duration string, or a number of nanoseconds, to nanoseconds."""
     if isinstance(value, str):
         return parse_duration(value)
     if isinstance(value, bool) or not isinstance(value, int | float) or not -(2**63) <= value < 2**63:
@@ -71,7 +71,7 @@ def _nanoseconds(value: object) -> int:
 
 
 def _duration(value: object) -> int | None:
-    """0s is given, and 0 and "" are not."""
+    """Convert a duration to nanoseconds. 0 and "" mean not set (None), but "0s" is a value."""
     return None if value == "" else _nanoseconds(value) if isinstance(value, str) else _nanoseconds(value) or None
 
 
@@ -98,14 +98,14 @@ def _header(value: object) -> dict[str, tuple[str, ...]]:
 
 
 def _namespace(value: object) -> str:
-    """There is one, which an empty name and its own stand for."""
+    """Accept only the default namespace."""
     if values.TEXT.read(value) not in ("", "default"):
         raise ValueError('json: unknown field "', f'" - {ENTERPRISE}')
     return ""
 
 
 def _is_deeper(value: object, levels: int) -> bool:
-    """Whether maps and lists in `value` are nested deeper: recursion could not follow them."""
+    """Return whether maps and lists in `value` are nested more than `levels` deep, without recursing."""
     level = [value]
     while level and levels >= 0:
         holders = [v for v in level if isinstance(v, Mapping | list | tuple)]

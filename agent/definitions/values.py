@@ -17,7 +17,7 @@ from rostra.wire.durations import SECOND, parse_duration
 
 
 class Secret:
-    """A value that prints as *** wherever it ends up; `reveal()` is the only way to it."""
+    """A secret string that always prints as ***. Only `reveal()` returns the value."""
 
     __slots__ = ("_value",)
 
@@ -64,7 +64,7 @@ def _seconds(text: str) -> float:
 
 
 class Kind(NamedTuple):
-    """How a value is read from a file (`read`) and from a flag (`parse`), and how two of them combine."""
+    """A value parser: `read` takes a value from a file, `parse` the text of a flag, and `combine` merges two values."""
 
     expects: str
     read: Callable[[object], Any]
@@ -83,14 +83,14 @@ def _only(*types: type) -> Callable[[object], Any]:
 
 
 def _integer(value: object) -> int:
-    # 80.0 and 1e2 come from programs that know floats only.
+    # Programs that have only floats write 80.0 or 1e2.
     if type(value) is int or (type(value) is float and value.is_integer()):
         return int(value)
     raise TypeError
 
 
 def _number(value: Any) -> float:
-    if not abs(_only(int, float)(value)) <= 1e18:  # nor what is no number
+    if not abs(_only(int, float)(value)) <= 1e18:  # also rejects NaN
         raise ValueError("is too large")
     return float(value)
 
@@ -159,7 +159,7 @@ def _address(value: object) -> str:
 
 
 def _addresses(value: object) -> tuple[str, ...]:
-    """Consul's space-separated list of addresses to listen on; a unix socket is written unix:///path."""
+    """Parse Consul's space-separated list of listen addresses. A Unix socket is written unix:///path."""
     text = str(_only(str)(value))
     found = tuple(a[1:-1] if a.startswith("[") and a.endswith("]") else a for a in text.split())
     for address in found:
@@ -169,7 +169,7 @@ def _addresses(value: object) -> tuple[str, ...]:
 
 
 def _secret_key(value: object) -> Secret:
-    """The cluster secret, or the new and the old one with a comma between; nothing of it may appear in the message."""
+    """Parse the cluster secret, or NEW,OLD during a rotation. Error messages must not contain any part of it."""
     text = str(_only(str)(value))
     secrets = text.split(",") if text else []
     if len(secrets) > 2:
@@ -203,7 +203,7 @@ def one_of(*choices: str) -> Kind:
 
 
 def shaped(kind: Kind, pattern: str, example: str) -> Kind:
-    """A text, or each text of a list, must match."""
+    """Make a parser that requires a string, or each string of a list, to match a regular expression."""
 
     def read(value: object) -> Any:
         found = kind.read(value)
@@ -263,7 +263,7 @@ ADDRESS = Kind("a string", _address, _address)
 ADDRESSES = Kind("a string of addresses with spaces between them", _addresses, _addresses)
 TOKEN = Kind("a string", lambda value: Secret(_only(str)(value)), Secret)
 SECRET_KEY = Kind("a string", _secret_key, _secret_key)
-#: As a list in JSON.
+#: Blocks that may contain secrets, kept as a JSON list.
 SECRET_BLOCKS = Kind("a block or a list of blocks", _secret_blocks, _secret_blocks, _more_blocks)
 TEXTS = Kind("a list of strings", _texts, lambda text: (text,), _append)
 TEXT_MAP = Kind("a map of strings", _text_map, _meta_pair, update)

@@ -1,6 +1,7 @@
-"""What can be watched: each type with its parameters, and the question that it makes of the agent's API.
+"""The watch types, their parameters, and the API request that each one makes.
 
-The flags of `rostra watch` and a file's `watches` are the same object (`WATCH` in schema.py); errors are Consul's.
+The flags of `rostra watch` and a file's `watches` describe the same object (`WATCH` in schema.py). Error texts are
+Consul's.
 """
 
 from __future__ import annotations
@@ -10,10 +11,7 @@ from typing import Any, NamedTuple
 
 
 class Watch(NamedTuple):
-    """A question for `/v1/` and its parts. `datacenter`, `token` and `is_stale` are of every request.
-
-    `title` says which one it is: `key a/b`.
-    """
+    """The blocking query of one watch. `parts` is its path below `/v1/`, and `title` a label such as `key a/b`."""
 
     type: str
     title: str
@@ -24,7 +22,7 @@ class Watch(NamedTuple):
     is_stale: bool
 
     def shown(self, answer: Any) -> Any:
-        """What a handler gets for the answer's JSON; None stands for 404, where there is no such key."""
+        """Convert a response's JSON to the handler's input. None stands for a missing key (404)."""
         if self.parts[0] != "kv" or not answer:
             return answer
         rows = [{**row, "Session": row.get("Session", "")} for row in answer]
@@ -53,7 +51,7 @@ _OF_ALL = {"type", "datacenter", "token", "stale", "handler_type", "handler", "a
 
 
 def read_watch(given: Mapping[str, Any]) -> Watch:
-    """The watch that these parameters ask for. Raises ValueError."""
+    """Validate a watch's parameters and return its query. Raises ValueError."""
     name = given.get("type") or ""
     if not name:
         raise ValueError("Watch type must be specified")
@@ -93,7 +91,7 @@ def _listed(needs: str, takes: tuple[str, ...]) -> str:
 
 
 def handler_problem(given: Mapping[str, Any]) -> str:
-    """Why a watch of a file has no handler that could run; "" where it has."""
+    """Return the error in the handler settings of a watch from a file, or ""."""
     kind, http = given.get("handler_type") or "script", given.get("http_handler_config")
     programs = [name for name in ("args", "handler") if given.get(name)]
     if kind not in ("script", "http"):

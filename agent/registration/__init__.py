@@ -1,10 +1,10 @@
-"""This node's services and checks, and their synchronisation with the catalog.
+"""This node's services and checks, and their synchronization with the catalog.
 
-local.py           registers services and checks, and runs the checks; `inventory.py` indexes them
-local_files.py     stores them; `wal.py` makes many changes durable at once
-anti_entropy.py    finds and removes differences from the catalog
+local.py           the registry; `inventory.py` indexes it, and `changes.py` notifies listeners
+check_runner.py    runs the checks and applies their results
+store.py           persists registrations, in the files of `local_files.py` and `wal.py`
+anti_entropy.py    finds and removes differences from the catalog; `refusals.py` reports refused writes
 bounds.py          splits a registration into commands, and refuses one that is too large
-refusals.py        reports refused registrations to the leader
 service_token.py   creates a token for a service on request
 proxy_choice.py    chooses Envoy or the built-in proxy for each listener; `sidecar_ports.py` assigns ports
 """

@@ -1,15 +1,14 @@
-"""Anti-entropy: makes the catalog's picture of this node agree with the agent's.
+"""Anti-entropy: make this node's rows in the catalog match the agent's local state.
 
-`plan` is pure: it turns differences into commands. `AntiEntropy` runs it at once after a change here,
-when the servers come back, and fully every minute. A watch tells it within a moment when this node's rows in the
-catalog change: a service that somebody deregisters there comes back. A caller that changed something here waits with
-`settled` until a round that began after the change is through. Rounds follow each other, and each takes all that has
-come meanwhile. The node itself is registered along with its services. `serfHealth` belongs to the leader and the
-service `consul` to the servers: neither is ever touched here.
+The pure function `plan` turns differences into commands. `AntiEntropy` runs it in rounds: after each local change, and
+when a watch shows that the catalog changed, so a service that is deregistered there comes back. Rounds never overlap,
+and each covers all changes since the last. `settled` waits for a round that began after the caller's change. The node
+is registered along with its services. The check `serfHealth` and the service `consul` belong to the servers, and are
+never touched.
 
-A round compares only the services and checks that changed since the last one, here or in the watches: its *scope*. So
-its cost does not depend on how many others there are. Everything is compared in a *full* round (at the start, every
-minute, after an error or a reconnection, and to retry refusals), and whenever the watches contradict a recent write.
+A round compares only the services and checks that changed (its *scope*), so its cost does not depend on how many others
+exist. Everything is compared in a *full* round (at startup, every minute, after an error or a reconnection, and to
+retry refusals), and whenever the watches contradict a recent write.
 """
 
 from __future__ import annotations
@@ -296,7 +295,7 @@ class _Watches:
 
 
 class _Write(NamedTuple):
-    """A row that was written (None: removed), and until when it is trusted over the watches."""
+    """A recently written row (None: removed), and the time until which it overrides the watches."""
 
     id: str
     row: Any
