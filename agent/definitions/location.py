@@ -1,4 +1,4 @@
-"""Where a service instance is: its port or named ports, its Unix socket, and its locality.
+"""Validate the location of a service instance: its port or named ports, its Unix socket, and its locality.
 
 Registrations at an agent, in the catalog and in transactions all use these rules.
 """

@@ -17,17 +17,14 @@ import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import asdict, dataclass, field, replace
-from functools import partial, wraps
+from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 from weakref import WeakValueDictionary
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.agent.checks import kinds
-from rostra.agent.checks.check import CRITICAL, PASSING, Result, Thresholds, cap_reported, expired_output
 from rostra.agent.checks.exposed import ExposedChecks
-from rostra.agent.checks.flaps import Flaps
-from rostra.agent.checks.periodic import Deadline, run_periodically
 from rostra.agent.checks.spec import OUTPUT_BYTES_MAX, CheckSpec
 from rostra.agent.definitions.definition import (
     SIDECAR_SUFFIX,
@@ -41,16 +38,19 @@ from rostra.agent.definitions.definition import (
     with_ip_addresses,
 )
 from rostra.agent.definitions.proxy_limits import refuse_beyond_limits
-from rostra.agent.registration.alias_check import alias_result, follow
-from rostra.agent.registration.bounds import check_bytes, refuse_reserved, refuse_taken_ports, refuse_too_large, renamed
+from rostra.agent.registration.bounds import refuse_reserved, refuse_taken_ports, refuse_too_large, renamed
+from rostra.agent.registration.changes import ChangeFeed
+from rostra.agent.registration.check_runner import CheckRunner
 from rostra.agent.registration.inventory import Inventory, upstream_listeners
-from rostra.agent.registration.local_files import STATES, Files, read_kept
+from rostra.agent.registration.local_files import read_kept
 from rostra.agent.registration.registered import Change, LocalCheck, LocalService, maintenance_row, proxy_problem_check
 from rostra.agent.registration.rights import authorize_registration
 from rostra.agent.registration.sidecar_ports import SidecarPorts, port_is_busy_here
 from rostra.agent.registration.sockets import refuse_sockets
+from rostra.agent.registration.store import RegistrationStore
+from rostra.mesh.fields import Json
 from rostra.runtime import log as _log
-from rostra.runtime.tasks import AGAIN_MAX_S, Tasks
+from rostra.runtime.tasks import Tasks
 from rostra.server.state.catalog import is_reserved
 from rostra.server.state.rows import (
     NODE_MAINTENANCE,
@@ -61,7 +61,7 @@ from rostra.server.state.rows import (
     is_maintenance,
 )
 from rostra.wire.address import host_port
-from rostra.wire.errors import BadRequest, Internal, NotFound
+from rostra.wire.errors import BadRequest, NotFound
 from rostra.wire.targets import ANYWHERE, Targets
 
 if TYPE_CHECKING:
@@ -71,21 +71,13 @@ log = _log.get("agent.local")
 
 CHECK_UPDATE_INTERVAL_S = 300.0
 REAP_EVERY_S = 30.0
-#: Extra room for the note that says an output was truncated or its TTL expired.
-REMARK_BYTES = 128
-STATUS_TELL_S = 10.0
-#: How long a sidecar that passed may take to listen again after a restart of the agent.
-SIDECAR_SETTLES_S = 5.0
 STOP_S = 1.0
-#: Marks a check file whose service may be registered later, from a configuration file. Earlier releases dropped such
-#: checks but left their files, and those files must not put a service back into maintenance.
-_WAITS = "waits_for_service"
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 
 
-def _whole(change: Callable[_P, Coroutine[Any, Any, _T]]) -> Callable[_P, Coroutine[Any, Any, _T]]:
+def _uncancellable(change: Callable[_P, Coroutine[object, object, _T]]) -> Callable[_P, Coroutine[object, object, _T]]:
     """Make a method of LocalAgent run to completion even if its caller is cancelled."""
 
     @wraps(change)
@@ -127,80 +119,62 @@ class LocalAgent:
         self.services, self.checks = self.inventory.services, self.inventory.checks
         #: IDs of services that are kept out of the catalog, see `withhold`.
         self.withheld: set[str] = set()
-        self.last_change = Change()
-        self._unannounced = Change()
-        self._files = Files(self.data_dir)
-        self._ports = SidecarPorts(self._files, self.sidecar_ports, self.port_is_busy)
+        self._changes = ChangeFeed()
+        self._store = RegistrationStore(self.data_dir)
+        self._ports = SidecarPorts(self._store, self.sidecar_ports, self.port_is_busy)
         self.exposed_checks = ExposedChecks(self.expose_ports, self.checks, self._is_port_taken)
-        self._statuses = _log.RateLimited(log, STATUS_TELL_S)
         self._tasks = Tasks("agent.checks")
+        self._runner = CheckRunner(self, self.inventory, self._changes, self._store, self.exposed_checks, self._tasks)
         self._changing: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        self._ongoing: set[asyncio.Task[Any]] = set()
+        self._ongoing: set[asyncio.Task[object]] = set()
         self._started = asyncio.Event()
-        self._listeners: dict[str | None, list[Callable[[], None]]] = {}  # by service ID; None: of all changes
-        self._states: dict[str, dict[str, Any]] = {}  # stored states by check ID
-        #: By service ID, then check ID: stored checks whose service is not registered (yet).
-        self._orphans: dict[str, dict[str, dict[str, Any]]] = {}
-        self._misnamed: list[tuple[str, CheckSpec]] = []  # (reserved ID that its file still has, the renamed check)
 
     async def start(self) -> None:
         """Restore the stored registrations. Register the services of configuration files afterwards."""
-        for kept in await self._files.load(STATES):
-            self._states[kept.get("id", "")] = kept
+        await self._store.load_states()
         await self._ports.load()
-        for kept in await self._files.load("services"):
+        for kept in await self._store.load("services"):
             self._restore("service", kept, self._restore_service)
-        for kept in await self._files.load("checks"):
+        for kept in await self._store.load("checks"):
             self._restore("check", kept, self._restore_check)
-        await self._rename_files()
+        await self._store.rename_files()
         self._tasks.supervise("reap critical services", self._reap)
-        self._refresh_aliases("")
+        self._runner.refresh_aliases("")
         self._started.set()
 
     async def forget_orphans(self) -> None:
         """Remove the stored checks of services that are gone. Call it when the configuration files are registered."""
-        orphans, self._orphans = self._orphans, {}
-        gone = [i for checks in orphans.values() for i in checks if i not in self.checks]
-        with suppress(Internal):  # the next start tries again
-            await self._files.remove(*((kind, i) for i in gone for kind in ("checks", STATES)))
+        await self._store.remove_orphans(self.checks)
 
     async def stop(self) -> None:
         for check in self.checks.values():
-            self._stop_check(check)
+            self._runner.stop(check)
         await self._tasks.stop()
         if self._ongoing:
             await asyncio.wait(self._ongoing, timeout=STOP_S)
         for task in list(self._ongoing):
             task.cancel()
-        await self._files.close()
+        await self._store.close()
 
-    def _ended(self, task: asyncio.Task[Any]) -> None:
+    def _ended(self, task: asyncio.Task[object]) -> None:
         self._ongoing.discard(task)
         if not task.cancelled():
             task.exception()  # mark it as retrieved: the caller may have been cancelled
 
     def on_change(self, callback: Callable[[], None], *, service_id: str | None = None) -> Callable[[], None]:
-        """Call `callback()` after each change, or only after those of one service's definition. Returns the remover.
+        """Subscribe to changes, as `ChangeFeed.subscribe` does. The callback finds the details in `last_change`."""
+        return self._changes.subscribe(callback, service_id)
 
-        The callback finds in `last_change` what changed.
-        """
-        listeners = self._listeners.setdefault(service_id, [])
-        listeners.append(callback)
-
-        def remove() -> None:
-            if callback in listeners:
-                listeners.remove(callback)
-                if not listeners:
-                    del self._listeners[service_id]
-
-        return remove
+    @property
+    def last_change(self) -> Change:
+        return self._changes.last
 
     # -- services -------------------------------------------------------------------------------------------------
 
-    @_whole
+    @_uncancellable
     async def register_service(
         self,
-        definition: Mapping[str, Any],
+        definition: Mapping[str, object],
         *,
         replace_existing_checks: bool = False,
         token: str = "",
@@ -221,7 +195,7 @@ class LocalAgent:
 
     async def preview_service(
         self,
-        definition: Mapping[str, Any],
+        definition: Mapping[str, object],
         *,
         replace_existing_checks: bool = False,
         token: str = "",
@@ -273,7 +247,7 @@ class LocalAgent:
             refuse_taken_ports(LocalService(sidecar.row, sidecar_of=parent_id), self.inventory)
         return parts
 
-    @_whole
+    @_uncancellable
     async def deregister_service(self, service_id: str) -> None:
         """Remove a service, its checks, and the sidecar that came with it. Raises NotFound."""
         async with self._change(f"service {service_id}", f"service {service_id + SIDECAR_SUFFIX}"):
@@ -287,19 +261,19 @@ class LocalAgent:
             files: list[tuple[str, str]] = []
             for each in gone:
                 for check in self.checks_of(each):
-                    files += self._drop_check(check)
+                    files += self._runner.drop(check)
                 service = self.inventory.remove_service(each)
                 self.withheld.discard(each)
-                self._note_service(service.row)
+                self._changes.note_service(service.row)
                 if not service.from_file:
                     files.append(("services", each))
-            self._refresh_aliases(*gone)
+            self._runner.refresh_aliases(*gone)
             try:
-                await self._files.remove(*files)
+                await self._store.remove(*files)
             finally:
-                self._changed()
+                self._changes.announce()
 
-    @_whole
+    @_uncancellable
     async def service_maintenance(self, service_id: str, enable: bool, reason: str = "", *, token: str = "") -> None:
         """Enable or disable maintenance mode for a service. Raises NotFound."""
         service = self.services.get(service_id)
@@ -309,7 +283,7 @@ class LocalAgent:
         row = row._replace(service_id=service_id, service_name=service.row.name, service_tags=service.row.tags)
         await self._maintenance(row, enable, service.token or token)
 
-    @_whole
+    @_uncancellable
     async def node_maintenance(self, enable: bool, reason: str = "", *, token: str = "") -> None:
         await self._maintenance(maintenance_row(self.node, "node", NODE_MAINTENANCE, reason), enable, token)
 
@@ -319,12 +293,12 @@ class LocalAgent:
         before = self.checks.get(check_id)
         if proxy is not None and output:
             check = proxy_problem_check(self.node, check_id, self.services.get(proxy.sidecar_of, proxy), output)
-            self._add_check(check)
+            self._runner.add(check)
             if before is None or before.row != check.row:
-                self._changed()
+                self._changes.announce()
         elif before is not None:
-            self._drop_check(before)
-            self._changed()
+            self._runner.drop(before)
+            self._changes.announce()
 
     def withhold(self, service_id: str, is_withheld: bool) -> None:
         """Keep a service and its checks out of the catalog, or let them back in. It stays registered with this agent.
@@ -333,8 +307,8 @@ class LocalAgent:
         """
         if service_id in self.services and is_withheld != (service_id in self.withheld):
             self.withheld ^= {service_id}
-            self._unannounced.services.add(service_id)
-            self._changed()
+            self._changes.pending.services.add(service_id)
+            self._changes.announce()
 
     def adopt_tags(self, service_id: str, tags: tuple[str, ...]) -> None:
         """Adopt the tags that somebody else wrote to the catalog (EnableTagOverride)."""
@@ -344,8 +318,8 @@ class LocalAgent:
         service.row = service.row._replace(tags=tags)
         for check in self.checks_of(service_id):
             check.row = check.row._replace(service_tags=tags)
-        self._note_service(service.row)
-        self._changed()
+        self._changes.note_service(service.row)
+        self._changes.announce()
 
     def checks_of(self, service_id: str) -> list[LocalCheck]:
         """Return the checks of a service, or for "" those of the node."""
@@ -353,10 +327,10 @@ class LocalAgent:
 
     # -- checks ---------------------------------------------------------------------------------------------------
 
-    @_whole
+    @_uncancellable
     async def register_check(
         self,
-        definition: Mapping[str, Any],
+        definition: Mapping[str, object],
         *,
         token: str = "",
         from_file: bool = False,
@@ -375,14 +349,14 @@ class LocalAgent:
             owner = self.services.get(spec.service_id)
             self._refuse_too_large(owner.row if owner is not None else None, [spec])
             if not from_file:
-                await self._save_check(spec.id, spec=asdict(spec))
-            self._put_check(spec, self.readings if from_file else 0)
-            self._refresh_alias(self.checks[spec.id])
-            self._refresh_aliases(spec.service_id)
-            self._changed()
+                await self._store.save_check(spec.id, spec=asdict(spec))
+            self._runner.put(spec, self.readings if from_file else 0)
+            self._runner.refresh_alias(self.checks[spec.id])
+            self._runner.refresh_aliases(spec.service_id)
+            self._changes.announce()
         return spec.service_id
 
-    @_whole
+    @_uncancellable
     async def deregister_check(self, check_id: str) -> None:
         """Remove one check. Raises NotFound."""
         known = self.checks.get(check_id)
@@ -393,26 +367,21 @@ class LocalAgent:
                 raise NotFound(
                     f'Unknown check ID "{check_id}". Ensure that the check ID is passed, not the check name.'
                 )
-            files = self._drop_check(check)
+            files = self._runner.drop(check)
             owner = self.services.get(check.row.service_id)
-            self._refresh_aliases(check.row.service_id)
+            self._runner.refresh_aliases(check.row.service_id)
             try:
-                await self._files.remove(*files)
+                await self._store.remove(*files)
                 if owner is not None and check_id in owner.saved_checks:
                     others = (c for c in self.checks_of(owner.row.id) if c.row.id in owner.saved_checks)
                     specs = [c.spec for c in others if c.spec is not None and not c.from_file]
-                    await self._save_service(owner, specs)
+                    await self._store.save_service(owner, specs)
             finally:
-                self._changed()
+                self._changes.announce()
 
     async def set_ttl_status(self, check_id: str, status: str, output: str = "") -> None:
         """Set the status of a TTL check and restart its timer. Raises NotFound if there is no such TTL check."""
-        check = self.checks.get(check_id)
-        if check is None or check.spec is None or check.ttl is None:
-            raise NotFound(f'CheckID "{check_id}" does not have associated TTL')
-        check.ttl.renew()
-        self._observe(check, Result(status, cap_reported(output, check.spec.output_bytes_max)))
-        self._keep_state(check)
+        self._runner.set_ttl_status(check_id, status, output)
 
     def deferred_outputs(self, among: Iterable[str] | None = None) -> frozenset[str]:
         """Return the IDs of the checks, optionally `among` these, whose new output is held back by the update
@@ -425,19 +394,19 @@ class LocalAgent:
         checks = [c.spec for c in self.checks.values() if c.spec is not None and not c.from_file]
         return [s for s in self.services.values() if not s.from_file], checks
 
-    @_whole
+    @_uncancellable
     async def put_back(self, services: list[LocalService], specs: list[CheckSpec]) -> None:
         """Restore those results of `over_http` that configuration files have since replaced."""
         for service in services:
             if self.services.get(service.row.id) is not service:
                 own = [spec for spec in specs if spec.service_id == service.row.id]
-                await self._save_service(service, own)
+                await self._store.save_service(service, own)
                 self._put_service(service, own)
         for spec in specs:
             if (now := self.checks.get(spec.id)) is None or now.from_file:
-                await self._save_check(spec.id, spec=asdict(spec))
-                self._put_check(spec, 0)
-        self._changed()
+                await self._store.save_check(spec.id, spec=asdict(spec))
+                self._runner.put(spec, 0)
+        self._changes.announce()
 
     # -- changing -------------------------------------------------------------------------------------------------
 
@@ -483,20 +452,20 @@ class LocalAgent:
             service = LocalService(wanted.row, wanted.token or token, sidecar_of, self.readings if from_file else 0)
             services.append((service, [*wanted.checks, *kept]))
         saving = [
-            self._files.remove(("services", service.row.id)) if from_file else self._save_service(service, specs)
+            self._store.remove(("services", service.row.id)) if from_file else self._store.save_service(service, specs)
             for service, specs in services
         ]
         await asyncio.gather(*saving)
-        files = [file for check in dropped for file in self._drop_check(check)]
+        files = [file for check in dropped for file in self._runner.drop(check)]
         for (service, _), (wanted, _) in zip(services, parts, strict=True):
             self._put_service(service, wanted.checks)
         for wanted, _ in parts:
             for check in self.checks_of(wanted.row.id):
-                self._refresh_alias(check)
-        self._refresh_aliases(*(wanted.row.id for wanted, _ in parts))
-        self._changed()
+                self._runner.refresh_alias(check)
+        self._runner.refresh_aliases(*(wanted.row.id for wanted, _ in parts))
+        self._changes.announce()
         if files:
-            await self._files.remove(*files)
+            await self._store.remove(*files)
 
     def _refuse_too_large(self, service: ServiceRow | None, specs: Sequence[CheckSpec]) -> None:
         """Raise BadRequest if a service (None: the node) is too large with `specs` and the other checks it has."""
@@ -510,106 +479,20 @@ class LocalAgent:
     def _put_service(self, service: LocalService, specs: Iterable[CheckSpec]) -> None:
         row = service.row = with_ip_addresses(service.row)
         if (before := self.services.get(row.id)) is not None:
-            self._note_service(before.row)  # it may have been a proxy
+            self._changes.note_service(before.row)  # it may have been a proxy
         self.inventory.put_service(service)
-        self._note_service(row)
+        self._changes.note_service(row)
         for spec in specs:
-            self._put_check(replace(spec, token=spec.token or service.token), service.from_file)
-        for check_id, kept in self._orphans.pop(row.id, {}).items():
+            self._runner.put(replace(spec, token=spec.token or service.token), service.from_file)
+        for check_id, kept in self._store.orphans.pop(row.id, {}).items():
             if check_id not in self.checks:
                 self._restore("check", kept, self._restore_check)
         for check in self.checks_of(row.id):
             check.row = check.row._replace(service_name=row.name, service_tags=row.tags)
 
-    def _put_check(self, spec: CheckSpec, from_file: int) -> None:
-        """Start running `spec`. A replaced check keeps its status, and an unchanged check keeps running."""
-        before = self.checks.get(spec.id)
-        if before is not None and before.spec == spec and before.row.service_id == spec.service_id:
-            before.from_file = from_file
-            return
-        owner = self.services.get(spec.service_id)
-        row = CheckRow(
-            node=self.node,
-            id=spec.id,
-            name=spec.name,
-            status=spec.status,
-            notes=spec.notes,
-            service_id=spec.service_id,
-            service_name=owner.row.name if owner else "",
-            service_tags=owner.row.tags if owner else (),
-            type=spec.type,
-        )
-        kept = self._states.pop(spec.id, None)
-        if before is not None and before.spec is not None:
-            self._stop_check(before)
-            row = row._replace(status=before.row.status, output=before.row.output)
-            kept = None
-        elif kept is not None and kept.get("type") == spec.type and kept.get("service_id") == spec.service_id:
-            row = row._replace(status=kept["status"], output=kept["output"])
-        else:
-            kept = None
-        check = LocalCheck(row, spec, spec.token, from_file, Thresholds.of(spec), Flaps(row.status))
-        with suppress(BadRequest):  # one that an earlier release stored may exceed today's limit
-            check.size_bytes = check_bytes(self.node, spec)
-        self._add_check(check)
-        if before is not None and before.spec is not None:
-            check.flaps, check.row = before.flaps, row._replace(definition=before.row.definition)
-            if before.row.definition:  # flap damping continues, unless the new definition disables it
-                self._set(check, check.flaps.status, row.output)
-        check.critical_since = time.monotonic() if check.flaps.status == CRITICAL else None
-        self._start_check(check, spec, kept)
-
-    def _start_check(self, check: LocalCheck, spec: CheckSpec, kept: Mapping[str, Any] | None) -> None:
-        kind = kinds.of(spec)
-        if kind is kinds.TTL:
-            left_s = None
-            if kept is not None and kept.get("expires_at"):
-                left_s = min(spec.ttl_s, max(0.0, kept["expires_at"] - self.wall()))
-            check.ttl = Deadline(spec.ttl_s, lambda: self._expire(check), first_s=left_s)
-            check.stop = check.ttl.stop
-        elif kind.probe is None:
-            if spec.alias_node and spec.alias_node != self.node and self.results is not None:
-                check.stop = follow(spec, self.results, lambda result: self._observe(check, _capped(result, spec)))
-        else:
-            owner = self.services.get(spec.service_id)
-            # A sidecar's process starts with the agent, so keep the stored status until it has had time to listen.
-            settles = kept is not None and check.row.status != CRITICAL and owner is not None and bool(owner.sidecar_of)
-            work = partial(
-                run_periodically,
-                spec,
-                partial(self._probe, kind.probe),
-                observe=partial(self._observe, check),
-                is_critical=lambda: check.row.status == CRITICAL,
-                settles_s=SIDECAR_SETTLES_S if settles else 0.0,
-                random=self.random,
-            )
-            most_s = max(AGAIN_MAX_S, spec.interval_s)
-            check.task = self._tasks.supervise(f"check {spec.id}", work, first_s=spec.interval_s, most_s=most_s)
-
-    async def _probe(self, probe: kinds.Probe, spec: CheckSpec) -> Result:
-        return await probe(self.exposed_checks.routed(spec), self.targets)
-
     def _is_port_taken(self, address: str, port: int) -> bool:
         indexes = self.inventory.services_by_port, self.inventory.services_by_upstream_port
         return any(port in index for index in indexes) or self.port_is_busy(address, port)
-
-    def _stop_check(self, check: LocalCheck) -> None:
-        check.stop()
-        check.stop = lambda: None
-        if check.task is not None:
-            check.task.cancel()
-        check.end_timers()
-
-    def _add_check(self, check: LocalCheck) -> None:
-        self.inventory.put_check(check)
-        self._unannounced.checks.add(check.row.id)
-
-    def _drop_check(self, check: LocalCheck) -> list[tuple[str, str]]:
-        """Stop and remove a check. Return its files, for the caller to delete."""
-        self._stop_check(check)
-        self.inventory.remove_check(check.row.id)
-        self._unannounced.checks.add(check.row.id)
-        return [("checks", check.row.id), (STATES, check.row.id)]
 
     async def _maintenance(self, row: CheckRow, enable: bool, token: str) -> None:
         async with self._change(f"check {row.id}", f"service {row.service_id}"):
@@ -617,14 +500,14 @@ class LocalAgent:
             if enable == (before is not None) or (row.service_id and row.service_id not in self.services):
                 return
             if before is not None:
-                files = self._drop_check(before)
+                files = self._runner.drop(before)
             else:
-                await self._save_check(row.id, maintenance=row._asdict(), token=token)
-                self._add_check(LocalCheck(row, token=token))
+                await self._store.save_check(row.id, maintenance=row._asdict(), token=token)
+                self._runner.add(LocalCheck(row, token=token))
                 files = []
-            self._refresh_aliases(row.service_id)
-            self._changed()
-            await self._files.remove(*files)
+            self._runner.refresh_aliases(row.service_id)
+            self._changes.announce()
+            await self._store.remove(*files)
 
     # -- sidecars -------------------------------------------------------------------------------------------------
 
@@ -644,78 +527,7 @@ class LocalAgent:
         listener = host_port({"0.0.0.0": "127.0.0.1", "::": "::1"}.get(bound, bound), port)
         return expand_sidecar_checks(sidecar, listener=listener, parent_id=parent_id)
 
-    # -- results --------------------------------------------------------------------------------------------------
-
-    def _observe(self, check: LocalCheck, result: Result) -> None:
-        status = check.thresholds.observe(result.status)
-        if status is not None:
-            self._set(check, status, result.output)
-
-    def _expire(self, check: LocalCheck) -> None:
-        self._set(check, CRITICAL, expired_output(check.row.output))
-        self._keep_state(check)
-
-    def _set(self, check: LocalCheck, status: str, output: str) -> None:
-        """Apply a result; only this method changes a check's status. A change of output alone may be announced
-        later.
-        """
-        if self.checks.get(check.row.id) is not check:
-            return  # the check was removed while its probe was running
-        shown = "" if self.discard_output else cap_reported(output, self.output_bytes_max, remark_bytes=REMARK_BYTES)
-        row, loop = check.row, asyncio.get_running_loop()
-        check.row = check.after(status, shown, loop.time(), may_hold=not self.disable_flap_damping)
-        is_news = check.row.status != row.status or check.row.definition != row.definition
-        if is_news or row.definition:
-            check.end_timers()
-        # the status is held; apply this result when the hold expires, unless a newer one arrives
-        if check.row.definition:
-            check.hold_timer = loop.call_at(check.flaps.held_until, self._set, check, status, output)
-        if check.row is row:
-            return
-        if is_news:
-            self._tell_status(check, was=row.status)
-            check.quiet_until = loop.time() + self.check_update_interval_s
-            self._keep_state(check)
-            self._unannounced.checks.add(row.id)
-            self._refresh_aliases(row.service_id)
-            self._changed()
-        elif loop.time() >= check.quiet_until:
-            self._announce_output(check)
-        elif check.output_timer is None:
-            check.output_timer = loop.call_at(check.quiet_until, self._announce_output, check)
-
-    def _tell_status(self, check: LocalCheck, *, was: str) -> None:
-        """Log a status change, rate limited. The output is left out because it may contain secrets."""
-        row = check.row
-        level, service = "info" if row.status == PASSING else "warn", {"service": row.service_id}
-        fields = {"check": row.id, **(service if row.service_id else {}), "status": row.status, "was": was}
-        event = "check is flapping; its status is held until it is stable" if row.definition else "check changed"
-        self._statuses.write(level, event, f"{row.id} {row.status} {event}", fields)
-
-    def _announce_output(self, check: LocalCheck) -> None:
-        if check.output_timer is not None:
-            check.output_timer.cancel()
-        check.output_timer = None
-        check.quiet_until = asyncio.get_running_loop().time() + self.check_update_interval_s
-        self._unannounced.checks.add(check.row.id)
-        self._changed()
-
-    def _refresh_aliases(self, *service_ids: str) -> None:
-        """Recompute the aliases of these services. "" is the node, whose checks are part of every alias."""
-        aliases = self.inventory.aliases
-        targets = aliases.keys() if "" in service_ids else service_ids
-        for check in [self.checks[check_id] for target in targets for check_id in aliases[target]]:
-            self._refresh_alias(check)
-
-    def _refresh_alias(self, check: LocalCheck) -> None:
-        """Recompute a check if it is an alias of this node or of one of its services."""
-        target = check.alias_target(self.node)
-        if target is None or check.spec is None:
-            return
-        watched = [*self.checks_of(""), *(self.checks_of(target) if target else ())]
-        rows = [other.row for other in watched if other is not check]
-        result = alias_result(self.node, target, rows, service_exists=target in self.services)
-        self._observe(check, _capped(result, check.spec))
+    # -- reaping --------------------------------------------------------------------------------------------------
 
     async def _reap(self) -> None:
         """Run `reap_critical` periodically."""
@@ -737,35 +549,15 @@ class LocalAgent:
                 with suppress(NotFound):  # already deregistered
                     await self.deregister_service(spec.service_id)
 
-    # -- files ----------------------------------------------------------------------------------------------------
+    # -- restoring ------------------------------------------------------------------------------------------------
 
-    async def _save_service(self, service: LocalService, specs: Sequence[CheckSpec]) -> None:
-        await self._files.save(
-            "services",
-            service.row.id,
-            {
-                "service": service.row._asdict(),
-                "token": service.token,
-                "sidecar_of": service.sidecar_of,
-                "checks": [asdict(spec) for spec in specs],
-            },
-        )
-        service.saved_checks = frozenset(spec.id for spec in specs)
-
-    async def _save_check(self, check_id: str, **content: Any) -> None:
-        await self._files.save("checks", check_id, {**content, _WAITS: True})
-
-    def _keep_state(self, check: LocalCheck) -> None:
-        if check.spec is not None and self.checks.get(check.row.id) is check:
-            self._files.save_soon(check.row.id, check.to_keep(self.wall()))
-
-    def _restore(self, what: str, kept: dict[str, Any], restore: Callable[[dict[str, Any]], None]) -> None:
+    def _restore(self, what: str, kept: Json, restore: Callable[[Json], None]) -> None:
         try:
             restore(kept)
         except (KeyError, TypeError, ValueError, BadRequest, ScriptsDisabled) as error:
             log.err(f"cannot restore a {what}, its file is left as it is", error=f"{type(error).__name__}: {error}")
 
-    def _restore_service(self, kept: dict[str, Any]) -> None:
+    def _restore_service(self, kept: Json) -> None:
         row = read_kept(ServiceRow, kept["service"])._replace(node=self.node)
         service = LocalService(row, kept.get("token", ""), kept.get("sidecar_of", ""), is_new=False)
         specs = [_renamed(read_kept(CheckSpec, one)) for one in kept.get("checks", ())]
@@ -774,28 +566,17 @@ class LocalAgent:
         refuse_sockets(row, self.socket_dirs)
         self._put_service(service, [spec for spec in specs if self._may_restore(spec)])
 
-    def _restore_check(self, kept: dict[str, Any]) -> None:
+    def _restore_check(self, kept: Json) -> None:
         stored = kept["maintenance"] if "maintenance" in kept else kept["spec"]
         if (service_id := stored.get("service_id")) and service_id not in self.services:
-            if kept.get(_WAITS):
-                self._orphans.setdefault(service_id, {})[stored["id"]] = kept
+            self._store.add_orphan(service_id, stored, kept)
         elif "maintenance" in kept:
             row = read_kept(CheckRow, stored)._replace(node=self.node)
-            self._add_check(LocalCheck(row, token=kept.get("token", "")))
+            self._runner.add(LocalCheck(row, token=kept.get("token", "")))
         elif self._may_restore(spec := _renamed(read_kept(CheckSpec, stored))):
-            self._put_check(spec, from_file=0)
+            self._runner.put(spec, from_file=0)
             if is_reserved(stored["id"]):
-                self._misnamed.append((stored["id"], spec))
-
-    async def _rename_files(self) -> None:
-        """Move the files of renamed checks, so that deregistering removes them and maintenance replaces none."""
-        while self._misnamed:
-            stored_id, spec = self._misnamed.pop()
-            try:
-                await self._save_check(spec.id, spec=asdict(spec))
-                await self._files.remove(("checks", stored_id), (STATES, stored_id))
-            except Internal as error:
-                log.err("cannot store a renamed check", check=spec.id, error=error.message)
+                self._store.misnamed.append((stored["id"], spec))
 
     def _may_restore(self, spec: CheckSpec) -> bool:
         if not kinds.of(spec).runs_programs or self.scripts.remote:
@@ -807,25 +588,9 @@ class LocalAgent:
         """Restrict the networks that proxies (immediately) and checks (from their next run) may connect to."""
         if targets.networks != self.targets.networks:
             self.targets = targets
-            self._unannounced.proxies.update(i for i, service in self.services.items() if service.row.kind)
-            self._changed()
-
-    def _note_service(self, row: ServiceRow) -> None:
-        self._unannounced.services.add(row.id)
-        if row.kind:
-            self._unannounced.proxies.add(row.id)
-
-    def _changed(self) -> None:
-        """Announce all that has changed since the last announcement."""
-        change, self._unannounced = self._unannounced, Change()
-        for callback in [one for key in (None, *change.services) for one in self._listeners.get(key, ())]:
-            self.last_change = change  # again each time: a callback may cause another announcement
-            callback()
+            self._changes.pending.proxies.update(i for i, service in self.services.items() if service.row.kind)
+            self._changes.announce()
 
 
 def _renamed(spec: CheckSpec) -> CheckSpec:
     return renamed(spec, log.warn)
-
-
-def _capped(result: Result, spec: CheckSpec) -> Result:
-    return Result(result.status, cap_reported(result.output, spec.output_bytes_max))

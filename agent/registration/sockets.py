@@ -1,4 +1,4 @@
-"""Which Unix sockets a proxy that is registered over HTTP may use.
+"""Restrict the Unix sockets that a proxy registered over HTTP may use.
 
 A proxy connects to `LocalServiceSocketPath` and creates `LocalBindSocketPath` with its own permissions, and Envoy
 replaces whatever is at that path. Without a limit, `service:write` on one service would be enough to reach Docker's

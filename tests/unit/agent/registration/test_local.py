@@ -16,7 +16,7 @@ from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.rules import Grant
 from rostra.agent.checks import flaps
 from rostra.agent.definitions.definition import Scripts, ScriptsDisabled
-from rostra.agent.registration import local as local_module
+from rostra.agent.registration import check_runner
 from rostra.agent.registration.local import LocalAgent
 from rostra.agent.registration.sidecar_ports import port_is_busy_here
 from rostra.runtime import log
@@ -370,7 +370,7 @@ async def test_a_sidecar_that_passed_has_time_to_listen_again_after_a_restart(
         async with agent(tmp_path, sidecar_ports=(port, port)) as local:
             await local.register_service(with_sidecar("web"))
             await eventually(lambda: local.checks[check_id].row.status == "passing")
-    monkeypatch.setattr(local_module, "SIDECAR_SETTLES_S", 1.0)
+    monkeypatch.setattr(check_runner, "SIDECAR_SETTLES_S", 1.0)
     began = time.monotonic()
     async with agent(tmp_path, sidecar_ports=(port, port)) as local:
         assert local.checks[check_id].row.status == "passing"

@@ -1,0 +1,257 @@
+"""Run this node's checks, and apply their results: thresholds, flap damping, aliases and TTL expiry.
+
+A check keeps its status across re-registration and restarts. A change of output alone is announced at most once per
+`check_update_interval_s`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Protocol
+
+from rostra.agent.checks import kinds
+from rostra.agent.checks.check import CRITICAL, PASSING, Result, Thresholds, cap_reported, expired_output
+from rostra.agent.checks.exposed import ExposedChecks
+from rostra.agent.checks.flaps import Flaps
+from rostra.agent.checks.periodic import Deadline, run_periodically
+from rostra.agent.checks.spec import CheckSpec
+from rostra.agent.registration.alias_check import alias_result, follow
+from rostra.agent.registration.bounds import check_bytes
+from rostra.agent.registration.changes import ChangeFeed
+from rostra.agent.registration.inventory import Inventory
+from rostra.agent.registration.local_files import STATES
+from rostra.agent.registration.registered import LocalCheck
+from rostra.agent.registration.store import RegistrationStore
+from rostra.mesh.fields import Json
+from rostra.runtime import log as _log
+from rostra.runtime.tasks import AGAIN_MAX_S, Tasks
+from rostra.server.state.rows import (
+    CheckRow,
+)
+from rostra.wire.errors import BadRequest, NotFound
+from rostra.wire.targets import Targets
+
+if TYPE_CHECKING:
+    from rostra.agent.cluster.cache import Results
+
+log = _log.get("agent.local")
+
+#: Extra room for the note that says an output was truncated or its TTL expired.
+REMARK_BYTES = 128
+STATUS_TELL_S = 10.0
+#: How long a sidecar that passed may take to listen again after a restart of the agent.
+SIDECAR_SETTLES_S = 5.0
+
+
+class CheckSettings(Protocol):
+    """The agent's settings that affect checks. They are read at each use, because a reload changes some of them."""
+
+    node: str
+    targets: Targets
+    results: Results | None
+    check_update_interval_s: float
+    output_bytes_max: int
+    discard_output: bool
+    disable_flap_damping: bool
+
+    def random(self) -> float: ...
+    def wall(self) -> float: ...
+
+
+@dataclass(eq=False, repr=False)
+class CheckRunner:
+    """Starts and stops the checks in the inventory. It announces their results; callers announce what they change."""
+
+    _settings: CheckSettings
+    _inventory: Inventory
+    _changes: ChangeFeed
+    _store: RegistrationStore
+    _exposed: ExposedChecks
+    _tasks: Tasks
+
+    def __post_init__(self) -> None:
+        self._statuses = _log.RateLimited(log, STATUS_TELL_S)
+
+    def put(self, spec: CheckSpec, from_file: int) -> None:
+        """Start running `spec`. A replaced check keeps its status, and an unchanged check keeps running."""
+        before = self._inventory.checks.get(spec.id)
+        if before is not None and before.spec == spec and before.row.service_id == spec.service_id:
+            before.from_file = from_file
+            return
+        owner = self._inventory.services.get(spec.service_id)
+        row = CheckRow(
+            node=self._settings.node,
+            id=spec.id,
+            name=spec.name,
+            status=spec.status,
+            notes=spec.notes,
+            service_id=spec.service_id,
+            service_name=owner.row.name if owner else "",
+            service_tags=owner.row.tags if owner else (),
+            type=spec.type,
+        )
+        kept = self._store.states.pop(spec.id, None)
+        if before is not None and before.spec is not None:
+            self.stop(before)
+            row = row._replace(status=before.row.status, output=before.row.output)
+            kept = None
+        elif kept is not None and kept.get("type") == spec.type and kept.get("service_id") == spec.service_id:
+            row = row._replace(status=kept["status"], output=kept["output"])
+        else:
+            kept = None
+        check = LocalCheck(row, spec, spec.token, from_file, Thresholds.of(spec), Flaps(row.status))
+        with suppress(BadRequest):  # one that an earlier release stored may exceed today's limit
+            check.size_bytes = check_bytes(self._settings.node, spec)
+        self.add(check)
+        if before is not None and before.spec is not None:
+            check.flaps, check.row = before.flaps, row._replace(definition=before.row.definition)
+            if before.row.definition:  # flap damping continues, unless the new definition disables it
+                self._set(check, check.flaps.status, row.output)
+        check.critical_since = time.monotonic() if check.flaps.status == CRITICAL else None
+        self._start_check(check, spec, kept)
+
+    def add(self, check: LocalCheck) -> None:
+        self._inventory.put_check(check)
+        self._changes.pending.checks.add(check.row.id)
+
+    def drop(self, check: LocalCheck) -> list[tuple[str, str]]:
+        """Stop and remove a check. Return its files, for the caller to delete."""
+        self.stop(check)
+        self._inventory.remove_check(check.row.id)
+        self._changes.pending.checks.add(check.row.id)
+        return [("checks", check.row.id), (STATES, check.row.id)]
+
+    def stop(self, check: LocalCheck) -> None:
+        check.stop()
+        check.stop = lambda: None
+        if check.task is not None:
+            check.task.cancel()
+        check.end_timers()
+
+    def set_ttl_status(self, check_id: str, status: str, output: str = "") -> None:
+        """Set the status of a TTL check and restart its timer. Raises NotFound if there is no such TTL check."""
+        check = self._inventory.checks.get(check_id)
+        if check is None or check.spec is None or check.ttl is None:
+            raise NotFound(f'CheckID "{check_id}" does not have associated TTL')
+        check.ttl.renew()
+        self._observe(check, Result(status, cap_reported(output, check.spec.output_bytes_max)))
+        self._keep_state(check)
+
+    def refresh_aliases(self, *service_ids: str) -> None:
+        """Recompute the aliases of these services. "" is the node, whose checks are part of every alias."""
+        aliases = self._inventory.aliases
+        targets = aliases.keys() if "" in service_ids else service_ids
+        for check in [self._inventory.checks[check_id] for target in targets for check_id in aliases[target]]:
+            self.refresh_alias(check)
+
+    def refresh_alias(self, check: LocalCheck) -> None:
+        """Recompute a check if it is an alias of this node or of one of its services."""
+        target = check.alias_target(self._settings.node)
+        if target is None or check.spec is None:
+            return
+        watched = [*self._inventory.checks_of(""), *(self._inventory.checks_of(target) if target else ())]
+        rows = [other.row for other in watched if other is not check]
+        result = alias_result(self._settings.node, target, rows, service_exists=target in self._inventory.services)
+        self._observe(check, _capped(result, check.spec))
+
+    def _start_check(self, check: LocalCheck, spec: CheckSpec, kept: Json | None) -> None:
+        kind = kinds.of(spec)
+        if kind is kinds.TTL:
+            left_s = None
+            if kept is not None and kept.get("expires_at"):
+                left_s = min(spec.ttl_s, max(0.0, kept["expires_at"] - self._settings.wall()))
+            check.ttl = Deadline(spec.ttl_s, lambda: self._expire(check), first_s=left_s)
+            check.stop = check.ttl.stop
+        elif kind.probe is None:
+            if spec.alias_node and spec.alias_node != self._settings.node and self._settings.results is not None:
+                check.stop = follow(
+                    spec, self._settings.results, lambda result: self._observe(check, _capped(result, spec))
+                )
+        else:
+            owner = self._inventory.services.get(spec.service_id)
+            # A sidecar's process starts with the agent, so keep the stored status until it has had time to listen.
+            settles = kept is not None and check.row.status != CRITICAL and owner is not None and bool(owner.sidecar_of)
+            work = partial(
+                run_periodically,
+                spec,
+                partial(self._probe, kind.probe),
+                observe=partial(self._observe, check),
+                is_critical=lambda: check.row.status == CRITICAL,
+                settles_s=SIDECAR_SETTLES_S if settles else 0.0,
+                random=self._settings.random,
+            )
+            most_s = max(AGAIN_MAX_S, spec.interval_s)
+            check.task = self._tasks.supervise(f"check {spec.id}", work, first_s=spec.interval_s, most_s=most_s)
+
+    async def _probe(self, probe: kinds.Probe, spec: CheckSpec) -> Result:
+        return await probe(self._exposed.routed(spec), self._settings.targets)
+
+    def _observe(self, check: LocalCheck, result: Result) -> None:
+        status = check.thresholds.observe(result.status)
+        if status is not None:
+            self._set(check, status, result.output)
+
+    def _expire(self, check: LocalCheck) -> None:
+        self._set(check, CRITICAL, expired_output(check.row.output))
+        self._keep_state(check)
+
+    def _set(self, check: LocalCheck, status: str, output: str) -> None:
+        """Apply a result; only this method changes a check's status. A change of output alone may be announced
+        later.
+        """
+        if self._inventory.checks.get(check.row.id) is not check:
+            return  # the check was removed while its probe was running
+        shown = (
+            ""
+            if self._settings.discard_output
+            else cap_reported(output, self._settings.output_bytes_max, remark_bytes=REMARK_BYTES)
+        )
+        row, loop = check.row, asyncio.get_running_loop()
+        check.row = check.after(status, shown, loop.time(), may_hold=not self._settings.disable_flap_damping)
+        has_changed = check.row.status != row.status or check.row.definition != row.definition
+        if has_changed or row.definition:
+            check.end_timers()
+        # the status is held; apply this result when the hold expires, unless a newer one arrives
+        if check.row.definition:
+            check.hold_timer = loop.call_at(check.flaps.held_until, self._set, check, status, output)
+        if check.row is row:
+            return
+        if has_changed:
+            self._log_status(check, was=row.status)
+            check.quiet_until = loop.time() + self._settings.check_update_interval_s
+            self._keep_state(check)
+            self._changes.pending.checks.add(row.id)
+            self.refresh_aliases(row.service_id)
+            self._changes.announce()
+        elif loop.time() >= check.quiet_until:
+            self._announce_output(check)
+        elif check.output_timer is None:
+            check.output_timer = loop.call_at(check.quiet_until, self._announce_output, check)
+
+    def _log_status(self, check: LocalCheck, *, was: str) -> None:
+        """Log a status change, rate limited. The output is left out because it may contain secrets."""
+        row = check.row
+        level, service = "info" if row.status == PASSING else "warn", {"service": row.service_id}
+        fields = {"check": row.id, **(service if row.service_id else {}), "status": row.status, "was": was}
+        event = "check is flapping; its status is held until it is stable" if row.definition else "check changed"
+        self._statuses.write(level, event, f"{row.id} {row.status} {event}", fields)
+
+    def _announce_output(self, check: LocalCheck) -> None:
+        if check.output_timer is not None:
+            check.output_timer.cancel()
+        check.output_timer = None
+        check.quiet_until = asyncio.get_running_loop().time() + self._settings.check_update_interval_s
+        self._changes.pending.checks.add(check.row.id)
+        self._changes.announce()
+
+    def _keep_state(self, check: LocalCheck) -> None:
+        if check.spec is not None and self._inventory.checks.get(check.row.id) is check:
+            self._store.save_soon(check.row.id, check.to_keep(self._settings.wall()))
+
+
+def _capped(result: Result, spec: CheckSpec) -> Result:
+    return Result(result.status, cap_reported(result.output, spec.output_bytes_max))
