@@ -1,7 +1,7 @@
-"""When each certificate ends that this host shows or trusts, in the form of Consul's page about them.
+"""Report the expiry of each certificate that this host presents or trusts, in the format of Consul's API.
 
-A leaf lives for three days, so thresholds in days would call each one critical. A certificate that renews itself is
-judged by the share of its life that is left.
+A leaf is valid for three days, so thresholds in days would make every leaf critical. A certificate that is renewed
+automatically is rated by the fraction of its lifetime that is left.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from rostra.server.state.ca import Roots
 from rostra.server.state.rows import RootRow, read_row
 from rostra.wire.errors import RostraError
 
-#: No renewal is planned for later than this share before the end.
+#: Every renewal is scheduled before only this fraction of the lifetime is left.
 OVERDUE_SHARE = 0.1
 _SEVERITIES = {"CRITICAL": (90, "red"), "WARNING": (50, "yellow"), "INFO": (10, "green")}
 _DAY_S = 86400
 
 
 class Held(NamedTuple):
-    """It is given as `pem`, or lies at `path`. `failures`: of its renewal, in a row."""
+    """A certificate to report on, given as `pem` or as a file `path`. `failures` counts consecutive failed renewals."""
 
     type: str
     subtype: str
@@ -44,7 +44,7 @@ class Held(NamedTuple):
 
 
 async def certificates_of(agent: Agent) -> Json:
-    """Without those of the mesh's CA while no server answers."""
+    """Return this host's certificate report. The mesh CA's certificates are omitted if no server responds."""
     held = list(_of_host(agent))
     with suppress(RostraError, TimeoutError):
         async with asyncio.timeout(ASK_SERVERS_S):
@@ -56,7 +56,7 @@ async def certificates_of(agent: Agent) -> Json:
 
 
 def report(held: list[Held], config: Config, now: float) -> Json:
-    """The worst first. It reads files."""
+    """Build the report, with the most severe certificate first. Reads files, so run it in a thread."""
     rows = [row for one in held if (row := _row(one, config, now))]
     rows.sort(key=lambda row: (-row["severity_score"], row["seconds_remaining"]))
     failing = [row for row in rows if "renewal_failure" in row]
@@ -90,7 +90,7 @@ def _of_host(agent: Agent) -> Iterator[Held]:
 
 
 def _row(held: Held, config: Config, now: float) -> Json | None:
-    """None for one that cannot be read: its user says why."""
+    """Return one certificate's entry, or None if it is unreadable. The code that uses it reports that error."""
     from cryptography import x509
 
     try:

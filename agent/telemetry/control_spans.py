@@ -1,6 +1,6 @@
-"""Spans of the control plane: a write at its agent, its commit and apply at the leader, a push to Envoy.
+"""Control plane spans: a write at its agent, its commit and apply at the leader, and an xDS push to Envoy.
 
-They name the kind of a command and never its fields: keys and values are not for whoever reads traces.
+A span names the kind of a command, never its fields: readers of traces must not see keys and values.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ def new_id(digits: int = 16) -> str:
 
 @dataclass(frozen=True)
 class ControlPlane:
-    """`tracing`: of the entry `global`, with its defaults."""
+    """The tracer of the control plane. `tracing` holds the settings of `telemetry/global`, with defaults."""
 
     tracing: Json
     send: Callable[[Span], None]
 
     def write(self, kind: str, caller: Caller) -> tuple[Caller, Callable[[Exception | None], None]]:
-        """The caller as the servers are to see it, and what has to be called at the end."""
+        """Start a write span. Return the caller with its trace context, and a callback that ends the span."""
         began_ns, came = time.monotonic_ns(), _TRACEPARENT.match(caller.trace)
         is_sampled = bool(int(came[3], 16) & 1) if came else self._draw()
         trace, parent, own = came[1] if came else new_id(32), came[2] if came else "", new_id()
@@ -45,13 +45,13 @@ class ControlPlane:
         return replace(caller, trace=f"00-{trace}-{own}-01") if is_sampled else caller, end
 
     def applied(self, traceparent: str, kind: str, start_ns: int, commit_ns: int, apply_ns: int) -> None:
-        """What the core of this host tells while it leads: see server/node/spans.py."""
+        """Emit the commit and apply spans that the local server process reports as leader (`server/node/spans.py`)."""
         if came := _TRACEPARENT.match(traceparent):
             for name, times in (("commit", (start_ns, commit_ns)), ("apply", (start_ns + commit_ns, apply_ns))):
                 self.send(Span(ROSTRA, f"{name} {kind}", "internal", came[1], new_id(), came[2], *times, self._tags))
 
     def pushed(self, envoy: str, kind: str, count: int, took_s: float, is_refused: bool) -> None:
-        """Envoy has answered an update."""
+        """Emit a span for an xDS update that Envoy has answered, if it is sampled, slow or rejected."""
         took_ns = int(took_s * 1e9)
         if is_refused or self._draw() or self._is_slow(took_ns):
             tags = self._tags | {"rostra.envoy": envoy, "rostra.resources": count}

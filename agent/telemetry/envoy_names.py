@@ -1,6 +1,6 @@
-"""One text for Prometheus of what several proxies have counted, all under Envoy's names and Consul's labels. Pure.
+"""Merge the stats of several proxies into one Prometheus page, with Envoy's names and Consul's labels. No I/O.
 
-A built-in proxy says only numbers. The agent gives them names and labels, so no proxy can speak for another one.
+A built-in proxy reports only values. The agent adds names and labels, so no proxy can impersonate another.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from typing import Any
 from rostra.connect_proxy.snapshot import Address, ProxySnapshot, Upstream
 from rostra.runtime.metrics import format_labels
 
-#: Tells the series of two processes apart: the name of an Envoy, or the id of a built-in proxy.
+#: The label that tells processes apart: the name of an Envoy, or the ID of a built-in proxy.
 PROCESS = "rostra_process"
 PUBLIC = "public"
-#: Envoy's names, and those in connect_proxy/stats.py. `asked` is the direction in which the connection was made.
+#: Envoy's stat names, mapped to those of connect_proxy/stats.py. `asked` is the direction from client to server.
 _NAMES = {
     "tcp": {
         "downstream_cx_total": "accepted",
@@ -47,12 +47,12 @@ _NAMES = {
     "server": {"uptime": "uptime", "memory_allocated": "memory", "memory_heap_size": "memory"},
 }
 _GAUGE = re.compile("_active$|_buffered$|_membership_|^envoy_server_")
-#: Dashboards find services by these, so an Envoy that is shared shows them once for each.
+#: Dashboards find services by these series, so those of a shared Envoy are repeated for each of its services.
 _FOR_EACH = tuple(b"envoy_server_%s{" % name for name in (b"live", b"uptime", b"memory_allocated", b"memory_heap_size"))
 
 
 class Page:
-    """The format wants all samples of a name together."""
+    """A Prometheus page under construction. It groups samples by metric name, as the text format requires."""
 
     def __init__(self) -> None:
         self._families: dict[bytes, list[bytes]] = {}
@@ -61,7 +61,7 @@ class Page:
         return b"".join([b"".join(lines) for lines in self._families.values()])
 
     def add_envoy(self, process: str, text: bytes, shared_by: Sequence[str]) -> None:
-        """`text` is empty where it did not answer."""
+        """Add an Envoy's Prometheus page. `text` is empty if that Envoy did not respond."""
         self._add("rostra_proxy_up", "gauge", {PROCESS: process, "engine": "envoy"}, bool(text))
         own, lines = _opening({PROCESS: process}), list[bytes]()
         for line in io.BytesIO(text):
@@ -76,7 +76,7 @@ class Page:
                 lines.append(line.replace(b"{", own, 1))
 
     def add_builtin(self, snapshot: ProxySnapshot, tags: Iterable[str], reports: Iterable[str]) -> None:
-        """During an upgrade two processes report, and the younger one counts."""
+        """Add a built-in proxy's stats. During a hot restart two processes report, and the newer one is used."""
         told = min(filter(None, map(_read, reports)), key=lambda one: one[""].get("uptime", 0), default={})
         self._add("rostra_proxy_up", "gauge", {PROCESS: snapshot.proxy_id, "engine": "builtin"}, bool(told))
         own = {PROCESS: snapshot.proxy_id, "consul_source_namespace": "default"} | _source(snapshot.service)
@@ -103,7 +103,7 @@ def _opening(labels: Mapping[str, str]) -> bytes:
 
 
 def _source(service: str, series: bytes = b"") -> dict[str, str]:
-    """Spelled as in a shared Envoy, and without those that `series` has by envoy_stats_tags."""
+    """Return the source labels as a shared Envoy spells them, except those that `series` already has."""
     names = [name for name in ("local_cluster", "consul_source_service") if f'{name}="'.encode() not in series]
     return dict.fromkeys(names, re.sub(r"[^\w-]", "_", service))
 
@@ -118,7 +118,7 @@ def _read(report: str) -> dict[str, dict[str, int]]:
 
 
 def _parts(snapshot: ProxySnapshot) -> Iterator[tuple[str, str, dict[str, str]]]:
-    """A key of the report, a part of Envoy, and its labels."""
+    """Yield each report key with the Envoy component that it corresponds to, and that component's labels."""
     yield "", "server", {}
     yield "", "listener", {}
     if snapshot.public:

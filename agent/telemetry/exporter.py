@@ -1,6 +1,6 @@
-"""What runs for the entry telemetry/global: the queues to its collector, and the agent's own spans, metrics and logs.
+"""Export as `telemetry/global` configures: queues to the collector, and the agent's own spans, metrics and logs.
 
-The queues outlive a change of the entry, unless it names another backend.
+The queues survive a change of the config entry, unless it names a different backend.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ from rostra.wire.durations import SECOND
 from rostra.wire.methods.status import SERVER_TELEMETRY
 from rostra.wire.scheduler import get_scheduler
 
-#: So long an agent that stops tries to deliver what waits.
+#: How long a stopping agent tries to flush the queues.
 LAST_S = 0.5
-#: Of one turn of the loop.
+#: Batch sizes: log lines per iteration of the event loop, and metric series per call of the worker thread.
 _LINES_MAX, _SERIES_MAX = 16, 200
 
 
 class Sending:
-    """`since_ns`: when the agent began to count."""
+    """The exporter of spans, logs and metrics. `since_ns` is the start time of the agent's cumulative metrics."""
 
     def __init__(self, agent: Agent, link: ServerLink, since_ns: int) -> None:
         self._agent, self._link, self._since_ns = agent, link, since_ns
@@ -49,7 +49,7 @@ class Sending:
         self._tracer = ""  # a key of formats.TRACES
         self._control: ControlPlane | None = None
         self._of_backend, self._of_entry = Tasks("agent.telemetry"), Tasks("agent.telemetry")
-        self._running: object = None  # what `_of_entry` was started for
+        self._running: object = None  # the settings that `_entry_tasks` was started with
         limited = _log.RateLimited(_log.get("agent.telemetry"), 60.0)
         self._boxes = {
             signal: Outbox(signal, partial(self._deliver, dialect), agent.metrics, limited)
@@ -109,7 +109,7 @@ class Sending:
         return await self._collector.post(url.rstrip("/").removesuffix(path) + path, body(batch, self._host))
 
     async def _push(self, every_s: float) -> None:
-        """A page can be larger than the queue, so it is delivered as it is made. The next one makes up for a loss."""
+        """Push metrics periodically, in parts, as a page can exceed the queue. The next push makes up for a loss."""
         box = self._boxes["metrics"]
         while True:
             series = formats.otlp_metrics(await as_prometheus(self._agent), self._since_ns, time.time_ns())
@@ -146,5 +146,5 @@ async def _each(lines: bytes, take: Callable[[bytes], None]) -> None:
     for i, line in enumerate(lines.splitlines()):
         if not i % _LINES_MAX:
             await get_scheduler().wait_turn()
-        with suppress(orjson.JSONDecodeError):  # NaN, or half of a character
+        with suppress(orjson.JSONDecodeError):  # NaN, or a truncated character
             take(line)

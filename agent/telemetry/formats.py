@@ -1,6 +1,6 @@
-"""Spans, lines and metrics as the JSON of OTLP, Zipkin and Datadog. Pure.
+"""Encode spans, log lines and metrics as the JSON of OTLP, Zipkin and Datadog. No I/O.
 
-Each item is encoded when it arises. So a queue knows its size in bytes, and a request's body only joins them.
+Each item is encoded when it is created, so a queue knows its size in bytes and a request body only joins items.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from rostra.mesh.fields import Json
 
 #: Encoded items, each with the name of its service.
 Batch = list[tuple[str, bytes]]
-#: The service of agents and servers.
+#: The service name under which agents and servers report.
 ROSTRA = "rostra"
 _KINDS = {"internal": 1, "server": 2, "client": 3}
 _SEVERITIES = {"info": 9, "warn": 13, "error": 17}
@@ -28,7 +28,7 @@ _SAMPLE, _LABEL = re.compile(r"([\w:]+)(?:\{(.*)\})? (\S+)"), re.compile(r'(\w+)
 
 
 class Span(NamedTuple):
-    """Ids are hexadecimal. A root has the `parent` "", and a success the `error` ""."""
+    """A finished span. IDs are hexadecimal. `parent` is "" for a root span, and `error` is "" for a success."""
 
     service: str
     name: str
@@ -43,7 +43,7 @@ class Span(NamedTuple):
 
 
 class Dialect(NamedTuple):
-    """`body(batch, host)` goes to `path`; `host` has the attributes of this node."""
+    """A backend's URL path and body encoder. `body(batch, host)` receives this node's attributes as `host`."""
 
     path: str
     body: Callable[[Batch, Json], bytes]
@@ -79,7 +79,7 @@ def zipkin_span(span: Span, host: Json) -> Json:
 
 
 def datadog_span(span: Span, host: Json) -> list[Json]:
-    """As a part of a trace by itself. Its priority tells Datadog's agent not to sample again."""
+    """Encode a span as a trace chunk of its own. Its priority tells Datadog's agent not to sample it again."""
     more = {"span.kind": span.kind, "_dd.p.tid": span.trace[:16], "error.message": span.error or None}
     found = {
         "trace_id": int(span.trace[16:], 16),
@@ -133,7 +133,7 @@ def otlp_metrics(page: str, since_ns: int, now_ns: int) -> Iterator[Json]:
 
 
 def _series(page: str) -> dict[Any, dict[str, float]]:
-    """By name, kind and labels: the values at each bound or quantile, at `_sum` and `_count`, or at ""."""
+    """Parse a Prometheus page by name, type and labels. Inner keys are a bound, a quantile, `_sum`, `_count` or ""."""
     kinds = dict(re.findall(r"^# TYPE (\S+) (counter|gauge|histogram|summary)$", page, re.MULTILINE))
     found: dict[Any, dict[str, float]] = {}
     for sample in filter(None, map(_SAMPLE.match, page.split("\n"))):
@@ -180,7 +180,7 @@ def _by_resource(signal: str, items: str, batch: Batch, host: Json) -> bytes:
     return orjson.dumps({f"resource{signal}": resources})
 
 
-#: By the field of `Backend`. The first that an entry names gets the spans.
+#: Keyed by the field of `Backend`. The first backend that the config entry names gets the spans.
 TRACES: dict[str, tuple[Dialect, Callable[[Span, Json], Any]]] = {
     "Zipkin": (Dialect("/api/v2/spans", _listed), zipkin_span),
     "Datadog": (Dialect("/v0.4/traces", _listed), datadog_span),

@@ -1,5 +1,6 @@
-"""What is counted only when somebody asks for `/v1/agent/metrics`: checks, proxies and the disk of this host, and the
-numbers of its core under the names that dashboards made for Consul ask for.
+"""Metrics that are computed only when `/v1/agent/metrics` is requested.
+
+They cover this host's checks, proxies and disk, and its server process, under the names that Consul dashboards use.
 """
 
 from __future__ import annotations
@@ -23,25 +24,25 @@ from rostra.wire.scheduler import get_scheduler
 
 T = TypeVar("T")
 
-#: How long a page about this agent waits for what only a server knows.
+#: How long an endpoint about this agent waits for data from a server.
 ASK_SERVERS_S = 1.0
-#: The core is not asked for its numbers more often, however many ask for metrics.
+#: The server process's metrics are cached for this long, however many clients scrape.
 CORE_METRICS_EVERY_S = 0.5
-#: Those of the core's numbers that only grow, and all that lies below `counts`.
+#: The server process's metrics that are counters. Everything nested under `counts` is one too.
 COUNTERS = frozenset(
     """
     counts elections leaderships step_downs pre_votes transfers pauses read_rounds dropped_messages link_ups proposals
     batches snapshots_taken snapshots_sent snapshots_installed
     """.split()  # noqa: SIM905
 )
-#: What a core says in other forms than the rest, see `server/methods/metrics.py`.
+#: Keys of the server process's metrics that have their own format: see `server/methods/metrics.py`.
 APART = frozenset({"consul", "autopilot"})
-#: As dashboards colour them.
+#: Check statuses as the values that dashboards expect.
 STATUSES = {"passing": 0, "warning": 1, "critical": 2}
 
 
 async def as_prometheus(agent: Agent) -> str:
-    """All numbers of this host, in the text format."""
+    """Return all metrics of this host in the Prometheus text format."""
     of_mesh, own = await _flow_log_metrics(agent), await seen_now(agent)
     return await asyncio.to_thread(lambda: own.to_prometheus() + of_mesh.to_prometheus())
 
@@ -53,7 +54,7 @@ async def as_json(agent: Agent) -> Json:
 
 
 async def seen_now(agent: Agent) -> Metrics:
-    """All that was counted, and what nobody counts until somebody asks. A thread may show it."""
+    """Return a snapshot of the agent's metrics and the computed ones. It is safe to render in a thread."""
     config, core = agent.config, await server_stats(agent)
     found = Metrics(config.metrics_prefix, config.metrics_filter, config.metrics_filter_default)
     found.take("server", {name: core[name] for name in core if name not in APART}, counters=COUNTERS)
@@ -64,7 +65,7 @@ async def seen_now(agent: Agent) -> Metrics:
 
 
 async def server_stats(agent: Agent) -> Json:
-    """Those of the core on this host; another host's would be shown in the wrong place."""
+    """Return the metrics of this host's server process. A client agent has none: they belong to another host."""
     if agent.server_process is None and not (agent.config.server or agent.config.dev):
         return {}
     now = time.monotonic()
@@ -76,7 +77,7 @@ async def server_stats(agent: Agent) -> Json:
 
 
 async def ask_servers(agent: Agent, method: Method[NoArguments, Reply], default: Reply) -> Reply:
-    """What they say, or `default`: a page about this agent must not fail for want of a server."""
+    """Call an RPC method, or return `default`: an endpoint about this agent must work without a server."""
     try:
         return await agent.servers.call(method, {}, timeout_s=ASK_SERVERS_S) or default
     except (RostraError, TimeoutError):
@@ -141,7 +142,7 @@ async def _flow_log_metrics(agent: Agent) -> Metrics:
 
 
 async def _in_turns(many: Iterable[T]) -> AsyncIterator[T]:
-    """A host may have thousands."""
+    """Iterate over a copy of `many`, yielding to the scheduler now and then: a host may have thousands of items."""
     for i, one in enumerate(list(many), 1):
         if i % 64 == 0:
             await get_scheduler().wait_turn()

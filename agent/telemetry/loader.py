@@ -1,6 +1,7 @@
-"""All that an agent has of telemetry until an entry asks for some: one watch, and a FIFO for each Envoy.
+"""Load the telemetry exporter on demand. Until then the agent has only one watch, and a FIFO for each Envoy.
 
-The FIFOs are open from the start. Else a restarted agent would tell Envoy other listeners first, and so drain them.
+The FIFOs are open from the start. Otherwise a restarted agent would first send Envoy listeners without them, and Envoy
+would drain the existing ones.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from rostra.wire.scheduler import get_scheduler
 
 
 class Telemetry:
-    """It runs at once. Make it before the Envoys start."""
+    """The telemetry task of an agent. The constructor starts it; create it before the Envoys start."""
 
     def __init__(self, agent: Agent, link: ServerLink) -> None:
         self._agent, self._link, self._since_ns = agent, link, time.time_ns()

@@ -1,6 +1,6 @@
-"""Writes access logs, in a thread: to the agent's stdout or stderr, or to a file that is rotated.
+"""Write access logs to the agent's stdout or stderr, or to a rotated file. Runs in a worker thread.
 
-An entry chooses only the name of the file. Its directory is a setting of the agent.
+A config entry chooses only the name of the file. The directory is an agent setting.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _READER_MS = 1000
 
 
 def write_lines(logs: Json, directory: Path | None, lines: list[bytes]) -> None:
-    """Raises Refused: a second attempt would write some of them twice."""
+    """Write lines to the configured sink. Any failure raises Refused, because a retry would duplicate lines."""
     try:
         if logs.get("Type") != "file":
             _to_stream(2 if logs.get("Type") == "stderr" else 1, lines)
@@ -34,7 +34,7 @@ def write_lines(logs: Json, directory: Path | None, lines: list[bytes]) -> None:
 
 
 def _to_stream(fd: int, lines: Iterable[bytes]) -> None:
-    """Line by line, so that they do not mix with the agent's own. A thread that hung would keep it from ending."""
+    """Write line by line, so as not to interleave with the process log. Times out: a hung thread would block exit."""
     ready = select.poll()
     ready.register(fd, select.POLLOUT)
     for line in lines:

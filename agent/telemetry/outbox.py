@@ -1,7 +1,7 @@
-"""What waits to be sent or written, within bounds, and the way to a collector.
+"""Bounded queues of telemetry to send or write, and the HTTP client for a collector.
 
-Nobody who adds an item waits. Where the other end is away or slow, the oldest items go, and are counted.
-Retries and partial success follow OTLP/HTTP (https://opentelemetry.io/docs/specs/otlp/#otlphttp), for every backend.
+Adding an item never blocks. If the receiver is down or slow, the oldest items are dropped and counted. Retries and
+partial success follow OTLP/HTTP (https://opentelemetry.io/docs/specs/otlp/#otlphttp), for every backend.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from rostra.runtime.metrics import Metrics
 from rostra.wire.targets import Targets
 
 WAITING_BYTES_MAX, BATCH_BYTES, BATCH_ITEMS_MAX = 4 << 20, 256 << 10, 512
-#: What an item costs besides its bytes.
+#: The memory overhead of a queued item.
 _ITEM_BYTES = 128
 GATHER_S, AGAIN_S_MAX, ANSWER_S = 0.25, 5.0, 10.0
 #: A longer `Retry-After` is shortened to this, so that one wrong response cannot stop telemetry for good.
@@ -43,7 +43,7 @@ _REJECTED_FIELDS = ("rejectedSpans", "rejectedLogRecords", "rejectedDataPoints")
 
 
 class Refused(Exception):
-    """Another attempt with the same items would fare no better."""
+    """A permanent delivery failure: the same items must not be retried."""
 
 
 class Throttled(OSError):
@@ -62,7 +62,7 @@ class PartialSuccess(NamedTuple):
 
 
 class Outbox:
-    """`deliver` raises Refused, or OSError where it may work later."""
+    """A bounded queue that delivers batches. `deliver` raises OSError to retry a batch, or Refused to drop it."""
 
     def __init__(
         self,
@@ -94,12 +94,12 @@ class Outbox:
         self._trim(0)
 
     def reset(self) -> None:
-        """Start over for another collector: drop what waits, and forget the previous collector's `Retry-After`."""
+        """Reset for a new collector: drop the queued items, and forget the previous collector's `Retry-After`."""
         self.clear()
         self._throttled_until = 0.0
 
     async def run(self) -> None:
-        """Deliver for ever. Retries back off with jitter, so that agents do not all return to a collector at once."""
+        """Deliver until cancelled. Retries back off with jitter, so that agents do not all return at once."""
         backoff_s = pause_s = GATHER_S
         while True:
             await self._came.wait()
@@ -111,7 +111,7 @@ class Outbox:
                 pause_s = random.uniform(backoff_s / 2, backoff_s)  # noqa: S311 - jitter, not a secret
 
     async def flush(self) -> bool:
-        """Delivers what waits now. False where that has to be tried again."""
+        """Deliver the queued items. Return False if delivery must be retried later."""
         if self._now() < self._throttled_until:
             return False
         left = len(self._waiting)
@@ -165,9 +165,9 @@ class Outbox:
 
 
 class Collector:
-    """Posts JSON, only to addresses that checks may connect to, and follows no redirect.
+    """An HTTP client that posts JSON, only to addresses that checks may connect to, and follows no redirect.
 
-    The URL may name any server that the agent reaches, so only OTLP's `partialSuccess` is shown of a response's body.
+    The URL may name any server that the agent can reach, so no part of a response body but `partialSuccess` is shown.
     """
 
     def __init__(self, targets: Callable[[], Targets], roots_pem: str) -> None:
@@ -185,7 +185,7 @@ class Collector:
         await self._session.close()
 
     async def post(self, url: str, body: bytes) -> PartialSuccess | None:
-        """Raises as an `Outbox` expects it."""
+        """Post one batch. Raises OSError (or Throttled) if a retry may succeed, and Refused if not."""
         headers = {"Content-Type": "application/json"} | _credentials(url)
         try:
             if self._tls is None and url.lower().startswith("https:"):
@@ -213,7 +213,7 @@ class Collector:
         if refusal := self._targets().refusal(info[4][0]):
             raise PermissionError(1, refusal)
         sock = socket.socket(*info[:3])
-        # aiohttp parses all of one read at once. An answer is short, so the kernel need not gather much of a flood.
+        # aiohttp parses each read at once. Responses are short, so a small buffer limits the cost of a flood.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2048)
         return sock
 
@@ -241,7 +241,10 @@ def _retry_after_s(header: str) -> float:
 
 
 def _credentials(url: str) -> dict[str, str]:
-    """Of the agent's environment, and only for the collector that it names: an entry cannot lead them elsewhere."""
+    """Return the headers from OTEL_EXPORTER_OTLP_HEADERS, but only for the collector that the environment names.
+
+    A config entry therefore cannot redirect the credentials.
+    """
     if url.rpartition("/v1/")[0] != (os.environ.get("OTEL_EXPORTER_OTLP_ENDPOINT") or "none").rstrip("/"):
         return {}
     pairs = (pair.partition("=") for pair in os.environ.get("OTEL_EXPORTER_OTLP_HEADERS", "").split(","))

@@ -1,4 +1,4 @@
-"""Takes the records of this host's proxies, and passes them on as the entries of each one's service say."""
+"""Turn the records of this host's proxies into spans and access logs, as each service's telemetry policy says."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from rostra.runtime import log as _log
 
 
 class Proxies:
-    """Whoever makes it runs `lines`."""
+    """The dispatcher of proxy records. Its owner must run the outbox `lines`, which writes the access logs."""
 
     def __init__(self, agent: Agent, sending: Sending) -> None:
         self._agent, self._sending = agent, sending
-        self._sink: Json = {}  # all services have the same
+        self._sink: Json = {}  # the same for all services
         self.lines = Outbox("access", self._write, agent.metrics, _log.RateLimited(_log.get("agent.telemetry"), 60.0))
 
     def take(self, line: bytes) -> bool:
-        """An object of Envoy, or the id of a built-in proxy with its row. False where it is of no use."""
+        """Export one record: Envoy's JSON object, or a built-in proxy's [ID, row]. Return False if it is unusable."""
         try:
             told = orjson.loads(line.decode(errors="replace"))
             record, policy = self._of_envoy(told) if isinstance(told, dict) else self._of_builtin(*told)
@@ -35,7 +35,7 @@ class Proxies:
                 self._sending.span(records.as_span(record, policy.tracing["Tags"]))
             if "log" in record["for"] and policy.logs:
                 self._log(record, policy.logs)
-        except (ValueError, TypeError, LookupError, AttributeError):  # torn, or its proxy is gone
+        except (ValueError, TypeError, LookupError, AttributeError):  # truncated, or its proxy is gone
             return False
         return True
 

@@ -1,7 +1,7 @@
-"""Asks this host's proxies for their numbers, and serves them at each `envoy_prometheus_bind_addr`.
+"""Collect the stats of this host's proxies, and serve them at each `envoy_prometheus_bind_addr`.
 
-The agent listens there and not the proxy: a sidecar may be two processes, and many sidecars may name one address.
-As with Consul, that page takes no token. It shows only the proxies that name it. See ADR 28.
+The agent listens there instead of the proxy: a sidecar may be two processes, and many sidecars may name one address. As
+in Consul, the page requires no token. It shows only the proxies that name its address. See ADR 28.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from rostra.runtime.tasks import Tasks
 from rostra.wire.errors import RostraError
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-#: However many strangers ask, the proxies are asked no more often.
+#: The page is cached for this long, so that untrusted clients cannot flood the proxies.
 KEPT_S = 0.5
 AGAIN_S, CONNECTION_S = 2.0, 15.0
 CONNECTIONS_MAX, HEAD_BYTES_MAX, _PIECE_BYTES = 16, 8192, 256 << 10
 
 
 async def text_of(envoys: Envoys, proxy_ids: Iterable[str]) -> bytes:
-    """Of an Envoy that was started by hand the agent knows no admin: that one serves its page itself."""
+    """Return the Prometheus page of these proxies. An Envoy that was started by hand is skipped: it serves its own."""
     page, adding, served = Page(), asyncio.Lock(), dict[str, set[str]]()
     rows = [row for one in proxy_ids if (row := envoys.proxy(one)) and one not in envoys.feeds.values()]
     for row in rows:
@@ -52,7 +52,7 @@ async def text_of(envoys: Envoys, proxy_ids: Iterable[str]) -> bytes:
 
 
 async def serve_proxy_metrics(envoys: Envoys) -> None:
-    """For as long as the agent runs."""
+    """Keep a listener open at each address that a proxy configures, and retry failed ones, until cancelled."""
     changed, ports = asyncio.Event(), dict[str, _Port]()
     tellers = envoys.on_change, envoys.configs.on_page
     for teller in tellers:
@@ -68,7 +68,7 @@ async def serve_proxy_metrics(envoys: Envoys) -> None:
                     ports[address] = await _Port(envoys, address).open()
                 except OSError as error:
                     problems |= dict.fromkeys(wanted[address], f"{error.strerror}: change {PAGE}")
-                    envoys.is_needed.set()  # only then are problems told
+                    envoys.is_needed.set()  # starts the task that reports problems
             envoys.page_problems = problems
             with suppress(TimeoutError):
                 async with asyncio.timeout(AGAIN_S if problems else None):
@@ -88,7 +88,7 @@ def _wanted(envoys: Envoys) -> dict[str, list[str]]:
 
 
 class _Port:
-    """One request for each connection. The oldest connection gives way to a new one."""
+    """A minimal HTTP server for `/metrics`: one request per connection. When full, it evicts the oldest connection."""
 
     def __init__(self, envoys: Envoys, address: str) -> None:
         self._envoys, self._address = envoys, address
@@ -100,7 +100,7 @@ class _Port:
         host, _, port = self._address.replace("localhost", "127.0.0.1").rpartition(":")
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         listener = socket.create_server((host.strip("[]"), int(port)), family=family)
-        # An Envoy that is started by hand binds it before the agent hears of that Envoy.
+        # An Envoy that is started by hand binds this port before it connects to the agent.
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, True)
         self._server = await asyncio.start_server(self._accepted, sock=listener, limit=HEAD_BYTES_MAX)
         return self
@@ -122,7 +122,7 @@ class _Port:
         return self._connections[writer].add_done_callback(ended)
 
     async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        # RuntimeError: uvloop says so of a connection that is gone.
+        # uvloop raises RuntimeError for a closed connection.
         with suppress(OSError, EOFError, RuntimeError, asyncio.LimitOverrunError):
             async with asyncio.timeout(CONNECTION_S):
                 status, body = "404 Not Found", b"there is /metrics\n"

@@ -1,6 +1,6 @@
-"""What a proxy tells of one request or connection → a line of the access log, and a span. No IO.
+"""Convert a proxy's record of one request or connection to an access log line and a span. No I/O.
 
-A record has the keys of `mesh/log_format.py`, and a few more for spans. Both kinds of proxies meet in it.
+A record has the keys of `mesh/log_format.py`, and a few more for spans. Envoy and the built-in proxy share this form.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ from rostra.wire.durations import MILLISECOND
 _KEYS = sorted([*log_format.KEYS, *log_format.OWN_KEYS])
 _METHODS = frozenset(METHODS.split())
 _SERVICE = re.compile(r"spiffe://[\w.-]+/ns/default/dc/[\w-]+/svc/([^\s,\]]+)")
-#: Envoy's flags for why the built-in proxy could not connect. Other failures are UF.
+#: Envoy's response flags for the built-in proxy's failure reasons. Any other failure is UF.
 _FLAGS = {"no_endpoint": "UH", "no_local_application": "UH", "denied": "-"}
-#: Attributes of a span, by OpenTelemetry's conventions where there is one.
+#: Span attributes and their record keys. Names follow OpenTelemetry's conventions if one exists.
 _TAGS = {
     "http.request.method": "method",
     "http.response.status_code": "response_code",
@@ -46,7 +46,7 @@ _TAGS = {
 
 
 def of_envoy(told: Json, traffic: Traffic) -> Json:
-    """See `agent/xds/telemetry.py`."""
+    """Build a record from an entry of Envoy's access log, whose format `agent/xds/telemetry.py` defines."""
     service, status = traffic.own.service, told["response_code"]
     trace, span, parent, flag = (told["span"] or "---").split("-")
     source, (destination, subset) = service, map(unquote, (told["target"] or "/").split("/"))
@@ -83,7 +83,10 @@ def of_envoy(told: Json, traffic: Traffic) -> Json:
 
 
 def of_builtin(row: Any, service: str, policy: Policy) -> Json:
-    """See `connect_proxy/records.py`. Raises ValueError. Whatever a proxy says, it speaks for its own end only."""
+    """Build a record from a row of `connect_proxy/records.py`. Raises ValueError.
+
+    The proxy's own end of the connection is always `service`, whatever the row says.
+    """
     match row:
         case [[str(peer), str(decision), str(rule), str(subset), *_], bool(is_outbound), bool(has_relayed), *rest]:
             reason, client, dialled = (str(text)[:300] or None for text in rest[0][:3])
@@ -124,7 +127,7 @@ def of_builtin(row: Any, service: str, policy: Policy) -> Json:
 
 
 def as_span(record: Json, tags: Json) -> Span:
-    """Its name has nothing that a caller chooses. Its path lacks the query, where secrets may stand."""
+    """Build a record's span. Its name has no caller-chosen text, and its path omits the query, which may be secret."""
     method = record.get("method")
     verb = method if method in _METHODS else "HTTP" if record.get("protocol") else "TCP"
     own = {tag: record.get(key) for tag, key in _TAGS.items()} | {
@@ -162,6 +165,6 @@ _decoded = lru_cache(4)(json.loads)
 
 
 def _service(text: str | None) -> str:
-    """Of the identity in it."""
+    """Return the service of the first SPIFFE ID in `text`, or ""."""
     found = _SERVICE.search(text or "")
     return unquote(found[1]) if found else ""

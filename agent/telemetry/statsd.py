@@ -1,7 +1,7 @@
-"""Pushes the numbers of agent and core to statsd, statsite and DogStatsD, under Consul's keys.
+"""Push the metrics of the agent and its server process to statsd, statsite and DogStatsD, under Consul's keys.
 
-No request sends anything: a thread sends what has changed, every ten seconds. So a timer travels as one value for each
-bucket, whose sample rate says how many fell into it. Lines that cannot be sent are counted and dropped.
+Requests send nothing: a thread sends the changes every ten seconds. A timer is therefore sent as one value per bucket,
+with a sample rate that encodes the bucket's count. Failed sends are counted, and their lines are dropped.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from rostra.runtime import log as _log
 from rostra.runtime.metrics import Labels, Metrics, Series
 
 EVERY_S, SEND_S, TELL_S = 10.0, 2.0, 60.0
-#: It fits one Ethernet frame.
+#: Small enough for one Ethernet frame.
 PACKET_BYTES_MAX = 1400
-#: Whoever names a check must not write lines or tags of their own.
+#: Characters to replace, so that a check's name cannot inject lines or tags.
 _ODD = re.compile(r"[^A-Za-z0-9_./-]")
 
 log = _log.get("agent.statsd")
@@ -35,7 +35,7 @@ class Change(NamedTuple):
 
 
 class Changes:
-    """Makes differences of totals. A total that has fallen is of a core that began anew."""
+    """Converter of cumulative metrics to deltas. A total that has decreased means that the server process restarted."""
 
     def __init__(self) -> None:
         self._before: dict[Series, list[float]] = {}
@@ -53,7 +53,7 @@ class Changes:
             for low, high, n in zip(ends, ends[1:], self._since(series, now[series])):
                 if n:
                     yield Change(*series, f"{(low + high) / 2 * timer.unit_ms:g}|ms" + f"|@{1 / n:.12f}" * (n > 1))
-        # A core that does not answer once has not begun anew. Only series with labels come and go.
+        # Remember unlabeled series: a server process that misses one response has not restarted.
         self._before = {series: was for series, was in self._before.items() if not series[1]} | now
 
     def _since(self, series: Series, now: list[float]) -> list[float]:
@@ -62,7 +62,7 @@ class Changes:
 
 
 async def push_to_statsd(agent: Agent, every_s: float = EVERY_S) -> None:
-    """For as long as the agent runs."""
+    """Push the changes to every configured sink each `every_s`, until cancelled."""
     config, changes, limited = agent.config, Changes(), _log.RateLimited(log, TELL_S)
     sinks = {"statsd": config.statsd_address, "statsite": config.statsite_address, "dogstatsd": config.dogstatsd_addr}
     sinks = {sink: address for sink, address in sinks.items() if address}
@@ -88,7 +88,7 @@ def _flat(changes: Iterable[Change], config: Config) -> Iterator[str]:
     for name, labels, value in changes:
         name = prefix + host * value.endswith("|g") + name.removeprefix(prefix)
         key = _ODD.sub("_", ".".join([name, *(text for _, text in labels if text)]))
-        yield f"{key}:0|g\n" * value.startswith("-") + f"{key}:{value}\n"  # to statsd, a sign means "less by"
+        yield f"{key}:0|g\n" * value.startswith("-") + f"{key}:{value}\n"  # statsd reads a sign as a delta
 
 
 def _tagged(changes: Iterable[Change], config: Config) -> Iterator[str]:
@@ -112,7 +112,7 @@ def _connected(address: str, kind: int) -> socket.socket:
     if address.startswith("unix://"):
         return _dialled(socket.socket(socket.AF_UNIX, kind), address.removeprefix("unix://"))
     url = urlsplit(f"//{address}")
-    # IPv4 first: UDP cannot try both, and most of these servers listen there alone.
+    # Prefer IPv4: UDP cannot try both families, and most statsd servers listen only on IPv4.
     family, _, _, _, at = min(socket.getaddrinfo(url.hostname, url.port, type=kind), key=lambda found: found[0])
     return _dialled(socket.socket(family, kind), at)
 

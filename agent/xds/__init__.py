@@ -1,16 +1,16 @@
-"""Compile Envoy's xDS resources. All modules but `program` are pure.
+"""Compile Envoy's xDS resources. All modules but `program` and `pinned` are pure.
 
-    traffic     what a proxy's snapshot lacks for requests    resources   snapshot and traffic → resources
-    sidecar     a sidecar's listeners                          gateways    those of gateways
-    inbound     from the mesh to a service                     rbac, jwt   who may send what
-    routes      a chain → routes                               clusters    a chain → clusters, endpoints
-    limits      rates and faults                               tls         secrets, and who is accepted
-    shapes      small pieces of Envoy's API                    bootstrap   what Envoy reads at its start
-    session     one ADS stream: what is sent when              protos      dicts → protobuf
-    telemetry   spans and access logs                          tracing.lua reads and writes the headers of traces
-    headers     header tests of permissions                    headers.lua compares the values of repeated headers
-    program     finds and starts Envoy                         pinned      the SHA-256 of its binary
-    rules       building blocks of RBAC rules                  domains     which hosts of a gateway serve a domain
+    traffic     Envoy's input beyond the proxy snapshot       resources   compiles snapshot and traffic to resources
+    sidecar     the listeners of a sidecar                    gateways    the listeners of gateways
+    inbound     filter chains from the mesh to a service      rbac, jwt   intentions and JWT verification
+    routes      routes from a discovery chain                 clusters    clusters and endpoints from a chain
+    limits      rate limits and fault injection               tls         TLS contexts and SDS secrets
+    shapes      builders for small parts of Envoy's API       bootstrap   Envoy's bootstrap configuration
+    session     the state machine of one ADS stream           protos      encodes dicts as protobuf
+    telemetry   spans and access logs                         tracing.lua reads and writes trace headers
+    headers     header tests of permissions                   headers.lua compares the values of repeated headers
+    program     finds and starts Envoy                        pinned      the SHA-256 of its binary
+    rules       building blocks of RBAC rules                 domains     which hosts of a gateway serve a domain
 
 Resources are plain dicts in the JSON form of Envoy's API v3. The built-in proxy imports none of this.
 """

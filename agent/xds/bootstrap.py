@@ -1,4 +1,4 @@
-"""What Envoy reads at its start: who it is, where its agent is, and how its counters are tagged.
+"""Build Envoy's bootstrap configuration: its node, the address of its agent, and its stats tags.
 
 The tags have Consul's names, so that dashboards made for Consul work.
 """
@@ -15,10 +15,10 @@ from rostra.mesh.fields import Json
 from rostra.mesh.proxy_config import PAGE
 from rostra.wire.address import is_address
 
-#: In the node's metadata. An Envoy that an earlier release started would reject a change of its socket options.
+#: A node metadata key. An Envoy from an earlier release lacks it, and would reject a change of its socket options.
 SHARES_PORTS = "rostra_shares_ports"
 _LABEL = r"[^.~]+"
-#: The name of a cluster, part by part. Each tag takes its part out of the counter's name.
+#: The parts of a cluster name, in order. Each stats tag extracts one part from the stat name.
 _OF_CLUSTER = {
     "custom_hash": "(?:<[^.]+>~)?",
     "service_subset": rf"(?:<{_LABEL}>\.)?",
@@ -35,7 +35,7 @@ _CONNECTIONS = extension(
 
 
 class Start(NamedTuple):
-    """Addresses are `host:port` or `unix://PATH`. Without a `service`, Envoy serves all of its host."""
+    """The bootstrap's inputs. Addresses are `host:port` or `unix://PATH`. A shared Envoy has no `service`."""
 
     proxy_id: str
     service: str
@@ -44,23 +44,23 @@ class Start(NamedTuple):
     admin: str
     config: Json = {}
     token: str = ""
-    agent_roots: str = ""  # as PEM; with them the agent is asked over TLS
-    agent_name: str = ""  # in its certificate
+    agent_roots: str = ""  # PEM; if set, Envoy connects to the agent over TLS
+    agent_name: str = ""  # the name in the agent's certificate
     ready: str = ""
     scrape_path: str = "/metrics"
-    features: tuple[str, ...] = ()  # switches of this very Envoy
+    features: tuple[str, ...] = ()  # runtime flags to enable in this Envoy binary
     shares_ports: bool = False
 
 
 def bootstrap(start: Start) -> Json:
-    """It holds the token. Raises ValueError for an address that is none."""
+    """Return the bootstrap configuration, which contains the token. Raises ValueError for an invalid address."""
     config = start.config
     agent = _cluster("local_agent", start.agent) | clusters.speaking("http2")
     agent |= tls.to_outside({"inline_string": start.agent_roots}, start.agent_name) if start.agent_roots else {}
     again = {"retry_back_off": {"base_interval": "0.100s", "max_interval": "1s"}}
     service: Json = {"envoy_grpc": {"cluster_name": "local_agent", "retry_policy": again}}
     service |= some(initial_metadata=start.token and [{"key": "x-consul-token", "value": start.token}])
-    # A successor must not take over without listeners because the agent is away.
+    # No fetch timeout: a hot restart successor must not take over without listeners while the agent is down.
     patient = BY_ADS | {"initial_fetch_timeout": "0s"}
     ads = {"api_type": "DELTA_GRPC", "transport_api_version": "V3", "set_node_on_first_message_only": True}
     pages = _pages(config, start.scrape_path, start.ready)
@@ -92,9 +92,9 @@ def bootstrap(start: Start) -> Json:
 
 
 def add_pages(made: Made, config: Json) -> None:
-    """For the agent's own Envoys. In a bootstrap, a port that is taken would keep Envoy from starting.
+    """Add the stats listeners of a supervised Envoy by xDS: in the bootstrap, a port in use would stop Envoy.
 
-    They have no scope: all proxies of one Envoy have the same. The agent itself serves the page for Prometheus.
+    They have no scope, because all proxies of one Envoy share them. The agent itself serves the Prometheus page.
     """
     pages = _pages(config | {PAGE: ""})
     made.resources |= {(LISTENERS, page["name"]): page | {"enable_reuse_port": False} for page in pages}
@@ -122,7 +122,7 @@ def _cluster(name: str, at: str) -> Json:
 
 
 def _pages(config: Json, scrape_path: str = "/metrics", ready: str = "") -> Iterator[Json]:
-    """Listeners that each show one page of the admin's, and nothing else of it."""
+    """Yield the configured listeners that each expose a single page of Envoy's admin API."""
     for name, at, path, page in (
         (
             "envoy_prometheus_metrics",
@@ -169,7 +169,7 @@ def _tags(start: Start) -> list[Json]:
 
 
 def _taking(parts: dict[str, str], wanted: str) -> str:
-    """A pattern for all parts, with a group around the value of one."""
+    """Return a regular expression that matches all `parts` and captures the value of `wanted`."""
     return "".join(
         part.replace("<", "(" * (name == wanted)).replace(">", ")" * (name == wanted)) for name, part in parts.items()
     )

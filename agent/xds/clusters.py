@@ -1,4 +1,4 @@
-"""Clusters and their endpoints: one for each resolver of a chain, with its balancing, limits, ejection and failover."""
+"""Compile a cluster for each resolver of a chain: endpoints, load balancing, limits, outlier detection, failover."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ _UNLIMITED = 2**32 - 1
 #: replaced before that proxy closes it, which would fail the request in flight. Right after a change of protocol it is
 #: replaced sooner, because its requests bypass the destination's Envoy.
 _POOLED_S, _POOLED_AT_FIRST_S = int(DRAIN_S * 3 / 4), 1
-#: So many retries may always be under way. With fewer, one instance that hangs would fail a quiet caller's requests.
+#: Minimum retry concurrency. With less, one instance that hangs would fail a low-traffic caller's requests.
 _RETRIES_MIN = 32
-#: Without an entry. With Envoy's 2, one of three instances that hangs would still get every ninth request.
-#: With these it gets one in 59,000.
+#: The default choice count of least-request balancing. With Envoy's 2, one of three instances that hangs would still
+#: get every ninth request; with 10 it gets one in 59,000.
 CHOICES = 10
-#: Envoy turns to the next tier or target only when this one has nobody left.
+#: Makes Envoy use the next priority or target only when the current one has no healthy endpoint.
 _UNTIL_THE_LAST = {"overprovisioning_factor": 100_000}
 _LIMITS = {
     "max_connections": "max_connections",
@@ -45,18 +45,18 @@ _EJECTION = {
 
 
 def targets_of(node: Json) -> list[str]:
-    """Of a resolver: its own, then those of its failover."""
+    """Return the target IDs of a resolver node: its own, then its failover targets."""
     return [node["Resolver"]["Target"], *node["Resolver"].get("Failover", {}).get("Targets", ())]
 
 
 def healthy(outbound: Outbound, resolver: str) -> int:
-    """How many endpoints that node of the chain has."""
+    """Return the number of healthy endpoints of a resolver node, including its failover targets."""
     targets = targets_of(outbound.chain["Nodes"][resolver])
     return sum(len(tier) for target in targets for tier in outbound.endpoints.get(target, ()))
 
 
 def add_resolver(made: Made, outbound: Outbound, resolver: str) -> str:
-    """The name of the cluster for that node of the chain."""
+    """Add the cluster of a resolver node (an aggregate cluster if it has failover), and return its name."""
     node = outbound.chain["Nodes"][resolver]
     targets = [outbound.chain["Targets"][target] for target in targets_of(node)]
     name: str = _customized(outbound, targets[0]) + targets[0]["Name"]
@@ -70,7 +70,7 @@ def add_resolver(made: Made, outbound: Outbound, resolver: str) -> str:
     settings |= _breakers(outbound.config.get("limits", {})) | flows.of_target(made.own, targets[0])
     each = settings | speaking(outbound.chain["Protocol"], _POOLED_AT_FIRST_S if outbound.is_new else _POOLED_S)
     each |= balancing(node.get("LoadBalancer", {}), outbound.config)
-    if len(targets) > 1:  # the next target is better than an instance that fails
+    if len(targets) > 1:  # prefer the next target to a failing instance
         if "max_ejection_percent" not in outbound.config.get("passive_health_check", ()):
             each["outlier_detection"]["max_ejection_percent"] = 100
         each["common_lb_config"] = {"healthy_panic_threshold": {}, "update_merge_window": "0s"}
@@ -91,7 +91,7 @@ def add_resolver(made: Made, outbound: Outbound, resolver: str) -> str:
 
 
 def add_cluster(made: Made, name: str, tiers: Priorities, settings: Json) -> str:
-    """Its endpoints are a resource of their own, unless some have host names: Envoy resolves those only inline."""
+    """Add a cluster and return its name. It uses EDS unless an endpoint is a host name, which needs STRICT_DNS."""
     targets = Targets(made.own.targets)
     kept = [[one for one in tier if _may_dial(made, targets, one.address)] for tier in tiers]
     endpoints = assignment(filter(None, kept))
@@ -105,7 +105,7 @@ def add_cluster(made: Made, name: str, tiers: Priorities, settings: Json) -> str
 
 
 def add_socket_cluster(made: Made, name: str, path: str, settings: Json) -> str:
-    """A cluster whose one endpoint is a Unix socket."""
+    """Add a cluster whose only endpoint is a Unix socket, and return its name."""
     endpoints = [{"lb_endpoints": [{"endpoint": {"address": {"pipe": {"path": path}}}}]}]
     found = {"type": "STATIC", "load_assignment": {"cluster_name": name, "endpoints": endpoints}}
     return made.add(CLUSTERS, name, found | {"alt_stat_name": made.own.stat(name)} | settings)
@@ -120,7 +120,7 @@ def assignment(tiers: Iterable[Iterable[Endpoint]]) -> Json:
 
 
 def speaking(protocol: str, lifetime_s: int = 0) -> Json:
-    """Settings of a cluster. A connection older than `lifetime_s` gets no new requests."""
+    """Return a cluster's HTTP protocol options. A connection older than `lifetime_s` gets no new requests."""
     if protocol == "tcp":
         return {}
     version: Json = {"http_protocol_options": {"enable_trailers": True}}
@@ -133,18 +133,18 @@ def speaking(protocol: str, lifetime_s: int = 0) -> Json:
 
 
 def unlimited() -> Json:
-    """Settings of a cluster whose callers have limits of their own."""
+    """Return cluster settings that disable the circuit breakers, for a cluster whose callers have their own limits."""
     return {"circuit_breakers": {"thresholds": [dict.fromkeys(_LIMITS.values(), _UNLIMITED)]}}
 
 
 def balancing(balancer: Json, config: Json) -> Json:
-    """Settings of a cluster: which endpoint gets the next request, and which gets none for a while."""
+    """Return a cluster's load balancing and outlier detection settings."""
     policy, given = balancer.get("Policy", "least_request"), config.get("passive_health_check", {})
     ejection = {"max_ejection_percent": 50, "always_eject_one_host": True}
     ejection |= {theirs: given[ours] for ours, theirs in _EJECTION.items() if ours in given}
     times = {name: duration(given[name]) for name in ("interval", "base_ejection_time") if name in given}
     found: Json = {"lb_policy": policy.upper(), "outlier_detection": ejection | times} | _last_one_stays()
-    if given.get("base_ejection_time", 0) > 300 * SECOND:  # Envoy's usual maximum
+    if given.get("base_ejection_time", 0) > 300 * SECOND:  # Envoy's default maximum
         found["outlier_detection"]["max_ejection_time"] = times["base_ejection_time"]
     if policy == "ring_hash":
         found["ring_hash_lb_config"] = dict(zip(("minimum_ring_size", "maximum_ring_size"), ring_sizes(balancer)))
@@ -154,12 +154,12 @@ def balancing(balancer: Json, config: Json) -> Json:
 
 
 def _last_one_stays() -> Json:
-    """Where all endpoints are ejected, Envoy "panics" and uses them all the same."""
+    """Return a panic threshold with which Envoy still uses the endpoints if all of them are ejected."""
     return {"common_lb_config": {"healthy_panic_threshold": {"value": 1}, "update_merge_window": "0s"}}
 
 
 def _is_last(outbound: Outbound, targets: list[Json]) -> bool:
-    """Whether nobody could take over from the first of them."""
+    """Return whether no target after the first has an endpoint to fail over to."""
     return not any(outbound.endpoints.get(target["ID"]) for target in targets[1:])
 
 
@@ -178,7 +178,7 @@ def _to_target(made: Made, target: Json) -> Json:
 
 
 def _customized(outbound: Outbound, target: Json) -> str:
-    """Two upstreams may lead to one target, each with settings of its own. And `a.b` may be a service or a subset."""
+    """Return a cluster name prefix, or "": upstreams to one target may differ in settings, and `a.b` is ambiguous."""
     mark = outbound.chain.get("CustomizationHash", "")
     settings = some(**outbound.config | {"protocol": outbound.chain["Protocol"] in ("http2", "grpc")})
     if (target["Service"] != outbound.name and settings) or "." in target["Service"]:
@@ -189,7 +189,7 @@ def _customized(outbound: Outbound, target: Json) -> str:
 
 
 def _may_dial(made: Made, targets: Targets, host: str) -> bool:
-    """Envoy resolves names by itself, so none can be held against `check_targets`."""
+    """Return whether `check_targets` allows the host; if not, add a note. Envoy resolves names out of our sight."""
     why = targets.refusal(host) if is_address(host) or targets.networks else ""
     made.notes += [f"an endpoint is left out: {why}"] if why else []
     return not why

@@ -1,7 +1,7 @@
-"""Decides which of a gateway's hosts serve the requests for each domain.
+"""Decide which of a gateway's hosts serve the requests for each domain.
 
-Envoy picks a virtual host by domain and ignores the port, so that a host without a port matches every port. A host
-with a port therefore becomes routes that test the port, in the virtual host of its domain.
+Envoy picks a virtual host by domain and ignores the port, so that a host without a port matches every port. A host with
+a port therefore becomes routes that test the port, in the virtual host of its domain.
 """
 
 from __future__ import annotations
@@ -15,19 +15,19 @@ from rostra.mesh.hosts import Host
 
 
 class Candidate(NamedTuple):
-    """A host that serves requests for a domain. `port`: only those that name this port; "": all."""
+    """A host that serves requests for a domain: only those that name `port`, or all if `port` is ""."""
 
     host: Host
     port: str
 
     def restrict(self, routes: list[Json]) -> list[Json]:
-        """The host's routes, with the test of the port."""
+        """Return the routes, restricted to requests that name this candidate's port."""
         test = {"name": ":authority", "string_match": {"suffix": f":{self.port}"}}
         return [shapes.narrowed(route, test) for route in routes] if self.port else routes
 
 
 def candidates(targets: Mapping[Host, object]) -> dict[str, list[list[Candidate]]]:
-    """For each domain, groups of hosts in the order in which they are tried. Equal targets mean equal routes.
+    """Return, for each domain, groups of hosts in the order in which they are tried. Equal targets have equal routes.
 
     The domain's own hosts come first. If each of them has a port, the wildcards that cover the domain get the other
     requests. If none takes them and the hosts all have the same target, that target serves every port.

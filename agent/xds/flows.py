@@ -1,11 +1,11 @@
-"""The access log by which Envoy feeds the flow ledger. `agent/flows/lines.py` reads it.
+"""Configure the Envoy access log that feeds the flow log. `agent/flows/lines.py` parses it.
 
-A line has these fields, with tabs between them. A caller chooses only the last two, and cannot put a line break there.
+A line has these tab-separated fields. A caller controls only the last two, and cannot put a line break in them.
 
     when  microseconds  tries  sent  received  |  kind  service  peer  port  status  detail  |  method  path
 
-A request or connection counts at its end. Until then it says now and then that it lives.
-An Envoy outlives its agent's version: another form needs another kind.
+A request or connection is counted when it ends. Until then, periodic lines show that it is still open. An Envoy
+outlives upgrades of its agent, so a new line format needs a new `kind`.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ _RULE = f"%DYNAMIC_METADATA({rbac.FILTER}:{rbac.RULE})%"
 
 
 def of_target(own: Own, target: Json) -> Json:
-    """For a cluster, so that a line can name the service and subset."""
+    """Return the cluster metadata from which a log line takes the service and subset."""
     named = "/".join(quote(target.get(name, ""), "") for name in ("Service", "ServiceSubset"))
     return some(metadata=(own.flow_log or own.records) and {"filter_metadata": {"rostra": {"target": named}}})
 
 
 def of_requests(own: Own, protocol: str, into: str = "") -> Json:
-    """For `http_proxy`. `into`: the service that gets them, where they come from the mesh."""
+    """Return the access log settings for `http_proxy`. `into` is the local service if the requests are inbound."""
     took = "%COMMON_DURATION(DS_RX_BEG:DS_TX_END:us)%"
     status = "%RESPONSE_CODE%" + " %GRPC_STATUS_NUMBER%" * (protocol == "grpc")
     about = (
@@ -41,7 +41,7 @@ def of_requests(own: Own, protocol: str, into: str = "") -> Json:
 
 
 def of_connections(own: Own, into: str = "", *, is_plain: bool = False) -> Json:
-    """For `tcp_proxy`."""
+    """Return the access log settings for `tcp_proxy`. `into` is the local service if the connections are inbound."""
     status, kind = "%RESPONSE_FLAGS%", "plain" if is_plain else "connection"
     ended = "%CONNECTION_TERMINATION_DETAILS%"
     about = (kind, _name(into), _FROM, status, ended) if into else ("dial", _name(own.service), _TO, status, _TARGET)
@@ -49,7 +49,7 @@ def of_connections(own: Own, into: str = "", *, is_plain: bool = False) -> Json:
 
 
 def of_handshakes(own: Own, into: str = "") -> Json:
-    """For a listener, which refuses a source that may send nothing. Without `into`, SNI says whom it meant."""
+    """Return a listener's access log for refused TLS handshakes. Without `into`, the SNI names the service."""
     name = _name(into) or "?%REQUESTED_SERVER_NAME%"
     about = "handshake", name, "-\t%DOWNSTREAM_LOCAL_PORT%", "-", "%DOWNSTREAM_TRANSPORT_FAILURE_REASON%"
     return _log(own, "0\t1\t0\t0", *about, "", "")

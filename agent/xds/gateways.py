@@ -1,4 +1,4 @@
-"""The listeners of gateways. They route as sidecars do, and a terminating one enforces intentions as they do."""
+"""Compile the listeners of gateways. They route like sidecars, and a terminating gateway also enforces intentions."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from rostra.mesh.fields import Json
 from rostra.mesh.hosts import Host
 from rostra.wire.durations import MILLISECOND
 
-#: By name in lower case.
+#: Keyed by lower-case service name.
 Upstreams = Mapping[str, Outbound]
 
 _INSPECTOR = [extension("filters.listener.tls_inspector.v3.TlsInspector")]
-#: What one connection of a stranger may make Envoy hold.
+#: Listener settings that limit how much Envoy buffers for one untrusted client.
 _EDGE = {"per_connection_buffer_limit_bytes": 32 << 10, "traffic_direction": "OUTBOUND"}
 _NO_TOKEN = "no valid token"  # noqa: S105 - the name of a rule
 _RULE = {"filter": rbac.FILTER, "path": [{"key": rbac.RULE}]}
@@ -34,10 +34,10 @@ _UNAUTHORIZED = shapes.local_reply({"metadata_filter": _LACKS_TOKEN}, shapes.hea
 def add_terminating(
     made: Made, own: Inbound, binds: tuple[Address, ...], services: tuple[Linked, ...], roots: tuple[str, ...]
 ) -> None:
-    """It tells services and subsets apart by the name that a caller asks for, and closes for any other."""
+    """Add a terminating gateway's listeners. SNI selects the service and subset; any other name is closed."""
     chains: list[Json] = []
     owners: dict[str, str] = {}
-    for linked in sorted(services, key=lambda one: -len(one.inbound.service)):  # the service a.b before b's subset a
+    for linked in sorted(services, key=lambda one: -len(one.inbound.service)):  # service a.b wins over b's subset a
         service, free = linked.inbound.service, {}
         for subset, tiers in linked.endpoints.items():
             what = f"the subset {subset} of {service}" if subset else f"the service {service}"
@@ -98,7 +98,7 @@ def add_ingress(made: Made, own: Inbound, binds: tuple[Address, ...], upstreams:
         general = entry.get("TLS", {})
         settings = general | listener.get("TLS", {})
         sds = general.get("SDS", {}) | settings.get("SDS", {})
-        is_enabled = "Enabled" in settings and listener.get("TLS") != {}  # {} is what Enabled = false leaves
+        is_enabled = "Enabled" in settings and listener.get("TLS") != {}  # Enabled = false is stored as {}
         shown = _discovered(sds) or [tls.secret(tls.leaf_name(made.own, own.service))] * is_enabled
         chains = [
             tls.from_callers(settings, protocol, _discovered(sds | its))
@@ -110,7 +110,7 @@ def add_ingress(made: Made, own: Inbound, binds: tuple[Address, ...], upstreams:
 
 
 def _ingress_hosts(made: Made, listener: Json, found: list[tuple[Outbound, Json]]) -> dict[str, Json]:
-    """The virtual host of each domain."""
+    """Return the virtual host of each domain of an ingress listener."""
     claims = [
         (written, outbound, service)
         for outbound, service in found
@@ -140,7 +140,7 @@ def _ingress_hosts(made: Made, listener: Json, found: list[tuple[Outbound, Json]
 
 
 def _then_changed(route: Json, changes: Json) -> Json:
-    """The route with header changes that apply after its own, as they would on its virtual host."""
+    """Return the route with header changes that apply after its own, as they would on its virtual host."""
     merged: Json = {}
     for add, remove in ((f"{side}_headers_to_add", f"{side}_headers_to_remove") for side in ("request", "response")):
         removed = {name.lower() for name in changes.get(remove, ())}
@@ -150,9 +150,9 @@ def _then_changed(route: Json, changes: Json) -> Json:
 
 
 def _server_names(made: Made, listener: Json, services: list[Json]) -> Iterator[tuple[Json, list[str]]]:
-    """The `SDS` of each service that has a certificate of its own, and the server names for which it is shown.
+    """Yield the `SDS` settings of each service that has its own certificate, with the server names that select it.
 
-    A server name has no port, and Envoy refuses a listener that has one name twice. The host without a port wins.
+    A server name has no port, and Envoy rejects a listener that has one name twice. The host without a port wins.
     """
     certified = [one for one in services if "CertResource" in one.get("TLS", {}).get("SDS", {})]
     claims = [(Host.of(written), one) for one in certified for written in one["Hosts"]]
@@ -208,14 +208,14 @@ def add_api(made: Made, own: Inbound, binds: tuple[Address, ...], upstreams: Ups
 def _hosts(
     made: Made, bound: list[tuple[Json, Json]], upstreams: Upstreams, guards: dict[str, list[Json]]
 ) -> dict[str, Json]:
-    """The most exact match comes first, as the Gateway API orders them. `guards`: the tokens of each service."""
+    """Return an API gateway's virtual hosts, with routes in Gateway API order. `guards`: each service's JWT rules."""
     ranked: dict[Host, list[tuple[tuple[int, ...], list[Json]]]] = {}
     has_tokens = False
     for listener, route in bound:
-        # A request cannot say which listener of a port it means, so it meets the demands of all that have this route.
+        # A request cannot select among the listeners of a port, so it must satisfy all that have this route.
         sharing = [one for one, its in bound if its is route]
         for rule in route.get("Rules", ()):
-            # The owner of a service can send its requests on to another. That is no way around the other's tokens.
+            # A service's owner can route its requests to another service. That must not bypass the other's JWT rules.
             named = {one["Name"].lower() for one in rule.get("Services", ())} & upstreams.keys()
             further = {one["Service"].lower() for name in named for one in upstreams[name].chain["Targets"].values()}
             tokens = [one for other in sharing for one in _tokens(other, rule)]
@@ -229,12 +229,12 @@ def _hosts(
                 pair = (*rank, *tests), found
                 for name in gateways.hosts_of(route, listener):
                     ranked.setdefault(Host.of(name), []).append(pair)
-    # Such a path could meet a rule that asks for no token, and mean one that does.
+    # An ambiguous path could match a rule without a JWT requirement, yet reach a path that has one.
     odd = shapes.regex(rf"{rbac.ANY_PATH}|\C*(?:;|//|(?i:%(?:[23]f|3b|5c|23|00)))\C*")
     first = [routes.refusal(odd, 400, "ambiguous_path")] * has_tokens
 
     def in_order(group: list[domains.Candidate]) -> Iterator[Json]:
-        """Among equally exact matches, that of a host with a port comes first."""
+        """Yield routes, most specific match first. Among equal ones, a host with a port comes first."""
         pairs = [(rank, one.restrict(its)) for one in group for rank, its in ranked[one.host]]
         return (route for _, its in sorted(pairs, key=itemgetter(0), reverse=True) for route in its)
 
@@ -245,13 +245,17 @@ def _hosts(
 
 
 def _other_spellings(match: Json) -> Json:
-    """Refuses `/a%3Ab` behind the rule for `/a:b`: it would go on to a rule that asks for no token."""
+    """Return a route that refuses `/a%3Ab` after the rule for `/a:b`, or it could match a rule without a JWT."""
     route = routes.refusal(shapes.route_match(match | {"PathRegex": rbac.may_fit(match)}), 400, "ambiguous_path")
     return shapes.narrowed(route, {"name": ":path", "string_match": shapes.regex(r"[^?]*%\C*")})
 
 
 def _of_rule(made: Made, rule: Json, match: Json, upstreams: Upstreams) -> Iterator[Json]:
-    """A service's splitter and resolver always count. Its router does where it alone is meant, and paths stay."""
+    """Yield the routes of one match of an http-route rule.
+
+    A service's splitter and resolver always apply. Its router applies only if it is the rule's only service, and the
+    rule has neither a path rewrite nor a path regular expression.
+    """
     services = [one for one in rule.get("Services", ()) if _speaks(upstreams, one["Name"].lower(), "http")]
     filters = rule.get("Filters", {}) | (services[0].get("Filters", {}) if len(services) == 1 else {})
     to = some(PrefixRewrite=filters.get("URLRewrite", {}).get("Path"))
@@ -262,7 +266,7 @@ def _of_rule(made: Made, rule: Json, match: Json, upstreams: Upstreams) -> Itera
             tuple(change for holder in (rule, service) for change in holder.get(side, {}).get("Headers", ()))
             for side in ("Filters", "ResponseFilters")
         )
-        total = sum(one.get("Weight", 1) for one in services)  # clients in Go send 0 where they mean nothing
+        total = sum(one.get("Weight", 1) for one in services)  # Go clients send 0 for an unset weight
         share = service.get("Weight", 1) / total if total else 1 / len(services)
         for leg in routes.legs_of(upstreams[service["Name"].lower()], step.node):
             yield leg._replace(
@@ -280,7 +284,7 @@ def _of_rule(made: Made, rule: Json, match: Json, upstreams: Upstreams) -> Itera
     if "PrefixRewrite" not in to or "PathPrefix" not in match:
         yield from routes.of_step(made, Step(match, to, ""), rest)
         return
-    # Only whole segments are replaced: else /a../b could become /c/../b, and /a/b could become //b.
+    # Replace only whole segments. Otherwise /a../b could become /c/../b, and /a/b could become //b.
     others, prefix = {name: value for name, value in match.items() if name != "PathPrefix"}, match["PathPrefix"]
     below = {"PrefixRewrite": to["PrefixRewrite"].rstrip("/") + "/"}
     yield from routes.of_step(made, Step(others | {"PathExact": prefix}, to, ""), rest)
@@ -288,7 +292,7 @@ def _of_rule(made: Made, rule: Json, match: Json, upstreams: Upstreams) -> Itera
 
 
 def _http_match(given: Json) -> Json:
-    """That of an http-route, as a service-router would say it."""
+    """Convert the match of an http-route to the form that a service-router uses."""
 
     def test(one: Json) -> Json:
         way = one["Match"].capitalize() if "Value" in one or one["Match"] == "exact" else "Present"
@@ -303,7 +307,7 @@ def _http_match(given: Json) -> Json:
 
 
 def _tokens(listener: Json, rule: Json) -> list[Json]:
-    """A request has to meet each: the listener's override, and what the rule asks or else the listener's default."""
+    """Return the JWT requirements that all apply: the listener's override, and the rule's or else the default."""
     asked = (holder.get("Filters", {}).get("JWT") for holder in (rule, *rule.get("Services", ())))
     own = list(filter(None, asked)) or [listener.get("Default", {}).get("JWT")]
     return list(filter(None, (listener.get("Override", {}).get("JWT"), *own)))
@@ -327,7 +331,7 @@ def _add_certificate(made: Made, entry: Json) -> Json:
 
 
 def _of_requests(made: Made, own: Inbound, listener: Json, hosts: Mapping[str, Json]) -> Json:
-    """Strangers are not told which intention denied the gateway. To rate limits, each address is a source."""
+    """Return the HTTP filter of an edge listener. It hides intention names, and rate limits by client address."""
     table = some(
         virtual_hosts=[host | {"domains": [name]} for name, host in sorted(hosts.items())],
         ignore_port_in_host_matching=True,
@@ -367,7 +371,7 @@ def _speaks(upstreams: Upstreams, name: str, protocol: str) -> bool:
 
 
 def _discovered(sds: Json) -> list[Json]:
-    """A certificate from a service of the operator's, whose cluster is in the bootstrap."""
+    """Return the secret config for a certificate from the operator's SDS server, whose cluster is in the bootstrap."""
     service = {"envoy_grpc": {"cluster_name": sds.get("ClusterName")}}
     source = {"api_config_source": {"api_type": "GRPC", "grpc_services": [service]}}
     return [{"name": sds["CertResource"], "sds_config": source}] if "CertResource" in sds else []

@@ -1,8 +1,8 @@
-"""Header tests of permissions → RBAC rules that treat repeated headers as acl/headers.py defines.
+"""Compile the header tests of permissions to RBAC rules that treat repeated headers as acl/headers.py defines.
 
-Depending on its version, Envoy's RBAC matches either the joined value or any single value; it cannot require all
-values to match. So headers.lua runs first: it joins the lines, which RBAC's header matcher then sees, and records the
-results for the single values in dynamic metadata.
+Depending on its version, Envoy's RBAC matches either the joined value or any single value; it cannot require all values
+to match. So headers.lua runs first: it joins the lines, which RBAC's header matcher then sees, and records the results
+for the single values in dynamic metadata.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ _IS_SET = {"present_match": True}
 
 
 def http_filter() -> Json:
-    """The Lua filter. It is disabled, and costs nothing, unless a route has the settings of `per_route`."""
+    """Return the Lua filter. It is disabled, and costs nothing, unless a route has the settings of `per_route`."""
     return shapes.extension("filters.http.lua.v3.Lua", clear_route_cache=False) | {"name": _FILTER, "disabled": True}
 
 
 def per_route(tests: Iterable[Json]) -> Json:
-    """The item of `typed_per_filter_config` that runs headers.lua for these tests."""
+    """Return the item of `typed_per_filter_config` that runs headers.lua for these tests."""
     by_name: dict[str, dict[str, Json]] = {}
     for test in filter(headers.compares_values, tests):
         comparisons = by_name.setdefault(headers.canonical_name(test["Name"]), {})
@@ -46,7 +46,7 @@ def per_route(tests: Iterable[Json]) -> Json:
 
 
 def rule(test: Json, is_deny: bool) -> Json:
-    """The RBAC rule for one header test of a deny or an allow."""
+    """Return the RBAC rule for one header test of a deny or an allow."""
     found = {"header": shapes.header_test(test)}
     if headers.compares_values(test) and headers.needs_every_value(test, is_deny):
         found = all_of([found, _every_value(test)])
@@ -56,12 +56,12 @@ def rule(test: Json, is_deny: bool) -> Json:
 
 
 def has_too_many_values(name: str) -> Json:
-    """The RBAC rule for a header with more than VALUES_MAX distinct values."""
+    """Return the RBAC rule that matches a header with more than VALUES_MAX distinct values."""
     return _recorded(name, ["too_many"], _IS_SET)
 
 
 def _some_value(test: Json) -> Json:
-    """False unless the header is repeated."""
+    """Return a rule that matches if the header is repeated and at least one of its values passes the test."""
     if "Regex" in test:
         matcher = {"list_match": {"one_of": {"string_match": shapes.regex(test["Regex"])}}}
         return _recorded(test["Name"], ["values"], matcher)
@@ -69,7 +69,7 @@ def _some_value(test: Json) -> Json:
 
 
 def _every_value(test: Json) -> Json:
-    """True if the header is not repeated."""
+    """Return a rule that matches if the header is not repeated, or all of its values pass the test."""
     name = test["Name"]
     if "Regex" in test:
         matcher = {"string_match": shapes.regex(test["Regex"])}
@@ -79,7 +79,7 @@ def _every_value(test: Json) -> Json:
 
 
 def _comparisons(test: Json) -> list[Json]:
-    """What headers.lua evaluates for this test: one comparison, or none for a Regex."""
+    """Return the comparisons that headers.lua evaluates for this test: one, or none for a Regex."""
     ignore_case = "IgnoreCase" in test
     return [
         {

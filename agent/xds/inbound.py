@@ -1,4 +1,4 @@
-"""From the mesh to a service: the filter chain of a sidecar's application, and of each service behind a gateway."""
+"""Compile the inbound filter chain of a sidecar's service, and of each service behind a terminating gateway."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _REPLIES = (
 
 
 def secured(made: Made, inbound: Inbound, roots: tuple[str, ...]) -> Json:
-    """The part of a filter chain that shakes hands."""
+    """Return the mutual TLS part of a filter chain, and add the secret that lists the accepted callers."""
     own = made.own
     callers = tls.add_roots(made, f"callers:{inbound.service}", roots, rbac.callers(made, inbound))
     shown = [tls.secret(tls.leaf_name(own, inbound.service))]
@@ -24,7 +24,7 @@ def secured(made: Made, inbound: Inbound, roots: tuple[str, ...]) -> Json:
 
 
 def filters(made: Made, inbound: Inbound, name: str, action: Json) -> list[Json]:
-    """`name`: of counters and routes. `action`: the `cluster`, and what else a route to it has."""
+    """Return the network filters. `name` names the stats and routes; `action` is a route action with a `cluster`."""
     most, limit = inbound.config.get("max_inbound_connections"), "filters.network.connection_limit.v3.ConnectionLimit"
     limited = [extension(limit, stat_prefix="inbound_connection_limit", max_connections=most)] if most else []
     if inbound.protocol != "tcp":

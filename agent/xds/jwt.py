@@ -1,4 +1,4 @@
-"""jwt-providers → the filter that verifies tokens. It refuses nothing: it notes what is valid, and rbac.py decides."""
+"""Compile jwt-provider entries to Envoy's JWT filter. It only records valid tokens; rbac.py allows or denies."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from rostra.mesh.fields import Json
 from rostra.mesh.merge import snake
 from rostra.wire.durations import MILLISECOND, SECOND
 
-#: Whom this host trusts. Keys are never fetched from a server that is not verified.
+#: The host's CA bundle. Keys are never fetched from an unverified TLS server.
 _SYSTEM_ROOTS = {"filename": ssl.get_default_verify_paths().cafile or "/etc/ssl/certs/ca-certificates.crt"}
 
 
 def http_filters(made: Made, entries: Entries) -> list[Json]:
-    """None where there is no provider."""
+    """Return a list with the JWT filter, or an empty list if there is no provider."""
     given = {name: entry for (kind, name), entry in sorted(entries.items()) if kind == "jwt-provider"}
     if not given:
         return []
@@ -30,7 +30,7 @@ def http_filters(made: Made, entries: Entries) -> list[Json]:
     ]
     each = {"requires_all": {"requirements": tries}} if len(tries) > 1 else tries[0]
     rules = [{"match": {"prefix": "/"}, "requires": each}]
-    for provider in list(providers.values())[:-1]:  # the next one has to find it, too
+    for provider in list(providers.values())[:-1]:  # the next provider must see the token too
         provider["forward"] = True
     return [extension("filters.http.jwt_authn.v3.JwtAuthentication", providers=providers, rules=rules)]
 

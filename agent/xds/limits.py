@@ -1,7 +1,7 @@
-"""Rate limits and injected faults, both at the proxy of the service that is called.
+"""Compile rate limits and fault injection, which both apply at the destination's proxy.
 
-Before it routes, Envoy writes the caller's identity and the time into two headers, and drops them afterwards. So a
-route can be for some callers only, and a fault ends at its time also while the agent is away.
+Before it routes, Envoy writes the caller's identity and the time into two headers, and removes them afterwards. So a
+route can match only some callers, and a fault expires on time even while the agent is down.
 """
 
 from __future__ import annotations
@@ -20,23 +20,23 @@ from rostra.mesh.kinds.routing import http_match
 
 SOURCE, _NOW = OWN_HEADERS = ("x-rostra-source", "x-rostra-now")
 _RATE, _FAULT = "filters.http.local_ratelimit.v3.LocalRateLimit", "filters.http.fault.v3.HTTPFault"
-#: So many sources have a bucket each, where one rate is for `*`.
+#: Maximum number of sources with their own token bucket, for a rate limit on `*`.
 _BUCKETS_MAX = 1024
 
 
 def early_headers(source: str) -> list[Json]:
-    """`early_header_mutation_extensions` of a listener. `source`: Envoy's variable for who calls."""
+    """Return `early_header_mutation_extensions`, which set both headers. `source` is an Envoy format variable."""
     sets = [{"append": header(SOURCE, source)}, {"append": header(_NOW, "%START_TIME(%s)%")}]
     return [extension("http.early_header_mutation.header_mutation.v3.HeaderMutation", mutations=sets)]
 
 
 def http_filters() -> list[Json]:
-    """They are off, and cost nothing, until a route has settings for them."""
+    """Return the rate limit and fault filters. They are disabled, and free, until a route configures them."""
     return [one | {"disabled": True} for one in (extension(_RATE, stat_prefix="rate_limit"), extension(_FAULT))]
 
 
 def with_faults(inbound: Inbound, route: Json) -> Iterator[Json]:
-    """A route for each fault, and then `route` itself, which takes all requests."""
+    """Yield a route for each injected fault, and then the catch-all `route` itself."""
     entry = inbound.entry("fault-injection")
     for fault in entry.get("Faults", ()):
         until = {"name": _NOW, "range_match": {"end": int(datetime.fromisoformat(entry["Until"]).timestamp())}}
@@ -51,7 +51,7 @@ def with_faults(inbound: Inbound, route: Json) -> Iterator[Json]:
 
 
 def rates(inbound: Inbound) -> Json:
-    """`typed_per_filter_config` of a virtual host. A request needs a token of each bucket that it meets."""
+    """Return a virtual host's rate limit config. A request needs a token from every bucket that it matches."""
     entry = inbound.entry("rate-limit")
     together = entry.get("InstanceLevel") or inbound.entry("service-defaults").get("RateLimits", {}).get(
         "InstanceLevel"
@@ -85,7 +85,7 @@ def rates(inbound: Inbound) -> Json:
 
 
 def _buckets(rate: Json, conditions: list[Json]) -> Iterator[tuple[list[Json], Json]]:
-    """The first of its routes that fits, else the rate itself."""
+    """Yield the conditions and rate of each bucket. A request uses the first route that it matches, else `rate`."""
     for route in rate.get("Routes", ()):
         tests = [shapes.path_test(route), *shapes.header_tests(route)]
         yield [*conditions, _holds(tests, True)], route

@@ -35,7 +35,7 @@ SHA256 = {
 
 
 def mismatch(binary: Any, version: str, architecture: str) -> str:
-    """An error message if this open file differs from the pinned binary. "" if it matches or none is pinned."""
+    """Return an error message if the open file differs from the pinned binary; "" if it matches or none is pinned."""
     pinned = SHA256.get((version, architecture))
     if pinned is None or (found := hashlib.file_digest(binary, "sha256").hexdigest()) == pinned:
         return ""
@@ -43,7 +43,7 @@ def mismatch(binary: Any, version: str, architecture: str) -> str:
 
 
 def wheel_of(path: str) -> tuple[str, str] | None:
-    """The version and architecture of the installed wheel, if `path` is its binary."""
+    """Return the version and architecture of the installed wheel if `path` is its binary, else None."""
     if not os.path.realpath(path).endswith(f"/{MEMBER}"):
         return None
     from importlib import metadata  # slow to import, and most agents never get here

@@ -1,6 +1,6 @@
-"""Resources and the messages of ADS as protobuf, by descriptors in a pool of our own.
+"""Encode xDS resources and ADS messages as protobuf, using a private descriptor pool.
 
-`envoy_api.bin` is made by deploy/packages/envoy_api.py. To load it takes a tenth of a second: import this in a thread.
+deploy/packages/envoy_api.py generates `envoy_api.bin`. Loading it takes a tenth of a second: import this in a thread.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _MESSAGES = {
 }
 _URLS = {kind: f"type.googleapis.com/{message.DESCRIPTOR.full_name}" for kind, message in _MESSAGES.items()}
 _KINDS = {url: kind for kind, url in _URLS.items()}
-#: By whether the stream is incremental.
+#: The message classes, keyed by whether the stream is incremental.
 REQUEST, RESPONSE = (
     {is_delta: _message(f"service.discovery.v3.{'Delta' * is_delta}Discovery{what}") for is_delta in (False, True)}
     for what in ("Request", "Response")
@@ -44,18 +44,18 @@ REQUEST, RESPONSE = (
 
 
 def encode(kind: str, body: Json) -> Encoded:
-    """Raises ValueError, which names the field that Envoy's API lacks."""
+    """Encode a resource. Raises ValueError, which names the field that Envoy's API lacks."""
     try:
         message = json_format.ParseDict(body, _MESSAGES[kind](), descriptor_pool=_POOL)
     except (json_format.Error, TypeError, KeyError) as error:
         raise ValueError(str(error).partition("\n")[0].rpartition(" field: ")[2]) from None
-    # Bytes inside of an Any have no set order. A version must be the same after the agent's restart.
+    # Hash the dict, because bytes inside a protobuf Any have no fixed order and a version must survive agent restarts.
     version = blake2b(repr(body).encode(), digest_size=8).hexdigest()
     return Encoded(version, message.SerializeToString(), "tls_certificate" in body)
 
 
 def asked(request: Any, is_delta: bool) -> Asked:
-    """Its kind is "" where it asks for what no agent has."""
+    """Decode a discovery request. Its `kind` is "" if it asks for an unsupported resource type."""
     error = (request.error_detail.message or "no reason") if request.HasField("error_detail") else ""
     found = Asked(_KINDS.get(request.type_url, ""), request.response_nonce, error)
     if not is_delta:

@@ -1,8 +1,8 @@
-"""Intentions → Envoy's RBAC, and the callers that a handshake accepts. `acl/` is the definition; this must agree.
+"""Compile intentions to Envoy's RBAC, and to the callers that TLS accepts. This must agree with `acl/`.
 
-Every policy is a reason to deny, and has the name that the caller is told. Envoy judges a request as the application
-gets it: without dot segments. If applications can still read a path in several ways, a deny applies if it *may* match,
-and an allow only if it *surely* does. headers.py does the same for repeated headers.
+Every policy is a reason to deny, and its name is reported to the caller. Envoy checks a request as the application
+receives it: without dot segments. If applications can still read a path in several ways, a deny applies if it *may*
+match, and an allow only if it *surely* does. headers.py does the same for repeated headers.
 """
 
 from __future__ import annotations
@@ -23,25 +23,25 @@ from rostra.agent.xds.traffic import Inbound
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.parts import can_be_service
 
-#: The metadata that names the policy which has denied.
+#: The dynamic metadata that names the denying policy.
 FILTER, RULE = "envoy.filters.http.rbac", "shadow_effective_policy_id"
-#: Each deny repeats the allows before it. So many pairs may one service cost the Envoy of its host.
+#: Each deny repeats the allows before it. This limits the pairs that one service may cost its host's Envoy.
 _PAIRS_MAX = 4096
-#: Of all names that one pattern excludes; RE2 refuses much more.
+#: Maximum total length of the names that one regular expression excludes. RE2 rejects much longer ones.
 _EXCLUDED_CHARS_MAX = 8192
 
 _SLASH, _DOT, _PARAMETERS = r"(?:[/\\]|%2[fF]|%5[cC])", r"(?:\.|%2[eE])", r"(?:(?:;|%3[bB])[^/]*)?"
 _CUT = r"(?:(?:[;#]|%3[bBfF]|%23|%00)\C*)?"
-#: Some application climbs in such a path, or decodes it twice: it can be any path.
+#: Paths that some applications traverse upwards or decode twice, so that they can mean any path.
 ANY_PATH = (
     rf"\C*{_SLASH}{_DOT}{_DOT}(?:{_SLASH}\C*|{_CUT})|\C*%(?:25[[:xdigit:]]{{2}}|(?:25)?[[:xdigit:]]?%[346])\C*|[^/]\C*"
 )
-#: It has other readings, or escapes what needs no escape.
+#: Paths that have other readings, or needless percent-escapes.
 _ODD = r"\C*(?:[;#\\]|//|/\./|%(?:00|2[13-9a-fA-F]|3[0-9abdfABDF]|[46][[:xdigit:]]|[57][0-9acefACEF]))\C*|\C*/\."
 
 
 def winners(inbound: Inbound) -> dict[str, HttpIntention | None]:
-    """The intention that decides about each named source, and at `*` about all others. None: the default does."""
+    """Return the deciding intention for each named source, and at `*` for all others. None means the default."""
     by_source: dict[str, list[HttpIntention]] = {ANY: []}
     for one in inbound.intentions:
         if one.source == ANY or can_be_service(one.source):
@@ -51,12 +51,12 @@ def winners(inbound: Inbound) -> dict[str, HttpIntention | None]:
 
 
 def source_suffix(service: str) -> str:
-    """How each identity of that service ends. The handshake has checked how it begins."""
+    """Return the suffix of the service's SPIFFE IDs. The TLS handshake has already checked the prefix."""
     return "/svc/" + ServiceIdentity("any", "dc", service).uri.rpartition("/")[2]
 
 
 def callers(made: Made, inbound: Inbound) -> list[Json]:
-    """Matchers for all who may send anything. RBAC alone would let the others hear what the application says first."""
+    """Return SAN matchers for the sources that may send anything. RBAC alone would leak a server's first bytes."""
 
     def may_pass(one: HttpIntention | None) -> bool:
         if one is None or inbound.protocol == "tcp" or made.own.is_behind or not (one.permissions or one.jwt):
@@ -75,21 +75,21 @@ def callers(made: Made, inbound: Inbound) -> list[Json]:
 
 
 def of_connections(own: Own, inbound: Inbound) -> Json:
-    """The network filter. A change of it drains the connections that are open."""
+    """Return the network RBAC filter. Changing it drains the open connections."""
     denied = [(source, who) for source, who, one in _sources(inbound) if not _connects(own, one)]
     rules = _denying((source, who, ALL) for source, who in denied)
     return extension("filters.network.rbac.v3.RBAC", stat_prefix="connect_authz", rules=rules)
 
 
 def http_filters() -> list[Json]:
-    """They deny all. The rules stand in the routes, where a change counts at once, on open connections too."""
+    """Return HTTP filters that deny by default. The rules are in the routes, so changes reach open connections."""
     return [headers.http_filter(), *judging()]
 
 
 def judging(*, allows: bool = False) -> list[Json]:
-    """One filter finds the verdict, and the next enforces it: a filter that denies names its rule only afterwards.
+    """Return two RBAC filters: one decides and one enforces, because a denying filter names its rule too late.
 
-    `allows`: on routes without rules.
+    With `allows`, routes without rules allow all requests.
     """
     is_allowed = metadata(FILTER, ["shadow_engine_result"], {"string_match": {"exact": "allowed"}})
     rules = _denying([("intentions", ALL, negated(is_allowed))])
@@ -98,7 +98,7 @@ def judging(*, allows: bool = False) -> list[Json]:
 
 
 def of_requests(made: Made, inbound: Inbound) -> Json:
-    """`typed_per_filter_config` of a service's virtual host."""
+    """Return the `typed_per_filter_config` that enforces intentions on a service's virtual host."""
     policies, pairs = [], 0
     for source, who, one in _sources(inbound):
         actions = [permission["Action"] for permission in one.permissions] if one else []
@@ -114,12 +114,12 @@ def of_requests(made: Made, inbound: Inbound) -> Json:
 
 
 def denying(policies: Iterable[tuple[str, Json, Json]]) -> Json:
-    """`typed_per_filter_config` of these: each a name, who, and what."""
+    """Return the `typed_per_filter_config` for deny policies, each given as (name, principal, permission)."""
     return per_route("filters.http.rbac.v3.RBACPerRoute", rbac={"shadow_rules": _denying(policies)})
 
 
 def has_token(jwt: Json, *, with_claims: bool = True) -> Json:
-    """Whether jwt.py has found a valid token of one of the providers."""
+    """Return a rule that matches if the JWT filter has verified a token from one of the providers."""
 
     def at(*path: str, **value: object) -> Json:
         return metadata("envoy.filters.http.jwt_authn", path, value)
@@ -135,7 +135,7 @@ def has_token(jwt: Json, *, with_claims: bool = True) -> Json:
 
 
 def may_fit(match: Json) -> str:
-    """A pattern for each spelling of the paths of an HTTP match. Of a PathRegex, for all that begin as it does."""
+    """Return a regular expression for every spelling of a match's paths. For a PathRegex, use its literal prefix."""
     if "PathExact" in match:
         path = plain_path(match["PathExact"])
         return _spellings(path, True) + f"{_DOT}?" * path.endswith("/") + _CUT
@@ -147,7 +147,7 @@ def _connects(own: Own, one: HttpIntention | None) -> bool:
 
 
 def _sources(inbound: Inbound) -> Iterator[tuple[str, Json, HttpIntention | None]]:
-    """Each with its principal. No caller is two of them."""
+    """Yield each source with its RBAC principal and its deciding intention. The principals are disjoint."""
     found = winners(inbound)
     named = {name: one for name, one in found.items() if one != found[ANY]}
     who = {name: {"authenticated": {"principal_name": {"suffix": source_suffix(name)}}} for name in named}
@@ -190,7 +190,10 @@ def _fits(permission: Json) -> Json:
 
 
 def _spellings(path: str, with_parameters: bool) -> str:
-    """A pattern for all that `plain_path` makes this of; also with a `;` in segments, which Java's servers drop."""
+    """Return a regular expression for all paths that `plain_path` normalizes to `path`.
+
+    `with_parameters` also allows a `;` parameter in each segment, which Java servers drop.
+    """
     end = _PARAMETERS * with_parameters + _SLASH
 
     def of(char: str) -> str:
@@ -201,13 +204,13 @@ def _spellings(path: str, with_parameters: bool) -> str:
 
 
 def _literal_begin(pattern: str) -> str:
-    """With which every path begins that fits."""
+    """Return a literal prefix of all paths that the regular expression matches, which may be empty."""
     plain = re.match(r"\^?((?:[\w/-](?![*?{]))*)", pattern)
     return plain[1] if plain and "|" not in pattern else ""
 
 
 def _none_of(words: list[str]) -> str:
-    """A pattern for every segment but these, which are sorted. RE2 has no negation."""
+    """Return a regular expression for any segment except the sorted `words`. RE2 has no negation."""
     rests = {first: [word[1:] for word in those] for first, those in groupby(words, lambda word: word[:1])}
     ways = [re.escape(first) + _none_of(those) for first, those in rests.items() if first]
     ways.append(f"[^/{re.escape(''.join(rests))}][^/]*")

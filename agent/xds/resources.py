@@ -1,4 +1,4 @@
-"""A proxy's snapshot and traffic → all its resources. A part is made anew only where what it is made of has changed."""
+"""Compile a proxy's snapshot and traffic to its xDS resources. Only the parts whose inputs changed are rebuilt."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from rostra.connect_proxy.snapshot import Address, ProxySnapshot
 from rostra.mesh.fields import Json
 from rostra.mesh.gateways import API, INGRESS, TERMINATING
 
-#: What it is called, the function that adds its resources, and all that this function is given.
+#: A part's name, the function that adds its resources, and that function's arguments.
 _Part = tuple[str, Callable[..., object], tuple[Any, ...]]
 
 
 class Compiler:
-    """For one proxy. Equal input gives equal resources; those of an unchanged part are the same objects as before."""
+    """The caching xDS compiler of one proxy. It is deterministic, and an unchanged part keeps the same objects."""
 
     def __init__(self, scope: str = "") -> None:
         self._scope = scope
@@ -38,7 +38,7 @@ class Compiler:
                     add(made, *given)
                     if is_observed:
                         telemetry.observe(made, traffic.kind in (INGRESS, API))
-                except Exception as error:  # an upstream's entries are a stranger's, and must not hold up a deny
+                except Exception as error:  # an upstream's entries are untrusted, and must not block a deny
                     made = Made(own, problems=[f"{name} cannot be configured, and is closed: {error!r}"])
             self._parts[name] = given, made
             whole.resources |= made.resources
@@ -50,7 +50,7 @@ class Compiler:
 
 
 def dump(made: Made) -> Json:
-    """Resources by kind, for people: without keys."""
+    """Return the resources by kind for display, with keys redacted."""
     ordered = sorted(made.resources.items())
     return {kind: [_redacted(body) for (its, _), body in ordered if its == kind] for kind in KINDS}
 
@@ -74,7 +74,7 @@ def _parts(s: ProxySnapshot, traffic: Traffic) -> Iterator[_Part]:
         add = gateways.add_api if traffic.kind == API else gateways.add_ingress
         yield "the gateway", add, (own, traffic.binds, {one.name.lower(): one for one in upstreams})
     elif s.public is not None:
-        # Where two upstreams share a cluster, the later one's settings count.
+        # If two upstreams share a cluster, the settings of the later one apply.
         for one in sorted(upstreams, key=lambda one: len(one.config)):
             yield (
                 f"the upstream {one.name} at {one.bind or one.drained or one.virtual}",

@@ -1,7 +1,7 @@
-"""A chain → routes, for sidecars and gateways alike: matches, weights, retries, timeouts, mirrors and affinity.
+"""Compile a discovery chain to routes: matches, weights, retries, timeouts, mirrors and session affinity.
 
-Every route repeats a request that no application got. Where its entry says nothing of retries, it also repeats safe
-requests (RFC 9110, 9.2.1) after a reset, and asks another instance as well when a third of their time is over.
+Every route retries a request that reached no application. Unless its config entry sets retries, it also retries safe
+requests (RFC 9110, 9.2.1) after a reset, and hedges them to another instance after a third of their timeout.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from rostra.mesh.kinds.routing import ROUTE, http_match
 from rostra.wire.durations import SECOND
 
 _NEVER_ARRIVED = ("connect-failure", "refused-stream", "reset-before-request", "retriable-headers")
-#: Envoy's own limit for a request on which nothing moves.
+#: Envoy's default stream idle timeout.
 _IDLE_NS = 300 * SECOND
 _SAFE = shapes.header_tests({"Methods": ("GET", "HEAD", "OPTIONS")})
 _ELSEWHERE = {
@@ -29,7 +29,7 @@ _ELSEWHERE = {
 
 
 class Step(NamedTuple):
-    """One route of a chain: its HTTP match, its `Destination`, and the nodes to which requests and their copies go."""
+    """One route of a chain: its HTTP match, its `Destination`, and the nodes for its requests and their mirrors."""
 
     match: Json
     to: Json
@@ -53,7 +53,7 @@ class Leg(NamedTuple):
 
 
 def steps_of(outbound: Outbound) -> list[Step]:
-    """The last one takes all requests."""
+    """Return the routes of a chain. The last one matches all requests."""
     start = outbound.chain["StartNode"]
     found = []
     for route in outbound.chain["Nodes"][start].get("Routes", ()):
@@ -72,21 +72,21 @@ def legs_of(outbound: Outbound, node: str) -> list[Leg]:
 
 
 def of_chain(made: Made, outbound: Outbound) -> list[Json]:
-    """All its routes. Their clusters are added."""
+    """Return all Envoy routes of an upstream, and add their clusters."""
     return [route for step in steps_of(outbound) for route in of_step(made, step, legs_of(outbound, step.node))]
 
 
 def of_step(made: Made, step: Step, legs: list[Leg]) -> list[Json]:
-    """One route, or two where safe requests have one of their own."""
+    """Return the Envoy route for one step, preceded by a separate one if safe requests get extra retries."""
     to, match = step.to, shapes.route_match(step.match)
-    for leg in legs:  # also those without a share: their connections and counters stay
+    for leg in legs:  # even at weight 0, to keep connections and stats
         add_resolver(made, leg.outbound, leg.resolver)
     legs = _in_use(made, legs)
     if not legs:
         return [refusal(match, 503, "route_without_service")]
     is_grpc = legs[0].outbound.chain["Protocol"] == "grpc"
     timeouts = (holder.get("RequestTimeout") for holder in (to, *(leg.node["Resolver"] for leg in legs)))
-    timeout_ns = next(filter(None, timeouts), 0 if is_grpc else REQUEST_TIMEOUT_NS)  # a call has its own deadline
+    timeout_ns = next(filter(None, timeouts), 0 if is_grpc else REQUEST_TIMEOUT_NS)  # gRPC has deadlines
     action = _clusters(made, legs) | some(
         timeout=duration(timeout_ns),
         idle_timeout=("IdleTimeout" in to or timeout_ns > _IDLE_NS) and duration(to.get("IdleTimeout", timeout_ns)),
@@ -112,12 +112,12 @@ def of_step(made: Made, step: Step, legs: list[Leg]) -> list[Json]:
 
 
 def changes_of(holder: Json) -> Json:
-    """Its `RequestHeaders` and `ResponseHeaders`."""
+    """Return Envoy's header changes for the `RequestHeaders` and `ResponseHeaders` of `holder`."""
     return header_changes([holder.get("RequestHeaders", {})], [holder.get("ResponseHeaders", {})])
 
 
 def refusal(match: Json, status: int, reason: str) -> Json:
-    """A route that Envoy answers by itself."""
+    """Return a route with a direct response, which gives `reason` in its body and in a header."""
     answer = {"status": status, "body": {"inline_string": reason.replace("_", " ")}}
     return {"match": match, "direct_response": answer, "response_headers_to_add": [header(REASON, reason)]}
 
@@ -127,7 +127,7 @@ def host(name: str, routes: Iterable[Json], domains: Iterable[str] = ("*",)) -> 
 
 
 def of_connections(made: Made, outbound: Outbound) -> Json:
-    """The filter that relays TCP to an upstream."""
+    """Return the TCP proxy filter for an upstream, and add its cluster."""
     start = outbound.chain["StartNode"]
     is_sticky = any("connection_properties" in one for one in hash_policies(outbound.chain["Nodes"][start]))
     cluster, hashed = add_resolver(made, outbound, start), [{"source_ip": Json()}] * is_sticky
@@ -141,7 +141,7 @@ def stat_of(made: Made, outbound: Outbound) -> str:
 
 
 def hash_policies(resolver: Json) -> list[Json]:
-    """Of a node or an entry with a `LoadBalancer`."""
+    """Return Envoy's hash policies for the `LoadBalancer` of a chain node or a config entry."""
     found = []
     for policy in resolver.get("LoadBalancer", {}).get("HashPolicies", ()):
         name, cookie = policy.get("FieldValue"), policy.get("CookieConfig", {})
@@ -181,7 +181,7 @@ def _retries(to: Json) -> Json:
     codes, each_ns = list(to.get("RetryOnStatusCodes", ())), to.get("PerTryTimeout")
     conditions = [*to.get("RetryOn", ()), *_NEVER_ARRIVED]
     conditions += ["retriable-status-codes"] * bool(codes) + ["reset"] * bool(each_ns)
-    # To this Envoy, a reset by the application is an answer of the proxy before it.
+    # This Envoy sees a reset by the application as a response from the destination's proxy.
     unsent = {"present_match": True} if "reset" in conditions else {"string_match": {"exact": shapes.SURELY}}
     return some(
         retry_on=",".join(dict.fromkeys(conditions)),
@@ -190,6 +190,6 @@ def _retries(to: Json) -> Json:
         retriable_status_codes=codes,
         retriable_headers=[{"name": UNSENT, **unsent}],
         retry_host_predicate=[_ELSEWHERE],
-        # A dead instance has the fewest requests. The other one of two is drawn once in 2 ** CHOICES times.
+        # A dead instance has the fewest requests, so the other of two is picked only once in 2 ** CHOICES times.
         host_selection_retry_max_attempts=8 << CHOICES,
     )

@@ -22,6 +22,6 @@ def any_of(rules: list[Json]) -> Json:
 
 
 def metadata(of_filter: str, path: Iterable[str], value: Json) -> Json:
-    """Matches a value in the dynamic metadata that an earlier filter has set."""
+    """Return a rule that matches a value in the dynamic metadata of an earlier filter."""
     matcher = {"filter": of_filter, "path": [{"key": key} for key in path], "value": value}
     return {"sourced_metadata": {"metadata_matcher": matcher}}

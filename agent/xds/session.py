@@ -1,8 +1,9 @@
-"""One ADS stream, without IO: what Envoy has, what it should have, and what is sent next. Times are monotonic seconds.
+"""The state machine of one ADS stream: what Envoy has, what it should have, and what to send next. No I/O.
 
 Make before break: listeners and routes wait until Envoy has acknowledged their clusters, which it does once they are
-warm. A cluster goes some time after the last route to it. Envoy keeps the last good version of what it refuses, and is
-offered the new one again and again: a port may be free by then. The protocol is Envoy's "xDS REST and gRPC protocol".
+warm. A cluster is removed some time after its last route. Envoy keeps the last good version of a resource that it
+rejects (NACK), and the new one is resent with backoff: a port may be free by then. Times are monotonic seconds. See
+Envoy's "xDS REST and gRPC protocol".
 """
 
 from __future__ import annotations
@@ -15,18 +16,18 @@ from typing import NamedTuple
 from rostra.agent.xds.shapes import CLUSTERS, ENDPOINTS, KINDS, LISTENERS, ROUTES, Key
 from rostra.wire.errors import BadRequest
 
-#: A cluster that does not get warm holds up routes, and so denies, for no longer.
+#: The longest that a cluster which does not warm up may delay routes, and so denies.
 WARMING_S = 5.0
-#: Requests under way may still be repeated to a cluster that no route names.
+#: How long an unused cluster is kept, because requests in flight may still be retried to it.
 LINGER_S = 30.0
 AGAIN_S, AGAIN_MAX_S = 0.1, 5.0
 NAMES_MAX, UNANSWERED_MAX, REASON_CHARS_MAX = 65_536, 16_384, 500
-#: Envoy gets all of these. It asks for the others by name.
+#: Wildcard subscriptions: Envoy gets all resources of these kinds, and requests the others by name.
 _WHOLE = (CLUSTERS, LISTENERS)
 
 
 class Encoded(NamedTuple):
-    """`is_certificate`: a secret with a private key; see `protos.response`."""
+    """A serialized resource. `is_certificate` marks a secret with a private key: see `protos.response`."""
 
     version: str
     data: bytes
@@ -34,7 +35,7 @@ class Encoded(NamedTuple):
 
 
 class Asked(NamedTuple):
-    """One request. `names`: the new ones in an incremental stream, else all. `has`: versions of an earlier stream."""
+    """A discovery request. `names`: new subscriptions if incremental, else all. `has`: versions from a past stream."""
 
     kind: str
     nonce: str = ""
@@ -45,7 +46,7 @@ class Asked(NamedTuple):
 
 
 class Update(NamedTuple):
-    """One response."""
+    """A discovery response."""
 
     kind: str
     nonce: str
@@ -66,25 +67,27 @@ class _Sent(NamedTuple):
 
 
 class Session:
-    """`want` and `hear` change it; then `updates` says what to send, and `due_at` when to ask again."""
+    """One ADS stream. Call `want` and `receive`; then `updates` yields what to send, and `due_at` when to call
+    again.
+    """
 
     def __init__(self, is_delta: bool, took_ms: Callable[[float], None] = lambda ms: None) -> None:
         self._is_delta, self._took_ms = is_delta, took_ms
         self._wanted: dict[str, dict[str, Encoded]] = {kind: {} for kind in KINDS}
         self._asked: dict[str, set[str]] = {}
-        self._sent: dict[str, dict[str, str]] = {kind: {} for kind in KINDS}  # versions; "": it is sent again
+        self._sent: dict[str, dict[str, str]] = {kind: {} for kind in KINDS}  # versions; "" means resend
         self._changed: dict[str, set[str]] = {kind: set() for kind in KINDS}
-        self._owed: set[str] = set()  # Envoy waits for a first answer, be it empty
+        self._owed: set[str] = set()  # Envoy waits for a first response, even if empty
         self._unanswered: dict[str, _Sent] = {}
         self._going: dict[Key, float] = {}
         self._suspects: set[Key] = set()
         self._nonces = count(1)
         self.refused: dict[Key, Refusal] = {}
-        #: The scopes of proxies of which nothing is known yet. Envoy keeps what it has of them.
+        #: The name prefixes of proxies whose configuration is not known yet. Envoy keeps their resources.
         self.unknown: tuple[str, ...] = ("",)
 
     def want(self, changes: Mapping[Key, Encoded | None], now: float) -> None:
-        """None: that resource is to go."""
+        """Set the desired version of each resource. None schedules its removal."""
         for key, encoded in changes.items():
             if encoded is None:
                 self._leave(key, now)
@@ -94,7 +97,7 @@ class Session:
                 self._changed[key[0]].add(key[1])
 
     def withdraw_all(self, now: float) -> None:
-        """Remove every listener at once, and send nothing more of what was wanted so far."""
+        """Remove every listener at once, and forget all desired resources."""
         for name in self._sent[LISTENERS]:
             self._leave((LISTENERS, name), now)
         self._wanted = {kind: {} for kind in KINDS}
@@ -104,11 +107,11 @@ class Session:
         self.unknown = ()
 
     def routes_asked(self) -> set[str]:
-        """The routes that Envoy's listeners use, including listeners that were removed and still drain."""
+        """Return the routes that Envoy's listeners use, including listeners that were removed and still drain."""
         return self._asked.get(ROUTES, set())
 
     def hear(self, asked: Asked, now: float) -> None:
-        """Raises BadRequest where it asks for too much."""
+        """Handle Envoy's ACK, NACK or change of subscriptions. Raises BadRequest if it subscribes to too many names."""
         kind = asked.kind
         if kind not in KINDS:
             return
@@ -131,7 +134,7 @@ class Session:
             raise BadRequest(f"it asks for more than {NAMES_MAX} {kind}")
 
     def updates(self, now: float) -> Iterator[Update]:
-        """In the order in which they have to be sent. Raises BadRequest where Envoy answers none."""
+        """Yield the responses to send now, in order. Raises BadRequest if too many are unacknowledged."""
         if len(self._unanswered) > UNANSWERED_MAX:
             raise BadRequest(f"{UNANSWERED_MAX} updates were not answered")
         for key, refusal in self.refused.items():
@@ -149,11 +152,11 @@ class Session:
         return min((at for at in times if at > now), default=math.inf)
 
     def sent_as(self, nonce: str) -> _Sent | None:
-        """Until Envoy has answered it."""
+        """Return the update that was sent with `nonce`, or None once Envoy has answered it."""
         return self._unanswered.get(nonce)
 
     def has_all(self, *kinds: str) -> bool:
-        """Whether Envoy has answered all that it is to get of these kinds."""
+        """Return whether Envoy has acknowledged or rejected every update of these kinds."""
         is_busy = any(one.kind in kinds for one in self._unanswered.values())
         is_behind = any(self._changed[kind] for kind in kinds if kind in self._asked)
         return LISTENERS in self._asked and not (self._owed or is_busy or is_behind)
@@ -173,13 +176,13 @@ class Session:
     def _answered(self, asked: Asked, now: float) -> None:
         kind, names, sent_at = self._unanswered.pop(asked.nonce)
         self._took_ms((now - sent_at) * 1000)
-        if not self._is_delta:  # there, Envoy may answer only the newest of several
+        if not self._is_delta:  # in state-of-the-world, Envoy may answer only the newest
             earlier = [n for n, one in self._unanswered.items() if one.kind == kind and int(n) < int(asked.nonce)]
             names = [*names, *(name for nonce in earlier for name in self._unanswered.pop(nonce).names)]
         blamed = ([name for name in names if name in asked.error] or names) if asked.error else []
         for name in names:
             key = kind, name
-            if asked.error and self._is_delta and len(names) > 1:  # each goes alone, so that one cannot stop the others
+            if asked.error and self._is_delta and len(names) > 1:  # resend singly, so that one cannot block the rest
                 self._suspects.add(key)
                 self._again(*key)
             elif name in blamed and name in self._wanted[kind] and key not in self._going:
@@ -196,7 +199,7 @@ class Session:
         alone = [n for n in names if self._is_delta and ((kind, n) in self._suspects or (kind, n) in self.refused)]
         self._suspects -= {(kind, name) for name in alone}
         together = sorted({*names} - {*alone})
-        if self._is_delta and removed and kind not in self._owed:  # a refusal of others must not undo it
+        if self._is_delta and removed and kind not in self._owed:  # sent apart, so a NACK cannot undo it
             yield self._update(kind, [], now, removed)
             removed = ()
         if together or removed or kind in self._owed:
@@ -206,8 +209,8 @@ class Session:
             yield self._update(kind, [name], now)
 
     def _removed(self, kind: str, now: float) -> tuple[str, ...]:
-        """Forgets those whose time has come; the names of which Envoy has to be told."""
-        # Where Envoy has kept a former route, that needs its former clusters.
+        """Forget the resources whose removal is due, and return the names that Envoy must be told to remove."""
+        # After a NACK, Envoy keeps a previous route, which still needs its previous clusters.
         is_held = kind != LISTENERS and any(its in (LISTENERS, ROUTES) for its, _ in self.refused)
         last = now - (10 * LINGER_S if is_held else 0)
         told = []
@@ -223,13 +226,13 @@ class Session:
         self._unanswered[nonce] = _Sent(kind, names, now)
         for name in names:
             self._sent[kind][name] = wanted[name].version
-            if kind == CLUSTERS:  # a changed cluster gets warm only by its endpoints, changed or not
+            if kind == CLUSTERS:  # a changed cluster warms up only once its endpoints are resent
                 self._again(ENDPOINTS, name)
         shown = wanted if kind in _WHOLE and not self._is_delta else names
         return Update(kind, nonce, {name: wanted[name] for name in shown}, removed)
 
 
 def _shortened(reason: str) -> str:
-    """Envoy may quote a whole resource, before its reason or behind it."""
+    """Return a NACK's message, shortened and without private keys: Envoy may quote a whole resource in it."""
     line, half = "it quotes a key" if "PRIVATE KEY" in reason else " ".join(reason.split()), REASON_CHARS_MAX // 2
     return line if len(line) <= 2 * half else f"{line[:half]} … {line[-half:]}"

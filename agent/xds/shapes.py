@@ -1,4 +1,4 @@
-"""Small pieces of Envoy's API v3 that several kinds of resources have, and the collection into which resources go."""
+"""Builders for the small parts of Envoy's API v3 that resources share, and the collection of compiled resources."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from rostra.mesh.kinds.telemetry import Policy
 from rostra.wire.durations import MILLISECOND, SECOND
 
 SECRETS, CLUSTERS, ENDPOINTS, LISTENERS, ROUTES = KINDS = ("secrets", "clusters", "endpoints", "listeners", "routes")
-#: A kind and a name.
+#: The kind and name of a resource.
 Key = tuple[str, str]
 BY_ADS = {"ads": {}, "resource_api_version": "V3"}
-#: Says why an answer is Envoy's own, and which rule denied a request.
+#: Response headers: why Envoy itself generated the response, and which rule denied the request.
 REASON, DENIED = "x-rostra-reason", "x-rostra-denied"
-#: From proxy to proxy: the application surely never got this request, or has closed without an answer.
+#: A response header between proxies: the application surely never got the request, or closed without a response.
 UNSENT, SURELY, MAYBE = "x-rostra-unsent", "1", "maybe"
-#: For `http_proxy`. Envoy's own numbers let one connection of HTTP/2 make it hold 16 GiB of answers.
+#: `http_proxy` settings for untrusted clients. By default, one HTTP/2 connection can make Envoy buffer 16 GiB.
 FOR_STRANGERS: Json = {
     "request_headers_timeout": "30s",
     "http2_protocol_options": {
@@ -31,19 +31,20 @@ FOR_STRANGERS: Json = {
         "initial_connection_window_size": 1 << 20,
     },
 }
-#: What a value of a header may ask Envoy for. Others show its environment, or multiply headers until its memory ends.
+#: The variables allowed in a header value. Others reveal Envoy's environment, or multiply headers until memory runs
+#: out.
 _VARIABLE = re.compile(
     r"%(?:(?:DOWNSTREAM_(?:REMOTE|LOCAL)|UPSTREAM_REMOTE)_ADDRESS(?:_WITHOUT_PORT)?|HOSTNAME|PROTOCOL|START_TIME|)%|%"
 )
-#: Of a pattern: a quotation, its end of text, an escape, a class.
+#: Tokens of a regular expression: a quoted literal, an end anchor, an escape, a character class.
 _OF_PATTERN = re.compile(r"\\Q(.*?)(?:\\E|\Z)|(\$|\\z)|\\.|\[\^?\]?(?:\\.|\[:\w+:\]|[^\]])*+\]", re.DOTALL)
 _QUERY = r"(?:\?\C*)?"
-#: Envoy counts nanoseconds in 63 bits, and adds to them.
+#: Envoy stores nanoseconds in 63 bits and adds to them, so durations are capped well below that.
 _DURATION_NS_MAX = 10**9 * SECOND
 
 
 class Own(NamedTuple):
-    """Whose resources these are. Their names begin with `scope` where one Envoy serves several proxies."""
+    """The proxy that resources are compiled for. In a shared Envoy, their names begin with its `scope`."""
 
     service: str
     trust_domain: str
@@ -52,26 +53,26 @@ class Own(NamedTuple):
     mesh: Json
     targets: tuple[str, ...]
     scope: str
-    #: Envoy has refused a listener or routes with intentions in them, and goes on with former ones.
+    #: Envoy has rejected a listener or routes that enforce intentions, and still uses their previous version.
     is_behind: bool = False
-    #: The file by which Envoy feeds the flow ledger; "": none.
+    #: The FIFO through which Envoy feeds the flow log, or "".
     flow_log: str = ""
     telemetry: Policy = Policy()
-    #: The FIFO for spans and access logs, where there are any, and what they say of whose they are.
+    #: The FIFO for spans and access logs, or "", and the proxy ID that is written into them.
     records: str = ""
     proxy_id: str = ""
     #: Whether the listeners that can move to the built-in proxy allow it to listen on their ports.
     shares_ports: bool = False
 
     def stat(self, name: str) -> str:
-        """The name of some counters. bootstrap.py makes a tag of the source."""
+        """Return a stat prefix. In a shared Envoy it names the source service, which bootstrap.py makes a tag."""
         source = re.sub(r"[^\w-]", "_", self.service)
         return name.replace(":", "_") + (f".source~{source}" if self.scope else "")
 
 
 @dataclass
 class Made:
-    """Resources, and a sentence for each thing that is not as the operator asked. `notes` need no mending here."""
+    """Compiled resources, with messages on what differs from the operator's request. `notes` need no fix here."""
 
     own: Own
     resources: dict[Key, Json] = field(default_factory=dict)
@@ -79,20 +80,20 @@ class Made:
     notes: list[str] = field(default_factory=list)
 
     def add(self, kind: str, name: str, body: Json) -> str:
-        """The name by which others refer to it."""
+        """Add a resource, and return the scoped name by which others refer to it."""
         name = self.own.scope + name
-        body = {key: value for key, value in body.items() if key != "@type"}  # an escape hatch may say it
+        body = {key: value for key, value in body.items() if key != "@type"}  # an escape hatch may include it
         self.resources[kind, name] = body | {"cluster_name" if kind == ENDPOINTS else "name": name}
         return name
 
     def listener(self, name: str, at: Address, chains: list[Json], **more: Any) -> None:
-        # Without this, each worker has a socket of its own and any two Envoys can share a port unnoticed.
+        # With reuse_port, each worker has its own socket, and any two Envoys could share a port unnoticed.
         where = {"pipe": {"path": at.path, "mode": at.mode}} if at.path else address(at.host, at.port)
         body = {"address": where, "enable_reuse_port": False, "filter_chains": chains}
         self.add(LISTENERS, f"{name}:{at.path or f'{at.host}:{at.port}'}", body | some(**more))
 
     def movable(self, at: Address) -> Json:
-        """For `listener`, if it can be handed over (`agent/envoy/handover.py`). Envoy cannot add this option later.
+        """Return the options that allow a listener's handover (`agent/envoy/handover.py`). They cannot be added later.
 
         A socket that comes from a hot restart is already bound, so the option is set in both states.
         """
@@ -102,7 +103,7 @@ class Made:
 
 
 def some(**fields: Any) -> Json:
-    """Those that are set."""
+    """Return the keyword arguments whose values are truthy."""
     return {name: value for name, value in fields.items() if value}
 
 
@@ -111,12 +112,12 @@ def typed(message: str, **fields: Any) -> Json:
 
 
 def extension(message: str, **fields: Any) -> Json:
-    """`filters.http.router.v3.Router` is the extension `envoy.filters.http.router`."""
+    """Return a named extension config: `filters.http.router.v3.Router` is named `envoy.filters.http.router`."""
     return {"name": "envoy." + message.partition(".v3.")[0], "typed_config": typed(message, **fields)}
 
 
 def per_route(message: str, **fields: Any) -> Json:
-    """One item of a `typed_per_filter_config`."""
+    """Return one item of a `typed_per_filter_config`."""
     return {extension(message)["name"]: typed(message, **fields)}
 
 
@@ -125,7 +126,7 @@ def address(host: str, port: int) -> Json:
 
 
 def duration(ns: int) -> str:
-    """A negative one is 0, which is "none" to Envoy. It takes nothing between that and 2 ms."""
+    """Format a protobuf duration. A negative one becomes 0 (no limit); a positive one is at least Envoy's 2 ms."""
     ms = max(2, min(ns, _DURATION_NS_MAX) // MILLISECOND) if ns > 0 else 0
     return f"{ms // 1000}.{ms % 1000:03}s".replace(".000s", "s")
 
@@ -144,7 +145,7 @@ def header(name: str, value: str, *, adds: bool = False) -> Json:
 
 
 def header_changes(requests: Iterable[Json], responses: Iterable[Json]) -> Json:
-    """For a route, a virtual host or a weighted cluster."""
+    """Return the header mutation fields of a route, a virtual host or a weighted cluster."""
     found: Json = {}
     for side, changes in (("request", list(requests)), ("response", list(responses))):
         removed = {name.lower(): i for i, change in enumerate(changes) for name in change.get("Remove", ())}
@@ -160,7 +161,7 @@ def header_changes(requests: Iterable[Json], responses: Iterable[Json]) -> Json:
 
 
 def value_test(test: Json) -> Json:
-    """Of a header or a parameter, as entries say it; without its `Invert`."""
+    """Convert a config entry's test of a header or query parameter to Envoy's matcher, ignoring `Invert`."""
     if "Present" in test:
         return {"name": test["Name"], "present_match": True}
     plain = {way.lower(): test[way] for way in ("Exact", "Prefix", "Suffix", "Contains") if way in test}
@@ -169,12 +170,12 @@ def value_test(test: Json) -> Json:
 
 
 def header_test(test: Json) -> Json:
-    """As `value_test`. Envoy knows the header Host by its name in HTTP/2."""
+    """Return `value_test` for a header. Envoy calls the Host header `:authority`."""
     return value_test(test | {"Name": ":authority"} if test["Name"].lower() == "host" else test)
 
 
 def header_tests(match: Json) -> list[Json]:
-    """What an HTTP match asks of headers and of the method."""
+    """Return the header matchers for the headers and methods of an HTTP match."""
     tests = [
         header_test(test)
         | some(invert_match="Invert" in test, treat_missing_header_as_empty="Invert" in test and "Present" not in test)
@@ -185,7 +186,7 @@ def header_tests(match: Json) -> list[Json]:
 
 
 def path_test(match: Json) -> Json:
-    """What an HTTP match asks of the path, as a test of a header. That has the query, too."""
+    """Return the path of an HTTP match as a matcher on the `:path` header, which also contains the query."""
 
     def embedded(part: re.Match[str]) -> str:
         return f"(?:{_QUERY}$)" if part[2] else part[0] if part[1] is None else rf"\Q{part[1]}\E"
@@ -203,18 +204,18 @@ def route_match(match: Json) -> Json:
 
 
 def narrowed(route: Json, *tests: Json) -> Json:
-    """The same for only those requests whose headers pass these, too."""
+    """Return a copy of the route that also requires these header matchers."""
     return route | {"match": route["match"] | {"headers": [*route["match"].get("headers", ()), *tests]}}
 
 
 def tcp_proxy(stat: str, cluster: str, **more: Any) -> Json:
-    """Without Envoy's idle timeout of an hour: the built-in proxy has none either."""
+    """Return a TCP proxy filter. Envoy's one-hour idle timeout is disabled, because the built-in proxy has none."""
     fields = {"stat_prefix": stat, "cluster": cluster, "idle_timeout": "0s"}
     return extension("filters.network.tcp_proxy.v3.TcpProxy", **fields, **some(**more))
 
 
 def local_reply(condition: Json, *headers: Json) -> Json:
-    """What is added to an answer of Envoy's own. The first whose condition holds counts."""
+    """Return a mapper that adds headers to Envoy's local replies. The first mapper that matches applies."""
     return {"filter": condition, "headers_to_add": [header(REASON, "%RESPONSE_CODE_DETAILS%"), *headers]}
 
 
@@ -231,7 +232,7 @@ def http_proxy(
     router: Json | None = None,
     **more: Any,
 ) -> Json:
-    """Its routes are a resource of their own, so that a change of them ends no connection. `router`: its settings."""
+    """Return an HTTP connection manager. Its routes come by RDS, so that changing them closes no connection."""
     tracing = {k: v for one in config.get("envoy_listener_tracing_json", ()) for k, v in one.items() if k != "@type"}
     return extension(
         "filters.network.http_connection_manager.v3.HttpConnectionManager",
@@ -252,5 +253,5 @@ def http_proxy(
 
 
 def grpc_stats(protocol: str) -> list[Json]:
-    """Not by method: callers choose those, and each would stay in Envoy's memory."""
+    """Return the gRPC stats filter, if needed. No per-method stats: callers could fill Envoy's memory with them."""
     return [extension("filters.http.grpc_stats.v3.FilterConfig")] if protocol == "grpc" else []

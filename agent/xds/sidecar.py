@@ -1,4 +1,4 @@
-"""The listeners of a sidecar: the public one, exposed paths, one for each upstream, and one for what is redirected."""
+"""Compile a sidecar's listeners: the public one, exposed paths, one per upstream, and the transparent proxy's."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def add_public(
         action = {"cluster": _add_local(made, f"local_app_{name}", Address(local.host, named.port), settings)}
         filters = inbound.filters(made, own, f"public_listener_{name}", action)
         chains.append(secured | {"filter_chain_match": {"server_names": [named.server_name]}, "filters": filters})
-    if ports:  # a port that the service does not have is closed
+    if ports:  # close connections to an unknown named port
         chains.append({"filter_chain_match": {"server_names": ["*" + PORT_SUFFIX]}, "filters": []})
     if (own.entries.get(GLOBAL, {}) | own.entry("service-defaults")).get("MutualTLSMode") == "permissive":
         if is_redirected and local.port not in (0, at.port):
@@ -53,13 +53,13 @@ def add_public(
             made.problems.append("MutualTLSMode permissive applies only in transparent mode, for a service with a port")
     more = _balance(config, "inbound") | flows.of_handshakes(made.own, own.service) | made.movable(at)
     inspectors = [*(_ORIGINAL if is_redirected else ()), *(_TLS_INSPECTOR if ports else ())]
-    if ports and is_redirected and local.port not in (0, at.port):  # in plain text the application may speak first
+    if ports and is_redirected and local.port not in (0, at.port):  # a plaintext server may speak first
         inspectors[-1] = inspectors[-1] | {"filter_disabled": _port_is(local.port)}
     return made.listener("public_listener", at, chains, listener_filters=inspectors, **more)
 
 
 def add_drained_public(made: Made, *given: Any) -> None:
-    """As `add_public`, without the listener. Its open connections go on getting changes of intentions."""
+    """Do `add_public` without the listener, so that its draining connections still get changes of intentions."""
     add_public(made, *given)
     made.resources = {key: body for key, body in made.resources.items() if key[0] != LISTENERS}
 
@@ -69,7 +69,9 @@ def _port_is(port: int) -> Json:
 
 
 def add_exposed(made: Made, paths: tuple[Json, ...], at: Address, local: Address) -> None:
-    """Paths that are asked without a certificate. Envoy's usual limits stay: strangers call, and a path may loop."""
+    """Add a plaintext listener for exposed paths. Envoy's default limits stay: clients are untrusted, paths may
+    loop.
+    """
     name, found = re.sub(r"[^A-Za-z0-9]", "", paths[0]["path"]), []
     for path in paths:
         to = Address(local.host, path["local_path_port"]) if path.get("local_path_port") else local
@@ -86,7 +88,7 @@ def add_exposed(made: Made, paths: tuple[Json, ...], at: Address, local: Address
 
 
 def add_upstream(made: Made, outbound: Outbound, config: Json) -> None:
-    """Its clusters and routes, and its listener where it has an address."""
+    """Add an upstream's clusters and routes, and its listener if it has a local address."""
     name = _id(made, outbound)
     if outbound.is_http:
         hosts = [routes.host(name, routes.of_chain(made, outbound))]
@@ -101,15 +103,15 @@ def add_upstream(made: Made, outbound: Outbound, config: Json) -> None:
 
 
 def add_redirected(made: Made, at: Address, upstreams: tuple[Outbound, ...], config: Json) -> None:
-    """Tells upstreams apart by the address that the application dialled. A chain without filters closes."""
+    """Add the transparent proxy listener, which routes by original destination. A chain without filters closes."""
 
     def to(network: str, bits: int, *filters: Json) -> Json:
         ranges = [{"address_prefix": network, "prefix_len": bits}]
         return {"filter_chain_match": {"prefix_ranges": ranges}, "filters": list(filters)}
 
-    added = Made(made.own)  # their clusters are `add_upstream`'s
+    added = Made(made.own)  # discarded: `add_upstream` adds the clusters
     chains = [to(one.virtual, 32, _to_upstream(added, one, config)) for one in upstreams]
-    # Whoever dials this listener itself would make Envoy call itself without end.
+    # Refuse loopback: a direct connection to this listener would make Envoy call itself forever.
     chains += [to(virtual.NETWORK, virtual.PREFIX_BITS), to("127.0.0.0", 8), to("::1", 128)]
     if "MeshDestinationsOnly" not in made.own.mesh.get("TransparentProxy", {}):
         settings = {"type": "ORIGINAL_DST", "lb_policy": "CLUSTER_PROVIDED"} | clusters.unlimited()
@@ -121,7 +123,7 @@ def add_redirected(made: Made, at: Address, upstreams: tuple[Outbound, ...], con
 def _id(made: Made, outbound: Outbound) -> str:
     datacenter = outbound.chain["Datacenter"]
     name = (outbound.variant or outbound.name) + ("" if datacenter == made.own.datacenter else f"?dc={datacenter}")
-    # The routes of an upstream must not take the place of those that hold the intentions.
+    # An upstream's routes must not overwrite the routes that enforce intentions.
     return f"upstream/{name}" if name.startswith(("public_listener", "exposed_path_")) else name
 
 
@@ -142,14 +144,14 @@ def _add_local(made: Made, name: str, at: Address, settings: Json) -> str:
     if at.path:
         return clusters.add_socket_cluster(made, name, at.path, settings)
     host = "127.0.0.1" if at.host == "localhost" else at.host
-    if not is_address(host):  # a name could lead to a cloud's credentials, see wire/targets.py
+    if not is_address(host):  # a name could resolve to a cloud metadata address
         made.problems.append(f"local_service_address must be an IP address for Envoy, not {host}")
     tiers = ((Endpoint(host, at.port),),) if at.port and is_address(host) else ()
     return clusters.add_cluster(made, name, tiers, settings)
 
 
 def _add_guarded(made: Made, hatch: Json, secured: Json, intentions: Json) -> None:
-    """An operator's own public listener, with the mesh's TLS and intentions in each of its chains."""
+    """Add an operator's own public listener, with the mesh's TLS and intentions in each of its filter chains."""
 
     def plain(part: Json) -> Json:
         return {re.sub("[A-Z]", lambda upper: f"_{upper[0].lower()}", key): value for key, value in part.items()}

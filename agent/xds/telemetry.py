@@ -1,7 +1,8 @@
-"""Spans and access logs, added to listeners and routes that are complete otherwise.
+"""Add tracing and access logs to listeners and routes that are otherwise complete.
 
-Envoy only tells its agent, a record of JSON a line: `agent/telemetry/records.py` reads them. It chooses the requests
-itself, so the others cost the agent nothing. Sampling stands in the routes, where a change ends no connection.
+Envoy reports only to its agent, one JSON record per line, which `agent/telemetry/records.py` reads. Envoy samples the
+requests itself, so the others cost the agent nothing. Sampling is set in the routes, where a change closes no
+connection.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from rostra.mesh import log_format
 from rostra.mesh.fields import Json
 from rostra.wire.durations import MILLISECOND
 
-#: Statuses of gRPC that are the server's fault, as OpenTelemetry counts them.
+#: The gRPC statuses that OpenTelemetry counts as server errors.
 GRPC_FAILURES = (2, 4, 12, 13, 14, 15)
 _HTTP, _TCP = "envoy.filters.network.http_connection_manager", "envoy.filters.network.tcp_proxy"
 _OF_RECORD = {
@@ -33,19 +34,19 @@ _OF_RECORD = {
 
 
 def observe(made: Made, is_edge: bool) -> None:
-    """`is_edge`: strangers call this proxy."""
+    """Add telemetry to the compiled listeners and routes. `is_edge` is true if untrusted clients call this proxy."""
     own, tracing = made.own, made.own.records and made.own.telemetry.tracing
     for (kind, name), body in made.resources.items():
         if kind == ROUTES and tracing:
             its = per_route("filters.http.lua.v3.LuaPerRoute", filter_context=_context(tracing, is_edge))
             body = body | {"typed_per_filter_config": body.get("typed_per_filter_config", {}) | its}
-        elif kind == LISTENERS and body.get("enable_reuse_port") is False:  # an escape hatch stays as it is
+        elif kind == LISTENERS and body.get("enable_reuse_port") is False:  # leave escape hatches unchanged
             body = _listener(own, body)
         made.resources[kind, name] = body
 
 
 def _context(tracing: Json, is_edge: bool) -> Json:
-    """What tracing.lua reads."""
+    """Return the per-route filter context that tracing.lua reads."""
     routes = [
         {"prefix": route.get("PathPrefix", ""), "share": route["Sampling"]}
         | some(methods=dict.fromkeys(route.get("Methods", ()), True))
@@ -72,7 +73,7 @@ def _listener(own: Own, body: Json) -> Json:
 
 
 def _filter(own: Own, one: Json, direction: str) -> Json:
-    """An exposed path has no `direction`, and no spans."""
+    """Return a network filter with tracing and access logs added. An exposed path has no `direction`, so no spans."""
     config, is_http = dict(one.get("typed_config", {})), one.get("name") == _HTTP
     if not ("rds" in config if is_http else one.get("name") == _TCP and config):
         return one
@@ -97,7 +98,7 @@ def _script() -> Json:
 
 
 def _logger(own: Own, purpose: str, direction: str, condition: Json) -> Json:
-    """Without a way to its agent, Envoy writes Consul's keys to its own output."""
+    """Return an access logger that writes to the agent's FIFO or, without one, Consul's keys to Envoy's stdout."""
     extras = log_format.extras(own.telemetry.logs) if purpose == "log" else []
     operators = log_format.KEYS | {operator: operator for operator in extras}
     form = {key: f"%{one}:1024%" if "(" in one else f"%{one}%" for key, one in operators.items()}
@@ -138,7 +139,7 @@ def _has(namespace: str, key: str, value: Json) -> Json:
 
 
 def _any(*conditions: Json, way: str = "or_filter") -> Json:
-    """Of those that are not empty."""
+    """Combine the non-empty access log filters with OR, or with `way`."""
     given = [*filter(None, conditions)]
     return {way: {"filters": given}} if len(given) > 1 else next(iter(given), {})
 

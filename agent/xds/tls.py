@@ -1,4 +1,4 @@
-"""TLS of listeners and clusters. Leaves, roots and the list of callers are secrets: a new one ends no connection."""
+"""Compile TLS contexts. Leaves, roots and accepted callers are SDS secrets, so changing them closes no connection."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ def add_leaf(made: Made, service: str, leaf: Leaf) -> None:
 
 
 def add_roots(made: Made, name: str, roots: Iterable[str], accepted: Iterable[Json] = ()) -> str:
-    """`accepted`: one of these has to fit the peer's identity."""
+    """Add a validation context and return its name. The peer's SPIFFE ID must match one of `accepted`, if given."""
     trust = {"trusted_ca": {"inline_string": "\n".join(roots)}} | _names("URI", accepted)
     return made.add(SECRETS, name, {"validation_context": trust})
 
 
 def certificate(source: str, chain: str, key: str) -> Json:
-    """`source`: "inline_string" or "filename"."""
+    """Return a TLS certificate secret. `source` is "inline_string" or "filename"."""
     return {"tls_certificate": {"certificate_chain": {source: chain}, "private_key": {source: key}}}
 
 
@@ -38,7 +38,7 @@ def secret(name: str) -> Json:
 
 
 def to_mesh(own: Own, sni: str, identity: str) -> Json:
-    """Accepts just that identity."""
+    """Return a cluster's mutual TLS settings, which accept only the peer `identity`."""
     context = {
         "tls_params": _parameters(own.mesh.get("TLS", {}).get("Outgoing", {})),
         "tls_certificate_sds_secret_configs": [secret(leaf_name(own, own.service))],
@@ -47,12 +47,12 @@ def to_mesh(own: Own, sni: str, identity: str) -> Json:
             "validation_context_sds_secret_config": secret(f"{own.scope}roots"),
         },
     }
-    # A resumed session would keep the verdict about a leaf or a root that has ended since.
+    # No resumption: a resumed TLS session would skip verifying a leaf or root that has since expired.
     return _upstream(sni, common_tls_context=context, max_session_keys=0)
 
 
 def to_outside(trusted: Json, name: str, shown: Iterable[Json] = ()) -> Json:
-    """Verifies `name`, where there is one."""
+    """Return a cluster's TLS settings for a server outside the mesh. Its `name` is verified, unless empty."""
     trust = {"trusted_ca": trusted} | _names(
         "IP_ADDRESS" if is_address(name) else "DNS", [{"exact": name}] * bool(name)
     )
@@ -61,7 +61,7 @@ def to_outside(trusted: Json, name: str, shown: Iterable[Json] = ()) -> Json:
 
 
 def from_callers(settings: Json, protocol: str, shown: list[Json], callers: str = "") -> Json:
-    """`callers`: the secret that says whose certificates are accepted; without it none is asked for."""
+    """Return a filter chain's TLS settings. With `callers`, a validation secret, clients need a certificate."""
     context = some(
         tls_params=_parameters(settings),
         tls_certificate_sds_secret_configs=shown,

@@ -1,7 +1,7 @@
-"""What Envoy needs beside a `ProxySnapshot`: whole chains, intentions for requests, and entries.
+"""Envoy's configuration beyond a `ProxySnapshot`: whole discovery chains, L7 intentions, and config entries.
 
-The agent makes both of the same watches (`agent/proxycfg/envoy_snapshots.py`). These values never leave its process, so
-they are no contract between versions. Nobody changes them, and a thread may read them.
+The agent builds both from the same watches (`agent/proxycfg/envoy_snapshots.py`). These values never leave its process,
+so they are not a contract between versions. They are never modified, so a thread may read them.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from rostra.mesh.fields import Json
 from rostra.mesh.kinds.telemetry import Policy
 
 Entries = Mapping[EntryKey, Json]
-#: Healthy endpoints, the nearest first. No tier is empty.
+#: Healthy endpoints grouped by locality priority, nearest first. No group is empty.
 Priorities = tuple[tuple[Endpoint, ...], ...]
 
 
 class Outbound(NamedTuple):
-    """One upstream. `chain`: see mesh/chain.py; `config`: see mesh/proxy_config.py; `endpoints`: by target.
+    """One upstream: its chain (mesh/chain.py), its config (mesh/proxy_config.py), and its endpoints by target.
 
     `variant` names an upstream to a prepared query or a named port, which shares no resource with the service's own.
     """
@@ -32,7 +32,7 @@ class Outbound(NamedTuple):
     bind: Address | None = None
     virtual: str = ""
     variant: str = ""
-    #: In place of `bind`, once the built-in proxy listens there. Open connections still need the routes.
+    #: Replaces `bind` once the built-in proxy listens there. Open connections still need the routes.
     drained: Address | None = None
     #: Envoy has just taken this listener over, so the upstream's instances may be changing proxies as well.
     is_new: bool = False
@@ -47,7 +47,7 @@ class Outbound(NamedTuple):
 
 
 class Inbound(NamedTuple):
-    """A service for which the proxy takes connections of the mesh; of a gateway, only `entries` and `config` count."""
+    """A service whose inbound mesh traffic the proxy accepts. A gateway uses only `entries` and `config`."""
 
     service: str
     config: Json
@@ -59,12 +59,12 @@ class Inbound(NamedTuple):
         return str(self.config.get("protocol", "tcp"))
 
     def entry(self, kind: str) -> Json:
-        """The service's own of that kind; {} where there is none."""
+        """Return the service's own config entry of this kind, or {}."""
         return self.entries.get((kind, self.service.lower()), {})
 
 
 class Linked(NamedTuple):
-    """A service behind a terminating gateway. `link`: its part of the entry. `endpoints`: by subset, "" for all."""
+    """A service behind a terminating gateway: `link` is its part of the entry, `endpoints` by subset ("" is all)."""
 
     inbound: Inbound
     leaf: Leaf
@@ -73,7 +73,7 @@ class Linked(NamedTuple):
 
 
 class Traffic(NamedTuple):
-    """`kind`: of the registration. `binds`: where a gateway listens. `redirected`: where a transparent proxy does."""
+    """One proxy's traffic configuration. `binds` are a gateway's addresses, `redirected` a transparent proxy's."""
 
     kind: str
     own: Inbound
@@ -83,7 +83,7 @@ class Traffic(NamedTuple):
     binds: tuple[Address, ...] = ()
     redirected: tuple[Address, ...] = ()
     has_public: bool = True  # else the built-in proxy has that listener
-    has_pages: bool = False  # of counters; else they are in the bootstrap
+    has_pages: bool = False  # stats listeners come by xDS, not in the bootstrap
     flow_log: str = ""  # see `Own`
     records: str = ""
     telemetry: Policy = Policy()
