@@ -67,7 +67,7 @@ from rostra.server.methods.sessions import SessionMethods
 from rostra.server.methods.status import StatusMethods
 from rostra.server.methods.streams import Streams
 from rostra.server.methods.token_secrets import TokenSecrets
-from rostra.server.methods.ui import Glance
+from rostra.server.methods.ui import UiSummaries
 from rostra.server.node.authorizers import AclSettings, TokenAuthorizers
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.server_pool import Peers, dial
@@ -272,7 +272,7 @@ class Server:
                 **joining.table,
                 **self._audit.table,
                 **RecoveryKeys(node).table,
-                **Glance(node, self._directory, self._peers.clients, self._identity).table,
+                **UiSummaries(node, self._directory, self._peers.clients, self._identity).table,
                 **self._mesh_ca.table,
                 **self._seal_keys.table,
                 **LeafSigner(node, self._seal_keys, signs_agents=s.allow_auto_encrypt and s.mesh_enabled).table,

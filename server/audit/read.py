@@ -72,11 +72,11 @@ def entries(paths: Iterable[Path], committed: int) -> Iterator[tuple[int, Entry]
                 for later in [i for i in waiting if i >= index or kind == RESET]:
                     del waiting[later]
             elif kind == COMMIT:
-                yield from _certain(waiting, index)
-    yield from _certain(waiting, committed)
+                yield from _committed(waiting, index)
+    yield from _committed(waiting, committed)
 
 
-def _certain(waiting: dict[int, bytes], committed: int) -> Iterator[tuple[int, Entry]]:
+def _committed(waiting: dict[int, bytes], committed: int) -> Iterator[tuple[int, Entry]]:
     for index in [i for i in waiting if i <= committed]:
         command = waiting.pop(index)
         if command[:1] == BATCH:
@@ -195,12 +195,12 @@ def check_lines(lines: Iterable[bytes]) -> tuple[int, str]:
             raise ValueError(f"line {number}: it follows the signed end")
         try:
             line = json.loads(text)
-            said = line.pop("Chain")
+            expected = line.pop("Chain")
             signature = line.pop("Signature", "")
         except (ValueError, KeyError, AttributeError, TypeError):
             raise ValueError(f"line {number}: it is not an audit record") from None
         chain = _next_chain(chain, line)
-        if said != chain:
+        if expected != chain:
             raise ValueError(f"line {number}: it was changed, or a line before it is missing")
         if "End" in line:
             end = {**line, "Signature": signature}

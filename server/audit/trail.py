@@ -17,7 +17,6 @@ import json
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 from rostra.runtime.files import sync
 from rostra.runtime.log import get
@@ -80,7 +79,7 @@ def segments_in(directory: Path) -> list[Path]:
     return sorted(path for path in directory.glob("journal-*") if path.name[8:].isdecimal())
 
 
-def read_chain(directory: Path) -> list[dict[str, Any]]:
+def read_chain(directory: Path) -> list[dict[str, str]]:
     """Return the lines of the `chain` file. Raises ValueError for a malformed line."""
     try:
         text = (directory / CHAIN).read_text()
@@ -89,10 +88,10 @@ def read_chain(directory: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in text.splitlines()]
 
 
-def next_link(link: str, about: dict[str, Any]) -> str:
+def next_link(link: str, about: dict[str, str]) -> str:
     """Return the hash that links a segment's line to the previous `link`."""
-    said = json.dumps([link, *(about[name] for name in ("segment", "at", "sha256"))])
-    return hashlib.sha256(said.encode()).hexdigest()
+    encoded = json.dumps([link, *(about[name] for name in ("segment", "at", "sha256"))])
+    return hashlib.sha256(encoded.encode()).hexdigest()
 
 
 def digest(path: Path) -> str:

@@ -148,7 +148,7 @@ class DumpReader:
                 return pack((name, rows)) if rows else b""
         return pack(chunk)
 
-    def _take_recovery_data(self, rows: Any) -> None:
+    def _take_recovery_data(self, rows: Iterable[tuple[object, object]]) -> None:
         self._tables.clear()  # it authenticates only what precedes it, so no table may follow
         for key_id, piece in rows:
             if type(key_id) is not str or type(piece) is not bytes:
@@ -205,7 +205,7 @@ class DumpReader:
                 f"{table}: a row is of node {str(row[_OF_NODES[table]])[:64]!r}, which the dump does not have"
             )
 
-    def _opened(self, name: Any, key: Any) -> tuple[str, str]:
+    def _opened(self, name: object, key: object) -> tuple[str, str]:
         if type(name) is not str or type(key) is not str:
             raise BadRequest("secrets: a row is two texts")
         if not name.startswith(SECRETS):
@@ -249,11 +249,11 @@ class DumpReader:
 _ANY_SOURCES = {"Sources": ({"Name": "*", "Action": "deny"},)}
 
 
-def _of_ca_config(config: dict[str, Any]) -> list[str]:
+def _of_ca_config(config: dict[str, object]) -> list[str]:
     return [] if read_config(config) == (config, {}) else ["the configuration is not as a server would have written it"]
 
 
-def _of_entry(entry: dict[str, Any]) -> list[str]:
+def _of_entry(entry: dict[str, object]) -> list[str]:
     """Return a config entry's problems. It must be in normalized form, which its readers rely on."""
     return [] if checked(entry) == entry else ["an entry is not as a server would have written it"]
 
@@ -263,7 +263,7 @@ def _of_requests(row: IntentionRow) -> list[str]:
         return []
     # The older API allows names that an entry does not, and each part has its own size limit.
     source = source_of(row._replace(source="-", description=""))
-    entry = {"Kind": INTENTIONS, "Name": "-", "Sources": (source,)}
+    entry: dict[str, object] = {"Kind": INTENTIONS, "Name": "-", "Sources": (source,)}
     return _of_entry(entry) + (_of_entry(entry | _ANY_SOURCES | {"JWT": row.jwt}) if row.jwt else [])
 
 

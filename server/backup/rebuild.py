@@ -198,7 +198,7 @@ class Rebuild:
     def _hash(self, secret: str) -> str:
         return secret_hash(self.tables.acl.rows[""].key, secret)
 
-    def _add_token(self, secret: str, token: dict[str, Any]) -> None:
+    def _add_token(self, secret: str, token: dict[str, object]) -> None:
         accessor, sealed = str(uuid.uuid4()), ""
         if (key := next(iter(self.tables.token_keys.rows.values()), None)) is not None:
             sealed = f"{key.id}:{seal(Secret(key.sealed.encode()), accessor, secret)}"  # the key is still in the clear

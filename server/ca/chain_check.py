@@ -24,7 +24,7 @@ CHAIN_MAX = 5
 CHAIN_CHARS_MAX = 16 << 10
 
 
-def tried_root(chain_pem: str, key_pem: str, trust_domain: str, now_ms: int, leaf_ttl_s: int) -> RootRow:
+def verified_root(chain_pem: str, key_pem: str, trust_domain: str, now_ms: int, leaf_ttl_s: int) -> RootRow:
     """Test a chain that begins with the certificate of this key, and return its root. Raises BadRequest."""
     chain = _read(chain_pem)
     if not issue.is_key_of(key_pem, pem(chain[0])):
@@ -46,7 +46,7 @@ def tried_root(chain_pem: str, key_pem: str, trust_domain: str, now_ms: int, lea
     return root
 
 
-def tried_cross(cross_pem: str, root: RootRow, key_pem: str, present: RootRow, now_ms: int) -> str:
+def verified_cross(cross_pem: str, root: RootRow, key_pem: str, present: RootRow, now_ms: int) -> str:
     """Return the cross-signed certificate if it makes leaves of `root` valid under either root and both. Raises
     BadRequest.
     """

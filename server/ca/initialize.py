@@ -42,17 +42,17 @@ async def found(
     `entries` is a JSON list of config entries, or "". `autopilot` has fields of `SetAutopilot`.
     """
     if not node.store.cluster_id:
-        await _found_cluster(node, members)
+        await _initialize_cluster(node, members)
     if autopilot and not node.tables.autopilot.rows:
         await node.own_write(SetAutopilot(**autopilot, cas=0), hold_s=5)
     await roster.keep_rows()
     if not node.tables.roots.rows:
-        await _found_mesh(node, mesh_ca)
+        await _initialize_mesh_ca(node, mesh_ca)
     if entries:
         await _write_missing(node, entries)
 
 
-async def _found_mesh(node: ServerNode, mesh_ca: MeshCa) -> None:
+async def _initialize_mesh_ca(node: ServerNode, mesh_ca: MeshCa) -> None:
     # Sealing needs a feature level, which every server must announce. Right after the election, some have not yet.
     deadline = node.clock() + MEETING_S
     while not all(server.level for server in node.level.announced()) and node.clock() < deadline:
@@ -74,8 +74,8 @@ async def _found_mesh(node: ServerNode, mesh_ca: MeshCa) -> None:
 
 def _is_built_in(config: str) -> bool:
     """Return whether the first root needs neither an external provider nor a key from the operator."""
-    stored, handed = read_config(json.loads(config))
-    return settings_of(stored).provider == "consul" and not handed
+    stored, supplied = read_config(json.loads(config))
+    return settings_of(stored).provider == "consul" and not supplied
 
 
 async def _write_missing(node: ServerNode, entries: str) -> None:
@@ -94,7 +94,7 @@ async def _write_missing(node: ServerNode, entries: str) -> None:
         log.err("config_entries.bootstrap was refused", error=error.message, instead="rostra config apply")
 
 
-async def _found_cluster(node: ServerNode, members: Members) -> None:
+async def _initialize_cluster(node: ServerNode, members: Members) -> None:
     certificate, key = await asyncio.to_thread(create_cluster_ca, int(time.time() * 1000))
     await node.own_write(
         Bootstrap(

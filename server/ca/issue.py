@@ -62,7 +62,7 @@ def create_key(key_type: str = "ec", bits: int = 256) -> str:
 
 def create_root(
     trust_domain: str, now_ms: int, serial: int, *, key_pem: str = "", ttl_s: int = ROOT_TTL_S
-) -> tuple[dict[str, Any], str]:
+) -> tuple[dict[str, object], str]:
     """Create a mesh root. Return the fields of its RootRow, and its private key in PEM."""
     key_pem = key_pem or create_key()
     key = _load_key(key_pem)

@@ -18,7 +18,7 @@ from rostra.server.ca.settings import Settings, settings_of
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.timers import SIGN
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import Arguments, by_its_key, handle, method_table, text_in
+from rostra.server.rpc.method import Arguments, by_node_key, handle, method_table, text_in
 from rostra.server.state.authority import Authority, authority_of, signing_key_name
 from rostra.server.state.config_entry import find_entry
 from rostra.server.state.tables import Tables
@@ -43,7 +43,7 @@ async def present_ca(node: ServerNode) -> Authority:
     return authority_of(node.tables)
 
 
-def _of_the_service(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+def _service_write(can: Authorizer, tables: Tables, args: Arguments) -> bool:
     return can.service_write(text_in(args, "service", 255))
 
 
@@ -56,8 +56,8 @@ class LeafSigner:
         self._free_at = 0.0
         self._done = asyncio.Event()
         self.table = method_table(
-            handle(SIGN_LEAF, self.sign, _of_the_service),
-            handle(SIGN_AGENT_LEAF, self.sign_agent, by_its_key),
+            handle(SIGN_LEAF, self.sign, _service_write),
+            handle(SIGN_AGENT_LEAF, self.sign_agent, by_node_key),
         )
 
     async def sign(self, peer: Peer, args: ServiceCsr, caller: Caller | None) -> SignedLeaf:

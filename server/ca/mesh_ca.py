@@ -15,9 +15,9 @@ from typing import Any, NamedTuple, TypeVar
 from rostra.runtime.log import RateLimited, get
 from rostra.runtime.wall_clock import show_time
 from rostra.server.ca import issue, rotation
-from rostra.server.ca.chain_check import CHAIN_CHARS_MAX, tried_cross, tried_root
+from rostra.server.ca.chain_check import CHAIN_CHARS_MAX, verified_cross, verified_root
 from rostra.server.ca.leaves import present_ca
-from rostra.server.ca.providers import External, Provider, beside, new_provider, provider_of
+from rostra.server.ca.providers import External, Provider, call_provider, new_provider, provider_of
 from rostra.server.ca.seal_keys import SealKeys
 from rostra.server.ca.secret_files import check_named_by_api, client_certificate_files
 from rostra.server.ca.settings import (
@@ -36,7 +36,7 @@ from rostra.server.ca.status import health_of, status_of, warnings_of
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import (
-    by_its_key,
+    by_node_key,
     handle,
     method_table,
     operator_read,
@@ -78,7 +78,7 @@ log = get("mesh-ca")
 
 LOOK_S = 1.0
 #: Retry intervals after a provider has failed: for the first root, and for renewing an intermediate.
-FOUNDING_AGAIN_S, RENEWAL_AGAIN_S = 5.0, 600.0
+FIRST_ROOT_RETRY_S, RENEWAL_AGAIN_S = 5.0, 600.0
 ALARM_AGAIN_S = 3600.0
 _T = TypeVar("_T")
 
@@ -127,8 +127,8 @@ class MeshCa:
             handle(CA_CONFIGURE, self.configure, operator_write),
             handle(CA_ROTATE, self.rotate, operator_write),
             handle(CA_CSR, self.request, operator_write),
-            handle(CA_IMPORT, self.take_chain, operator_write),
-            handle(CA_REPORT_TRUST, self.take_bundles, by_its_key),
+            handle(CA_IMPORT, self.import_chain, operator_write),
+            handle(CA_REPORT_TRUST, self.report_trust, by_node_key),
         )
 
     # -- by itself ----------------------------------------------------------------------------------------------------
@@ -144,17 +144,19 @@ class MeshCa:
 
     async def _make_first_root(self, trust_domain: str) -> None:
         ca = authority_of(self._node.tables)
-        config, handed = read_config(json.loads(self.first_config)) if self.first_config else (ca.config, {})
+        config, supplied = read_config(json.loads(self.first_config)) if self.first_config else (ca.config, {})
         if self._trust_domain and self._node.level.in_force >= CLUSTER_ID_SINCE:
             config = with_cluster_id(config, trust_domain.removesuffix(".consul"))
         self._check_level(config)
-        provider = await beside(new_provider, config, handed, trust_domain, self._node.wall_ms(), self._token_dirs)
-        root, key_pem = await beside(self._intermediate, provider, config, trust_domain, "")
+        provider = await call_provider(
+            new_provider, config, supplied, trust_domain, self._node.wall_ms(), self._token_dirs
+        )
+        root, key_pem = await call_provider(self._intermediate, provider, config, trust_domain, "")
         first = rotation.with_root(ca, root, await self._sealed(root, provider, key_pem))
         await self._write("created the mesh CA's first root", replace(first, config=config))
         _logged(warnings_of(config, root))
 
-    async def _found_as_configured(self) -> None:
+    async def _create_configured_root(self) -> None:
         node = self._node
         await node.barrier("default")  # a previous leader may have created it
         if node.tables.roots.rows or node.clock() < self._renewal_at:
@@ -164,7 +166,7 @@ class MeshCa:
         try:
             await self.found(self.first_trust_domain())
         except BadRequest as error:
-            self._renewal_at = node.clock() + FOUNDING_AGAIN_S
+            self._renewal_at = node.clock() + FIRST_ROOT_RETRY_S
             why = error.message
             self._alarms.err("the mesh has no CA: connect.ca_config does not work; retrying", key=why, error=why)
 
@@ -174,13 +176,13 @@ class MeshCa:
             await asyncio.sleep(LOOK_S)
             try:
                 if self._node.tables.roots.rows:
-                    await self._care(authority_of(self._node.tables), self._node.wall_ms())
+                    await self._maintain(authority_of(self._node.tables), self._node.wall_ms())
                 elif self.first_config and self._node.is_leader and self._node.store.cluster_id:
-                    await self._found_as_configured()
+                    await self._create_configured_root()
             except RostraError as error:
                 self._alarms.warn("cannot advance the CA's rotation or renewal; retrying", error=error.message)
 
-    async def _care(self, ca: Authority, now_ms: int) -> None:
+    async def _maintain(self, ca: Authority, now_ms: int) -> None:
         if ca.secrets != self._opened and len(await self._keys.opened(ca.secrets.items())) == len(ca.secrets):
             self._opened = ca.secrets
         if not self._node.is_leader:
@@ -191,14 +193,14 @@ class MeshCa:
                 ends = show_time(life.ends_ms / 1000)
                 tell(f"the mesh CA's {life.what} expires soon", key=status, ends=ends, see="rostra connect ca status")
         has_key = await self._has_key(ca)
-        if len(ca.roots) > 1 and (step := await self._walk(rotation.next_step, ca, now_ms, has_key)):
+        if len(ca.roots) > 1 and (step := await self._with_nodes(rotation.next_step, ca, now_ms, has_key)):
             await self._write(*step)
         elif rotation.needs_intermediate(ca, now_ms) and self._node.clock() >= self._renewal_at:
             self._renewal_at = self._node.clock() + RENEWAL_AGAIN_S
             if settings_of(ca.config).provider != "external":
                 await self._adopt(ca, ca.config, await self._provider(ca), may_rotate=False)
 
-    async def take_bundles(self, peer: Peer, args: TrustReport, caller: Caller | None) -> Done:
+    async def report_trust(self, peer: Peer, args: TrustReport, caller: Caller | None) -> Done:
         """Write a node's trust report to the Raft log, if it has changed and a rotation needs it."""
         if type(args["edition"]) is not int or len(args["holders"]) > HOLDERS_MAX:
             raise BadRequest(f"a report has an edition, and at most {HOLDERS_MAX} holders")
@@ -225,30 +227,32 @@ class MeshCa:
         if args.get("only_health"):
             return health_of(ca, opened, now_ms)
         async with self._walking:
-            return await self._walk(status_of, ca, opened, now_ms)
+            return await self._with_nodes(status_of, ca, opened, now_ms)
 
     async def configure(self, peer: Peer, args: CaChange, caller: Caller | None) -> CaChanged | bool:
-        (config, handed), forced = read_config(args["config"]), self._forced(args)
+        (config, supplied), forced = read_config(args["config"]), self._forced(args)
         self._check_level(config)
         async with self._changing:
             ca = await self._to_change()
-            await self._check_vault(ca.config, config, handed, caller)
+            await self._check_vault(ca.config, config, supplied, caller)
             config = with_cluster_id(config, ca.config.get("Config", {}).get("cluster_id", ""))
-            if ca.rotation.next_id and config == ca.rotation.config and not handed:
+            if ca.rotation.next_id and config == ca.rotation.config and not supplied:
                 return _Outcome(True).response(args)
             rotation.refuse_during_rotation(ca)
             if "Provider" not in config and (present := settings_of(ca.config).provider) != "consul":
                 raise BadRequest(f'Provider is missing: the whole configuration is replaced, and it is "{present}" now')
-            if not handed and _keeps_root(ca.config, config):
+            if not supplied and _keeps_root(ca.config, config):
                 await self._write("CA configuration changed", rotation.configure(ca, config, self._node.wall_ms()))
                 return _Outcome().response(args)
-            return (await self._adopt(ca, config, await self._new_provider(ca, config, handed), forced)).response(args)
+            return (await self._adopt(ca, config, await self._new_provider(ca, config, supplied), forced)).response(
+                args
+            )
 
     async def _check_vault(
-        self, present: dict[str, Any], config: dict[str, Any], handed: dict[str, str], caller: Caller | None
+        self, present: dict[str, Any], config: dict[str, Any], supplied: dict[str, str], caller: Caller | None
     ) -> None:
         """Refuse what only a server's own files may ask for: a Vault without TLS, and any file as a credential."""
-        fields, files = config.get("Config", {}), login_files(config, handed)
+        fields, files = config.get("Config", {}), login_files(config, supplied)
         if is_unencrypted(config) and fields["Address"] != present.get("Config", {}).get("Address"):
             raise BadRequest(ADDRESS_RULE)
         if not _is_same_vault(present, config):
@@ -259,7 +263,7 @@ class MeshCa:
                 " their files as a credential. Give a Token, or the credentials in Params, instead"
             )
         if files and not self._token_dirs:
-            await beside(check_named_by_api, files, fields["Address"])
+            await call_provider(check_named_by_api, files, fields["Address"])
 
     async def rotate(self, peer: Peer, args: CaChange, caller: Caller | None) -> CaChanged | bool:
         """Perform a rotation step. "begin" starts no rotation if the provider's root is unchanged."""
@@ -275,7 +279,9 @@ class MeshCa:
             elif step == "rollback":
                 await self._write("rotation rolled back", rotation.roll_back(ca, self._node.wall_ms()))
             elif step == "finish":
-                await self._write("previous roots are no longer trusted", await self._walk(rotation.finish, ca, forced))
+                await self._write(
+                    "previous roots are no longer trusted", await self._with_nodes(rotation.finish, ca, forced)
+                )
             else:
                 raise BadRequest("the rotation step must be begin, pause, resume, rollback or finish")
         return _Outcome().response(args)
@@ -285,12 +291,12 @@ class MeshCa:
             ca = await self._to_change()
             key_pem = (await self._keys.opened(ca.secrets.items())).get(REQUEST_KEY)
             if key_pem is None:
-                key_pem = await beside(issue.create_key, *settings_of(ca.config).key)
+                key_pem = await call_provider(issue.create_key, *settings_of(ca.config).key)
                 secrets = ca.secrets | {REQUEST_KEY: (await self._keys.sealer())(REQUEST_KEY, key_pem)}
                 await self._write("created a key for an external root to sign", replace(ca, secrets=secrets))
-            return await beside(issue.intermediate_request, key_pem, ca.active.trust_domain)
+            return await call_provider(issue.intermediate_request, key_pem, ca.active.trust_domain)
 
-    async def take_chain(self, peer: Peer, args: CaChange, caller: Caller | None) -> CaChanged | bool:
+    async def import_chain(self, peer: Peer, args: CaChange, caller: Caller | None) -> CaChanged | bool:
         provider, forced = External(text_in(args, "chain_pem", CHAIN_CHARS_MAX)), self._forced(args)
         async with self._changing:
             ca = await self._to_change()
@@ -317,7 +323,7 @@ class MeshCa:
         """Get an intermediate from the provider. Use it at once if its root is the active one, else begin a
         rotation.
         """
-        root, key_pem = await beside(self._intermediate, provider, config, ca.active.trust_domain, key_pem)
+        root, key_pem = await call_provider(self._intermediate, provider, config, ca.active.trust_domain, key_pem)
         now_ms, warnings = self._node.wall_ms(), warnings_of(config, root)
         if root.id == ca.active.id:
             renewed = rotation.with_root(ca, root, await self._sealed(root, provider, key_pem))
@@ -327,8 +333,8 @@ class MeshCa:
             raise Conflict("the provider's root has changed: if that is intended, run `rostra connect ca rotate`")
         uncrossed: tuple[str, ...] = ()
         try:
-            signed = await beside((await self._provider(ca)).cross_sign, root.cert_pem, ca.active)
-            cross_pem = await beside(tried_cross, signed, root, key_pem, ca.active, now_ms)
+            signed = await call_provider((await self._provider(ca)).cross_sign, root.cert_pem, ca.active)
+            cross_pem = await call_provider(verified_cross, signed, root, key_pem, ca.active, now_ms)
         except BadRequest as error:
             cross_pem = ""
             log.warn("the active root cannot cross-sign the new one", why=error.message)
@@ -338,7 +344,7 @@ class MeshCa:
             )
         planned = RotationRow(root.id, config, cross_pem, forced=forced)
         secrets = await self._sealed(root, provider, key_pem)
-        await self._write("distributing a new root", await self._walk(rotation.begin, ca, root, secrets, planned))
+        await self._write("distributing a new root", await self._with_nodes(rotation.begin, ca, root, secrets, planned))
         return _Outcome(True, _logged(warnings) + uncrossed)
 
     def _intermediate(
@@ -350,12 +356,12 @@ class MeshCa:
         chain_pem = provider.sign(
             issue.intermediate_request(key_pem, trust_domain), now_ms, settings.intermediate_ttl_s
         )
-        return tried_root(chain_pem, key_pem, trust_domain, now_ms, settings.leaf_ttl_s), key_pem
+        return verified_root(chain_pem, key_pem, trust_domain, now_ms, settings.leaf_ttl_s), key_pem
 
-    async def _new_provider(self, ca: Authority, config: dict[str, Any], handed: dict[str, str]) -> Provider:
-        if "PrivateKey" in handed:
-            if await beside(issue.is_key_of, handed["PrivateKey"], ca.active.cert_pem):
-                handed = {"RootCert": ca.active.cert_pem} | handed
+    async def _new_provider(self, ca: Authority, config: dict[str, Any], supplied: dict[str, str]) -> Provider:
+        if "PrivateKey" in supplied:
+            if await call_provider(issue.is_key_of, supplied["PrivateKey"], ca.active.cert_pem):
+                supplied = {"RootCert": ca.active.cert_pem} | supplied
         elif settings_of(ca.config).provider == settings_of(config).provider == "consul" and not issue.is_made_here(
             ca.active
         ):
@@ -363,9 +369,9 @@ class MeshCa:
                 "you supplied the active root: supply the next one with set-config, as PrivateKey and RootCert"
             )
         if _is_same_vault(ca.config, config) and (credential := (await self._of_active(ca)).get(PROVIDER_TOKEN)):
-            handed = {"Params" if "AuthMethod" in config["Config"] else "Token": credential} | handed
+            supplied = {"Params" if "AuthMethod" in config["Config"] else "Token": credential} | supplied
         now_ms = self._node.wall_ms()
-        return await beside(new_provider, config, handed, ca.active.trust_domain, now_ms, self._token_dirs)
+        return await call_provider(new_provider, config, supplied, ca.active.trust_domain, now_ms, self._token_dirs)
 
     async def _provider(self, ca: Authority) -> Provider:
         return provider_of(ca.config, ca.active.cert_pem, await self._of_active(ca), self._token_dirs)
@@ -382,7 +388,7 @@ class MeshCa:
         seal, secrets = await self._keys.sealer(), provider.secrets() | {INTERMEDIATE_KEY: key_pem}
         return {kind + root.id: seal(kind + root.id, secret) for kind, secret in secrets.items()}
 
-    async def _walk(self, work: Callable[..., _T], ca: Authority, *args: object) -> _T:
+    async def _with_nodes(self, work: Callable[..., _T], ca: Authority, *args: object) -> _T:
         """Call `work(ca, nodes, *args)` in a thread with a copy of the nodes: scanning them would block the
         event loop.
         """

@@ -14,7 +14,7 @@ from collections.abc import Callable
 
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import by_its_key, handle, method_table
+from rostra.server.rpc.method import by_node_key, handle, method_table
 from rostra.server.state.cluster import CLUSTER_CA_KEY, NodeReports
 from rostra.server.state.cluster_ca import trust_of
 from rostra.server.state.rows import MemberRow
@@ -51,8 +51,8 @@ class NodeCertificates:
         #: Recently issued certificates: their subject and trust -> (time of issue, response).
         self._certificates: OrderedDict[tuple[object, ...], tuple[float, NodeCertificate]] = OrderedDict()
         self.table = method_table(
-            handle(NODE_CERTIFICATE, self.node_certificate, by_its_key),
-            handle(NODE_REPORT_ANCHORS, self.node_report, by_its_key),
+            handle(NODE_CERTIFICATE, self.node_certificate, by_node_key),
+            handle(NODE_REPORT_ANCHORS, self.node_report, by_node_key),
         )
 
     async def node_certificate(self, peer: Peer, args: NoArguments, caller: Caller | None) -> NodeCertificate:

@@ -87,26 +87,26 @@ def provider_of(config: dict[str, Any], root_pem: str, secrets: dict[str, str], 
 
 
 def new_provider(
-    config: dict[str, Any], handed: dict[str, str], trust_domain: str, now_ms: int, token_dirs: Sequence[str] = ()
+    config: dict[str, Any], supplied: dict[str, str], trust_domain: str, now_ms: int, token_dirs: Sequence[str] = ()
 ) -> Provider:
     """Create the provider for a configuration. It generates a root, unless one is supplied or Vault has one."""
     settings = settings_of(config)
     if settings.provider == "external":
         return External()
     if settings.provider == "vault":
-        return Vault(config["Config"], vault_credential(config, handed), token_dirs, create_for=trust_domain)
-    key_pem = handed.get("PrivateKey") or issue.create_key(*settings.key)
+        return Vault(config["Config"], vault_credential(config, supplied), token_dirs, create_for=trust_domain)
+    key_pem = supplied.get("PrivateKey") or issue.create_key(*settings.key)
     try:
         made, _ = issue.create_root(trust_domain, now_ms, 1, key_pem=key_pem, ttl_s=settings.root_ttl_s)
     except Exception:  # bad ASN.1, a password, another kind of key: a dozen types
         raise BadRequest("PrivateKey must be an unencrypted EC or RSA key in PEM format") from None
-    root_pem = handed.get("RootCert", made["cert_pem"])
+    root_pem = supplied.get("RootCert", str(made["cert_pem"]))
     if not issue.is_key_of(key_pem, root_pem) or root_pem.count("-----BEGIN") != 1:
         raise BadRequest("RootCert must be a single certificate that matches PrivateKey")
     return BuiltIn(root_pem, key_pem)
 
 
-async def beside(work: Callable[..., _T], *args: Any) -> _T:
+async def call_provider(work: Callable[..., _T], *args: object) -> _T:
     """Call `work` in a thread. Raises BadRequest after PROVIDER_S."""
     try:
         async with asyncio.timeout(PROVIDER_S):

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from dataclasses import replace
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from rostra.server.ca.issue import SKEW_S, life_of
 from rostra.server.ca.settings import settings_of
@@ -100,10 +100,10 @@ def stragglers(ca: Authority, nodes: Nodes) -> Iterator[Straggler]:
     """
     edition, active_id, rotation = edition_of(ca.roots), ca.active.id, ca.rotation
     for member in nodes.members:
-        said = nodes.bundles.get(member.name)
+        report = nodes.bundles.get(member.name)
         if member.status == "left" or (rotation.next_id and member.name in rotation.forced):
             continue
-        if said is None or said.edition != edition or len(ca.roots) == 1:
+        if report is None or report.edition != edition or len(ca.roots) == 1:
             if member.status != "alive":
                 yield Straggler(member.name, "", "cannot be reached")
             elif member.version.startswith("0.1."):
@@ -113,7 +113,7 @@ def stragglers(ca: Authority, nodes: Nodes) -> Iterator[Straggler]:
             elif len(ca.roots) > 1:
                 yield Straggler(member.name, "", "has not reported yet; if this persists, it cannot reach a server")
             continue
-        for holder in (Holder(*fields) for fields in said.holders):
+        for holder in (Holder(*fields) for fields in report.holders):
             if not holder.can_say:
                 if not rotation.cross_pem:  # cross-signing makes new leaves valid under the root that it has
                     yield Straggler(member.name, holder.name, CANNOT_SAY)
@@ -141,7 +141,7 @@ def refuse_during_rotation(ca: Authority) -> None:
         )
 
 
-def configure(ca: Authority, config: dict[str, Any], now_ms: int) -> Authority:
+def configure(ca: Authority, config: dict[str, object], now_ms: int) -> Authority:
     """Replace the configuration, keeping the active root."""
     return replace(ca, config=config, rotation=ca.rotation._replace(leaves_end_ms=_leaves_end_ms(ca, now_ms)))
 

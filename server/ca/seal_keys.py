@@ -20,9 +20,10 @@ from rostra.server.ca.sealing import seal, unseal
 from rostra.server.node.server_node import ServerNode
 from rostra.server.raft.configuration import voters
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import by_its_key, handle, method_table
+from rostra.server.rpc.fanout import call_servers
+from rostra.server.rpc.method import by_node_key, handle, method_table
 from rostra.wire.caller import Caller
-from rostra.wire.errors import BadRequest, Denied, Internal, NoLeader, RostraError
+from rostra.wire.errors import BadRequest, Denied, Internal, NoLeader
 from rostra.wire.methods import Done, Method, Reply, Request, RequestOf
 from rostra.wire.methods.ca import SEAL_KEY_FETCH, SEAL_KEY_STORE, SealKey, SealKeyName
 
@@ -54,8 +55,8 @@ class SealKeys:
         self._keys: dict[str, bytes] = {}
         self._fetching = asyncio.Lock()
         self.table = method_table(
-            handle(SEAL_KEY_FETCH, self._give, by_its_key),
-            handle(SEAL_KEY_STORE, self._take, by_its_key),
+            handle(SEAL_KEY_FETCH, self._give, by_node_key),
+            handle(SEAL_KEY_STORE, self._take, by_node_key),
         )
 
     async def sealer(self) -> Sealer:
@@ -107,31 +108,23 @@ class SealKeys:
 
     async def ask_others(self, method: Method[Request, Reply], args: RequestOf[Request]) -> dict[str, Reply]:
         """Call a method on all other Raft members. Return the replies that arrive within ASK_S, by server ID."""
-        node, answers = self._node, {}
-
-        async def ask(server_id: str) -> None:
-            with suppress(RostraError, TimeoutError):
-                if (other := node.peer(server_id)) is not None:
-                    async with asyncio.timeout(ASK_S):
-                        answers[server_id] = await other.call("act", method, args)
-
-        await asyncio.gather(
-            *(ask(one.id) for one in (node.raft.members if node.raft else ()) if one.id != node.node_id)
-        )
-        return answers
+        node = self._node
+        ids = [one.id for one in (node.raft.members if node.raft else ()) if one.id != node.node_id]
+        others = [(server_id, client) for server_id in ids if (client := node.peer(server_id)) is not None]
+        return dict(await call_servers(others, method, args, timeout_s=ASK_S))
 
     async def _give(self, peer: Peer, args: SealKeyName, caller: Caller | None) -> bytes | None:
-        self._refuse_strangers(peer)
+        self._require_raft_member(peer)
         return await self._own(bytes.fromhex(args["name"]).hex())
 
     async def _take(self, peer: Peer, args: SealKey, caller: Caller | None) -> Done:
-        self._refuse_strangers(peer)
+        self._require_raft_member(peer)
         if type(args["key"]) is not bytes or len(args["key"]) != _KEY_BYTES:
             raise BadRequest(f"a key has {_KEY_BYTES} bytes")
         await self._keep(args["key"])
         return ()
 
-    def _refuse_strangers(self, peer: Peer) -> None:
+    def _require_raft_member(self, peer: Peer) -> None:
         members = self._node.raft.members if self._node.raft else ()
         if peer.role != "server" or not any(one.key_hash == peer.key_hash for one in members):
             raise Denied("only servers of this cluster have the keys that seal its CA")

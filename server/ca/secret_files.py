@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import os
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path, PurePath
-from typing import Any
 from urllib.parse import urlsplit
 
 from rostra.runtime.tls.secret import is_loopback
@@ -23,7 +22,7 @@ SECRET_DIRS = ("/run/secrets", "/var/run/secrets")
 _LISTEN = "0A"
 
 
-def client_certificate_files(fields: dict[str, Any]) -> dict[str, str]:
+def client_certificate_files(fields: Mapping[str, str]) -> dict[str, str]:
     """Return `CertFile` and `KeyFile` of a configuration's `Config`, if it has them."""
     return {name: fields[name] for name in ("CertFile", "KeyFile") if name in fields}
 

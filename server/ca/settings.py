@@ -59,7 +59,7 @@ def settings_of(config: Json) -> Settings:
     )
 
 
-def read_config(given: Any) -> tuple[Json, dict[str, str]]:
+def read_config(given: object) -> tuple[Json, dict[str, str]]:
     """Validate a configuration. Return the part to store, and its secrets. Raises BadRequest with all errors.
 
     Among the secrets, `Params` is that of the `AuthMethod`, as JSON.
@@ -69,31 +69,31 @@ def read_config(given: Any) -> tuple[Json, dict[str, str]]:
     if decoder.errors:
         raise BadRequest(lines(decoder.errors))
     fields = config.get("Config", {})
-    handed = {name: fields.pop(name) for name in _HANDED if name in fields}
+    supplied = {name: fields.pop(name) for name in _HANDED if name in fields}
     if params := fields.get("AuthMethod", {}).pop("Params", None):
-        handed["Params"] = json.dumps(params)
+        supplied["Params"] = json.dumps(params)
     if fields.get("AuthMethod") == {}:
         del fields["AuthMethod"]
-    return config, handed
+    return config, supplied
 
 
-def vault_credential(config: Json, handed: dict[str, str]) -> str:
+def vault_credential(config: Json, supplied: dict[str, str]) -> str:
     """Return the token, or the auth method's `Params` as JSON. Raises BadRequest if neither was handed over."""
     method = config["Config"].get("AuthMethod")
     if method is None:
-        if "Token" not in handed:
+        if "Token" not in supplied:
             raise BadRequest("must provide a Vault token or configure a Vault auth method")
-        return handed["Token"]
-    params = handed.get("Params", "{}")
+        return supplied["Token"]
+    params = supplied.get("Params", "{}")
     if problems := list(params_problems(method["Type"], json.loads(params))):
         raise BadRequest("\n".join(problems))
     return params
 
 
-def login_files(config: Json, handed: dict[str, str]) -> dict[str, str]:
+def login_files(config: Json, supplied: dict[str, str]) -> dict[str, str]:
     """Return the files whose content these credentials make servers send to Vault, by the field that names them."""
     method = config.get("Config", {}).get("AuthMethod")
-    files = credential_files(method["Type"], json.loads(handed.get("Params", "{}"))) if method else {}
+    files = credential_files(method["Type"], json.loads(supplied.get("Params", "{}"))) if method else {}
     return {f"AuthMethod.Params.{file.param}": name for file, name in files.items()}
 
 
@@ -115,7 +115,7 @@ def with_cluster_id(config: Json, cluster_id: str) -> Json:
 class _Lifetime(Duration):
     """A duration that keeps its spelling, because tools compare what they read with what they wrote."""
 
-    def read(self, given: Any, at: Cursor) -> Any:
+    def read(self, given: object, at: Cursor) -> Any:
         ns = super().read(given, at)
         if ns and abs(ns) > 100 * _YEAR_S * 10**9:
             return at.reject(f"{at.path[-1]} must be less than 100 years")
@@ -172,7 +172,7 @@ def _has_type(auth_method: Json) -> Iterator[str]:
 class _Ignored(Text):
     """A text that is checked and not stored."""
 
-    def read(self, given: Any, at: Cursor) -> Any:
+    def read(self, given: object, at: Cursor) -> Any:
         return None if super().read(given, at) is None else ""
 
 

@@ -122,9 +122,9 @@ def _bundles(ca: Authority, nodes: Nodes) -> list[dict[str, object]]:
     """Group the nodes by the roots that all their holders trust. While there is only one root, nodes do not report."""
     holding: dict[tuple[str, ...], list[str]] = {}
     for member in nodes.members:
-        said, trusted = nodes.bundles.get(member.name), set(ca.roots)
+        report, trusted = nodes.bundles.get(member.name), set(ca.roots)
         if len(trusted) > 1:
-            holders = [Holder(*fields) for fields in said.holders] if said else [Holder("")]
+            holders = [Holder(*fields) for fields in report.holders] if report else [Holder("")]
             trusted.intersection_update(*(holder.trusts for holder in holders if holder.can_say))
         if member.status != "left":
             holding.setdefault(tuple(sorted(trusted)), []).append(member.name)

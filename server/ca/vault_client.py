@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 import ssl
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import islice
@@ -47,7 +47,7 @@ class VaultClient:
         """Return a client for another namespace; "" keeps the present one."""
         return replace(self, namespace=namespace or self.namespace)
 
-    def logged_in(self, path: str, body: dict[str, Any]) -> VaultClient:
+    def logged_in(self, path: str, body: Mapping[str, object]) -> VaultClient:
         """Return a client with the token that this login gives."""
         hidden = tuple(str(value) for name, value in body.items() if name not in ("role", "name"))
         token = replace(self, hidden=hidden).data(path, body, part="auth").get("client_token")
@@ -55,7 +55,7 @@ class VaultClient:
             raise BadRequest(f"Vault's response to {path} has no token")
         return replace(self, token=token)
 
-    def data(self, path: str, body: dict[str, Any] | None = None, *, part: str = "data") -> dict[str, Any]:
+    def data(self, path: str, body: Mapping[str, object] | None = None, *, part: str = "data") -> dict[str, Any]:
         """Send a request, and return one object of the JSON response."""
         response = self.request(path, body)
         with suppress(ValueError, LookupError, TypeError, RecursionError):
@@ -63,7 +63,7 @@ class VaultClient:
                 return found
         raise BadRequest(f"Vault's response to {path} has no {part}: is that the address of Vault?")
 
-    def request(self, path: str, body: dict[str, Any] | None = None, timeout_s: float = FETCH_S) -> bytes:
+    def request(self, path: str, body: Mapping[str, object] | None = None, timeout_s: float = FETCH_S) -> bytes:
         """GET a path below `/v1/`, or POST `body` to it. Raises Refused if the status is not one of success."""
         headers = {"X-Vault-Token": self.token, "X-Vault-Namespace": self.namespace, "X-Vault-Request": "true"}
         headers = {name: value for name, value in headers.items() if value} | {"Content-Type": "application/json"}

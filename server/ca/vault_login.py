@@ -70,7 +70,7 @@ def credential_files(kind: str, params: dict[str, Any]) -> dict[_File, str]:
 
 def login_request(
     auth_method: dict[str, Any], params: dict[str, Any], token_dirs: Sequence[str]
-) -> tuple[str, dict[str, Any]]:
+) -> tuple[str, dict[str, object]]:
     """Return the path and the body of the login. Blocks, and raises BadRequest."""
     kind = auth_method["Type"]
     path = f"auth/{quote(auth_method.get('MountPath', kind).strip('/').removeprefix('auth/'))}/login"

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Sequence
 
 from rostra.runtime.log import RateLimited, get
-from rostra.server.ca.providers import beside
+from rostra.server.ca.providers import call_provider
 from rostra.server.ca.seal_keys import SealKeys
 from rostra.server.ca.vault import Vault
 from rostra.server.node.server_node import ServerNode
@@ -44,7 +44,7 @@ async def keep_tokens(node: ServerNode, keys: SealKeys, token_dirs: Sequence[str
             due[sealed] = node.clock() + AFTER_FAILURE_S
             try:
                 for token in (await keys.opened([(PROVIDER_TOKEN + root_id, sealed)])).values():
-                    left_s, is_renewed = await beside(Vault(config["Config"], token, token_dirs).renew)
+                    left_s, is_renewed = await call_provider(Vault(config["Config"], token, token_dirs).renew)
                     due[sealed] = node.clock() + min(left_s / 2, BETWEEN_S_MAX)
                     if not is_renewed:
                         alarms.warn("the Vault token cannot be extended and will expire", ends_in_s=left_s, then=_MEND)

@@ -20,7 +20,7 @@ from rostra.server.leader.failure_detector import Rota, Round
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.server_pool import answers
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import by_its_key, handle, handle_stream, method_table
+from rostra.server.rpc.method import by_node_key, handle, handle_stream, method_table
 from rostra.server.state.rows import MemberRow
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, RostraError
@@ -41,9 +41,9 @@ class Probing:
         self._witnesses: dict[str, tuple[Peer, ServedBytes]] = {}
         self._awaited: dict[tuple[str, bytes], asyncio.Future[bytes]] = {}  # by witness and nonce
         self.table = method_table(
-            handle_stream(PROBE_REQUESTS, self.orders, by_its_key),
-            handle(PROBE_PROOF, self.proof, by_its_key),
-            handle(PROBE_INDIRECTLY, self.ask, by_its_key),
+            handle_stream(PROBE_REQUESTS, self.orders, by_node_key),
+            handle(PROBE_PROOF, self.proof, by_node_key),
+            handle(PROBE_INDIRECTLY, self.ask, by_node_key),
         )
 
     async def answers(self, member: MemberRow, timeout_s: float = 1.0) -> bool:

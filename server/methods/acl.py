@@ -57,7 +57,7 @@ def reset_index(directory: Path) -> int:
         return 0
 
 
-def _of_that_token(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+def _may_explain(can: Authorizer, tables: Tables, args: Arguments) -> bool:
     """Require acl:read, except to explain the caller's own token."""
     return not args.get("accessor") or can.acl_read()
 
@@ -66,14 +66,14 @@ class Acls:
     """ACL handlers and leader duties. `management` is the configured initial management token's secret, or ""."""
 
     def __init__(
-        self, node: ServerNode, rights: TokenAuthorizers, token_secrets: TokenSecrets, management: str = ""
+        self, node: ServerNode, authorizers: TokenAuthorizers, token_secrets: TokenSecrets, management: str = ""
     ) -> None:
-        self._node, self._rights, self._management = node, rights, management
+        self._node, self._authorizers, self._management = node, authorizers, management
         self._token_secrets = token_secrets
         self.table = method_table(
-            handle(ACL_RESOLVE, self.own_rights, anyone),
+            handle(ACL_RESOLVE, self.resolve_token, anyone),
             handle(ACL_TOKEN, self.own_token, anyone),
-            handle(ACL_EXPLAIN, self.explain, _of_that_token),
+            handle(ACL_EXPLAIN, self.explain, _may_explain),
             handle(ACL_WHO_CAN, self.who_can, acl_read),
         )
 
@@ -107,19 +107,19 @@ class Acls:
 
     # -- what agents ask ------------------------------------------------------------------------------------------
 
-    async def own_rights(self, peer: Peer, args: NoArguments, caller: Caller | None) -> TokenRules:
+    async def resolve_token(self, peer: Peer, args: NoArguments, caller: Caller | None) -> TokenRules:
         caller = caller or Caller()
-        rights = self._rights(caller)
-        assert isinstance(rights, PolicyAuthorizer)
+        authorizer = self._authorizers(caller)
+        assert isinstance(authorizer, PolicyAuthorizer)
         return {
-            "who": self._rights.who(caller),
-            "grants": list(rights.grants),
-            "default_allow": rights.default_allow,
-            "lists_keys": rights.lists_keys,
+            "who": self._authorizers.who(caller),
+            "grants": list(authorizer.grants),
+            "default_allow": authorizer.default_allow,
+            "lists_keys": authorizer.lists_keys,
         }
 
     async def own_token(self, peer: Peer, args: NoArguments, caller: Caller | None) -> OwnToken:
-        row, tables = self._rights.token(caller or Caller()), self._node.store.tables
+        row, tables = self._authorizers.token(caller or Caller()), self._node.store.tables
         found = [tables.policies.get(i) for i in row.policies] + [tables.roles.get(i) for i in row.roles]
         return {"token": tuple(row._replace(hash="")), "names": {one.id: one.name for one in found if one is not None}}
 
@@ -127,18 +127,18 @@ class Acls:
         tables = self._node.store.tables
         resource, name, verb = _question(args)
         accessor = str(args.get("accessor", ""))
-        row = tables.tokens.get(accessor) if accessor else self._rights.token(caller or Caller())
+        row = tables.tokens.get(accessor) if accessor else self._authorizers.token(caller or Caller())
         if row is None:
             raise NotFound(f"no token has the AccessorID {accessor[:64]!r}")
-        rights, found = self._rights.rights(tables, row), list(granted(tables, row, self._node.datacenter))
-        winner = rights.decides(resource, name)
+        authorizer, found = self._authorizers.rights(tables, row), list(granted(tables, row, self._node.datacenter))
+        winner = authorizer.decides(resource, name)
         return {
             "accessor": row.accessor,
-            "allowed": rights.may(verb, resource, name),
+            "allowed": authorizer.may(verb, resource, name),
             "rules": [
                 {"rule": grant.rule, "source": source, "decides": grant == winner}
                 for grant, source in found
-                if grant == winner or rights.matches(grant, resource, name)
+                if grant == winner or authorizer.matches(grant, resource, name)
             ],
         }
 
@@ -151,14 +151,14 @@ class Acls:
         for at, row in enumerate(rows):
             if at % ROWS_AT_ONCE == 0:
                 await asyncio.sleep(0)
-            rights = self._rights.rights(tables, row)
-            if not rights.may(verb, resource, name):
+            authorizer = self._authorizers.rights(tables, row)
+            if not authorizer.may(verb, resource, name):
                 continue
             kind = "tokens" if isinstance(row, TokenRow) else "roles"
             if len(found[kind]) >= SHOWN_MAX:
                 more += 1
                 continue
-            winner = rights.decides(resource, name)
+            winner = authorizer.decides(resource, name)
             rules = granted(tables, row, self._node.datacenter) if winner is not None else ()
             source = next((source for grant, source in rules if grant == winner), "the default policy")
             shown = (row.accessor, row.description) if isinstance(row, TokenRow) else (row.id, row.name)

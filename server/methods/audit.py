@@ -34,7 +34,7 @@ _PIECE_BYTES = 64 << 10
 _ASKED = ("limit", "actor", "kind", "name", "verify")
 
 
-def _who_reads_all(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+def _may_read(can: Authorizer, tables: Tables, args: Arguments) -> bool:
     """Require operator:read and acl:read, because the audit log names every written object and every token."""
     return can.operator_read() and can.acl_read()
 
@@ -53,7 +53,7 @@ class Audit:
             self._trail = Trail(directory / "server" / "audit", lambda data: signer(directory)(data), time.time)
             self.retire = self._trail.retire
         self._readers = asyncio.Semaphore(READERS_MAX)
-        self.table = method_table(handle_stream(AUDIT_READ, self.read, _who_reads_all))
+        self.table = method_table(handle_stream(AUDIT_READ, self.read, _may_read))
 
     async def keep(self) -> None:
         """Seal new segments periodically, until cancelled."""

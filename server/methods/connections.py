@@ -19,7 +19,7 @@ from rostra.server.node.forwarding import on_behalf_of
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.fanout import SERVER_S, Hosts
-from rostra.server.rpc.method import by_its_key, checked_by_handler, handle, handle_stream, method_table
+from rostra.server.rpc.method import by_node_key, checked_by_handler, handle, handle_stream, method_table
 from rostra.wire.bounds import CONNECTIONS_BYTES_MAX
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, NotFound, RostraError, Timeout
@@ -61,17 +61,17 @@ class Connections:
         self._hosts = Hosts(is_heard, host_s=HOST_S, at_once=HOSTS_AT_ONCE)
         self._under_way = Counter[bool]()  # by `ends`, so that listing cannot block closing
         self.table = method_table(
-            handle_stream(CONNECTIONS_QUERIES, self._hosts.hold, by_its_key),
-            handle(CONNECTIONS_RESPOND, self.answer, by_its_key),
+            handle_stream(CONNECTIONS_QUERIES, self._hosts.hold, by_node_key),
+            handle(CONNECTIONS_RESPOND, self.answer, by_node_key),
             handle(CONNECTIONS_OF_SERVER, self.gather, checked_by_handler),
         )
 
     async def answer(self, peer: Peer, args: HostConnections, caller: Caller | None) -> Done:
         """Accept an agent's response to a query."""
-        told = args["about"], args["rows"]
-        if any(type(part) is not bytes or len(part) > most for part, most in zip(told, CONNECTIONS_BYTES_MAX)):
+        responses = args["about"], args["rows"]
+        if any(type(part) is not bytes or len(part) > most for part, most in zip(responses, CONNECTIONS_BYTES_MAX)):
             raise BadRequest("a response about connections is empty or too large")
-        self._hosts.answered(peer, args["id"], told)
+        self._hosts.answered(peer, args["id"], responses)
         return ()
 
     async def gather(
@@ -83,13 +83,13 @@ class Connections:
             raise BadRequest("source, destination and node are names of at most 255 characters")
         if self._under_way[ends] >= AT_ONCE_MAX:
             raise Timeout("the server is handling too many queries about connections; try again")
-        can, told = self._node.can(caller), ConnectionsByNode()
+        can, responses = self._node.can(caller), ConnectionsByNode()
         self._under_way[ends] += 1
         try:
             services, hides = await self._services_by_host(can, only, ends)
             if peer.role == "server":
-                await self._ask_hosts(services, (source, destination, ends), told)
-                return told
+                await self._ask_hosts(services, (source, destination, ends), responses)
+                return responses
             if only and not services and not hides:
                 raise NotFound(f"no node {only!r} has a sidecar; `rostra members` lists the nodes")
             if ends and hides and not services:
@@ -104,15 +104,15 @@ class Connections:
                         asked_at=peer.name,
                     )
                 asked = ConnectionsQuery(source=source, destination=destination, node=only, ends=ends)
-                others = [self._ask_server(client, asked, caller, told) for _, client in self._servers()]
-                await asyncio.gather(self._ask_hosts(services, (source, destination, ends), told), *others)
+                others = [self._ask_server(client, asked, caller, responses) for _, client in self._servers()]
+                await asyncio.gather(self._ask_hosts(services, (source, destination, ends), responses), *others)
         finally:
             self._under_way[ends] -= 1
         hosts = []
         for n, name in enumerate(services):
             if not n % 256:
                 await get_scheduler().wait_turn()
-            hosts.append((name if can.node_read(name) else _HIDDEN, *told.get(name, (None, None))))
+            hosts.append((name if can.node_read(name) else _HIDDEN, *responses.get(name, (None, None))))
         return {"hosts": hosts, "hides": hides}
 
     async def _services_by_host(self, can: Authorizer, only: str, ends: bool) -> tuple[dict[str, set[str]], bool]:
@@ -133,23 +133,23 @@ class Connections:
         return found, hides
 
     async def _ask_server(
-        self, client: RpcClient, args: ConnectionsQuery, caller: Caller | None, told: ConnectionsByNode
+        self, client: RpcClient, args: ConnectionsQuery, caller: Caller | None, responses: ConnectionsByNode
     ) -> None:
         with suppress(RostraError, TimeoutError):  # its hosts are then reported as silent
             async with asyncio.timeout(SERVER_S):
                 reply = await CONNECTIONS_OF_SERVER.call(client, args, *on_behalf_of(caller, client))
-                told |= cast(ConnectionsByNode, reply)
+                responses |= cast(ConnectionsByNode, reply)
 
     async def _ask_hosts(
-        self, services: dict[str, set[str]], order: tuple[str, str, bool], told: ConnectionsByNode
+        self, services: dict[str, set[str]], order: tuple[str, str, bool], responses: ConnectionsByNode
     ) -> None:
-        """Query this server's agents, and add their responses to `told`."""
+        """Query this server's agents, and add their responses to `responses`."""
         room = _ROWS_BYTES_MAX
 
         async def ask(name: str) -> None:
             nonlocal room
             about, rows = await self._hosts.ask(name, *order, tuple(services[name]))
             room -= len(rows)
-            told[name] = about, rows if room >= 0 else None
+            responses[name] = about, rows if room >= 0 else None
 
         await self._hosts.each(services, ask)

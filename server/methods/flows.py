@@ -18,7 +18,7 @@ from rostra.server.node.forwarding import on_behalf_of
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.fanout import SERVER_S, Hosts
-from rostra.server.rpc.method import by_its_key, checked_by_handler, handle, handle_stream, method_table
+from rostra.server.rpc.method import by_node_key, checked_by_handler, handle, handle_stream, method_table
 from rostra.wire.blocks import ROWS_MAX, blocks_of, rows_in
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, RostraError, Timeout
@@ -59,13 +59,13 @@ class _Merged:
     def __post_init__(self) -> None:
         self._may_see = lru_cache(4096)(partial(may_see, self.can))
 
-    async def take(self, told: FlowBlocks, host: str = "", skew_ms: int = 0) -> None:
+    async def take(self, reply: FlowBlocks, host: str = "", skew_ms: int = 0) -> None:
         """Merge the response of `host`, or of a server if `host` is "". Raises ValueError, TypeError and KeyError."""
         tallies, question = self.tallies, self.question
         node = host if "node" in question.by and self.can.node_read(host) else ""
         unit_ms = 1 if question.is_live else question.span_s * 1000
-        self.is_partial |= told["is_partial"] is True
-        for block in told["blocks"][: FLOWS_MAX // ROWS_MAX + 1]:
+        self.is_partial |= reply["is_partial"] is True
+        for block in reply["blocks"][: FLOWS_MAX // ROWS_MAX + 1]:
             await get_scheduler().wait_turn()
             for flow, tally in map(read_row, rows_in(block)):
                 if not self._may_see(flow.source, flow.destination):
@@ -106,8 +106,8 @@ class Flows:
         self._hosts = Hosts(is_heard, host_s=HOST_S, at_once=HOSTS_AT_ONCE)
         self._room, self._waiting = asyncio.Semaphore(AT_ONCE_MAX), 0
         self.table = method_table(
-            handle_stream(FLOWS_QUERIES, self._hosts.hold, by_its_key),
-            handle(FLOWS_RESPOND, self.answer, by_its_key),
+            handle_stream(FLOWS_QUERIES, self._hosts.hold, by_node_key),
+            handle(FLOWS_RESPOND, self.answer, by_node_key),
             handle(FLOWS_GATHER, self.gather, checked_by_handler),
         )
 
@@ -167,17 +167,17 @@ class Flows:
         with suppress(RostraError, TimeoutError, ValueError):  # its hosts are then reported as silent
             async with asyncio.timeout(SERVER_S):
                 args = FlowsQuery(question=merged.question)
-                told = await FLOWS_GATHER.call(client, args, *on_behalf_of(caller, client))
-            await merged.take(told)
-            merged.hosts |= told["hosts"]
+                reply = await FLOWS_GATHER.call(client, args, *on_behalf_of(caller, client))
+            await merged.take(reply)
+            merged.hosts |= reply["hosts"]
 
     async def _ask_hosts(self, merged: _Merged) -> None:
         await self._hosts.each(self._hosts.streams, partial(self._ask_host, merged))
 
     async def _ask_host(self, merged: _Merged, name: str) -> None:
         asked_ms = self._node.wall_ms()
-        told = await self._hosts.ask(name, merged.question)
-        skew_ms = told["now_ms"] - min(max(told["now_ms"], asked_ms), self._node.wall_ms())
+        reply = await self._hosts.ask(name, merged.question)
+        skew_ms = reply["now_ms"] - min(max(reply["now_ms"], asked_ms), self._node.wall_ms())
         skew_ms = round(skew_ms, -3) if abs(skew_ms) >= SKEW_MS else 0
-        await merged.take(told, name, skew_ms)
+        await merged.take(reply, name, skew_ms)
         merged.hosts[name] = skew_ms

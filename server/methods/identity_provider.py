@@ -42,7 +42,7 @@ class ErrorResponse(Unreachable):
 class User(NamedTuple):
     """The claims about a user who logged in. `userinfo_error` says why those of the userinfo endpoint are missing."""
 
-    claims: dict[str, Any]
+    claims: dict[str, object]
     userinfo_error: str = ""
 
 
@@ -50,7 +50,7 @@ class User(NamedTuple):
 class _Cached:
     """The last good copy of a document, and when its URL may be requested again."""
 
-    document: dict[str, Any] | None = None
+    document: dict[str, object] | None = None
     fetched_at: float = -math.inf
     error: str = ""
     rests_until: float = -math.inf
@@ -81,7 +81,7 @@ class Providers:
         if not self._keys(settings, "", deadline) and not self._keys(settings, "", deadline, refetch=True):
             raise Unreachable("the provider's key set has no usable keys")
 
-    def discovery(self, settings: Settings, deadline: float) -> dict[str, Any]:
+    def discovery(self, settings: Settings, deadline: float) -> dict[str, object]:
         """Return the provider's discovery document. Raises Unreachable."""
         issuer = settings.discovery_url.rstrip("/")
         found = self._document(f"{issuer}/.well-known/openid-configuration", settings.discovery_ca, "issuer", deadline)
@@ -89,7 +89,7 @@ class Providers:
             raise Unreachable(f"{issuer}: it calls itself {str(found['issuer'])[:200]!r}")
         return found
 
-    def verify(self, settings: Settings, token: str, now_s: float, deadline: float) -> dict[str, Any]:
+    def verify(self, settings: Settings, token: str, now_s: float, deadline: float) -> dict[str, object]:
         """Return the claims of a JWT that is valid at `now_s`. Raises NotBelieved, Unreachable, BadMethod."""
         claims = self._signed_claims(settings, token, deadline)
         check_claims(settings, claims, now_s)
@@ -125,8 +125,8 @@ class Providers:
     # -- the token and userinfo endpoints -------------------------------------------------------------------------
 
     def _request_tokens(
-        self, settings: Settings, provider: Mapping[str, Any], grant: Mapping[str, str], deadline: float
-    ) -> dict[str, Any]:
+        self, settings: Settings, provider: Mapping[str, object], grant: Mapping[str, str], deadline: float
+    ) -> dict[str, object]:
         """Authenticate with HTTP Basic, the default (Core 9), and with the form if the provider refuses that.
 
         Discovery lists what the provider supports, not what this client is registered for, so it only sets the order.
@@ -164,8 +164,8 @@ class Providers:
         raise ErrorResponse("; ".join(errors))
 
     def _userinfo(
-        self, settings: Settings, provider: Mapping[str, Any], access_token: str, deadline: float
-    ) -> dict[str, Any]:
+        self, settings: Settings, provider: Mapping[str, object], access_token: str, deadline: float
+    ) -> dict[str, object]:
         """Return the claims of the userinfo endpoint, which sends JSON or a signed JWT (Core 5.3.2)."""
         if not (access_token and access_token.isascii() and access_token.isprintable()):
             raise Unreachable("the token response has no usable access_token")
@@ -183,7 +183,7 @@ class Providers:
 
     # -- keys -----------------------------------------------------------------------------------------------------
 
-    def _signed_claims(self, settings: Settings, token: str, deadline: float) -> dict[str, Any]:
+    def _signed_claims(self, settings: Settings, token: str, deadline: float) -> dict[str, object]:
         """Verify a JWT's signature, and nothing else."""
         import jwt
 
@@ -217,7 +217,7 @@ class Providers:
 
     def _document(
         self, url: str, ca_pem: str, required: str, deadline: float, *, refetch: bool = False
-    ) -> dict[str, Any]:
+    ) -> dict[str, object]:
         """Return the JSON object at `url`, which has the member `required`, from the cache if possible.
 
         With `refetch` the cached copy was of no use, so an outage is raised instead of bridged.
@@ -284,7 +284,7 @@ def _request(
     return body
 
 
-def _json_object(url: str, body: bytes) -> dict[str, Any]:
+def _json_object(url: str, body: bytes) -> dict[str, object]:
     with suppress(ValueError, RecursionError):
         if isinstance(found := json.loads(body), dict):
             return found

@@ -21,6 +21,7 @@ from rostra.server.ca.node_certificates import NodeCertificates
 from rostra.server.members.enrolment import Enrolment, Pace, enrolment_problem
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
+from rostra.server.rpc.fanout import call_servers
 from rostra.server.rpc.method import Arguments, checked_by_handler, handle, method_table, operator_read
 from rostra.server.state.acl import DeleteTokens, SetToken
 from rostra.server.state.join_token import SetJoinToken, UseJoinToken, in_use, of_agent, refusal
@@ -49,7 +50,7 @@ ATTEMPTS_MAX, ASK_S = 256, 2.0
 TOO_MANY = "too many nodes have come from {} in a short time: try again in a moment"
 
 
-def _of_operators(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+def _may_create(can: Authorizer, tables: Tables, args: Arguments) -> bool:
     """Require operator:write and acl:write: a join token admits nodes, and each of them gets an ACL token."""
     return can.operator_write() and can.acl_write()
 
@@ -73,7 +74,7 @@ class Joining:
         self._attempts: deque[JoinAttempt] = deque(maxlen=ATTEMPTS_MAX)
         self.table = method_table(
             handle(NODE_JOIN, self.join, checked_by_handler),
-            handle(JOIN_TOKEN_CREATE, self.create, _of_operators),
+            handle(JOIN_TOKEN_CREATE, self.create, _may_create),
             handle(JOIN_ATTEMPTS, self.attempts, operator_read),
         )
 
@@ -182,13 +183,6 @@ class Joining:
         if peer.role == "server":
             return found
 
-        async def ask(client: RpcClient) -> list[JoinAttempt]:
-            try:
-                async with asyncio.timeout(ASK_S):
-                    return list(await JOIN_ATTEMPTS.call(client, {"node": name}))
-            except (TimeoutError, RostraError):
-                return []
-
-        for more in await asyncio.gather(*(ask(client) for _, client in self._others())):
+        for _, more in await call_servers(self._others(), JOIN_ATTEMPTS, {"node": name}, timeout_s=ASK_S):
             found += more
         return sorted(found, key=lambda one: int(one["at_ms"]))

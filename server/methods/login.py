@@ -15,9 +15,9 @@ import re
 import secrets
 import time
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import urlencode
 
 from rostra.acl.auth_method import (
@@ -57,6 +57,9 @@ from rostra.wire.methods.acl import (
 )
 from rostra.wire.single_flight import SingleFlight
 
+if TYPE_CHECKING:
+    from cryptography.fernet import Fernet
+
 log = get("acl")
 T = TypeVar("T")
 
@@ -79,11 +82,11 @@ class Logins:
     def __init__(
         self,
         node: ServerNode,
-        rights: TokenAuthorizers,
-        spawn: Callable[..., asyncio.Task[Any]],
+        authorizers: TokenAuthorizers,
+        spawn: Callable[..., asyncio.Task[None]],
         wall: Callable[[], float] = time.time,
     ) -> None:
-        self._node, self._rights, self._wall = node, rights, wall
+        self._node, self._authorizers, self._wall = node, authorizers, wall
         self._providers = Providers()
         self._threads = ThreadPoolExecutor(THREADS, "login")
         #: By auth method: its pending logins, and a semaphore that keeps one provider from taking all threads.
@@ -103,7 +106,7 @@ class Logins:
     async def check_method(self, peer: Peer, args: AuthMethod, caller: Caller | None) -> Done:
         try:
             settings = read_settings(str(args["type"]), dict(args["config"]))
-            await self._aside(self._providers.check, settings, time.monotonic() + PROVIDER_S)
+            await self._in_thread(self._providers.check, settings, time.monotonic() + PROVIDER_S)
         except Unreachable as e:
             name = "OIDCDiscoveryURL" if args["config"].get("OIDCDiscoveryURL") else "JWKSURL"
             raise BadRequest(f"Invalid Auth Method: error checking {name}: {e}") from None
@@ -119,7 +122,7 @@ class Logins:
         return await self._token(method, settings, claims, args.get("meta") or {})
 
     async def logout(self, peer: Peer, args: NoArguments, caller: Caller | None) -> Done:
-        row = self._rights.token(caller or Caller())
+        row = self._authorizers.token(caller or Caller())
         if row.accessor == ANONYMOUS:
             raise Denied("ACL not found")
         if not row.method:
@@ -187,7 +190,7 @@ class Logins:
         user: User = await self._claims(method, self._providers.exchange, settings, form, nonce, self._wall)
         return await self._token(method, settings, user.claims, meta, user.userinfo_error)
 
-    def _seal(self) -> Any:
+    def _seal(self) -> Fernet:
         from cryptography.fernet import Fernet
 
         key = bytes.fromhex(begun(self._node.store.tables).key)
@@ -214,7 +217,7 @@ class Logins:
             async with asyncio.timeout(TURN_S):
                 await turns.acquire()
             try:
-                return await self._aside(ask, *args, deadline)
+                return await self._in_thread(ask, *args, deadline)
             finally:
                 turns.release()
         except TimeoutError:
@@ -235,7 +238,7 @@ class Logins:
         finally:
             self._waiting[method.name] -= 1
 
-    async def _aside(self, ask: Callable[..., T], *args: object) -> T:
+    async def _in_thread(self, ask: Callable[..., T], *args: object) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._threads, ask, *args)
 
     async def _token(
@@ -254,9 +257,9 @@ class Logins:
         if not any(links.values()):
             why = f" (claims that did not arrive: {missing}; {reason})" if missing else ""
             raise Denied(f"Permission denied: no binding rule of {method.name} matches the token's claims{why}")
-        said = f": {json.dumps(_checked(meta), separators=(',', ':'))}" if meta else ""
+        suffix = f": {json.dumps(_checked(meta), separators=(',', ':'))}" if meta else ""
         token = {
-            "description": f"token created via login{said}",
+            "description": f"token created via login{suffix}",
             "is_local": method.locality != "global",
             "method": method.name,
             **links,
@@ -269,20 +272,20 @@ class Logins:
         return {"token": made, "secret": secret}
 
     def _links(
-        self, method: MethodRow, settings: Settings, said: dict[str, dict[str, Any]], unknown: Paths
-    ) -> dict[str, Any]:
+        self, method: MethodRow, settings: Settings, mapped_claims: dict[str, dict[str, Any]], unknown: Paths
+    ) -> dict[str, tuple[object, ...]]:
         """Return the policies, roles and identities of all matching binding rules. Missing roles and policies are
         skipped.
         """
         tables = self._node.store.tables
-        variables = bind_variables(settings, said["value"])
+        variables = bind_variables(settings, mapped_claims["value"])
         known = {name: value for name, value in variables.items() if ("value", name) not in unknown}
         policies: dict[str, None] = {}
         roles: dict[str, None] = {}
         identities: dict[Identity, None] = {}
         for binding_id in tables.bindings_of_method.get(method.name, ()):
             row = tables.bindings.rows[binding_id]
-            if not _fits(row, said, unknown) or (unknown and not _can_be_named(row, known)):
+            if not _fits(row, mapped_claims, unknown) or (unknown and not _can_be_named(row, known)):
                 continue
             name = _bound(row, row.bind_name, variables)
             if row.bind_type == "policy" and name in tables.policy_ids:
@@ -302,7 +305,7 @@ class Logins:
 
 
 def _withheld(
-    settings: Settings, claims: dict[str, Any], mapped: dict[str, Any], userinfo_error: str
+    settings: Settings, claims: Mapping[str, object], mapped: Mapping[str, Mapping[str, object]], userinfo_error: str
 ) -> tuple[dict[tuple[str, ...], str], str]:
     """Return the mapped claims that the user may have but that did not arrive, by their selectors, and the reason.
 
@@ -329,10 +332,10 @@ def _top_level_name(claim: str) -> str:
     return claim.split("/")[1].replace("~1", "/").replace("~0", "~") if claim.startswith("/") else claim
 
 
-def _fits(row: BindingRow, said: dict[str, dict[str, Any]], unknown: Paths) -> bool:
+def _fits(row: BindingRow, mapped_claims: dict[str, dict[str, Any]], unknown: Paths) -> bool:
     """Evaluate a rule's selector. One that is invalid, or that depends on an `unknown` claim, does not match."""
     try:
-        return not row.selector or compiled(row.selector, SELECTED, unknown)(said)
+        return not row.selector or compiled(row.selector, SELECTED, unknown)(mapped_claims)
     except RostraError:
         return False
 

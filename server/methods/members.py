@@ -11,7 +11,7 @@ from rostra.server.ca.node_certificates import bound_member
 from rostra.server.leader.duties import LeaderDuties
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer, coordinate_in
-from rostra.server.rpc.method import Arguments, by_its_key, handle, method_table, operator_write, text_in
+from rostra.server.rpc.method import Arguments, by_node_key, handle, method_table, operator_write, text_in
 from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied
@@ -62,14 +62,14 @@ class MemberMethods:
     ) -> None:
         self._node, self._leader, self._learn, self._holds = node, leader, learn_candidates, holds
         self.table = method_table(
-            handle(REPORT_AGENTS, self.report_agents, by_its_key),
-            handle(IS_AGENT_CONNECTED, self.is_agent_connected, by_its_key),
+            handle(REPORT_AGENTS, self.report_agents, by_node_key),
+            handle(IS_AGENT_CONNECTED, self.is_agent_connected, by_node_key),
             handle(COORDINATE_UPDATE, self.update_coordinate, _node_write),
             handle(MEMBER_FORCE_LEAVE, self.force_leave, operator_write),
-            handle(MEMBER_LEAVE, self.leave, by_its_key),
-            handle(MEMBER_RESTART, self.restart, by_its_key),
+            handle(MEMBER_LEAVE, self.leave, by_node_key),
+            handle(MEMBER_RESTART, self.restart, by_node_key),
             handle(MEMBER_REVOKE, self.revoke, operator_write),
-            handle(JOIN_FOUND, self.join_found, by_its_key),
+            handle(JOIN_FOUND, self.join_found, by_node_key),
         )
 
     async def report_agents(self, peer: Peer, args: ConnectedAgents, caller: Caller | None) -> Done:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import resource
 import time
-from typing import Any
 
 from rostra.runtime.metrics import Histogram, plain
 from rostra.server.ca.rotation import lives
@@ -23,7 +22,7 @@ _COUNTERS = {"raft.apply": "proposals", "raft.state.candidate": "elections", "ra
 
 def measured(
     node: ServerNode, endpoint: Endpoint, autopilot: Autopilot, steps: Histogram, resolving: Histogram, started_s: float
-) -> dict[str, Any]:
+) -> dict[str, object]:
     raft = node.raft.metrics() if node.raft is not None else {}
     usage = resource.getrusage(resource.RUSAGE_SELF)
     return {

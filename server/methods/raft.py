@@ -9,7 +9,7 @@ from rostra.server.members.roster import Roster, address_of, find
 from rostra.server.node.server_node import ServerNode
 from rostra.server.raft.configuration import Member
 from rostra.server.rpc.arguments import Peer, about_node
-from rostra.server.rpc.method import by_its_key, handle, method_table, operator_read, operator_write, text_in
+from rostra.server.rpc.method import by_node_key, handle, method_table, operator_read, operator_write, text_in
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, NotFound
 from rostra.wire.methods import Done, NoArguments
@@ -42,7 +42,7 @@ class RaftMethods:
             handle(RAFT_ADD_PEER, self.add_peer, operator_write),
             handle(RAFT_REMOVE_PEER, self.remove_peer, operator_write),
             handle(RAFT_TRANSFER_LEADER, self.transfer_leader, operator_write),
-            handle(RAFT_MOVED, self.moved, by_its_key),
+            handle(RAFT_MOVED, self.moved, by_node_key),
             handle(AUTOPILOT_HEALTH, self.autopilot_health, operator_read),
             handle(FEATURE_LIST, self.features, operator_read),
         )

@@ -12,7 +12,7 @@ from rostra.server.methods.members import calling_node
 from rostra.server.methods.refusals import Refusals
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import Arguments, by_its_key, checked_by_handler, handle, method_table, text_in
+from rostra.server.rpc.method import Arguments, by_node_key, checked_by_handler, handle, method_table, text_in
 from rostra.server.state.tables import Tables
 from rostra.wire import refusals
 from rostra.wire.caller import Caller
@@ -34,9 +34,9 @@ class ReportMethods:
     def __init__(self, node: ServerNode) -> None:
         self._node, self._stats, self._refusals = node, canary_stats.CanaryStats(), Refusals()
         self.table = method_table(
-            handle(CANARY_REPORT, self.report_stats, by_its_key),
+            handle(CANARY_REPORT, self.report_stats, by_node_key),
             handle(CANARY_STATS, self.list_stats, _service_read),
-            handle(REFUSALS_REPORT, self.report_refusals, by_its_key),
+            handle(REFUSALS_REPORT, self.report_refusals, by_node_key),
             handle(REFUSALS_LIST, self.list_refusals, checked_by_handler),
         )
 

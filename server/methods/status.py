@@ -8,7 +8,7 @@ from typing import Any
 from rostra.runtime import log as logging
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import anyone, by_its_key, handle, method_table, text_in
+from rostra.server.rpc.method import anyone, by_node_key, handle, method_table, text_in
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied
 from rostra.wire.methods import Done, NoArguments
@@ -33,9 +33,9 @@ class StatusMethods:
             handle(PING, self.ping, anyone),
             handle(STATUS_LEADER, self.leader, anyone),  # as in Consul
             handle(STATUS_PEERS, self.peers, anyone),
-            handle(LIST_SERVERS, self.list_servers, by_its_key),
-            handle(SERVER_METRICS, self.metrics, by_its_key),
-            handle(LOG_CONFIGURE, self.configure_log, by_its_key),
+            handle(LIST_SERVERS, self.list_servers, by_node_key),
+            handle(SERVER_METRICS, self.metrics, by_node_key),
+            handle(LOG_CONFIGURE, self.configure_log, by_node_key),
         )
 
     async def ping(self, peer: Peer, args: NoArguments, caller: Caller | None) -> Done:

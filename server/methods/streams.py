@@ -98,7 +98,7 @@ class Streams:
         finally:
             apart_s = COPIES_APART * (time.monotonic() - began)
             asyncio.get_running_loop().call_later(apart_s, self._may_copy.release)
-        dump = await self._to_leave(dump)
+        dump = await self._for_export(dump)
         size = 0  # the archive's header needs it, and packing twice costs less than keeping the bytes
         for chunk in dump.chunks():
             size += len(chunk)
@@ -120,7 +120,7 @@ class Streams:
             await stream.send_bytes(chunk)
             await get_scheduler().wait_turn()
 
-    async def _to_leave(self, dump: Dump) -> Dump:
+    async def _for_export(self, dump: Dump) -> Dump:
         """Prepare a dump for export: unseal its secrets, seal them with the cluster secret, and add the recovery data.
 
         Secrets that cannot be unsealed are left out. If the active root's key is one of them, so is the whole mesh CA.

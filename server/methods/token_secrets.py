@@ -120,9 +120,9 @@ class TokenSecrets:
     async def _others_agree(self, *, needs_all: bool) -> bool:
         """Return whether the other servers have the same setting. With `needs_all`, a silent server disagrees."""
         members = self._node.raft.members if self._node.raft else ()
-        said = await self._keys.ask_others(ACL_SEALS_SECRETS, {})
-        others = [one for one in members if one.id != self._node.node_id and (needs_all or one.id in said)]
-        if names := [one.name for one in others if said.get(one.id) != self._wants_sealed]:
+        settings = await self._keys.ask_others(ACL_SEALS_SECRETS, {})
+        others = [one for one in members if one.id != self._node.node_id and (needs_all or one.id in settings)]
+        if names := [one.name for one in others if settings.get(one.id) != self._wants_sealed]:
             self._warnings.warn(
                 "servers have another acl.token_secrets than the leader, or do not respond; set the same on all",
                 servers=" ".join(names),

@@ -17,6 +17,7 @@ from rostra.runtime.tls.contexts import peer_key_hash
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
+from rostra.server.rpc.fanout import call_servers
 from rostra.server.rpc.method import (
     checked_by_handler,
     handle,
@@ -27,7 +28,7 @@ from rostra.server.rpc.method import (
 from rostra.server.state.catalog import mesh_destination
 from rostra.wire.caller import Caller
 from rostra.wire.connection import FrameConnection
-from rostra.wire.errors import BadRequest, Conflict, NotFound, RostraError
+from rostra.wire.errors import BadRequest, Conflict, NotFound
 from rostra.wire.frames import pack
 from rostra.wire.methods import Done, NoArguments, RowFields
 from rostra.wire.methods.members import NodeName
@@ -52,7 +53,7 @@ class _Service:
     tags: tuple[str, ...] = ()
 
 
-class Glance:
+class UiSummaries:
     def __init__(
         self,
         node: ServerNode,
@@ -130,16 +131,12 @@ class Glance:
     async def disks(self, peer: Peer, args: DisksRequest, caller: Caller | None) -> dict[str, tuple[int, int]]:
         found: dict[str, tuple[int, int]] = {}
 
-        async def ask(other: RpcClient) -> None:
-            with suppress(RostraError, TimeoutError):
-                async with asyncio.timeout(ASK_S):
-                    found.update(await UI_DISKS.call(other, {"own": True}))
-
         with suppress(OSError):
             usage = await asyncio.to_thread(shutil.disk_usage, self._directory)
             found[self._node.node_id] = usage.total, usage.free
         if not args.get("own"):
-            await asyncio.gather(*(ask(other) for _, other in self._others()))
+            for _, more in await call_servers(self._others(), UI_DISKS, {"own": True}, timeout_s=ASK_S):
+                found.update(more)
         return found
 
     async def certificate(self, peer: Peer, args: NodeName, caller: Caller | None) -> int:

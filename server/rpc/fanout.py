@@ -17,12 +17,30 @@ from rostra.server.rpc.arguments import Peer
 from rostra.wire.caller import Caller
 from rostra.wire.errors import RostraError
 from rostra.wire.frames import pack
-from rostra.wire.methods import NoArguments
-from rostra.wire.rpc import ServedBytes
+from rostra.wire.methods import Method, NoArguments, Reply, Request, RequestOf
+from rostra.wire.rpc import RpcClient, ServedBytes
 from rostra.wire.scheduler import get_scheduler
 
 #: So long a server waits for all of its hosts, and for another server that asks its own.
 HOSTS_S, SERVER_S = 20.0, 25.0
+
+
+async def call_servers(
+    servers: Iterable[tuple[str, RpcClient]],
+    method: Method[Request, Reply],
+    args: RequestOf[Request],
+    *,
+    timeout_s: float,
+) -> list[tuple[str, Reply]]:
+    """Call a method on all (key, client) pairs at once. Return (key, reply), omitting errors and timeouts."""
+
+    async def call(key: str, client: RpcClient) -> tuple[str, Reply] | None:
+        with suppress(RostraError, TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                return key, await client.call("act", method, args)
+        return None
+
+    return [pair for pair in await asyncio.gather(*(call(*server) for server in servers)) if pair]
 
 
 class Hosts:

@@ -69,7 +69,7 @@ def acl_write(can: Authorizer, tables: Tables, args: Arguments) -> bool:
     return can.acl_write()
 
 
-def by_its_key(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+def by_node_key(can: Authorizer, tables: Tables, args: Arguments) -> bool:
     """Require no token: TLS has proved the calling node's key, and the handler checks which node it is."""
     return True
 

@@ -148,9 +148,9 @@ class _Liar(asyncio.DatagramProtocol):
         qid = question.header.id
         self.seen.append((qid, addr[1]))
         lie = _reply(question, "203.0.113.66")
-        stranger = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        stranger.sendto(lie, addr)  # right in every way, but for who sends it
-        stranger.close()
+        forger = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        forger.sendto(lie, addr)  # right in every way, but for who sends it
+        forger.close()
         self.transport.sendto(((qid + 1) & 0xFFFF).to_bytes(2, "big") + lie[2:], addr)
         other = dnslib.DNSRecord.question("other.example.com")
         other.header.id = qid

@@ -1,4 +1,4 @@
-"""Whoever supervises, supervises for ever: what cannot be started now is tried again, is said once, and shows.
+"""A supervisor never gives up: a process that cannot be started is retried, logged once, and reported.
 
 The core or a proxy is killed while nothing can be started (no file descriptors, the program's directory away), longer
 than one attempt takes; then it can be started again.

@@ -13,12 +13,12 @@ ROW = ("api", "v2", "shared", (3, 1))
 
 
 def test_report_is_kept_until_it_expires_or_is_evicted() -> None:
-    figures = CanaryStats()
-    figures.take("n", checked((ROW,)), 0)
-    assert (figures.of("API", 1), figures.of("api", KEPT_S)) == ([("n", *ROW[1:])], [])
+    stats = CanaryStats()
+    stats.take("n", checked((ROW,)), 0)
+    assert (stats.of("API", 1), stats.of("api", KEPT_S)) == ([("n", *ROW[1:])], [])
     for n in range(ROWS_MAX // OF_NODE_MAX + 1):
-        figures.take(str(n), (("other", *ROW[1:]),) * OF_NODE_MAX, 0)
-    assert figures.of("api", 1) == []
+        stats.take(str(n), (("other", *ROW[1:]),) * OF_NODE_MAX, 0)
+    assert stats.of("api", 1) == []
 
 
 @pytest.mark.parametrize("rows", [None, (ROW,) * 257, (ROW[1:],), ((*ROW[:3], (-1,)),), (("x" * 256, *ROW[1:]),)])
