@@ -109,12 +109,14 @@ class Command(NamedTuple):
     `takes` is how many arguments it has at most; None where it looks at them itself.
     `example` has one command line per line, each starting with "rostra"; a line starting with "#" is a comment.
 
-    Flags may come before, between or after the arguments, with two exceptions:
+    Flags may come before, between or after the arguments, with three exceptions:
 
     - `child_at` is the position of the argument at which another program's command line begins. All words from there
       on belong to that program.
     - `second_is_data` tells, given the first argument, whether the second one is data even if it starts with a dash,
       as the value in `kv put KEY -5` is.
+    - With `second_is_name`, a last word that follows the first argument is the second argument, unless it is one of the
+      command's flags. `rtt a -b` names the node "-b".
     """
 
     usage: str
@@ -129,6 +131,7 @@ class Command(NamedTuple):
     example: str = ""
     child_at: int | None = None
     second_is_data: Callable[[str], bool] | None = None
+    second_is_name: bool = False
 
     @property
     def all_flags(self) -> tuple[Flag, ...]:
@@ -184,7 +187,9 @@ def _split(
     while rest:
         word = rest[0]
         name = word.lstrip("-").partition("=")[0]
-        if not word.startswith("-") or word == "-":
+        may_be_argument = bool(args) and find(name) is None and name not in _HELP
+        may_be_child = may_be_argument and len(args) == command.child_at
+        if not word.startswith("-") or word == "-" or (may_be_child and _is_program(word)):
             if len(args) == command.child_at:
                 return given, args + rest, ""
             args.append(rest.pop(0))
@@ -196,6 +201,8 @@ def _split(
                 args.append(rest.pop(0))
                 continue
             doubtful = name
+        if may_be_argument and command.second_is_name and len(args) == len(rest) == 1:
+            return given, args + rest, ""
         if word == "--":
             return given, args + rest[1:], ""
         if args and command.takes is None and os.path.lexists(word):  # one of several files
@@ -205,6 +212,12 @@ def _split(
     if doubtful and len(args) < 2 and not any(name in _HELP for name, _ in given):
         raise UsageError(f"flags must come before the arguments here: -{doubtful} could also be the second argument")
     return given, args, ""
+
+
+def _is_program(word: str) -> bool:
+    import shutil
+
+    return shutil.which(word) is not None
 
 
 def _dashed(name: str) -> str:

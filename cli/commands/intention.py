@@ -237,6 +237,7 @@ COMMANDS = {
         ),
         reach="server",
         second_is_data=_is_source,
+        second_is_name=True,
         example="rostra intention create web db\nrostra intention create reports db -deny",
     ),
     "get": Command(
@@ -246,6 +247,7 @@ COMMANDS = {
         (FORMAT,),
         reach="server",
         second_is_data=_is_source,
+        second_is_name=True,
         example="rostra intention get web db",
     ),
     "check": Command(
@@ -256,6 +258,7 @@ COMMANDS = {
         reach="server",
         text="Exit status: 0 allowed, 1 denied, 2 the check failed.",
         second_is_data=_is_source,
+        second_is_name=True,
         example="rostra intention check web db",
     ),
     "match": Command(
@@ -276,6 +279,7 @@ COMMANDS = {
         _delete,
         reach="server",
         second_is_data=_is_source,
+        second_is_name=True,
         example="rostra intention delete web db",
     ),
     "list": Command(

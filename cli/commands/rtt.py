@@ -62,6 +62,7 @@ COMMANDS = {
         _estimate,
         (Flag("wan", "Use the WAN coordinates of servers, given as NAME.DATACENTER.", "switch"), FORMAT),
         reach="agent",
+        second_is_name=True,
         text="NODE2 defaults to the node of the queried agent.",
         example="rostra rtt web-1 db-1",
     )

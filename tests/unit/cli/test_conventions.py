@@ -47,6 +47,12 @@ def parsed(line):
         ("intention create a.json -file", ["a.json"], ["file"]),
         ("intention delete a -deny", ["a", "-deny"], []),
         (f"intention get {ID} -format=json", [ID], ["format"]),
+        (f"intention get {ID} -b", [ID, "-b"], []),
+        ("intention check a.json -b", ["a.json", "-b"], []),
+        ("rtt a -b", ["a", "-b"], []),
+        ("rtt -wan a.dc1 --b.dc1", ["a.dc1", "--b.dc1"], ["wan"]),
+        ("rtt a -format=json", ["a"], ["format"]),
+        ("rtt a -- -wan", ["a", "-wan"], []),
         ("acl who-can operator:read -format=json", ["operator:read"], ["format"]),
         ("acl who-can key:read -a", ["key:read", "-a"], []),
         ("explain dns web.service.consul -http-addr=host:1", ["web.service.consul"], ["http-addr"]),
@@ -73,6 +79,18 @@ def test_a_flag_in_place_of_the_value_is_stored_with_a_warning(agent, rostra_cli
 def test_flags_that_could_be_the_value_are_refused(line):
     with pytest.raises(UsageError, match="flags must come before the arguments"):
         parsed(line)
+
+
+@pytest.mark.parametrize("line", ["rtt -b", "rtt a b -c", "rtt a -wann b", "kv get a -b", "lock a -timout=1s b"])
+def test_unknown_flag_is_refused_if_it_cannot_be_an_argument(line):
+    with pytest.raises(UsageError, match="flag provided but not defined"):
+        parsed(line)
+
+
+def test_program_of_lock_may_start_with_a_dash(tmp_path, monkeypatch):
+    (tmp_path / "-job").touch(mode=0o700)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert parsed("lock -shell=false a -job -n 1").args == ["a", "-job", "-n", "1"]
 
 
 def test_an_unknown_flag_after_an_argument_is_refused_unless_it_names_a_file(tmp_path, monkeypatch):
