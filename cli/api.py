@@ -26,7 +26,7 @@ _DEFAULT_ADDRESS = "127.0.0.1:8500"
 _TIMEOUT_S = 70.0
 _TOKEN_HINT = "give a token with -token or CONSUL_HTTP_TOKEN"  # noqa: S105
 #: Of an answer that is held in memory.
-ANSWER_BYTES_MAX = 1 << 30
+RESPONSE_BYTES_MAX = 1 << 30
 
 Query = Mapping[str, str | int | Sequence[str] | None]
 
@@ -85,7 +85,7 @@ class Client:
         if stale:
             self._always["stale"] = ""
         self._tls = tls or {}
-        self.silent_s = _TIMEOUT_S  # how long an agent may say nothing
+        self.timeout_s = _TIMEOUT_S  # how long an agent may say nothing
         #: Whether ACLs have, or may have, removed rows from the last response.
         self.was_filtered = False
         #: Print a note about the first such response. A command that reports it in its own way turns this off.
@@ -94,7 +94,7 @@ class Client:
     def with_token(self, token: str) -> Client:
         """The same agent, asked by whoever has that token."""
         other = Client(self.address, token=token, tls=self._tls)
-        other.silent_s, other.notes_filtering = self.silent_s, self.notes_filtering
+        other.timeout_s, other.notes_filtering = self.timeout_s, self.notes_filtering
         return other
 
     def get(self, path: str, query: Query | None = None) -> Any:
@@ -106,7 +106,7 @@ class Client:
         answer = self.request("GET", path, query)
         return self.decoded(answer), answer.headers
 
-    def again_and_again(self, path: str, otherwise: str) -> Iterator[Any]:
+    def poll(self, path: str, otherwise: str) -> Iterator[Any]:
         """The state of long work, twice a second. Raises Failed, with `otherwise`, after a minute without an answer.
 
         The work goes on through an election or a restart of the agent, and so does this.
@@ -131,39 +131,39 @@ class Client:
     def put(self, path: str, body: Any = None, query: Query | None = None, *, method: str = "PUT") -> HttpReply:
         """Sends bytes as they are and anything else as JSON. Raises ApiError unless the answer is 2xx."""
         data = body if isinstance(body, bytes) else b"" if body is None else json.dumps(body).encode()
-        return self._done(self.request(method, path, query, data))
+        return self._check_status(self.request(method, path, query, data))
 
     def upload(self, path: str, file: IO[bytes], query: Query | None = None, *, within_s: float) -> HttpReply:
         """PUTs a whole file, whose answer may take so long. Raises ApiError unless it is 2xx."""
-        with self._asked("PUT", path, query, file, within_s) as (_, response):
-            return self._done(_whole(response))
+        with self._open_request("PUT", path, query, file, within_s) as (_, response):
+            return self._check_status(_read_response(response))
 
     def post(self, path: str, query: Query | None = None) -> Any:
         """The decoded JSON that a POST without a body is answered with. Raises ApiError unless it is 200."""
         return self.decoded(self.request("POST", path, query, b""))
 
     def request(self, method: str, path: str, query: Query | None = None, body: bytes | None = None) -> HttpReply:
-        with self._asked(method, path, query, body) as (_, response):
-            return _whole(response)
+        with self._open_request(method, path, query, body) as (_, response):
+            return _read_response(response)
 
     def follow(
-        self, path: str, query: Query | None = None, *, silent_s: float = _TIMEOUT_S, until: float = math.inf
+        self, path: str, query: Query | None = None, *, timeout_s: float = _TIMEOUT_S, until: float = math.inf
     ) -> Iterator[bytes]:
         """An answer as it comes, until then (monotonic seconds) at most. Raises ApiError unless it is 200.
 
-        `silent_s`: how long it may say nothing.
+        `timeout_s`: how long it may say nothing.
         """
-        with self._asked("GET", path, query, None) as (sock, response):
+        with self._open_request("GET", path, query, None) as (sock, response):
             if response.status != 200:
-                answer = _whole(response)
+                answer = _read_response(response)
                 raise ApiError(answer.status, answer.text, self._token_hint)
             while (left := until - time.monotonic()) > 0:
-                wait_s = min(left, silent_s)
+                wait_s = min(left, timeout_s)
                 sock.settimeout(None if wait_s == math.inf else wait_s)
                 try:
                     data = response.read1(1 << 16)
                 except TimeoutError:
-                    if left <= silent_s:
+                    if left <= timeout_s:
                         return
                     raise
                 if not data:
@@ -171,7 +171,7 @@ class Client:
                 yield data
 
     @contextmanager
-    def _asked(
+    def _open_request(
         self, method: str, path: str, query: Query | None, body: bytes | IO[bytes] | None, within_s: float = 0.0
     ) -> Iterator[tuple[socket.socket, HTTPResponse]]:
         pairs = [(k, v) for k, v in {**(query or {}), **self._always}.items() if v is not None]
@@ -192,7 +192,7 @@ class Client:
                 if connection.sock is None:
                     raise  # else the agent wants no more of the body, and has said why
             sock = connection.sock  # it forgets it when the answer is the last one
-            sock.settimeout(within_s or self.silent_s)
+            sock.settimeout(within_s or self.timeout_s)
             response = connection.getresponse()
             self._notice_filtering(response)
             yield sock, response
@@ -212,7 +212,7 @@ class Client:
             else:
                 note("Note: results were filtered by ACLs; use a token with more read permissions to see all of them")
 
-    def _done(self, answer: HttpReply) -> HttpReply:
+    def _check_status(self, answer: HttpReply) -> HttpReply:
         if answer.status // 100 != 2:
             raise ApiError(answer.status, answer.text, self._token_hint)
         return answer
@@ -231,11 +231,11 @@ class Client:
     def _connection(self) -> HTTPConnection:
         scheme, _, rest = self.address.partition("://")
         if scheme == "unix":
-            return _UnixConnection(rest, self.silent_s)
+            return _UnixConnection(rest, self.timeout_s)
         host, port = _host_port(rest, 443 if scheme == "https" else 80)
         if scheme == "https":
-            return _tls_connection(host, port, self._tls, self.silent_s)
-        return HTTPConnection(host, port, timeout=self.silent_s)
+            return _tls_connection(host, port, self._tls, self.timeout_s)
+        return HTTPConnection(host, port, timeout=self.timeout_s)
 
     def _unreachable(self, error: Exception) -> str:
         where = f"the agent at {self.address}"
@@ -262,12 +262,12 @@ class Client:
         return f"cannot talk to {where}: {_reason(error)}{hint}"
 
 
-def _whole(response: HTTPResponse) -> HttpReply:
+def _read_response(response: HTTPResponse) -> HttpReply:
     """Raises Failed for one without end."""
-    body = response.read(ANSWER_BYTES_MAX + 1)
-    if len(body) > ANSWER_BYTES_MAX:
+    body = response.read(RESPONSE_BYTES_MAX + 1)
+    if len(body) > RESPONSE_BYTES_MAX:
         raise Failed(
-            f"the response exceeds {ANSWER_BYTES_MAX >> 20} MiB: check the agent's address, or request less data"
+            f"the response exceeds {RESPONSE_BYTES_MAX >> 20} MiB: check the agent's address, or request less data"
         )
     return HttpReply(response.status, dict(response.headers), body)
 

@@ -95,7 +95,7 @@ class Call:
             self._client = client_for(self.flags)
         return self._client
 
-    def said_as_json(self, value: Any) -> bool:
+    def print_if_json(self, value: Any) -> bool:
         """Whether -format=json was given; then the value has been said."""
         if self.flags.get("format") != "json":
             return False
@@ -104,9 +104,9 @@ class Call:
 
 
 class Command(NamedTuple):
-    """`reach` says which HTTP flags it takes: "agent", "server" (with -datacenter and -stale) or "" for none.
+    """`http_flags` says which HTTP flags it takes: "agent", "server" (with -datacenter and -stale) or "" for none.
 
-    `takes` is how many arguments it has at most; None where it looks at them itself.
+    `max_args` is how many arguments it has at most; None where it looks at them itself.
     `example` has one command line per line, each starting with "rostra"; a line starting with "#" is a comment.
 
     Flags may come before, between or after the arguments, with three exceptions:
@@ -123,9 +123,9 @@ class Command(NamedTuple):
     summary: str
     run: Callable[[Call], int | None] | None = None
     flags: tuple[Flag, ...] = ()
-    reach: str = ""
+    http_flags: str = ""
     text: str = ""
-    takes: int | None = None
+    max_args: int | None = None
     program: Callable[[list[str]], int] | None = None  # takes its own flags: the agent, the server, the proxy
     program_help: Callable[[], str] | None = None
     example: str = ""
@@ -135,7 +135,7 @@ class Command(NamedTuple):
 
     @property
     def all_flags(self) -> tuple[Flag, ...]:
-        http = {"": (), "agent": AGENT_FLAGS, "server": AGENT_FLAGS + SERVER_FLAGS}[self.reach]
+        http = {"": (), "agent": AGENT_FLAGS, "server": AGENT_FLAGS + SERVER_FLAGS}[self.http_flags]
         own = {flag.name for flag in self.flags}
         return (*self.flags, *(flag for flag in http if flag.name not in own))
 
@@ -205,7 +205,7 @@ def _split(
             return given, args + rest, ""
         if word == "--":
             return given, args + rest[1:], ""
-        if args and command.takes is None and os.path.lexists(word):  # one of several files
+        if args and command.max_args is None and os.path.lexists(word):  # one of several files
             args.append(rest.pop(0))
         else:
             given.append(next(take_flags(rest, is_switch)))
@@ -225,12 +225,12 @@ def _dashed(name: str) -> str:
     return "".join(f"-{c.lower()}" if c.isupper() else c for c in name).removeprefix("-")
 
 
-def check_arguments(call: Call, takes: int | None) -> None:
+def check_arguments(call: Call, max_args: int | None) -> None:
     """Raises UsageError for an argument that nobody would look at. `-flag false` leaves "false" over, too."""
-    if takes == 0 and call.args:
+    if max_args == 0 and call.args:
         raise UsageError(f"unexpected argument {call.args[0]!r}: this command takes only flags, written as -flag=value")
-    if takes is not None and len(call.args) > takes:
-        raise UsageError(f"too many arguments (expected {takes}, got {len(call.args)})")
+    if max_args is not None and len(call.args) > max_args:
+        raise UsageError(f"too many arguments (expected {max_args}, got {len(call.args)})")
 
 
 def _default(flag: Flag) -> Any:

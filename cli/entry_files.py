@@ -144,9 +144,11 @@ def applied(call: Call, wanted: dict[EntryKey, Json], present: dict[EntryKey, Js
                 )
     after = {key: entry for key, entry in present.items() if not call["prune"] or owner_of(entry) != owner}
     for key, entry in wanted.items():
-        whose = owner or owner_of(present.get(key, {}))
+        entry_owner = owner or owner_of(present.get(key, {}))
         after[key] = (
-            entry | {"Meta": dict(sorted((entry.get("Meta", {}) | {OWNER: whose}).items()))} if whose else entry
+            entry | {"Meta": dict(sorted((entry.get("Meta", {}) | {OWNER: entry_owner}).items()))}
+            if entry_owner
+            else entry
         )
     return after
 

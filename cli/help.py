@@ -35,7 +35,7 @@ def help_text(command: Command) -> str:
     lines += examples
     if command.flags:
         lines += ["Command Options", "", *_flag_lines(command.flags)]
-    if command.reach:
+    if command.http_flags:
         lines += ["HTTP API Options", "", *_flag_lines(command.all_flags[len(command.flags) :])]
     return "\n".join(lines).rstrip() + "\n"
 

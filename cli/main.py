@@ -210,7 +210,7 @@ def _run_noun(noun: str, words: list[str]) -> int:
                 raise HelpWanted
             return command.program(rest)
         call = parse(rest, command)
-        check_arguments(call, command.takes)
+        check_arguments(call, command.max_args)
         assert command.run is not None
         if call.warning:
             note(f"Warning: {call.warning}")

@@ -15,7 +15,7 @@ from rostra.dns.message import (
     TYPE_AAAA,
     TYPE_ANY,
     TYPE_CNAME,
-    Found,
+    ParsedRecord,
     Record,
     encode_record,
     owned_by,
@@ -36,7 +36,7 @@ class Ask(NamedTuple):
 
 
 #: Answers of recursors by question; one that did not answer has none.
-Known = Mapping[Ask, Sequence[Found]]
+Known = Mapping[Ask, Sequence[ParsedRecord]]
 
 
 class Step(NamedTuple):
@@ -46,7 +46,7 @@ class Step(NamedTuple):
     target: bytes
 
 
-class Trail(NamedTuple):
+class AliasChain(NamedTuple):
     """`records` are of the last step's target, though their owner still says "the question"."""
 
     steps: list[Step]
@@ -57,11 +57,11 @@ def follow(
     question: bytes,
     first: Step,
     qtype: int,
-    own: Callable[[bytes, int], Trail | Any | None],
+    own: Callable[[bytes, int], AliasChain | Any | None],
     known: Known | None,
     *,
     may_ask: bool,
-) -> Trail | Ask | Any:
+) -> AliasChain | Ask | Any:
     """The whole trail; or what to ask a recursor for; or what `own` waits for.
 
     `own(name, qtype)` gives a Trail for a name of our zones, None for another; anything else is passed on.
@@ -73,22 +73,22 @@ def follow(
     while True:
         name = steps[-1].target.lower()
         if name in seen or len(seen) >= NAMES_MAX:
-            return Trail(steps, ())  # a loop, or as good as one
+            return AliasChain(steps, ())  # a loop, or as good as one
         seen.add(name)
-        trail = own(name, qtype)
-        if trail is None:
+        chain = own(name, qtype)
+        if chain is None:
             ask = Ask(name, qtype)
             if known is None or ask not in known:
-                return ask if may_ask else Trail(steps, ())
-            trail = _within(known[ask], ask, seen)
-        if not isinstance(trail, Trail):
-            return trail
-        steps += trail.steps
-        if trail.records or not trail.steps:
-            return Trail(steps, trail.records)
+                return ask if may_ask else AliasChain(steps, ())
+            chain = _within(known[ask], ask, seen)
+        if not isinstance(chain, AliasChain):
+            return chain
+        steps += chain.steps
+        if chain.records or not chain.steps:
+            return AliasChain(steps, chain.records)
 
 
-def _within(found: Sequence[Found], ask: Ask, seen: set[bytes]) -> Trail:
+def _within(found: Sequence[ParsedRecord], ask: Ask, seen: set[bytes]) -> AliasChain:
     """What an answer says about the name that was asked for, along its own CNAMEs."""
     aliases = {f.owner: Step(f.ttl_s, f.rdata) for f in found if f.rtype == TYPE_CNAME}
     name, steps = ask.name, list[Step]()
@@ -96,34 +96,34 @@ def _within(found: Sequence[Found], ask: Ask, seen: set[bytes]) -> Trail:
         steps.append(step)
         name = step.target.lower()
         if name in seen:
-            return Trail(steps, ())
+            return AliasChain(steps, ())
         seen.add(name)
     records = [
         Record(owner_is_question(f.rtype, f.ttl_s, f.rdata)) for f in found if (f.owner, f.rtype) == (name, ask.qtype)
     ]
     if steps and not records:
         seen.discard(name)  # the search that goes on from here looks at that name first
-    return Trail(steps, records)
+    return AliasChain(steps, records)
 
 
-def place(trail: Trail, offset: int) -> tuple[list[bytes], list[Record]]:
+def place(chain: AliasChain, offset: int) -> tuple[list[bytes], list[Record]]:
     """The CNAMEs, and the records as those of the last name, in an Answer section that begins at `offset`."""
     owner, lead = pointer(12), list[bytes]()
-    for step in trail.steps:
+    for step in chain.steps:
         wire = encode_record(owner, TYPE_CNAME, step.ttl_s, step.target)
         lead.append(wire)
         owner = pointer(offset + len(wire) - len(step.target))
         offset += len(wire)
-    return lead, [owned_by(owner, record) for record in trail.records]
+    return lead, [owned_by(owner, record) for record in chain.records]
 
 
-def spell_out(trail: Trail, target: bytes) -> list[bytes]:
+def spell_out(chain: AliasChain, target: bytes) -> list[bytes]:
     """A trail that begins at `target`, as records that can stand anywhere."""
     out, owner = list[bytes](), target
-    for step in trail.steps[1:]:
+    for step in chain.steps[1:]:
         out.append(encode_record(owner, TYPE_CNAME, step.ttl_s, step.target))
         owner = step.target
-    out += [owned_by(owner, r).wire for r in trail.records[:GLUE_MAX] if r.wire[2:4] in _ADDRESS_TYPES]
+    out += [owned_by(owner, r).wire for r in chain.records[:GLUE_MAX] if r.wire[2:4] in _ADDRESS_TYPES]
     return out
 
 

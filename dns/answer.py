@@ -95,12 +95,13 @@ class DnsConfig:
 
 
 class AnswerPlan(NamedTuple):
-    """`records` in any order: the resolver shuffles and cuts them. `one_only`: a CNAME admits no second record, and its
-    `target` says where it leads. `lead` stands before them, `extras` in Additional, if there is room. `each_matters`:
+    """`records` in any order: the resolver shuffles and cuts them. `is_cname`: a CNAME admits no second record, and its
+    `target` says where it leads. `lead` stands before them, `extras` in Additional, if there is room.
+    `needs_all_records`:
     the number of answers is not limited, for none stands for the others. `is_ordered`: the first are the best.
     `is_for_client`: they are so for the subnet that the question names.
 
-    `is_lasting`: the answer is about something that exists, so it may be kept until that changes. Answers about other
+    `is_cacheable`: the answer is about something that exists, so it may be kept until that changes. Answers about other
     names are never remembered: random ones would fill the cache.
     """
 
@@ -108,11 +109,11 @@ class AnswerPlan(NamedTuple):
     records: Sequence[Record] = ()
     authority: tuple[bytes, ...] = ()
     additional: tuple[bytes, ...] = ()
-    one_only: bool = False
-    is_lasting: bool = False
+    is_cname: bool = False
+    is_cacheable: bool = False
     lead: tuple[bytes, ...] = ()
     extras: tuple[bytes, ...] = ()
-    each_matters: bool = False
+    needs_all_records: bool = False
     is_ordered: bool = False
     is_for_client: bool = False
 
@@ -128,9 +129,9 @@ def make_soa(config: DnsConfig, zone: Labels, name_size: int, serial: int) -> by
     return encode_soa(12 + name_size - len(_encode_zone(zone)), times)
 
 
-def plan_nothing(rcode: int, soa: bytes, *, is_lasting: bool = False) -> AnswerPlan:
+def plan_nothing(rcode: int, soa: bytes, *, is_cacheable: bool = False) -> AnswerPlan:
     """NXDOMAIN, or NODATA with `rcode` NOERROR."""
-    return AnswerPlan(rcode, authority=(soa,), is_lasting=is_lasting)
+    return AnswerPlan(rcode, authority=(soa,), is_cacheable=is_cacheable)
 
 
 def select_instances(instances: Sequence[Instance], tag: str, *, only_passing: bool) -> list[Instance]:
@@ -169,7 +170,7 @@ def plan_query(
     plan = _plan_instances(chosen, zone, qtype, ttl_s, config, soa)
     if not query.is_ordered:
         return plan
-    return plan._replace(is_ordered=True, is_lasting=False, is_for_client=query.is_for_client)
+    return plan._replace(is_ordered=True, is_cacheable=False, is_for_client=query.is_for_client)
 
 
 def _plan_instances(
@@ -178,12 +179,12 @@ def _plan_instances(
     if qtype == TYPE_SRV:
         # Two instances at one address and port are one for a client: Consul names them once too.
         found = {r.wire: r for i in chosen if (r := _srv_record(i, zone, ttl_s, config, port)) is not None}
-        records, one_only = list(found.values()), False
+        records, is_cname = list(found.values()), False
     else:
-        records, one_only = _address_records(chosen, qtype, ttl_s)
+        records, is_cname = _address_records(chosen, qtype, ttl_s)
     if not records:
-        return plan_nothing(NOERROR, soa, is_lasting=True)
-    return AnswerPlan(records=records[:RECORDS_MAX], one_only=one_only, is_lasting=True)
+        return plan_nothing(NOERROR, soa, is_cacheable=True)
+    return AnswerPlan(records=records[:RECORDS_MAX], is_cname=is_cname, is_cacheable=True)
 
 
 def encode_ahead(config: DnsConfig, name: str, instances: Sequence[Instance]) -> None:
@@ -267,16 +268,16 @@ def plan_node(node: Node | None, qtype: int, config: DnsConfig, soa: bytes, *, h
     """A node's address whatever its health, and its metadata as TXT; `rfc1035-` keys give the bare value."""
     if node is None:
         return plan_nothing(NOERROR if has_below else NXDOMAIN, soa)
-    records, one_only = _address_records([node], qtype, config.node_ttl_s)
+    records, is_cname = _address_records([node], qtype, config.node_ttl_s)
     if qtype == TYPE_TXT and node.meta:
-        records, one_only = [], False  # TXT was asked for and exists, whatever a CNAME admits
-    if qtype in (TYPE_TXT, TYPE_ANY) and not (records and one_only):
+        records, is_cname = [], False  # TXT was asked for and exists, whatever a CNAME admits
+    if qtype in (TYPE_TXT, TYPE_ANY) and not (records and is_cname):
         for key, value in sorted(node.meta.items()):
             text = value if key.lower().startswith("rfc1035-") else f"{key}={value}"
             records.append(Record(owner_is_question(TYPE_TXT, config.node_ttl_s, encode_txt(text))))
     if not records:
-        return plan_nothing(NOERROR, soa, is_lasting=True)
-    return AnswerPlan(records=records, one_only=one_only, is_lasting=True, each_matters=True)
+        return plan_nothing(NOERROR, soa, is_cacheable=True)
+    return AnswerPlan(records=records, is_cname=is_cname, is_cacheable=True, needs_all_records=True)
 
 
 def plan_address(lookup: Lookup, qtype: int, config: DnsConfig, soa: bytes) -> AnswerPlan:
@@ -291,8 +292,8 @@ def plan_address(lookup: Lookup, qtype: int, config: DnsConfig, soa: bytes) -> A
 def plan_servers(qtype: int, servers: Sequence[Instance], config: DnsConfig, soa: bytes) -> AnswerPlan:
     """`ns.consul`, which the SOA names: the addresses of servers."""
     healthy = select_instances(servers, "", only_passing=config.only_passing)
-    records, one_only = _address_records(healthy[:NAME_SERVERS_MAX], qtype, config.node_ttl_s)
-    return plan_nothing(NOERROR, soa) if one_only or not records else AnswerPlan(records=records)
+    records, is_cname = _address_records(healthy[:NAME_SERVERS_MAX], qtype, config.node_ttl_s)
+    return plan_nothing(NOERROR, soa) if is_cname or not records else AnswerPlan(records=records)
 
 
 def plan_apex(lookup: Lookup, qtype: int, servers: Sequence[Instance], config: DnsConfig, soa: bytes) -> AnswerPlan:
@@ -320,7 +321,9 @@ def plan_apex(lookup: Lookup, qtype: int, servers: Sequence[Instance], config: D
 
 def plan_texts(lines: Sequence[str]) -> AnswerPlan:
     """One TXT record for each."""
-    return AnswerPlan(records=[Record(owner_is_question(TYPE_TXT, 0, encode_txt(t))) for t in lines], each_matters=True)
+    return AnswerPlan(
+        records=[Record(owner_is_question(TYPE_TXT, 0, encode_txt(t))) for t in lines], needs_all_records=True
+    )
 
 
 def plan_reverse(node: Node | None, service: str, config: DnsConfig) -> AnswerPlan | None:

@@ -368,7 +368,7 @@ NOTHING = Sections((0, 0, 0), b"", False)
 # -- what a recursor answered -----------------------------------------------------------------------------------------
 
 
-class Found(NamedTuple):
+class ParsedRecord(NamedTuple):
     """A record of an Answer section: names in it are whole, those that are compared are lower case."""
 
     owner: bytes
@@ -384,7 +384,7 @@ def encode_query(name: bytes, qtype: int) -> bytes:
     return bytes(asked.pack())
 
 
-def encode_again(query: Query) -> bytes:
+def encode_forwarded(query: Query) -> bytes:
     """A client's question for a recursor, without an id, and without what differs between clients who ask the same."""
     opt = b""
     if query.edns_bytes is not None:
@@ -397,9 +397,9 @@ def is_truncated(packet: bytes) -> bool:
     return bool(packet[2] & FLAG_TC >> 8)
 
 
-def read_answers(packet: bytes) -> list[Found]:
+def read_answers(packet: bytes) -> list[ParsedRecord]:
     """The records of the Answer section, as far as they can be read."""
-    found: list[Found] = []
+    found: list[ParsedRecord] = []
     _, questions, answers, _, _ = _HEADER.unpack_from(packet, 2)
     at: int | None = 12
     for _ in range(questions):
@@ -416,7 +416,7 @@ def read_answers(packet: bytes) -> list[Found]:
             break
         rdata = _whole_rdata(packet, rtype, at, size)
         if rclass == CLASS_IN and rdata is not None:
-            found.append(Found(owner.lower(), rtype, min(ttl_s, 0x7FFFFFFF), rdata))
+            found.append(ParsedRecord(owner.lower(), rtype, min(ttl_s, 0x7FFFFFFF), rdata))
         at += size
     return found
 

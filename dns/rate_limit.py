@@ -26,7 +26,7 @@ TRUSTED_KEPT_MAX = 4096
 _PREFIX_BYTES = {4: 3, 16: 7}
 
 
-class Strangers:
+class UntrustedClients:
     """`rate`: answers a second to one network, 0 for any number. `tick` wants to be called once a second."""
 
     def __init__(self, trusted: Sequence[str], rate: int) -> None:

@@ -22,9 +22,9 @@ from rostra.dns.message import (
     REFUSED,
     SERVFAIL,
     TYPE_A,
-    Found,
+    ParsedRecord,
     Query,
-    encode_again,
+    encode_forwarded,
     encode_labels,
     encode_query,
     is_truncated,
@@ -90,7 +90,7 @@ class Recursor:
         return answer and packet[:2] + answer[2:12] + query.question + answer[12 + len(query.question) :]
 
     async def _ask_once(self, query: Query, tcp: bool) -> bytes | None:
-        question, answer = encode_again(query), None
+        question, answer = encode_forwarded(query), None
         if (first := self._under_way.get((question, tcp))) is not None:
             return await asyncio.shield(first)
         first = self._under_way[question, tcp] = asyncio.get_running_loop().create_future()
@@ -153,7 +153,7 @@ class Recursor:
             finally:
                 del self._probes[probe]
 
-    async def look_up(self, ask: Ask) -> list[Found]:
+    async def look_up(self, ask: Ask) -> list[ParsedRecord]:
         """The records of an answer to a question of ours; none where nobody gave one."""
         if not self.has_room:
             return []

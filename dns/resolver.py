@@ -1,6 +1,7 @@
 """Packet in, packet out, no sockets: finds the plan for a question and keeps what was encoded for it.
 
-Three layers, each forgotten the moment its service changes. `hot`: whole replies by the packet's bytes without the id,
+Three layers, each forgotten the moment its service changes.
+`fast_path`: whole replies by the packet's bytes without the id,
 all that the busiest queries touch. Rotations: encoded orders per (name, type, room), for every spelling, all flags and
 EDNS options. Each instance stands first in one of them, and they are drawn anew every second. Watched: the live views.
 A name that nobody registered is refused from memory and remembered nowhere: a flood of them costs nothing.
@@ -18,7 +19,7 @@ from functools import partial
 from itertools import accumulate, count, cycle
 from typing import NamedTuple, cast
 
-from rostra.dns.alias import Ask, Known, Step, Trail, follow, place, spell_out
+from rostra.dns.alias import AliasChain, Ask, Known, Step, follow, place, spell_out
 from rostra.dns.answer import (
     AnswerPlan,
     DnsConfig,
@@ -104,14 +105,14 @@ class Forward:
     """Not our name: ask a recursor."""
 
 
-class Look(NamedTuple):
+class AliasLookup(NamedTuple):
     """The answer depends on what recursors say to these: resolve again when it is known."""
 
     asks: tuple[Ask, ...]
 
 
 class Explain(NamedTuple):
-    """TXT of `_explain.NAME`: have this name explained, and `tell` the lines."""
+    """TXT of `_explain.NAME`: have this name explained, and `explain_reply` the lines."""
 
     name: bytes
 
@@ -179,7 +180,7 @@ class _Rotation:
         "_step",
         "_weighted",
         "_wheel",
-        "hot_keys",
+        "fast_path_keys",
         "made",
         "most",
         "offset",
@@ -193,11 +194,11 @@ class _Rotation:
     def __init__(self, plan: AnswerPlan, key: _Key, limits: _Limits, watched: tuple[_Watched, ...]) -> None:
         self.plan = plan
         _, take, most = limits
-        self.take = 1 if plan.one_only else len(plan.records) if plan.each_matters else take
-        self.most = min(len(plan.records), 1 if plan.one_only else most)
+        self.take = 1 if plan.is_cname else len(plan.records) if plan.needs_all_records else take
+        self.most = min(len(plan.records), 1 if plan.is_cname else most)
         self.offset = 12 + len(key.name) + 4
         self.size = 0
-        self.hot_keys: list[bytes] = []
+        self.fast_path_keys: list[bytes] = []
         self.watched = watched
         self.made: list[tuple[Sections, bool]] = []
         self._next = 0
@@ -210,7 +211,7 @@ class _Rotation:
         self._round = len(weights)  # orders
         if self._weighted:
             self._round = max(self._round, min(sum(weights) // math.gcd(*weights), _WEIGHED_MAX * self._round))
-        is_shuffled = len(plan.records) > 1 and not (plan.each_matters or plan.is_ordered)
+        is_shuffled = len(plan.records) > 1 and not (plan.needs_all_records or plan.is_ordered)
         self.wanted = self._round if is_shuffled else 1
 
     def draw(self, room: int, chance: Callable[[], float]) -> tuple[Sections, bool]:
@@ -224,7 +225,7 @@ class _Rotation:
 
     def renew(self) -> int:
         """Encode again, in other orders, from the next query on. Gives the number of bytes let go."""
-        self.hot_keys.clear()
+        self.fast_path_keys.clear()
         if self.wanted == 1:
             return 0
         freed, self.size = self.size, 0
@@ -272,27 +273,31 @@ class Resolver:
         count: Count | None = None,
         clock: Callable[[], float] = time.time,
         chance: Callable[[], float] | None = None,
-        kept_max: int = 4096,
-        kept_bytes_max: int = 16 << 20,
-        hot_bytes_max: int = 32 << 20,
+        cache_max: int = 4096,
+        cache_bytes_max: int = 16 << 20,
+        fast_path_bytes_max: int = 32 << 20,
         watched_max: int = 4096,
         idle_ticks: int = 600,
     ) -> None:
-        self.hot: dict[bytes, Draw] = {}
-        self.hot_hits = 0
+        self.fast_path: dict[bytes, Draw] = {}
+        self.fast_path_hits = 0
         self.dropped = 0  # datagrams for which the shell had no room
         self._source = source
         self._count = count or (lambda _name, _n: None)
         self._counts: dict[str, int] = {}
         self._clock = clock
         self._chance = chance or random.Random().random  # noqa: S311 - spreads load, guards nothing
-        self._kept: dict[_Key, _Rotation] = {}
-        self._kept_bytes = 0
-        self._hot_bytes = 0
+        self._cache: dict[_Key, _Rotation] = {}
+        self._cache_bytes = 0
+        self._fast_path_bytes = 0
         self._watched: dict[_WatchKey, _Watched] = {}
         self._nodes: _Watched | None = None
         self._now = 0
-        self._kept_max, self._kept_bytes_max, self._hot_bytes_max = kept_max, kept_bytes_max, hot_bytes_max
+        self._cache_max, self._cache_bytes_max, self._fast_path_bytes_max = (
+            cache_max,
+            cache_bytes_max,
+            fast_path_bytes_max,
+        )
         self._watched_max, self._idle_ticks = watched_max, idle_ticks
         self.follow(config)
 
@@ -311,23 +316,23 @@ class Resolver:
         self._config = config
         self._source.prepare = partial(encode_ahead, config)  # else the first SRV answer would encode all in one step
         self._ra = FLAG_RA if config.recursors else 0
-        for key in list(self._kept):
-            self._forget(key)
+        for key in list(self._cache):
+            self._invalidate(key)
 
     def ask(self, source: Source) -> None:
         """Answer from this source from now on."""
-        for key in list(self._kept):
-            self._forget(key)
+        for key in list(self._cache):
+            self._invalidate(key)
         self.close()
         self._source = source
         self.follow(self._config)
 
     def resolve(
         self, packet: bytes, *, tcp: bool = False, known: Known | None = None, may_ask: bool = True
-    ) -> bytes | Wait | Look | Forward | Explain | None:
+    ) -> bytes | Wait | AliasLookup | Forward | Explain | None:
         """The reply; or what it waits for; or None where no reply is due.
 
-        `known` is what recursors said to the `Look` before; without `may_ask` the reply does without more of it.
+        `known` is what recursors said to the `AliasLookup` before; without `may_ask` the reply does without more of it.
         """
         query = parse_query(packet)
         if not isinstance(query, Query):
@@ -342,7 +347,7 @@ class Resolver:
         limits = self._limits(query, tcp)
         room = limits[0]
         key = _Key(query.name, query.qtype, room)
-        rotation = self._kept.get(key)
+        rotation = self._cache.get(key)
         if rotation is None:
             if query.qtype == TYPE_TXT and may_ask and query.name.startswith(_EXPLAIN) and self._is_ours(query.name):
                 return Explain(query.name[len(_EXPLAIN) :])
@@ -353,25 +358,25 @@ class Resolver:
                 return self._refuse(packet, query, REFUSED if planned is None else planned)
             if isinstance(planned, Wait):
                 return planned
-            if not planned.plan.records and not planned.plan.is_lasting:
+            if not planned.plan.records and not planned.plan.is_cacheable:
                 return packet[:2] + self._nothing(query, planned.plan, tcp)
-            led = self._lead_on(query, planned, known, may_ask and bool(self._config.recursors))
+            led = self._resolve_aliases(query, planned, known, may_ask and bool(self._config.recursors))
             if not isinstance(led, _Planned):
                 return led
             if planned.plan.is_for_client:
                 query = query.for_its_client()
-            rotation = self._keep(key, limits, led)
+            rotation = self._new_rotation(key, limits, led)
         else:
             for watched in rotation.watched:
                 watched.used = self._now
         size = rotation.size
         sections, is_cut = rotation.draw(room, self._chance)
-        if rotation.plan.is_lasting:
-            self._kept_bytes += rotation.size - size
+        if rotation.plan.is_cacheable:
+            self._cache_bytes += rotation.size - size
         reply = self._encode(query, rotation.plan.rcode, sections, is_cut, tcp)
         is_complete = len(rotation.made) == rotation.wanted
-        if query.is_plain and not tcp and is_complete and rotation.plan.is_lasting:
-            self._keep_hot(packet[2:], query, rotation)
+        if query.is_plain and not tcp and is_complete and rotation.plan.is_cacheable:
+            self._add_to_fast_path(packet[2:], query, rotation)
         return packet[:2] + reply
 
     def fail(self, packet: bytes) -> bytes | None:
@@ -379,7 +384,7 @@ class Resolver:
         query = parse_query(packet)
         return self._refuse(packet, query, SERVFAIL) if isinstance(query, Query) else query
 
-    def tell(self, packet: bytes, lines: Sequence[str], *, tcp: bool) -> bytes:
+    def explain_reply(self, packet: bytes, lines: Sequence[str], *, tcp: bool) -> bytes:
         """The reply to a query for which `resolve` gave an `Explain`."""
         query = cast(Query, parse_query(packet))
         room = self._limits(query, tcp)[0]
@@ -389,21 +394,21 @@ class Resolver:
     def tick(self) -> None:
         """Renew the orders, report the counts, let go of what nobody asks for any more."""
         self._now += 1
-        self.hot.clear()
-        self._hot_bytes = 0
-        for key, rotation in list(self._kept.items()):
+        self.fast_path.clear()
+        self._fast_path_bytes = 0
+        for key, rotation in list(self._cache.items()):
             if rotation.plan.authority:
-                self._forget(key)  # its SOA carries the time
+                self._invalidate(key)  # its SOA carries the time
             else:
-                self._kept_bytes -= rotation.renew()
+                self._cache_bytes -= rotation.renew()
         if self._now % 60 == 0 and not self._source.age_s:  # without servers, what is let go cannot be had again
             for watched_key, watched in list(self._watched.items()):
                 if self._now - watched.used > self._idle_ticks:
                     self._unwatch(watched_key, watched)
-        if self.hot_hits:
-            self._add("queries", self.hot_hits)
-            self._add("hot_queries", self.hot_hits)
-            self.hot_hits = 0
+        if self.fast_path_hits:
+            self._add("queries", self.fast_path_hits)
+            self._add("hot_queries", self.fast_path_hits)
+            self.fast_path_hits = 0
         if self.dropped:
             self._add("dropped_queries", self.dropped)
             self.dropped = 0
@@ -419,8 +424,8 @@ class Resolver:
         if self._nodes is not None:
             self._nodes.remove()
             self._nodes = None
-        self.hot.clear()
-        self._kept.clear()
+        self.fast_path.clear()
+        self._cache.clear()
 
     # -- from a question to a rotation --------------------------------------------------------------------------
 
@@ -439,13 +444,13 @@ class Resolver:
         opt = OPT_BYTES + len(query.subnet) if query.edns_bytes is not None else 0
         return size - 12 - len(query.question) - opt, take if take < most else most, most
 
-    def _keep(self, key: _Key, limits: _Limits, planned: _Planned) -> _Rotation:
+    def _new_rotation(self, key: _Key, limits: _Limits, planned: _Planned) -> _Rotation:
         plan, watched = planned
         rotation = _Rotation(plan, key, limits, watched)
-        if plan.is_lasting and watched:
-            while self._kept and (len(self._kept) >= self._kept_max or self._kept_bytes > self._kept_bytes_max):
-                self._forget(next(iter(self._kept)))
-            self._kept[key] = rotation
+        if plan.is_cacheable and watched:
+            while self._cache and (len(self._cache) >= self._cache_max or self._cache_bytes > self._cache_bytes_max):
+                self._invalidate(next(iter(self._cache)))
+            self._cache[key] = rotation
             for each in watched:
                 each.keys.add(key)
         return rotation
@@ -526,23 +531,25 @@ class Resolver:
 
     # -- aliases ------------------------------------------------------------------------------------------------
 
-    def _lead_on(self, query: Query, planned: _Planned, known: Known | None, may_ask: bool) -> _Planned | Wait | Look:
+    def _resolve_aliases(
+        self, query: Query, planned: _Planned, known: Known | None, may_ask: bool
+    ) -> _Planned | Wait | AliasLookup:
         """The plan with what stands behind its host names, as far as it is ours or recursors tell.
 
         Where that is nothing, the plan stays as it was, and is kept. A plan that depends on others is not kept.
         """
         plan = planned.plan
-        if plan.one_only:
+        if plan.is_cname:
             hosts = list(plan.records) if query.qtype != TYPE_CNAME else []
         else:
             hosts = [r for r in plan.records if r.target and not r.glue]
         if not hosts or not (known is not None or may_ask or any(self._is_ours(r.target) for r in hosts)):
             return planned
-        if plan.one_only:
-            trail = self._follow(query.name, self._pick(hosts), query.qtype, known, may_ask)
-            if not isinstance(trail, Trail):
-                return Look((trail,)) if isinstance(trail, Ask) else trail
-            lead, records = place(trail, 12 + len(query.question))
+        if plan.is_cname:
+            chain = self._follow(query.name, self._pick(hosts), query.qtype, known, may_ask)
+            if not isinstance(chain, AliasChain):
+                return AliasLookup((chain,)) if isinstance(chain, Ask) else chain
+            lead, records = place(chain, 12 + len(query.question))
             return _Planned(AnswerPlan(records=records, lead=tuple(lead)))
         asks: list[Ask] = []
         extras: list[bytes] = []
@@ -554,22 +561,22 @@ class Resolver:
                 asks.append(found)
             else:
                 extras += spell_out(found, target)
-        return Look(tuple(asks)) if asks else _Planned(plan._replace(extras=tuple(extras), is_lasting=False))
+        return AliasLookup(tuple(asks)) if asks else _Planned(plan._replace(extras=tuple(extras), is_cacheable=False))
 
     def _follow(
         self, question: bytes, first: Step, qtype: int, known: Known | None, may_ask: bool
-    ) -> Trail | Ask | Wait:
-        return cast("Trail | Ask | Wait", follow(question, first, qtype, self._own, known, may_ask=may_ask))
+    ) -> AliasChain | Ask | Wait:
+        return cast("AliasChain | Ask | Wait", follow(question, first, qtype, self._own, known, may_ask=may_ask))
 
-    def _own(self, name: bytes, qtype: int) -> Trail | Wait | None:
+    def _own(self, name: bytes, qtype: int) -> AliasChain | Wait | None:
         """What our zones say about a name."""
         planned = self._plan(name, labels_of(name), qtype) if self._is_ours(name) else None
         if not isinstance(planned, _Planned):
-            return Trail([], ()) if isinstance(planned, int) else planned
+            return AliasChain([], ()) if isinstance(planned, int) else planned
         records = planned.plan.records
-        if planned.plan.one_only and records and qtype != TYPE_CNAME:
-            return Trail([self._pick(records)], ())
-        return Trail([], records)
+        if planned.plan.is_cname and records and qtype != TYPE_CNAME:
+            return AliasChain([self._pick(records)], ())
+        return AliasChain([], records)
 
     def _is_ours(self, name: bytes) -> bool:
         labels = labels_of(name.lower())
@@ -625,20 +632,20 @@ class Resolver:
 
     def _changed(self, watched: _Watched) -> None:
         for key in list(watched.keys):
-            self._forget(key)
+            self._invalidate(key)
 
     def _unwatch(self, key: _WatchKey, watched: _Watched) -> None:
         watched.remove()
         self._changed(watched)
         del self._watched[key]
 
-    def _forget(self, key: _Key) -> None:
-        rotation = self._kept.pop(key)
-        self._kept_bytes -= rotation.size
+    def _invalidate(self, key: _Key) -> None:
+        rotation = self._cache.pop(key)
+        self._cache_bytes -= rotation.size
         for watched in rotation.watched:
             watched.keys.discard(key)
-        for hot_key in rotation.hot_keys:
-            self.hot.pop(hot_key, None)
+        for fast_path_key in rotation.fast_path_keys:
+            self.fast_path.pop(fast_path_key, None)
 
     # -- encoding -----------------------------------------------------------------------------------------------
 
@@ -650,16 +657,16 @@ class Resolver:
             self._add("truncated")
         return encode_reply(query, rcode, flags, sections)
 
-    def _keep_hot(self, hot_key: bytes, query: Query, rotation: _Rotation) -> None:
+    def _add_to_fast_path(self, fast_path_key: bytes, query: Query, rotation: _Rotation) -> None:
         # Each is encoded when it is drawn first: a thousand at once would hold up the loop.
         replies = (self._encode(query, rotation.plan.rcode, s, is_cut, False) for s, is_cut in rotation.made)
-        self._hot_bytes += rotation.size + len(rotation.made) * len(hot_key) + 600
-        if self._hot_bytes > self._hot_bytes_max:
-            self.hot.clear()
-            self._hot_bytes = 0
+        self._fast_path_bytes += rotation.size + len(rotation.made) * len(fast_path_key) + 600
+        if self._fast_path_bytes > self._fast_path_bytes_max:
+            self.fast_path.clear()
+            self._fast_path_bytes = 0
             return
-        self.hot[hot_key] = cycle(replies).__next__
-        rotation.hot_keys.append(hot_key)
+        self.fast_path[fast_path_key] = cycle(replies).__next__
+        rotation.fast_path_keys.append(fast_path_key)
 
     def _nothing(self, query: Query, plan: AnswerPlan, tcp: bool) -> bytes:
         """The short way for names that do not exist or have no records: floods ask for them."""

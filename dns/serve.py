@@ -1,6 +1,6 @@
 """The sockets: UDP and TCP on one port, for as many addresses as configured.
 
-A query that `Resolver.hot` knows is answered at once. `Resolver.resolve` answers the others, but only so many
+A query that `Resolver.fast_path` knows is answered at once. `Resolver.resolve` answers the others, but only so many
 per turn of the loop (`wire/scheduler.py`): then a connection is read no further, and datagrams wait in line. Queries
 that wait for a view are parked together, one task per view. All is bounded: parked queries, datagrams in line,
 connections, what one connection may send and leave unread. No packet can raise past this module.
@@ -23,10 +23,10 @@ from typing import Any
 from rostra.dns.alias import Ask
 from rostra.dns.answer import DnsConfig
 from rostra.dns.load_shedding import Backlog
-from rostra.dns.message import Found
-from rostra.dns.rate_limit import AMPLIFICATION_MAX, Strangers, over_tcp
+from rostra.dns.message import ParsedRecord
+from rostra.dns.rate_limit import AMPLIFICATION_MAX, UntrustedClients, over_tcp
 from rostra.dns.recurse import Recursor
-from rostra.dns.resolver import Count, Draw, Explain, Look, Resolver, Wait
+from rostra.dns.resolver import AliasLookup, Count, Draw, Explain, Resolver, Wait
 from rostra.dns.source import LiveRows, Source
 from rostra.runtime import log as logging
 from rostra.runtime import systemd
@@ -94,15 +94,15 @@ class DnsServer:
         self.tcp_idle_s = tcp_idle_s
         self.connections: set[_TcpConnection] = set()
         self._hosts = tuple(hosts)
-        self.strangers = Strangers(config.trusted_networks, config.rate_limit)
+        self.untrusted = UntrustedClients(config.trusted_networks, config.rate_limit)
         self.limited = 0  # datagrams of strangers that were sent to TCP
         self._recursor = _recursor_of(config)
         self._explain = explain
         self._explained = self._explaining = 0
         self._parked: dict[int, list[tuple[bytes, Reply, bool]]] = {}
         self._parked_count = 0
-        self._line: deque[tuple[bytes, Reply]] = deque()
-        self._line_bytes = 0
+        self._queue: deque[tuple[bytes, Reply]] = deque()
+        self._queue_bytes = 0
         self.turns: Scheduler  # the loop's, from `start` on
         self._tasks = Tasks("dns")
         self._udp: list[asyncio.BaseTransport] = []
@@ -131,7 +131,7 @@ class DnsServer:
         try:
             while pairs:
                 udp, tcp = pairs[0]
-                protocol = _OpenUdpProtocol if self.strangers.can_reach(udp.getsockname()[0]) else _UdpProtocol
+                protocol = _OpenUdpProtocol if self.untrusted.can_reach(udp.getsockname()[0]) else _UdpProtocol
                 transport, _ = await loop.create_datagram_endpoint(partial(protocol, self, udp), sock=udp)
                 self._udp.append(transport)
                 self._tcp.append(await loop.create_server(lambda: _TcpConnection(self), sock=tcp, backlog=256))
@@ -173,10 +173,10 @@ class DnsServer:
                 reply(found)
             elif isinstance(found, Wait):
                 self._park(found.view, packet, reply, tcp)
-            elif isinstance(found, Look):
+            elif isinstance(found, AliasLookup):
                 self._look(found, packet, reply, tcp)
             elif isinstance(found, Explain):
-                self._begin_to_tell(found.name, packet, reply, tcp)
+                self._start_explanation(found.name, packet, reply, tcp)
             else:
                 self._forward(packet, reply, tcp)
         except Exception:
@@ -184,26 +184,26 @@ class DnsServer:
 
     def receive(self, packet: bytes, reply: Reply) -> None:
         """A datagram: answered at once while there is room in this turn of the loop, else in its turn, else dropped."""
-        if not self._line and self.turns.begin():
+        if not self._queue and self.turns.begin():
             self.answer(packet, reply, tcp=False)
             return
         size = len(packet) + _KEPT_BYTES
-        if self._line_bytes + size > LINE_BYTES_MAX:
+        if self._queue_bytes + size > LINE_BYTES_MAX:
             self.resolver.dropped += 1
             return
-        if not self._line:
-            self.turns.queue(self._answer_line, of_many=True)
-        self._line.append((packet, reply))
-        self._line_bytes += size
+        if not self._queue:
+            self.turns.queue(self._answer_queue, of_many=True)
+        self._queue.append((packet, reply))
+        self._queue_bytes += size
 
-    def _answer_line(self) -> None:
-        line, room = self._line, self.turns.has_budget
+    def _answer_queue(self) -> None:
+        line, room = self._queue, self.turns.has_budget
         while line:
             packet, reply = line.popleft()
-            self._line_bytes -= len(packet) + _KEPT_BYTES
+            self._queue_bytes -= len(packet) + _KEPT_BYTES
             self.answer(packet, reply, tcp=False)
             if line and not room():
-                self.turns.queue(self._answer_line, of_many=True)
+                self.turns.queue(self._answer_queue, of_many=True)
                 return
 
     def _park(self, view: LiveRows, packet: bytes, reply: Reply, tcp: bool) -> None:
@@ -238,25 +238,25 @@ class DnsServer:
             else:
                 self._fail(packet, reply)
 
-    def _look(self, found: Look, packet: bytes, reply: Reply, tcp: bool) -> None:
+    def _look(self, found: AliasLookup, packet: bytes, reply: Reply, tcp: bool) -> None:
         if self._recursor is None or not self._recursor.has_room:
             self._reply_with({}, packet, reply, tcp)
             return
         self._tasks.start("look up", self._look_up(self._recursor, found, packet, reply, tcp))
 
-    async def _look_up(self, recursor: Recursor, found: Look, packet: bytes, reply: Reply, tcp: bool) -> None:
-        known: dict[Ask, list[Found]] = {}
+    async def _look_up(self, recursor: Recursor, found: AliasLookup, packet: bytes, reply: Reply, tcp: bool) -> None:
+        known: dict[Ask, list[ParsedRecord]] = {}
         try:
             async with asyncio.timeout(LOOK_TIMEOUT_S):
                 for _ in range(LOOKS_MAX):
-                    said = await asyncio.gather(*map(recursor.look_up, found.asks))
-                    known.update(zip(found.asks, said))
+                    records = await asyncio.gather(*map(recursor.look_up, found.asks))
+                    known.update(zip(found.asks, records))
                     await self.turns.wait_turn()
                     again = self.resolver.resolve(packet, tcp=tcp, known=known)
                     if isinstance(again, Wait):
                         await again.view.ready(READY_TIMEOUT_S)
                         again = self.resolver.resolve(packet, tcp=tcp, known=known)
-                    if not isinstance(again, Look):
+                    if not isinstance(again, AliasLookup):
                         break
                     found = again
         except TimeoutError:
@@ -266,7 +266,7 @@ class DnsServer:
         self._reply_with(known, packet, reply, tcp)
         await recursor.find_dead()
 
-    def _reply_with(self, known: dict[Ask, list[Found]], packet: bytes, reply: Reply, tcp: bool) -> None:
+    def _reply_with(self, known: dict[Ask, list[ParsedRecord]], packet: bytes, reply: Reply, tcp: bool) -> None:
         """The best answer that can be had now: at least the alias itself."""
         try:
             answer = self.resolver.resolve(packet, tcp=tcp, known=known, may_ask=False)
@@ -294,18 +294,18 @@ class DnsServer:
         await recursor.find_dead()
         await recursor.find_loops()
 
-    def _begin_to_tell(self, name: bytes, packet: bytes, reply: Reply, tcp: bool) -> None:
+    def _start_explanation(self, name: bytes, packet: bytes, reply: Reply, tcp: bool) -> None:
         if self._explain is None or self._explained >= EXPLAINED_MAX or self._explaining >= EXPLAINING_MAX:
             self._fail(packet, reply)
             return
         self._explained += 1
         self._explaining += 1
-        self._tasks.start("explain", self._tell(self._explain, name, packet, reply, tcp))
+        self._tasks.start("explain", self._send_explanation(self._explain, name, packet, reply, tcp))
 
-    async def _tell(self, explain: Explainer, name: bytes, packet: bytes, reply: Reply, tcp: bool) -> None:
+    async def _send_explanation(self, explain: Explainer, name: bytes, packet: bytes, reply: Reply, tcp: bool) -> None:
         try:
             await self.turns.wait_turn()
-            reply(self.resolver.tell(packet, await explain(name), tcp=tcp))
+            reply(self.resolver.explain_reply(packet, await explain(name), tcp=tcp))
         except Exception as e:
             if not isinstance(e, RostraError):
                 log.err("DNS query failed", query=packet[:300].hex(), exc_info=True)
@@ -319,9 +319,9 @@ class DnsServer:
             reply(answer)
 
     def _tick(self) -> None:
-        self.of_names.add_instants(self.resolver.hot_hits + self._untimed)
+        self.of_names.add_instants(self.resolver.fast_path_hits + self._untimed)
         self._timed = self._untimed = self._explained = 0
-        self.strangers.tick()
+        self.untrusted.tick()
         loop = asyncio.get_running_loop()
         self._ticker = loop.call_later(1.0, self._tick)
         try:
@@ -352,7 +352,7 @@ class _UdpProtocol(asyncio.DatagramProtocol):
         self._server = server
         self._backlog, self._until_look = Backlog(partial(_waiting_and_lost, udp), perf_counter), _LOOK_EVERY
         self._resolver = server.resolver
-        self._hot: dict[bytes, Draw] = server.resolver.hot
+        self._fast_path: dict[bytes, Draw] = server.resolver.fast_path
         self._blocked = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -366,9 +366,9 @@ class _UdpProtocol(asyncio.DatagramProtocol):
                 self._resolver.dropped += 1
                 return
             self._until_look = 0 if self._backlog.is_behind else _LOOK_EVERY
-        draw = self._hot.get(data[2:])
+        draw = self._fast_path.get(data[2:])
         if draw is not None and not self._blocked:
-            self._resolver.hot_hits += 1
+            self._resolver.fast_path_hits += 1
             try:
                 self._sendto(data[:2] + draw(), addr)
             except OSError:
@@ -398,12 +398,12 @@ class _OpenUdpProtocol(_UdpProtocol):
     """At an address that strangers can reach. Other sockets trust all who ask."""
 
     def datagram_received(self, data: bytes, addr: Any) -> None:
-        strangers = self._server.strangers
-        if strangers.is_trusted(addr[0]):
+        untrusted = self._server.untrusted
+        if untrusted.is_trusted(addr[0]):
             _UdpProtocol.datagram_received(self, data, addr)
         elif not self._backlog.admits(addr):
             self._resolver.dropped += 1
-        elif strangers.admits(addr[0]):
+        elif untrusted.admits(addr[0]):
             self._server.receive(data, partial(self._reply_if_small, data, addr))
         else:
             self._send_to_tcp(data, addr)
@@ -457,11 +457,11 @@ class _TcpConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._buffer += data
-        self._go_on()
+        self._resume()
 
     def eof_received(self) -> bool:
         self._ended = True
-        self._go_on()
+        self._resume()
         return True  # stay until what was asked is answered
 
     def pause_writing(self) -> None:
@@ -469,7 +469,7 @@ class _TcpConnection(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._paused = False
-        self._go_on()
+        self._resume()
 
     def close_if_idle(self, now: float, idle_s: float) -> None:
         """Counted from the last whole query, so that a client cannot stay by sending a byte now and then."""
@@ -479,7 +479,7 @@ class _TcpConnection(asyncio.Protocol):
             else:
                 self._transport.close()
 
-    def _go_on(self) -> None:
+    def _resume(self) -> None:
         """Something changed: handle what came, now or in this connection's turn."""
         if self._is_in_line:
             return
@@ -534,7 +534,7 @@ class _TcpConnection(asyncio.Protocol):
                 self._transport.write(len(answer).to_bytes(2, "big") + answer)
             if not is_now:
                 self._waiting -= 1
-                self._go_on()
+                self._resume()
 
         self._server.answer(packet, reply, tcp=True)
         is_now = False
@@ -590,11 +590,13 @@ def _bind_pair(host: str, port: int) -> tuple[socket.socket, socket.socket]:
         udp.close()
         tcp.close()
         where = f"{host_port(host, bound)}/{transport}"
-        raise Conflict(f"DNS cannot listen on {where}: {e.strerror}; {way_out(e.errno, port, _udp_sockets())}") from e
+        raise Conflict(
+            f"DNS cannot listen on {where}: {e.strerror}; {bind_error_hint(e.errno, port, _udp_sockets())}"
+        ) from e
     return udp, tcp
 
 
-def way_out(error: int | None, port: int, udp_sockets: str) -> str:
+def bind_error_hint(error: int | None, port: int, udp_sockets: str) -> str:
     """What an operator does about a port that cannot be had. `udp_sockets`: the kernel's table of them."""
     if error == errno.EACCES:
         return "a port below 1024 needs CAP_NET_BIND_SERVICE: give it by AmbientCapabilities= in the agent's unit"

@@ -12,7 +12,7 @@ from typing import Any
 from rostra import __version__
 from rostra.agent.config import Config, ConfigErrors, load
 from rostra.agent.doctor import host, servers
-from rostra.agent.doctor.facts import Api, Facts
+from rostra.agent.doctor.facts import AgentStatus, Facts
 from rostra.runtime.data_directory import FORMAT
 from rostra.wire.errors import RostraError
 
@@ -37,7 +37,7 @@ def gather(
     config_paths: Iterable[str],
     problems: tuple[str, ...],
     https_problem: str,
-    ask_agent: Callable[[], tuple[Api | None, tuple[str, ...]] | Exception],
+    ask_agent: Callable[[], tuple[AgentStatus | None, tuple[str, ...]] | Exception],
 ) -> Facts:
     """Run all probes.
 
@@ -77,7 +77,7 @@ def gather(
             "sync_s": lambda: host.sync_s(data_dir),
             "data_format": lambda: _format(Path(data_dir)),
             "agent": lambda: host.holder(Path(data_dir) / "agent.lock"),
-            "core": lambda: host.holder(Path(data_dir) / "server" / "lock"),
+            "server_process": lambda: host.holder(Path(data_dir) / "server" / "lock"),
             "node": lambda: host.certificate(str(Path(data_dir) / "tls" / "issued.pem")),
             "servers": lambda: servers.ask(config, peers, config_paths),
         }

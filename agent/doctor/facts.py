@@ -73,7 +73,7 @@ class Certificate(NamedTuple):
     end: float
 
 
-class Answer(NamedTuple):
+class ServerStatus(NamedTuple):
     """What a server says to this node. `unreachable`, `distrust`, `refusal`: why it says nothing more, or ""."""
 
     address: str
@@ -87,7 +87,7 @@ class Answer(NamedTuple):
     near: tuple[tuple[str, str], ...] | None = None  # the bounds that it is near: what it has found, and what helps
 
 
-class Api(NamedTuple):
+class AgentStatus(NamedTuple):
     """What this host's agent answers over HTTP. `error`: why it does not, or ""."""
 
     address: str
@@ -135,14 +135,14 @@ class Facts:
     listeners: tuple[Listener, ...] | None = None
     #: The agent, and the server's core where there is one; None while it does not run.
     agent: Process | None = None
-    core: Process | None = None
-    api: Api | None = None
+    server_process: Process | None = None
+    api: AgentStatus | None = None
     certificates: tuple[Certificate, ...] = ()
     #: Why this node can show the servers nothing, or "".
     no_identity: str = ""
     join_token_problem: str = ""
     uses_join_token: bool = False
-    servers: tuple[Answer, ...] | None = None
+    servers: tuple[ServerStatus, ...] | None = None
     #: Join addresses where nobody answers, and why.
     joins: Mapping[str, str] | None = None
     #: What went wrong with a question to the agent's DNS, by address; "" where it answered.

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from rostra.agent.definitions.values import ANY_ADDRESS
-from rostra.agent.doctor.facts import Answer, Api, Certificate, Facts, File, Listener, Port, User
+from rostra.agent.doctor.facts import AgentStatus, Certificate, Facts, File, Listener, Port, ServerStatus, User
 from rostra.agent.run import FDS_NEEDED
 from rostra.runtime.consul_version import CURRENT, LEGACY
 from rostra.wire.address import host_port
@@ -36,11 +36,11 @@ CLIENTS_SHOWN_MAX = 10
 FAULT, HEALTHY, UNKNOWN = "fault", "healthy", "unknown"
 
 
-class Fault(NamedTuple):
-    """`mend` "" is what the test says."""
+class Problem(NamedTuple):
+    """`fix` "" is what the test says."""
 
     found: str
-    mend: str = ""
+    fix: str = ""
 
 
 @dataclass(frozen=True)
@@ -55,7 +55,7 @@ def _not_applicable(reason: str) -> NotRun:
     return NotRun(reason, is_skipped=False)
 
 
-Verdict = Iterable[Fault] | NotRun
+Verdict = Iterable[Problem] | NotRun
 
 _NO_CONFIG = NotRun("the configuration cannot be read")
 _NO_AGENT = NotRun("the agent is not running")
@@ -67,7 +67,7 @@ _NO_DATA = _not_applicable("there is no data directory")
 class Test(NamedTuple):
     name: str
     holds: str
-    mend: str
+    fix: str
     judge: Callable[[Facts], Verdict]
     because: tuple[str, ...] = ()  # a fault of these explains one of this
     notes: Callable[[Facts], Sequence[str]] | None = None  # what is worth knowing although it is no fault
@@ -75,7 +75,7 @@ class Test(NamedTuple):
 
 
 class Finding(NamedTuple):
-    """One line of the report. `status`: FAULT, HEALTHY or UNKNOWN; only a fault has `mend`.
+    """One line of the report. `status`: FAULT, HEALTHY or UNKNOWN; only a fault has `fix`.
 
     `found` describes the fault, or is a note, which has the status HEALTHY. UNKNOWN comes with `not_run`.
     """
@@ -84,7 +84,7 @@ class Finding(NamedTuple):
     status: str
     holds: str
     found: str = ""
-    mend: str = ""
+    fix: str = ""
     not_run: NotRun | None = None
 
 
@@ -100,13 +100,13 @@ def examine(facts: Facts) -> list[Finding]:
         if isinstance(faults, NotRun):
             findings.append(Finding(test.name, UNKNOWN, test.holds, not_run=faults))
             continue
-        lines = [Finding(test.name, FAULT, test.holds, f.found, f.mend or test.mend) for f in faults]
+        lines = [Finding(test.name, FAULT, test.holds, f.found, f.fix or test.fix) for f in faults]
         lines += [Finding(test.name, HEALTHY, test.holds, note) for note in (test.notes(facts) if test.notes else ())]
         findings += lines or [Finding(test.name, HEALTHY, test.holds)]
     return findings
 
 
-def _verdict(test: Test, facts: Facts) -> list[Fault] | NotRun:
+def _verdict(test: Test, facts: Facts) -> list[Problem] | NotRun:
     if facts.config is None and test.name != "configuration":
         return _NO_CONFIG
     verdict = test.judge(facts)
@@ -135,11 +135,11 @@ def _no_servers(facts: Facts) -> NotRun:
 def _configuration(facts: Facts) -> Verdict:
     if facts.config is not None and not facts.config_files and facts.config.dev:
         return _not_applicable("no configuration file was found or given, so the defaults of -dev are assumed")
-    return [Fault(problem) for problem in facts.config_problems]
+    return [Problem(problem) for problem in facts.config_problems]
 
 
 def _settings(facts: Facts) -> Verdict:
-    return _NO_CONFIG if facts.config is None else [Fault(exposure) for exposure in facts.config.exposures]
+    return _NO_CONFIG if facts.config is None else [Problem(exposure) for exposure in facts.config.exposures]
 
 
 _TOKEN_SECRETS = {
@@ -170,7 +170,7 @@ def _config_access(facts: Facts) -> Verdict:
     if user is None:
         return _NO_DATA
     hidden = [file.path for file in facts.config_files if not _may_read(user, file)]
-    return [Fault(f"the agent's user {user.name} cannot read {_some(hidden)}")] if hidden else []
+    return [Problem(f"the agent's user {user.name} cannot read {_some(hidden)}")] if hidden else []
 
 
 def _may_read(user: User, file: File) -> bool:
@@ -185,8 +185,8 @@ def _secrets(facts: Facts) -> Verdict:
         others = 0o077 if file.is_key else 0o004 if file.is_secret else 0
         if file.mode & others:
             closed = "0600" if file.is_key else "o-rwx"
-            told = f"{file.path} contains a secret and is readable by other users"
-            faults.append(Fault(told, f"chmod {closed} {file.path}"))
+            message = f"{file.path} contains a secret and is readable by other users"
+            faults.append(Problem(message, f"chmod {closed} {file.path}"))
     return faults
 
 
@@ -195,8 +195,8 @@ def _data_owner(facts: Facts) -> Verdict:
     if user is None or facts.config is None:
         return _NO_DATA
     foreign = [file.path for file in facts.data_files if file.uid != user.uid and "/lost+found" not in file.path]
-    mend = f"chown -R {user.name} {facts.config.data_dir}, and start the agent only as {user.name}"
-    return [Fault(f"{_some(foreign)}: not owned by the agent's user {user.name}", mend)] if foreign else []
+    fix = f"chown -R {user.name} {facts.config.data_dir}, and start the agent only as {user.name}"
+    return [Problem(f"{_some(foreign)}: not owned by the agent's user {user.name}", fix)] if foreign else []
 
 
 def _data_format(facts: Facts) -> Verdict:
@@ -204,21 +204,21 @@ def _data_format(facts: Facts) -> Verdict:
         return _not_applicable("the data directory has no format file yet")
     found, known = facts.data_format
     problem = f"the data directory has format {found}, but Rostra {facts.version} reads only up to {known}"
-    return [Fault(problem)] if found > known else []
+    return [Problem(problem)] if found > known else []
 
 
 def _is_writable(facts: Facts) -> Verdict:
     if facts.disk is None or facts.config is None:
         return _NO_DATA
-    return [Fault(f"{facts.config.data_dir} is on a read-only file system")] if facts.disk.is_read_only else []
+    return [Problem(f"{facts.config.data_dir} is on a read-only file system")] if facts.disk.is_read_only else []
 
 
 def _disk_space(facts: Facts) -> Verdict:
     if facts.disk is None or facts.config is None:
         return _NO_DATA
     free = facts.disk.free_bytes
-    told = f"{facts.config.data_dir} has {free >> 20} MB free (minimum {SPACE_MIN_BYTES >> 20} MB)"
-    return [Fault(told)] if free < SPACE_MIN_BYTES else []
+    message = f"{facts.config.data_dir} has {free >> 20} MB free (minimum {SPACE_MIN_BYTES >> 20} MB)"
+    return [Problem(message)] if free < SPACE_MIN_BYTES else []
 
 
 def _disk_files(facts: Facts) -> Verdict:
@@ -227,8 +227,8 @@ def _disk_files(facts: Facts) -> Verdict:
     if facts.disk.free_files is None:
         return _not_applicable("this file system has no inode limit")
     free = facts.disk.free_files
-    told = f"{facts.config.data_dir} has {free} free inodes (minimum {FILES_MIN})"
-    return [Fault(told)] if free < FILES_MIN else []
+    message = f"{facts.config.data_dir} has {free} free inodes (minimum {FILES_MIN})"
+    return [Problem(message)] if free < FILES_MIN else []
 
 
 def _disk_sync(facts: Facts) -> Verdict:
@@ -237,30 +237,30 @@ def _disk_sync(facts: Facts) -> Verdict:
     if facts.disk.sync_s is None:
         return NotRun("a test file could not be written to the data directory")
     if facts.disk.sync_s == math.inf:
-        return [Fault("a sync failed or did not finish", "look for disk errors in `dmesg`, and replace the disk")]
+        return [Problem("a sync failed or did not finish", "look for disk errors in `dmesg`, and replace the disk")]
     took, most = facts.disk.sync_s * 1000, SYNC_MAX_S * 1000
-    return [Fault(f"the fastest sync took {took:.0f} ms (limit {most:.0f} ms)")] if took > most else []
+    return [Problem(f"the fastest sync took {took:.0f} ms (limit {most:.0f} ms)")] if took > most else []
 
 
 # -- addresses, ports and processes ------------------------------------------------------------------------------------
 
 
 def _address(facts: Facts) -> Verdict:
-    return [Fault(f"{address} is not an address of this host") for address in facts.foreign_addresses]
+    return [Problem(f"{address} is not an address of this host") for address in facts.foreign_addresses]
 
 
 def _port_taken(facts: Facts) -> Verdict:
     if facts.listeners is None:
         return _NO_LISTENERS
-    own = {process.pid for process in (facts.agent, facts.core) if process is not None}
+    own = {process.pid for process in (facts.agent, facts.server_process) if process is not None}
     faults = {}
     for port in facts.ports:
         for listener in _at(port, facts.listeners):
             # Whose it is may be hidden: then it is the agent's where one runs.
             if listener.pid not in own if listener.pid else not own:
                 who = f"{listener.program} (process {listener.pid})" if listener.pid else "another program"
-                told = f"{_shown(port)} is in use by {who}"
-                faults[told] = Fault(told, f"stop that program, or set {port.setting} to another port")
+                message = f"{_shown(port)} is in use by {who}"
+                faults[message] = Problem(message, f"stop that program, or set {port.setting} to another port")
     return list(faults.values())
 
 
@@ -270,9 +270,9 @@ def _port_closed(facts: Facts) -> Verdict:
     closed = [
         port
         for port in facts.ports
-        if not _at(port, facts.listeners) and (port.setting != "ports.server" or facts.core is not None)
+        if not _at(port, facts.listeners) and (port.setting != "ports.server" or facts.server_process is not None)
     ]
-    return [Fault(f"nothing listens on {told}") for told in dict.fromkeys(map(_shown, closed))]
+    return [Problem(f"nothing listens on {message}") for message in dict.fromkeys(map(_shown, closed))]
 
 
 def _at(port: Port, listeners: Iterable[Listener]) -> list[Listener]:
@@ -290,7 +290,7 @@ def _shown(port: Port) -> str:
 
 
 def _agent(facts: Facts) -> Verdict:
-    return [] if facts.agent is not None else [Fault("no agent is running on this host")]
+    return [] if facts.agent is not None else [Problem("no agent is running on this host")]
 
 
 def _server(facts: Facts) -> Verdict:
@@ -298,22 +298,26 @@ def _server(facts: Facts) -> Verdict:
         return _not_applicable("this node is a client or a development agent")
     if facts.agent is None:
         return _NO_AGENT
-    return [] if facts.core is not None else [Fault("this node is a server, but its server process is not running")]
+    return (
+        []
+        if facts.server_process is not None
+        else [Problem("this node is a server, but its server process is not running")]
+    )
 
 
 def _open_files(facts: Facts) -> Verdict:
-    running = [process for process in (facts.agent, facts.core) if process is not None]
+    running = [process for process in (facts.agent, facts.server_process) if process is not None]
     if not running:
         return _NO_AGENT
     few = [process for process in running if process.open_files < FDS_NEEDED]
-    return [Fault(f"process {p.pid} may open {p.open_files} files (minimum {FDS_NEEDED})") for p in few]
+    return [Problem(f"process {p.pid} may open {p.open_files} files (minimum {FDS_NEEDED})") for p in few]
 
 
 def _agent_answers(facts: Facts) -> Verdict:
     api = facts.api
     if api is None or facts.agent is None:
         return _no_api(facts)
-    return [Fault(f"process {facts.agent.pid} is running but does not respond: {api.error}")] if api.error else []
+    return [Problem(f"process {facts.agent.pid} is running but does not respond: {api.error}")] if api.error else []
 
 
 def _agent_version(facts: Facts) -> Verdict:
@@ -322,7 +326,7 @@ def _agent_version(facts: Facts) -> Verdict:
     if not facts.api.version:
         return NotRun("the agent does not report a version of Rostra")
     runs = facts.api.version
-    return [Fault(f"the agent runs {runs}, but {facts.version} is installed")] if runs != facts.version else []
+    return [Problem(f"the agent runs {runs}, but {facts.version} is installed")] if runs != facts.version else []
 
 
 def _fast_path(facts: Facts) -> Verdict:
@@ -330,7 +334,7 @@ def _fast_path(facts: Facts) -> Verdict:
         return _no_api(facts)
     if (problem := facts.api.fast_path_problem) is None:
         return NotRun("the agent reports this only on its socket or a loopback address, and only since version 0.2")
-    return [Fault(f"the HTTP fast path is off, so requests are slower: {problem}")] if problem else []
+    return [Problem(f"the HTTP fast path is off, so requests are slower: {problem}")] if problem else []
 
 
 def _fast_path_settings(facts: Facts) -> Sequence[str]:
@@ -362,14 +366,14 @@ def _proxies(facts: Facts) -> Verdict:
     if facts.listeners is None:
         return _NO_LISTENERS
     faults = [
-        Fault(f"{proxy}: nothing listens on port {number}")
+        Problem(f"{proxy}: nothing listens on port {number}")
         for proxy, number in facts.api.proxies
         if not _at(Port("", "", "tcp", "0.0.0.0", number), facts.listeners)
     ]
     return _of_proxies(facts.api, faults)
 
 
-def _of_proxies(api: Api, faults: list[Fault]) -> Verdict:
+def _of_proxies(api: AgentStatus, faults: list[Problem]) -> Verdict:
     """Faults of the proxies that could be read are real. Their absence proves nothing about the other proxies."""
     return NotRun(api.proxies_skipped) if api.proxies_skipped and not faults else faults
 
@@ -377,13 +381,13 @@ def _of_proxies(api: Api, faults: list[Fault]) -> Verdict:
 def _proxy_tokens(facts: Facts) -> Verdict:
     if facts.api is None or facts.api.error:
         return _no_api(facts)
-    return _of_proxies(facts.api, [Fault(*one) for one in facts.api.proxy_token_problems])
+    return _of_proxies(facts.api, [Problem(*one) for one in facts.api.proxy_token_problems])
 
 
 def _envoy(facts: Facts) -> Verdict:
     if facts.api is None or facts.api.error:
         return _no_api(facts)
-    return _of_proxies(facts.api, [*map(Fault, facts.api.envoy_problems)])
+    return _of_proxies(facts.api, [*map(Problem, facts.api.envoy_problems)])
 
 
 # -- certificates and tokens -------------------------------------------------------------------------------------------
@@ -398,21 +402,21 @@ def _https_certificate(facts: Facts) -> Verdict:
     if facts.config is None or (facts.config.https_port < 0 and not facts.https_problem):
         return _not_applicable("HTTPS is disabled")
     if facts.https_problem:
-        return [Fault(facts.https_problem)]
+        return [Problem(facts.https_problem)]
     own = [one for one in facts.certificates if one.path == facts.config.https_cert_file]
     expired = [one for one in own if one.end < facts.now]
-    faults = [Fault(f"{one.path}: the certificate expired {_span(facts.now - one.end)} ago") for one in expired]
+    faults = [Problem(f"{one.path}: the certificate expired {_span(facts.now - one.end)} ago") for one in expired]
     return faults or _ages(own, facts.now)
 
 
-def _ages(certificates: Sequence[Certificate], now: float) -> list[Fault]:
+def _ages(certificates: Sequence[Certificate], now: float) -> list[Problem]:
     faults = []
     for one in certificates:
         left_s = one.end - now
         if left_s < 0:
-            faults.append(Fault(f"{one.path} expired {_span(-left_s)} ago"))
+            faults.append(Problem(f"{one.path} expired {_span(-left_s)} ago"))
         elif left_s < (1 - RENEWED_BY) * (one.end - one.begin):
-            faults.append(Fault(f"{one.path} expires in {_span(left_s)}, and should have been renewed by now"))
+            faults.append(Problem(f"{one.path} expires in {_span(left_s)}, and should have been renewed by now"))
     return faults
 
 
@@ -425,12 +429,12 @@ def _join_token(facts: Facts) -> Verdict:
     if not facts.uses_join_token:
         return _not_applicable("this node is not joining with a join token")
     if facts.join_token_problem:
-        return [Fault(facts.join_token_problem)]
+        return [Problem(facts.join_token_problem)]
     asked = [answer for answer in facts.servers or () if not answer.unreachable]
     if not asked:
         return _NO_SERVER
     refused = dict.fromkeys(answer.refusal or answer.distrust for answer in asked)
-    return [] if "" in refused else [Fault(why) for why in refused]
+    return [] if "" in refused else [Problem(why) for why in refused]
 
 
 def _tokens_untested(facts: Facts) -> NotRun:
@@ -442,10 +446,10 @@ def _tokens_untested(facts: Facts) -> NotRun:
 def _agent_token(facts: Facts) -> Verdict:
     if facts.api is None or facts.api.token_is_known is None:
         return _tokens_untested(facts)
-    return [] if facts.api.token_is_known else [Fault("the servers do not know the agent's token")]
+    return [] if facts.api.token_is_known else [Problem("the servers do not know the agent's token")]
 
 
-def _agent_rights(facts: Facts) -> Verdict:
+def _agent_permissions(facts: Facts) -> Verdict:
     if facts.api is None or facts.api.token_is_known is None:
         return _tokens_untested(facts)
     if not facts.api.token_is_known:
@@ -453,16 +457,16 @@ def _agent_rights(facts: Facts) -> Verdict:
     return [_lacking(permission) for permission in facts.api.lacks]
 
 
-def _lacking(permission: str) -> Fault:
+def _lacking(permission: str) -> Problem:
     resource, _, name = permission.partition(":write on ")
     if resource == "node":
         create = f"rostra acl token create -node-identity {name}:DATACENTER"
-        return Fault(
+        return Problem(
             f"the agent's token lacks {permission}", f"`{create}`, then `rostra acl set-agent-token agent TOKEN`"
         )
     create = f"rostra acl token create -service-identity {name}"
     fix = f"`{create}`, set it as `token` in the service definition, then `rostra reload`"
-    return Fault(f"the token that registers {name} is invalid or lacks {permission}", fix)
+    return Problem(f"the token that registers {name} is invalid or lacks {permission}", fix)
 
 
 # -- the servers -------------------------------------------------------------------------------------------------------
@@ -478,9 +482,9 @@ def _server_ports(facts: Facts) -> Verdict:
         return _no_servers(facts)
     fix = _ALL_SERVERS_DOWN if all(one.unreachable for one in facts.servers) else ""
     return [
-        Fault(f"{_called(one)} is unreachable from this host: {one.unreachable}", fix)
+        Problem(f"{_called(one)} is unreachable from this host: {one.unreachable}", fix)
         for one in facts.servers
-        if one.unreachable and not (one.is_here and facts.core is None)
+        if one.unreachable and not (one.is_here and facts.server_process is None)
     ]
 
 
@@ -492,8 +496,8 @@ def _joins(facts: Facts) -> Verdict:
         if facts.no_identity:
             return NotRun("it depends on trust, which failed")
         return _not_applicable("this node does not join through `retry_join`")
-    told = {one.address.rpartition(":")[0] for one in facts.servers or () if one.unreachable or one.distrust}
-    faults = [Fault(f"{where}: {why}") for where, why in facts.joins.items() if not _is_of(where, told)]
+    message = {one.address.rpartition(":")[0] for one in facts.servers or () if one.unreachable or one.distrust}
+    faults = [Problem(f"{where}: {why}") for where, why in facts.joins.items() if not _is_of(where, message)]
     if facts.joins and not faults:  # another test reports these hosts
         cause = "server-ports" if any(one.unreachable for one in facts.servers or ()) else "trust"
         return NotRun(f"it depends on {cause}, which failed")
@@ -506,13 +510,15 @@ def _is_of(address: str, hosts: set[str]) -> bool:
 
 def _trust(facts: Facts) -> Verdict:
     if facts.no_identity:
-        return [Fault(facts.no_identity)]
+        return [Problem(facts.no_identity)]
     if facts.uses_join_token:
         return _not_applicable("the test join-token covers a node that is still joining")
     if not facts.servers or all(one.unreachable for one in facts.servers):
         return _no_servers(facts)
     reasons = dict.fromkeys(one.distrust for one in facts.servers if one.distrust)
-    return [Fault(f"{_some([one.address for one in facts.servers if one.distrust == why])}: {why}") for why in reasons]
+    return [
+        Problem(f"{_some([one.address for one in facts.servers if one.distrust == why])}: {why}") for why in reasons
+    ]
 
 
 def _admission(facts: Facts) -> Verdict:
@@ -520,13 +526,13 @@ def _admission(facts: Facts) -> Verdict:
         return _not_applicable("the test join-token covers a node that is still joining")
     if not facts.servers or all(one.unreachable or one.distrust for one in facts.servers):
         return _no_servers(facts)
-    return [Fault(why) for why in dict.fromkeys(one.refusal for one in facts.servers) if why]
+    return [Problem(why) for why in dict.fromkeys(one.refusal for one in facts.servers) if why]
 
 
 def _leader(facts: Facts) -> Verdict:
     if facts.api is None or facts.api.leader is None:
         return _no_api(facts)
-    return [] if facts.api.leader else [Fault("the agent knows no leader, so all writes fail")]
+    return [] if facts.api.leader else [Problem("the agent knows no leader, so all writes fail")]
 
 
 def _clock(facts: Facts) -> Verdict:
@@ -538,8 +544,10 @@ def _clock(facts: Facts) -> Verdict:
         return []
     behind = ", ".join(f"{_span(abs(by))} {'behind' if by > 0 else 'ahead of'} {name}" for name, by in off.items())
     if len(off) * 2 > len(timed):
-        return [Fault(f"this host's clock is {behind}")]
-    return [Fault(f"this host's clock is {behind}, and agrees with the other servers", "set the clock of that server")]
+        return [Problem(f"this host's clock is {behind}")]
+    return [
+        Problem(f"this host's clock is {behind}, and agrees with the other servers", "set the clock of that server")
+    ]
 
 
 def _server_versions(facts: Facts) -> Verdict:
@@ -548,21 +556,21 @@ def _server_versions(facts: Facts) -> Verdict:
         return _no_servers(facts)
     newest = max((facts.version, *(one.version for one in known)), key=_release)
     old = [one for one in known if _release(one.version) < _release(newest)]
-    return [Fault(f"{_called(one)} runs {one.version}, but {newest} is also in use") for one in old]
+    return [Problem(f"{_called(one)} runs {one.version}, but {newest} is also in use") for one in old]
 
 
 def _capacity(facts: Facts) -> Verdict:
     known = [one for one in facts.servers or () if one.near is not None]
     if not known:
         return _no_servers(facts)
-    return [Fault(f"{_called(one)}: {found}", mend) for one in known for found, mend in one.near or ()]
+    return [Problem(f"{_called(one)}: {found}", fix) for one in known for found, fix in one.near or ()]
 
 
 def _release(version: str) -> tuple[int, ...]:
     return tuple(map(int, re.findall(r"\d+", version)[:3]))
 
 
-def _called(server: Answer) -> str:
+def _called(server: ServerStatus) -> str:
     return f"server {server.name} ({server.address})" if server.name else f"server {server.address}"
 
 
@@ -574,19 +582,19 @@ def _dns(facts: Facts) -> Verdict:
         return _not_applicable("DNS is disabled")
     if facts.agent is None:
         return _NO_AGENT
-    return [Fault(f"{where}: {why}") for where, why in facts.dns.items() if why]
+    return [Problem(f"{where}: {why}") for where, why in facts.dns.items() if why]
 
 
 def _resolver(facts: Facts) -> Verdict:
     if facts.resolver is None:
         return _not_applicable("this host's resolver is not set up to forward to the agent")
-    return [Fault(facts.resolver)] if facts.resolver else []
+    return [Problem(facts.resolver)] if facts.resolver else []
 
 
 def _recursors(facts: Facts) -> Verdict:
     if not facts.recursors:
         return _not_applicable("no recursors are configured")
-    return [Fault(f"{where}: {why}") for where, why in facts.recursors.items() if why]
+    return [Problem(f"{where}: {why}") for where, why in facts.recursors.items() if why]
 
 
 def _some(paths: Sequence[str]) -> str:
@@ -847,7 +855,7 @@ TESTS = (
         "agent-rights",
         "the tokens may register this node and its services",
         "give the agent a token with the node's identity, and each service a token with its service identity",
-        _agent_rights,
+        _agent_permissions,
     ),
     Test(
         "dns",

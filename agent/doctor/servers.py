@@ -22,7 +22,7 @@ from rostra.agent.cluster.join import discover, parse_address
 from rostra.agent.cluster.known_servers import FILE_NAME, joined_servers
 from rostra.agent.cluster.node_settings import secrets
 from rostra.agent.config import Config
-from rostra.agent.doctor.facts import Answer
+from rostra.agent.doctor.facts import ServerStatus
 from rostra.agent.doctor.host import config_files, owner, read_small
 from rostra.runtime.tls.contexts import explain, peer_node
 from rostra.runtime.tls.identity import NodeIdentity, has_certificate, is_of_newer_ca
@@ -42,7 +42,7 @@ _OLDER = "unknown protocol"
 class Found(NamedTuple):
     """`problem`: why this node can show the servers nothing; `token_problem`: what is wrong with the join token."""
 
-    servers: tuple[Answer, ...] = ()
+    servers: tuple[ServerStatus, ...] = ()
     joins: dict[str, str] | None = None
     problem: str = ""
     token_problem: str = ""
@@ -151,7 +151,7 @@ async def _ask_all(
     about = {"datacenter": config.datacenter, "version": __version__, "serf_port": config.join_port}
     if config.advertise_addr:
         about["address"] = config.advertise_addr
-    answers = await asyncio.gather(*(_knock(one, identity, about) for one in places[:SERVERS_MAX]))
+    answers = await asyncio.gather(*(_check_admission(one, identity, about) for one in places[:SERVERS_MAX]))
     here = host_port(config.advertise_addr, config.server_port) if config.server else ""
     told = tuple(
         answer._replace(is_here=answer.address == here)
@@ -161,20 +161,20 @@ async def _ask_all(
     return Found(tuple(sorted(told, key=lambda one: (one.name, one.address))), joins, uses_join_token=token is not None)
 
 
-async def _knock(address: str, identity: NodeIdentity, about: dict[str, Any]) -> Answer:
+async def _check_admission(address: str, identity: NodeIdentity, about: dict[str, Any]) -> ServerStatus:
     try:
         answer = await _greet(address, identity, "knock", about)
     except RostraError as e:
         if not e.message.startswith(_OLDER):
-            return Answer(address, refusal=e.message)
+            return ServerStatus(address, refusal=e.message)
         try:  # of a greeting between servers such a one takes no notice, either
             answer = await _greet(address, identity, "bootstrap", about)
         except RostraError as e:
-            return Answer(address, refusal=e.message)
+            return ServerStatus(address, refusal=e.message)
     return answer
 
 
-async def _greet(address: str, identity: NodeIdentity, protocol: str, about: dict[str, Any]) -> Answer:
+async def _greet(address: str, identity: NodeIdentity, protocol: str, about: dict[str, Any]) -> ServerStatus:
     """Raises RostraError where the server says no."""
     host, _, port = address.rpartition(":")
     connection, is_tls = FrameConnection(), False
@@ -189,15 +189,15 @@ async def _greet(address: str, identity: NodeIdentity, protocol: str, about: dic
             answered = time.time()
     except (ssl.SSLError, ConnectionError, TimeoutError, OSError, ValueError) as e:
         if is_tls or isinstance(e, ssl.SSLError | ValueError):
-            return Answer(address, distrust=explain(e))
-        return Answer(address, unreachable=explain(e))
+            return ServerStatus(address, distrust=explain(e))
+        return ServerStatus(address, unreachable=explain(e))
     finally:
         connection.close()
     off_s = None
     if isinstance(at_ms := said.get("at_ms"), int):
         ahead_s, error_s = at_ms / 1000 - (asked + answered) / 2, (answered - asked) / 2
         off_s = max(0.0, abs(ahead_s) - error_s) * (1 if ahead_s > 0 else -1)
-    return Answer(
+    return ServerStatus(
         address,
         name=str(said.get("name") or shown[1])[:64],
         refusal=str(said.get("refusal", ""))[:1000],
@@ -210,6 +210,6 @@ async def _greet(address: str, identity: NodeIdentity, protocol: str, about: dic
 def _near(told: Any) -> tuple[tuple[str, str], ...] | None:
     """None where an older server says nothing of it."""
     try:
-        return tuple((str(found)[:300], str(mend)[:300]) for found, mend, *_ in told[:16])
+        return tuple((str(found)[:300], str(fix)[:300]) for found, fix, *_ in told[:16])
     except (TypeError, ValueError, KeyError):
         return None

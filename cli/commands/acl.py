@@ -25,7 +25,7 @@ _IDS = {"policy": "ID", "role": "ID", "token": "AccessorID"}
 
 
 def _show(call: Call, kind: str, found: Json) -> None:
-    if call.said_as_json(found):
+    if call.print_if_json(found):
         return
     if kind == "token":
         rows = [
@@ -90,7 +90,7 @@ def _show_links(found: Json) -> None:
 def _list(call: Call, kind: str) -> None:
     with failing(f"Failed to retrieve the {kind} list"):
         found = call.client.get(path("acl", {"policy": "policies"}.get(kind, f"{kind}s")))
-    if call.said_as_json(found):
+    if call.print_if_json(found):
         return
     for one in found:
         _show(call, kind, one)
@@ -220,7 +220,7 @@ def _node_identity(text: str) -> Json:
 
 
 #: The lists that give a token or role its permissions, and the name of each in the -merge-… flags.
-_RIGHTS = {
+_PERMISSION_LISTS = {
     "Policies": "policies",
     "Roles": "roles",
     "ServiceIdentities": "service-identities",
@@ -231,7 +231,7 @@ _RIGHTS = {
 
 def _create(call: Call, kind: str) -> None:
     given = _given(call, kind)
-    if kind == "token" and not any(given.get(name) for name in _RIGHTS):
+    if kind == "token" and not any(given.get(name) for name in _PERMISSION_LISTS):
         raise Failed(
             "Cannot create a token without specifying -policy-name, -policy-id, -role-name, -role-id,"
             " -service-identity, -node-identity, or -templated-policy at least once"
@@ -244,7 +244,7 @@ def _update(call: Call, kind: str) -> None:
     given, appended = _given(call, kind), _links(call, "append-") if kind != "policy" else {}
     for name in appended:
         if name in given:
-            what = _RIGHTS[name].replace("-", " ")
+            what = _PERMISSION_LISTS[name].replace("-", " ")
             raise UsageError(f"cannot combine a flag that sets the {what} with its -append-… variant: use only one")
     merged = _merged_lists(call, kind) | set(appended)
     if call["no-merge"] and merged:
@@ -263,15 +263,15 @@ def _merged_lists(call: Call, kind: str) -> set[str]:
     """Return the lists that flags add to instead of replacing. As in Consul, only a role merges by default."""
     if kind == "role" and not call["no-merge"]:
         replaces = call["replace-templated-policy"] or call["replace-templated-policy-file"]
-        return set(_RIGHTS) - ({"TemplatedPolicies"} if replaces else set())
-    return {name for name, flag in _RIGHTS.items() if call.flags.get(f"merge-{flag}")}
+        return set(_PERMISSION_LISTS) - ({"TemplatedPolicies"} if replaces else set())
+    return {name for name, flag in _PERMISSION_LISTS.items() if call.flags.get(f"merge-{flag}")}
 
 
 def _cleared_fields(call: Call, kind: str) -> tuple[str, ...]:
     """Return the fields that do not keep their stored value when no flag sets them."""
     has_description = "description" in call.given  # even an empty one
     if call["no-merge"]:
-        cleared = (*_RIGHTS, "Datacenters", "Rules")
+        cleared = (*_PERMISSION_LISTS, "Datacenters", "Rules")
         return (*cleared, "Description") if kind != "token" or has_description else cleared
     return ("Description",) if kind == "policy" and has_description else ()
 
@@ -334,7 +334,7 @@ def _explain(call: Call, kind: str) -> int:
     asked = {"resource": resource, "verb": verb, "name": name, "accessor": call["id"]}
     with failing("Error explaining the permission"):
         found = call.client.get(path("acl", "explain"), asked)
-    if call.said_as_json(found):
+    if call.print_if_json(found):
         return 0 if found["allowed"] else 1
     say(f"{found['accessor']} {'may' if found['allowed'] else 'may not'} {resource}:{verb} {name}".rstrip())
     if found["rules"]:
@@ -354,7 +354,7 @@ def _who_can(call: Call, kind: str) -> None:
         raise UsageError("give the permission as RESOURCE:VERB NAME, such as service:write web")
     with failing("Error listing tokens and roles"):
         found = call.client.get(path("acl", "who-can"), {"resource": question, "verb": verb, "name": name})
-    if call.said_as_json(found):
+    if call.print_if_json(found):
         return
     rows = [["Kind", "ID", "Name", "From"]]
     rows += [["token", one["AccessorID"], one["Description"], one["Source"]] for one in found["Tokens"]]
@@ -389,7 +389,7 @@ def _lint(call: Call, kind: str) -> int:
     found = [(str(document.where(remark.container, remark.key)), remark.text) for remark in rules.remarks]
     if not rules.grants:
         found.append((source, "it grants nothing"))
-    if not call.said_as_json([{"Where": where, "Message": message} for where, message in found]):
+    if not call.print_if_json([{"Where": where, "Message": message} for where, message in found]):
         for where, message in found:
             say(f"{where}: {message}")
     return 1 if found else 0
@@ -398,7 +398,7 @@ def _lint(call: Call, kind: str) -> int:
 def _templates(call: Call, kind: str) -> None:
     with failing("Failed to retrieve the templated policy list"):
         found = call.client.get(path("acl", "templated-policies"))
-    if not call.said_as_json(found):
+    if not call.print_if_json(found):
         say(*sorted(found))
 
 
@@ -422,7 +422,7 @@ def _template(call: Call, kind: str) -> None:
         if wrong := problem(template, name):
             raise UsageError(wrong if name else f"{template} needs -var=name:VALUE")
         found["Template"] = found["Template"].replace("${name}", name)
-    if not call.said_as_json(found):
+    if not call.print_if_json(found):
         say(tabbed_json(json.loads(found["Template"])))
         if call.flags.get("meta") and found.get("Schema"):
             say("Schema:", block(found["Schema"]))
@@ -451,7 +451,9 @@ _EXAMPLES = {
 }
 
 
-def _command(words: str, summary: str, run: Any, *flags: Flag, takes: int = 0, text: str = "", usage: str = "") -> Any:
+def _command(
+    words: str, summary: str, run: Any, *flags: Flag, max_args: int = 0, text: str = "", usage: str = ""
+) -> Any:
     kind, _, verb = words.partition(" ")
     if kind in _IDS and verb in ("create", "read", "update", "list"):
         flags += (auth_method.META,)
@@ -460,8 +462,8 @@ def _command(words: str, summary: str, run: Any, *flags: Flag, takes: int = 0, t
         summary,
         lambda call: run(call, kind),
         (*flags, FORMAT),
-        reach="server",
-        takes=takes,
+        http_flags="server",
+        max_args=max_args,
         text=text,
         example=f"rostra acl {words} {_EXAMPLES.get(words, '')}".rstrip(),
     )
@@ -525,7 +527,7 @@ _UPDATES = {
             *unsupported("upgrade-legacy", _NO_LEGACY, "switch"),
             *(
                 Flag(f"merge-{name}", f"Add to the token's {name.replace('-', ' ')} instead of replacing.", "switch")
-                for name in _RIGHTS.values()
+                for name in _PERMISSION_LISTS.values()
             ),
             Flag("no-merge", "Also clear the lists that no flag names.", "switch"),
         ),
@@ -552,7 +554,7 @@ def _commands() -> dict[str, Command]:
             "bootstrap",
             "Create the first management token (works only once)",
             _bootstrap,
-            takes=1,
+            max_args=1,
             usage=" [FILE|-]",
             text="FILE, or stdin with -, holds the SecretID for the token. By default it is random.",
         ),
@@ -560,7 +562,7 @@ def _commands() -> dict[str, Command]:
             "set-agent-token",
             "Set a token that an agent uses for its own requests",
             _set_agent_token,
-            takes=2,
+            max_args=2,
             usage=" TYPE TOKEN|-",
             text="TYPE is default, agent, dns, config_file_service_registration, agent_recovery or replication.",
         )._replace(second_is_data=always),
@@ -569,7 +571,7 @@ def _commands() -> dict[str, Command]:
             "Show whether a token has a permission, and which rule decides",
             _explain,
             Flag("id", "AccessorID of the token to check. Default: the token that is used for this request."),
-            takes=1,
+            max_args=1,
             usage=" RESOURCE:VERB:NAME",
             text="Permissions look like service:write:web, key:read:app/config or operator:read. Exit status 1:"
             " the permission is denied.",
@@ -579,7 +581,7 @@ def _commands() -> dict[str, Command]:
         "who-can",
         "List the tokens and roles that have a permission",
         _who_can,
-        takes=2,
+        max_args=2,
         usage=" RESOURCE:VERB [NAME]",
         text="Permissions look like service:write web, key:read app/config or operator:read.",
     )._replace(second_is_data=_needs_name)
@@ -589,7 +591,7 @@ def _commands() -> dict[str, Command]:
         lambda call: _lint(call, "policy"),
         (FORMAT,),
         example="rostra acl policy lint web.hcl",
-        takes=1,
+        max_args=1,
         text="Needs no agent. Exit status 1: a problem was found.",
     )
     template = Flag("name", "Name of the templated policy, such as builtin/service.")

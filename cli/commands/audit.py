@@ -21,7 +21,7 @@ def _lines(call: Call, **asked: Any) -> Iterator[bytes]:
     """The answer's lines; the last one is signed."""
     rest = b""
     with failing("Error reading the audit log"):
-        for data in call.client.follow(path("operator", "audit"), asked, silent_s=SILENT_S):
+        for data in call.client.follow(path("operator", "audit"), asked, timeout_s=SILENT_S):
             *lines, rest = (rest + data).split(b"\n")
             yield from lines
     if rest:
@@ -62,7 +62,7 @@ def _verify(call: Call) -> int:
         return _verify_file(call, call.args[0])
     found = [json.loads(line) for line in _lines(call, verify="1")]
     rows = [[one["Segment"], one["State"], one.get("Problem", "")] for one in found if "Segment" in one]
-    if not call.said_as_json([one for one in found if "Segment" in one]):
+    if not call.print_if_json([one for one in found if "Segment" in one]):
         say(
             columns([["Part of the log", "State", "Problem"], *rows])
             if rows
@@ -83,7 +83,7 @@ def _verify_file(call: Call, name: str) -> int:
     from cryptography import x509
 
     signer = x509.load_pem_x509_certificate(certificate.encode())
-    if not call.said_as_json({"Entries": count, "Signer": signer.subject.rfc4514_string()}):
+    if not call.print_if_json({"Entries": count, "Signer": signer.subject.rfc4514_string()}):
         say(f"{count} entries, unchanged since server {signer.subject.rfc4514_string()} signed them")
     return 0
 
@@ -100,8 +100,8 @@ COMMANDS = {
         "Show the latest changes and who made them",
         _show,
         (Flag("n", "Number of entries to show.", "whole", 20), *_FILTERS),
-        reach="agent",
-        takes=0,
+        http_flags="agent",
+        max_args=0,
         example="rostra audit tail -n=50",
     ),
     "search": Command(
@@ -109,16 +109,16 @@ COMMANDS = {
         "Search the whole retained audit log",
         _show,
         (Flag("n", "Show only this many of the latest matches. Default: 0, which shows all.", "whole", 0), *_FILTERS),
-        reach="agent",
-        takes=0,
+        http_flags="agent",
+        max_args=0,
         example="rostra audit search -kind=kv -name=key=config/",
     ),
     "export": Command(
         "audit export FILE",
         "Save the retained audit log to a file, signed by the server",
         _export,
-        reach="agent",
-        takes=1,
+        http_flags="agent",
+        max_args=1,
         example="rostra audit export audit.jsonl",
     ),
     "verify": Command(
@@ -126,8 +126,8 @@ COMMANDS = {
         "Check that the audit log, or an export of it, has not been altered",
         _verify,
         (FORMAT,),
-        reach="agent",
-        takes=1,
+        http_flags="agent",
+        max_args=1,
         text="Exit status 1: the log was altered; the output says where.",
         example="rostra audit verify audit.jsonl",
     ),

@@ -43,7 +43,7 @@ def meta_rows(call: Call, found: Json) -> list[tuple[str, str]]:
 
 
 def _show(call: Call, found: Json) -> None:
-    if call.said_as_json(found):
+    if call.print_if_json(found):
         return
     for name, value in found.items():
         if name not in ("Config", "BindVars", "CreateIndex", "ModifyIndex"):
@@ -59,7 +59,7 @@ def _list(call: Call, kind: str) -> None:
     asked = {"authmethod": call.flags.get("method") or ""}
     with failing(f"Failed to retrieve the {kind} list"):
         found = call.client.get(path("acl", f"{kind}s"), {k: v for k, v in asked.items() if v})
-    if call.said_as_json(found):
+    if call.print_if_json(found):
         return
     for one in found:
         _show(call, one)
@@ -181,7 +181,9 @@ _EXAMPLES = {
 def _command(words: str, summary: str, run: Any, *flags: Flag) -> tuple[str, Command]:
     flags += () if words.endswith("delete") else (META,)
     example = f"rostra acl {words} {_EXAMPLES.get(words, '')}".rstrip()
-    return words, Command(f"acl {words} [options]", summary, run, (*flags, FORMAT), "server", takes=0, example=example)
+    return words, Command(
+        f"acl {words} [options]", summary, run, (*flags, FORMAT), "server", max_args=0, example=example
+    )
 
 
 _NAME = Flag("name", "Name of the auth method.")

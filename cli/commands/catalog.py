@@ -14,7 +14,7 @@ _NODE_META = Flag("node-meta", "Only nodes with this metadata.", "pairs")
 
 def _datacenters(call: Call) -> None:
     found = _ask(call, "datacenters", path("catalog", "datacenters"), {})
-    if not call.said_as_json(found):
+    if not call.print_if_json(found):
         say(*found)
 
 
@@ -25,7 +25,7 @@ def _nodes(call: Call) -> None:
         nodes = list({row["Node"]: {**row, "Meta": row.get("NodeMeta")} for row in rows}.values())
     else:
         nodes = _ask(call, "nodes", path("catalog", "nodes"), query)
-    if call.said_as_json(nodes):
+    if call.print_if_json(nodes):
         return
     if not nodes:
         note("No nodes match the given query - try expanding your search.")
@@ -54,7 +54,7 @@ def _services(call: Call) -> None:
     else:
         found = _ask(call, "services", path("catalog", "services"), {"node-meta": _meta(call)})
         services = {name: set(tags or []) for name, tags in found.items()}
-    if call.said_as_json({name: sorted(tags) for name, tags in services.items()}):
+    if call.print_if_json({name: sorted(tags) for name, tags in services.items()}):
         return
     if not services:
         note("No services match the given query - try expanding your search.")
@@ -80,8 +80,8 @@ COMMANDS = {
         "List the known datacenters",
         _datacenters,
         (FORMAT,),
-        reach="server",
-        takes=0,
+        http_flags="server",
+        max_args=0,
         example="rostra catalog datacenters",
     ),
     "nodes": Command(
@@ -96,8 +96,8 @@ COMMANDS = {
             _NODE_META,
             Flag("service", "Only nodes that provide this service."),
         ),
-        reach="server",
-        takes=0,
+        http_flags="server",
+        max_args=0,
         example="rostra catalog nodes -service=web",
     ),
     "services": Command(
@@ -111,8 +111,8 @@ COMMANDS = {
             _NODE_META,
             Flag("tags", "Show the tags of each service.", "switch"),
         ),
-        reach="server",
-        takes=0,
+        http_flags="server",
+        max_args=0,
         example="rostra catalog services -tags",
     ),
 }

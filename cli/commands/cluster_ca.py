@@ -21,7 +21,7 @@ _STEPS = {
 def _status(call: Call) -> None:
     with failing("Error reading the state of the cluster CA"):
         found = call.client.get(_CA)
-    if call.said_as_json(found):
+    if call.print_if_json(found):
         return
     secret = "admits nodes, if it is set on the servers" if found["TrustsSecret"] else "admits no nodes"
     say(f"CA:        {found['Hash']}", f"encrypt:   {secret}", _STEPS[found["Step"]])
@@ -52,7 +52,7 @@ def _rotate(call: Call) -> None:
         say(f"Rotation started. {follow}")
         return
     shown = RotationProgress("nodes")
-    for found in call.client.again_and_again(_CA, f"The rotation continues. {follow}"):
+    for found in call.client.poll(_CA, f"The rotation continues. {follow}"):
         if not found["Step"]:
             break
         if shown.poll(_STEPS[found["Step"]], len(found["Awaited"]) + found["More"]):
@@ -82,8 +82,8 @@ COMMANDS = {
         "Show which CA issues the nodes' certificates",
         _status,
         (FORMAT,),
-        reach="agent",
-        takes=0,
+        http_flags="agent",
+        max_args=0,
         example="rostra operator cluster-ca status",
     ),
     "cluster-ca rotate": Command(
@@ -91,8 +91,8 @@ COMMANDS = {
         "Rotate the CA of the nodes' certificates, and wait until it is done",
         _rotate,
         (Flag("detach", "Do not wait. The rotation continues in the background.", "switch"),),
-        reach="agent",
-        takes=0,
+        http_flags="agent",
+        max_args=0,
         text="Afterwards the previous CA's key, which every removed server still has, grants no access. The"
         " rotation waits for nodes that are down, and names them after about 15 seconds.",
         example="rostra operator cluster-ca rotate",
@@ -101,8 +101,8 @@ COMMANDS = {
         "operator cluster-ca drop-secret",
         "Stop admitting nodes by the `encrypt` secret",
         _drop_secret,
-        reach="agent",
-        takes=0,
+        http_flags="agent",
+        max_args=0,
         text="Join tokens keep working. The command is refused while any node that has not left lacks a"
         " certificate from the cluster CA.",
         example="rostra operator cluster-ca drop-secret",
@@ -111,8 +111,8 @@ COMMANDS = {
         "operator cluster-ca take-secret",
         "Admit nodes by the `encrypt` secret again",
         _take_secret,
-        reach="agent",
-        takes=0,
+        http_flags="agent",
+        max_args=0,
         example="rostra operator cluster-ca take-secret",
     ),
 }

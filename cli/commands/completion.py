@@ -173,7 +173,7 @@ COMMANDS = {
         "completion words LINE",
         "Print the completions of a command line's last word",
         _words,
-        takes=1,
+        max_args=1,
         example="rostra completion words 'rostra kv g'",
     ),
 }

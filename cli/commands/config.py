@@ -40,7 +40,7 @@ def _list(call: Call) -> None:
     kinds, query = [call["kind"]] if call["kind"] else KINDS, {"filter": call["filter"]}
     with failing("Error listing config entries"):
         entries = [entry for kind in kinds for entry in call.client.get(path("config", kind), query) or ()]
-    if not call.said_as_json(entries):
+    if not call.print_if_json(entries):
         for entry in entries:
             say(entry["Name"] if call["kind"] else title(entry))
 
@@ -73,11 +73,11 @@ def _apply(call: Call) -> None:
     if not changes["CAS"]:
         return
     with failing("Error applying the entries"):
-        told = call.client.decoded(_send(call, "PUT", path("config", "apply"), changes))
-    if not told["Applied"]:
+        response = call.client.decoded(_send(call, "PUT", path("config", "apply"), changes))
+    if not response["Applied"]:
         raise Failed("Nothing was changed: one of these entries was modified in the meantime. Run the command again")
     say(f"Applied: {len(changes['Write'])} written, {len(changes['Delete'])} deleted")
-    for warning in told["Warnings"]:
+    for warning in response["Warnings"]:
         note(f"Warning: {warning}")
 
 
@@ -108,7 +108,7 @@ def _changes(call: Call) -> Json:
             diffs.append({"Kind": key[0], "Name": key[1], "Action": action, "Diff": lines})
             changes["Write" if new else "Delete"].append(after.get(key, name))
             changes["CAS"][name] = indexes.get(key, 0)
-    if not call.said_as_json(diffs):
+    if not call.print_if_json(diffs):
         say(*([_coloured(line) for diff in diffs for line in diff["Diff"]] or ["No changes"]))
     return changes
 
@@ -129,7 +129,7 @@ def _lines(entries: dict[EntryKey, Json], key: EntryKey) -> list[str]:
 
 def _schema(call: Call) -> None:
     if not call.args:
-        if not call.said_as_json({kind.name: kind.help for kind in KINDS.values()}):
+        if not call.print_if_json({kind.name: kind.help for kind in KINDS.values()}):
             say(columns([[kind.name, kind.help] for kind in KINDS.values()]))
         return
     try:
@@ -172,7 +172,7 @@ COMMANDS = {
         _write,
         _CAS,
         "server",
-        takes=1,
+        max_args=1,
         example="rostra config write api-defaults.hcl",
     ),
     "read": Command(
@@ -181,7 +181,7 @@ COMMANDS = {
         _read,
         (_KIND, _NAME, ALWAYS_JSON),
         "server",
-        takes=0,
+        max_args=0,
         example="rostra config read -kind=service-defaults -name=api",
     ),
     "list": Command(
@@ -191,7 +191,7 @@ COMMANDS = {
         (_KIND, Flag("filter", "Filter expression."), FORMAT),
         "server",
         example="rostra config list -kind=service-defaults",
-        takes=0,
+        max_args=0,
     ),
     "delete": Command(
         "config delete -kind=KIND -name=NAME | -filename=FILE",
@@ -200,7 +200,7 @@ COMMANDS = {
         (_KIND, _NAME, Flag("filename", "File that defines the entry to delete."), *_CAS),
         "server",
         example="rostra config delete -kind=service-splitter -name=api",
-        takes=0,
+        max_args=0,
     ),
     "validate": Command(
         "config validate [options] FILE|DIR...",
@@ -232,7 +232,7 @@ COMMANDS = {
         "List the kinds, or show the JSON Schema of one",
         _schema,
         (FORMAT,),
-        takes=1,
+        max_args=1,
         example="rostra config schema service-router",
     ),
 }

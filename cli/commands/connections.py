@@ -13,17 +13,17 @@ _COLUMNS = ("Node", "Proxy", "Direction", "Source", "Destination", "Peer", "Open
 
 
 def _list(call: Call) -> int:
-    told = _ask(call, "GET")
-    if not call.said_as_json(told):
-        rows = [[str(row[name]) for name in _COLUMNS] for row in told["Connections"]]
+    response = _ask(call, "GET")
+    if not call.print_if_json(response):
+        rows = [[str(row[name]) for name in _COLUMNS] for row in response["Connections"]]
         say(columns([_COLUMNS, *rows]) if rows else "No open connections")
-    if told["Truncated"]:
+    if response["Truncated"]:
         note(
-            f"only some of the {told['Open']} connections are shown: narrow the list with -node, -source or"
+            f"only some of the {response['Open']} connections are shown: narrow the list with -node, -source or"
             " -destination"
         )
-    _say_what_is_missing(told)
-    return 2 if told["Silent"] else 0
+    _say_what_is_missing(response)
+    return 2 if response["Silent"] else 0
 
 
 def _kill(call: Call) -> int:
@@ -31,11 +31,11 @@ def _kill(call: Call) -> int:
         raise UsageError(
             "select the connections to close with -source, -destination or both; '*' matches every service"
         )
-    told = _ask(call, "DELETE")
-    if not call.said_as_json(told):
-        say(f"Connections ended: {told['Open']}")
-    _say_what_is_missing(told)
-    return 2 if told["Silent"] or told["OfEnvoy"] else 0
+    response = _ask(call, "DELETE")
+    if not call.print_if_json(response):
+        say(f"Connections ended: {response['Open']}")
+    _say_what_is_missing(response)
+    return 2 if response["Silent"] or response["OfEnvoy"] else 0
 
 
 def _ask(call: Call, method: str) -> Any:
@@ -45,15 +45,15 @@ def _ask(call: Call, method: str) -> Any:
         return call.client.decoded(call.client.request(method, path("connect", "connections"), query))
 
 
-def _say_what_is_missing(told: Any) -> None:
-    for one in told["Silent"]:
+def _say_what_is_missing(response: Any) -> None:
+    for one in response["Silent"]:
         why = (
             "it is not running, or is not a built-in proxy of this version"
             if one["Proxy"]
             else "run this command on that node with -local"
         )
         note(f"{one['Node']}: {one['Proxy'] or 'its agent'} did not answer: {why}")
-    for one in told["OfEnvoy"]:
+    for one in response["OfEnvoy"]:
         note(f"{one['Node']}: {one['Proxy']} has listeners in Envoy, whose connections cannot be listed or closed")
 
 

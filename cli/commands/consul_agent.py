@@ -43,8 +43,11 @@ def definitions(source: Client, besides: Container[str] = (), *, takes_over: boo
 
     services = {key: one for key, one in source.get(path("agent", "services")).items() if key not in besides}
     states = {key: one for key, one in source.get(path("agent", "checks")).items() if key not in besides}
-    told = _told(source)
-    known = {key: in_file(one, schema.CHECK) for key, one in {**_of_files(told), **_of_directory(told)}.items()}
+    debug_config = _debug_config(source)
+    known = {
+        key: in_file(one, schema.CHECK)
+        for key, one in {**_of_files(debug_config), **_of_directory(debug_config)}.items()
+    }
     notes, unknown, found = list[str](), list[str](), list[Json]()
     for service_id, row in sorted(services.items()):
         if row.get("Kind") == "mesh-gateway":
@@ -66,7 +69,7 @@ def definitions(source: Client, besides: Container[str] = (), *, takes_over: boo
             runs = {key: known[key] for key in own if key in known}
         one["checks"] = [_check(key, check, own[key]) for key, check in sorted(runs.items())]
         if runs.keys() != own.keys():
-            one["checks"].append(_as_consul_says(source, service_id))
+            one["checks"].append(_proxy_check(source, service_id))
         found.append({name: value for name, value in one.items() if value})
     checks = []
     for key, state in sorted(states.items()):
@@ -85,7 +88,7 @@ def definitions(source: Client, besides: Container[str] = (), *, takes_over: boo
             " has a secret header, or is a script that was registered over HTTP, define its service in"
             " another file of Rostra's agent, so that this command skips it"
         )
-    return Taken({"services": found, "checks": checks}, notes, bool(told.get("ServerMode")))
+    return Taken({"services": found, "checks": checks}, notes, bool(debug_config.get("ServerMode")))
 
 
 def _service(row: Json, sidecar: Json | None, schema: Any) -> Json:
@@ -116,7 +119,7 @@ def _check(check_id: str, known: Json, state: Json) -> Json:
     return {**one, "status": state["Status"]} if "ttl" in one else one  # until the service reports here
 
 
-def _as_consul_says(source: Client, service_id: str) -> Json:
+def _proxy_check(source: Client, service_id: str) -> Json:
     url = f"{source.address}/v1/agent/health/service/id/{quote(service_id, safe='')}?format=text"
     one: Json = {"id": f"consul:{service_id}", "name": "As Consul says", "http": url, "interval": "2s", "timeout": "2s"}
     if url.startswith("https"):
@@ -129,17 +132,17 @@ def _as_consul_says(source: Client, service_id: str) -> Json:
 # -- how checks are run ------------------------------------------------------------------------------------------------
 
 
-def _told(source: Client) -> Json:
+def _debug_config(source: Client) -> Json:
     try:
         return dict(source.get(path("agent", "self")).get("DebugConfig") or {})
     except ApiError:
         return {}
 
 
-def _of_files(told: Json) -> Json:
+def _of_files(debug_config: Json) -> Json:
     """By id. Consul names the checks of a service after it, and numbers them where there are several."""
-    found = {one["ID"] or one["Name"]: one for one in told.get("Checks") or ()}
-    for service in told.get("Services") or ():
+    found = {one["ID"] or one["Name"]: one for one in debug_config.get("Checks") or ()}
+    for service in debug_config.get("Services") or ():
         checks = [one for one in (service["Check"], *(service["Checks"] or ())) if one and _is_run(one)]
         for at, one in enumerate(checks, 1):
             named = f"service:{service['ID'] or service['Name']}{f':{at}' if len(checks) > 1 else ''}"
@@ -158,9 +161,9 @@ def _is_run(check: Json) -> bool:
     return any(check[name] not in ("", "0s", [], None) for name in ("Interval", "TTL", "AliasService", "AliasNode"))
 
 
-def _of_directory(told: Json) -> Json:
+def _of_directory(debug_config: Json) -> Json:
     """By id, what came over HTTP."""
-    directory = os.path.join(told.get("DataDir") or "/nowhere", "checks")
+    directory = os.path.join(debug_config.get("DataDir") or "/nowhere", "checks")
     found = {}
     try:
         for entry in os.scandir(directory):

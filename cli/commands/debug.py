@@ -142,8 +142,8 @@ COMMANDS = {
             Flag("capture", "Capture only this target: agent, host, members, metrics or logs.", "texts"),
             Flag("archive", "Write OUTPUT.tar.gz instead of a directory.", "switch"),
         ),
-        reach="agent",
-        takes=0,
+        http_flags="agent",
+        max_args=0,
         example="rostra debug -duration=1m -interval=10s -archive",
     )
 }

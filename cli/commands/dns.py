@@ -138,7 +138,7 @@ def _setup(call: Call) -> None:
         elif call["apply"]:
             _ask_agent(target)
             is_changed = apply(host, name, target)
-    if call.said_as_json({"Resolver": name, "File": file, "Text": text, "Changed": is_changed}):
+    if call.print_if_json({"Resolver": name, "File": file, "Text": text, "Changed": is_changed}):
         return
     if not call["apply"]:
         say(block(text.rstrip()))
@@ -269,9 +269,9 @@ COMMANDS = {
             Flag("resolver", "Resolver to configure. Default: the one that is running.", values=tuple(RESOLVERS)),
             Flag("root", "Write under this directory, for example to build an image. Nothing is restarted or tested."),
         ),
-        reach="agent",
+        http_flags="agent",
         text="Without -apply, only prints the file. To undo the setup, delete the file and restart the resolver.",
-        takes=0,
+        max_args=0,
         example="rostra dns setup -apply",
     ),
 }

@@ -23,7 +23,7 @@ from rostra.runtime.client_settings import address_from
 if TYPE_CHECKING:
     from rostra.agent.cluster.tokens import Tokens
     from rostra.agent.config import Config
-    from rostra.agent.doctor.facts import Api
+    from rostra.agent.doctor.facts import AgentStatus
     from rostra.agent.doctor.findings import Finding
 
 CONFIG_DIR = "/etc/rostra.d"
@@ -53,7 +53,7 @@ def _examined(call: Call) -> int:
     if config is not None and not config.dev:
         _check_access([config.data_dir])
 
-    def ask_agent() -> tuple[Api | None, tuple[str, ...]] | Failed:
+    def ask_agent() -> tuple[AgentStatus | None, tuple[str, ...]] | Failed:
         assert config is not None
         try:
             return _ask_agent(config, call.flags)
@@ -67,7 +67,7 @@ def _examined(call: Call) -> int:
         **diagnosis.verdict(results),
         "Findings": [result.as_json() | {"Tested": one.holds} for one, result in zip(findings, results)],
     }
-    if not call.said_as_json(shown):
+    if not call.print_if_json(shown):
         _show(findings, results)
     return diagnosis.exit_status(results, FAILED)
 
@@ -88,7 +88,7 @@ def _result(one: Finding) -> Result:
 
     if one.not_run:
         return Result(SKIP if one.not_run.is_skipped else NOT_APPLICABLE, one.name, one.not_run.reason)
-    return Result(FAIL if one.status == FAULT else NOTE if one.found else OK, one.name, one.found, one.mend)
+    return Result(FAIL if one.status == FAULT else NOTE if one.found else OK, one.name, one.found, one.fix)
 
 
 def _show(findings: list[Finding], results: list[Result]) -> None:
@@ -101,9 +101,9 @@ def _show(findings: list[Finding], results: list[Result]) -> None:
 # -- the agent ---------------------------------------------------------------------------------------------------------
 
 
-def _ask_agent(config: Config, flags: Mapping[str, Any]) -> tuple[Api | None, tuple[str, ...]]:
+def _ask_agent(config: Config, flags: Mapping[str, Any]) -> tuple[AgentStatus | None, tuple[str, ...]]:
     """What it answers, and the servers that it names. None where nobody has said how to ask it."""
-    from rostra.agent.doctor.facts import Api
+    from rostra.agent.doctor.facts import AgentStatus
 
     client = _client(config, flags)
     if client is None:
@@ -111,8 +111,8 @@ def _ask_agent(config: Config, flags: Mapping[str, Any]) -> tuple[Api | None, tu
     try:
         about = client.get(path("agent", "version"))
     except Failed as e:
-        return Api(client.address, error=str(e)), ()
-    api = Api(client.address, version=str(about.get("Rostra", "")))
+        return AgentStatus(client.address, error=str(e)), ()
+    api = AgentStatus(client.address, version=str(about.get("Rostra", "")))
     if isinstance(fast_path := about.get("HTTPFastPath"), dict):
         problem, settings = str(fast_path.get("Problem", "")), tuple(map(str, fast_path.get("DisabledBy") or ()))
         api = api._replace(fast_path_problem=problem, fast_path_disabled_by=settings)
@@ -134,7 +134,7 @@ def _ask_agent(config: Config, flags: Mapping[str, Any]) -> tuple[Api | None, tu
         return _with_proxies(api._replace(tokens_skipped=why), client), peers
     tokens = _tokens(config)
     if config.acl_enabled:
-        api = _with_rights(api, config, client, tokens)
+        api = _with_permissions(api, config, client, tokens)
     if flags["token"] or flags["token-file"]:
         return _with_proxies(api, client), peers
     found = _with_proxies(api, client.with_token(tokens.agent))
@@ -158,7 +158,7 @@ def _client(config: Config, flags: Mapping[str, Any]) -> Client | None:
         if not own["http-addr"]:
             return None
     client = client_for(own)
-    client.silent_s, client.notes_filtering = ANSWER_S, False  # a test that ACLs hinder is reported as skipped
+    client.timeout_s, client.notes_filtering = ANSWER_S, False  # a test that ACLs hinder is reported as skipped
     return client
 
 
@@ -187,7 +187,7 @@ def _tokens(config: Config) -> Tokens:
     return tokens
 
 
-def _with_rights(api: Api, config: Config, client: Client, tokens: Tokens) -> Api:
+def _with_permissions(api: AgentStatus, config: Config, client: Client, tokens: Tokens) -> AgentStatus:
     """Add whether the servers know the agent's token, and which permissions it and the services' tokens lack."""
     if not api.leader:
         return api._replace(tokens_skipped="the cluster has no leader")
@@ -212,7 +212,7 @@ def _with_rights(api: Api, config: Config, client: Client, tokens: Tokens) -> Ap
     return api._replace(token_is_known=True, lacks=tuple(lacks))
 
 
-def _with_proxies(api: Api, client: Client) -> Api:
+def _with_proxies(api: AgentStatus, client: Client) -> AgentStatus:
     try:
         found, is_filtered = proxies_of(client), client.was_filtered
         services = client.get(path("agent", "services")).values()
@@ -241,8 +241,8 @@ COMMANDS = {
             Flag("config-file", "Configuration file of the agent. Repeatable.", "texts"),
             FORMAT,
         ),
-        reach="agent",
-        takes=0,
+        http_flags="agent",
+        max_args=0,
         text="Run it as root or as the agent's user. It changes nothing, and the agent need not be running.\n"
         "Exit status: 0 if all tests passed, 1 if one failed, 2 if it cannot read the agent's files or the token,\n"
         "3 if no test failed but some were skipped. docs/operate/troubleshooting.md explains each test.",

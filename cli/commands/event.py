@@ -17,7 +17,7 @@ def _fire(call: Call) -> None:
     with failing("Error firing event"):
         answer = call.client.put(path("event", "fire", call["name"]), "".join(call.args).encode(), filters)
     event = json.loads(answer.body)
-    if not call.said_as_json(event):
+    if not call.print_if_json(event):
         say(f"Event ID: {event['ID']}")
 
 
@@ -33,9 +33,9 @@ COMMANDS = {
             Flag("tag", "With -service, only services with a tag that matches this regular expression."),
             FORMAT,
         ),
-        reach="agent",
+        http_flags="agent",
         text="/v1/event/list returns the last 256 events, and supports blocking queries.",
-        takes=1,
+        max_args=1,
         example="rostra event -name=deploy -service=web v1.4.2",
     )
 }

@@ -36,22 +36,22 @@ def _exec(call: Call) -> int:
     with failing("Failed to create session"):
         session = Session(call.client, "Remote Exec", "delete")
     with session:  # all keys of the execution go with it, whatever becomes of us
-        _tell(call, f"Created remote execution session: {session.id}")
+        _say_verbose(call, f"Created remote execution session: {session.id}")
         above = f"{call['prefix']}/{session.id}"
         with failing("Failed to create job file"):
             if call.client.put(key_path(f"{above}/job"), job, {"acquire": session.id}).text != "true":
                 raise Failed("the session has ended")
-        _tell(call, "Uploaded remote execution spec")
+        _say_verbose(call, "Uploaded remote execution spec")
         time.sleep(call["wait-repl"])
         filters = {name: call[name] or None for name in ("node", "service", "tag")}
         payload = {"Prefix": call["prefix"], "Session": session.id}
         with failing("Failed to fire event"):
             event = json.loads(call.client.put(path("event", "fire", EVENT), payload, filters).body)["ID"]
-        _tell(call, f"Fired remote execution event: {event}")
+        _say_verbose(call, f"Fired remote execution event: {event}")
         answers = _Answers(call, above, session)
         answers.collect(call["wait"])
     say(f"{len(answers.exits)} / {len(answers.acks)} node(s) completed / acknowledged")
-    _tell(call, f"Completed in {time.monotonic() - began:0.2f} seconds")
+    _say_verbose(call, f"Completed in {time.monotonic() - began:0.2f} seconds")
     if not answers.acks:
         note(_NO_ANSWER)
     return 2 if answers.acks - answers.exits.keys() or any(answers.exits.values()) else 0
@@ -63,7 +63,7 @@ def _job(call: Call) -> dict[str, Any]:
     return {"Command": " ".join(call.args)} if call["shell"] else {"Args": call.args}
 
 
-def _tell(call: Call, line: str) -> None:
+def _say_verbose(call: Call, line: str) -> None:
     if call["verbose"]:
         say(line)
 
@@ -87,9 +87,9 @@ class _Answers:
         nodes, until = self._nodes(), time.monotonic() + wait_s
         while (left := until - time.monotonic()) > 0 and len(self.exits) < nodes:
             try:
-                if self._look(min(left, WAIT_S)):
+                if self._read_new_keys(min(left, WAIT_S)):
                     until = time.monotonic() + wait_s * (2 if len(self.acks) > len(self.exits) else 1)
-                self._session.keep()
+                self._session.renew_if_due()
             except _SessionOver:
                 raise
             except Failed:  # a new leader is elected sooner than the session ends
@@ -99,7 +99,7 @@ class _Answers:
                 until += _AGAIN_S
             progress(f"{len(self.exits)} of {len(self.acks)} nodes done")
 
-    def _look(self, wait_s: float) -> bool:
+    def _read_new_keys(self, wait_s: float) -> bool:
         """Show what is new, and wait so long for it. Whether anything was."""
         query = {"keys": "", "index": self._index or None, "wait": f"{int(wait_s * 1000) + 1}ms"}
         answer = self._client.request("GET", key_path(self._above), query)
@@ -124,7 +124,7 @@ class _Answers:
         node, _, name = key.removeprefix(self._above).partition("/")
         if name == "ack":
             self.acks.add(node)
-            _tell(self._call, f"==> {node}: acknowledged")
+            _say_verbose(self._call, f"==> {node}: acknowledged")
         elif name == "exit":
             self._show(node, b"", is_last=True)
             text = self._value(key).decode(errors="replace")
@@ -133,7 +133,7 @@ class _Answers:
         elif name.startswith("out/"):
             data = self._value(key)
             if not data:
-                _tell(self._call, f"==> {node}: heartbeat received")
+                _say_verbose(self._call, f"==> {node}: heartbeat received")
             self._show(node, data)
         else:
             note(f"Unknown key {key!r}, ignoring.")
@@ -168,7 +168,7 @@ COMMANDS = {
             Flag("wait-repl", "Time to let the job replicate before the nodes are notified.", "duration", 0.2),
             Flag("verbose", "Print each step.", "switch"),
         ),
-        reach="server",
+        http_flags="server",
         child_at=0,
         text="With -, stdin is sent as a script. Only agents with disable_remote_exec = false run commands, as"
         " the agent's user. Flags must come before COMMAND. Exit status 2: the command failed or did not"

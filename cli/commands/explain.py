@@ -20,14 +20,14 @@ def _service(call: Call) -> int:
         "filter": call["filter"] or None,
     }
     with failing(f"Error explaining service {name!r}"):
-        told = call.client.get(path("health", "connect" if call["connect"] else "service", name), query)
+        response = call.client.get(path("health", "connect" if call["connect"] else "service", name), query)
         refused = _refused(call, name)
-        if not told["Candidates"] and not refused:
+        if not response["Candidates"] and not refused:
             raise Failed(_why_none(call, name))
-    if not call.said_as_json(told | {"Refused": refused} if refused else told):
-        _show_candidates(told)
+    if not call.print_if_json(response | {"Refused": refused} if refused else response):
+        _show_candidates(response)
         _show_refused(refused)
-    return 0 if told["Candidates"] else 1
+    return 0 if response["Candidates"] else 1
 
 
 def _refused(call: Call, name: str) -> list[dict[str, str]]:
@@ -60,18 +60,18 @@ def _why_none(call: Call, name: str) -> str:
 def _dns(call: Call) -> None:
     name = _name(call, "a name, such as web.service.consul")
     with failing(f"Error explaining {name!r}"):
-        told = call.client.get(path("agent", "dns", name), {"type": call["type"]})
-    if call.said_as_json(told):
+        response = call.client.get(path("agent", "dns", name), {"type": call["type"]})
+    if call.print_if_json(response):
         return
-    say(f"{told['Name']} {told['Type']}: {told['Meaning']}")
-    say(told["Rcode"] or "The query is forwarded to the recursors")
-    if told["Answer"]:
-        say(columns([[r["Name"], str(r["TTL"]), r["Type"], r["Data"]] for r in told["Answer"]]))
-    if 0 < told["AtOnce"] < sum(one["In"] for one in told["Candidates"]):
-        say(f"A client without EDNS gets {told['AtOnce']} of these records per response, in rotation")
-    if told["Candidates"]:
+    say(f"{response['Name']} {response['Type']}: {response['Meaning']}")
+    say(response["Rcode"] or "The query is forwarded to the recursors")
+    if response["Answer"]:
+        say(columns([[r["Name"], str(r["TTL"]), r["Type"], r["Data"]] for r in response["Answer"]]))
+    if 0 < response["AtOnce"] < sum(one["In"] for one in response["Candidates"]):
+        say(f"A client without EDNS gets {response['AtOnce']} of these records per response, in rotation")
+    if response["Candidates"]:
         say()
-    _show_candidates(told)
+    _show_candidates(response)
 
 
 def _name(call: Call, what: str) -> str:
@@ -80,13 +80,13 @@ def _name(call: Call, what: str) -> str:
     return call.args[0]
 
 
-def _show_candidates(told: dict[str, Any]) -> None:
-    if told["Source"]["Stale"]:
-        note(f"This result may be stale: it is from {told['Source']['Text']}")
-    if not told["Candidates"]:
+def _show_candidates(response: dict[str, Any]) -> None:
+    if response["Source"]["Stale"]:
+        note(f"This result may be stale: it is from {response['Source']['Text']}")
+    if not response["Candidates"]:
         return
     table = [["Node", "Service ID", "Status", "Found", "Why"]]
-    for one in told["Candidates"]:
+    for one in response["Candidates"]:
         why = "; ".join(reason["Text"] for reason in one["Why"]) or "the query has no conditions"
         table.append([one["Node"], one["ServiceID"], one["Status"], "yes" if one["In"] else "no", why])
     say(columns(table))
@@ -105,20 +105,20 @@ COMMANDS = {
             Flag("passing", "Whether the client asks for healthy instances only. Default: true.", "choice", True),
             Flag("tag", "Tag that the client filters by. Repeatable.", "texts"),
         ),
-        reach="server",
+        http_flags="server",
         text="Without flags, it explains /v1/health/service/NAME?passing, the query that most clients use.\n"
         "It also lists instances whose registration the servers refuse, with the reason.",
         example="rostra explain service web",
-        takes=1,
+        max_args=1,
     ),
     "dns": Command(
         "explain dns [options] NAME",
         "Show the agent's DNS response for a name, and the reasons for it",
         _dns,
         (FORMAT, Flag("type", "Record type, such as A, AAAA, SRV or ANY.", default="A")),
-        reach="agent",
+        http_flags="agent",
         text="Names outside the agent's domain are not followed to the recursors.",
         example="rostra explain dns -type=SRV web.service.consul",
-        takes=1,
+        max_args=1,
     ),
 }

@@ -77,8 +77,8 @@ COMMAND = Command(
         Flag("protocol", "Protocol of the listener: tcp, http, http2 or grpc. Default: tcp.", default="tcp"),
         Flag("host", "Host name to route to the service.", "texts"),
     ),
-    reach="server",
-    takes=0,
+    http_flags="server",
+    max_args=0,
     text="Writes the gateway's ingress-gateway entry, and an intention that allows the gateway to reach"
     " the service. An existing deny intention is replaced; one with L7 permissions is kept.",
     example="rostra connect expose -ingress-gateway=ingress -service=web -port=8080",

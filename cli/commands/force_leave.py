@@ -25,7 +25,7 @@ COMMANDS = {
                 "wan", "there is no WAN pool; omit the flag, and name the node without its datacenter", "switch"
             ),
         ),
-        reach="agent",
+        http_flags="agent",
         text="A live node is refused. If the node comes back later, it becomes a member again.",
         example="rostra force-leave web-3 -prune",
     )

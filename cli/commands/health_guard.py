@@ -13,7 +13,7 @@ _GUARD = path("operator", "guard")
 def _status(call: Call) -> None:
     with failing("Error reading the health guard"):
         found = call.client.get(_GUARD)
-    if call.said_as_json(found):
+    if call.print_if_json(found):
         return
     if found["Percent"] == 100:
         say("The health guard is off: a service may lose all of its instances at once.")
@@ -54,16 +54,16 @@ COMMANDS = {
         "Show the health guard's limits, and the failing instances that it holds",
         _status,
         (FORMAT,),
-        reach="agent",
-        takes=0,
+        http_flags="agent",
+        max_args=0,
         example="rostra operator guard status",
     ),
     "guard release": Command(
         "operator guard release [SERVICE]",
         "Remove the failing instances that the health guard holds from query results",
         _release,
-        reach="agent",
-        takes=1,
+        http_flags="agent",
+        max_args=1,
         text="With SERVICE, release the instances of that service and its sidecars. Otherwise release all.",
         example="rostra operator guard release web",
     ),
@@ -88,8 +88,8 @@ COMMANDS = {
                 "duration",
             ),
         ),
-        reach="agent",
-        takes=0,
+        http_flags="agent",
+        max_args=0,
         text="Settings that you omit keep their values.",
         example="rostra operator guard set-config -percent=30 -window=30s",
     ),

@@ -11,7 +11,7 @@ from rostra.cli.output import joined, say
 def _info(call: Call) -> None:
     with failing("Error querying agent"):
         stats = call.client.get(path("agent", "self")).get("Stats") or {}
-    if call.said_as_json(stats):
+    if call.print_if_json(stats):
         return
     for group, values in sorted(stats.items()):
         say(f"{group}:")
@@ -25,8 +25,8 @@ COMMANDS = {
         "Show an agent's runtime statistics",
         _info,
         (FORMAT,),
-        reach="agent",
-        takes=0,
+        http_flags="agent",
+        max_args=0,
         example="rostra info",
     )
 }

@@ -57,7 +57,7 @@ def _init(call: Call) -> int:
     if left - (_OF_A_JOIN if call["join"] else set()):
         raise Failed(f"{data_dir} is not empty: give another -data-dir, or empty it if nothing in it is needed")
     node = call["node"] or socket.gethostname().partition(".")[0]
-    return _join(call, file, data_dir, node) if call["join"] else _found(call, file, data_dir, node)
+    return _join(call, file, data_dir, node) if call["join"] else _bootstrap_cluster(call, file, data_dir, node)
 
 
 def _check_writable(directory: Path) -> None:
@@ -83,7 +83,7 @@ def _join(call: Call, file: Path, data_dir: Path, node: str) -> int:
     _write(file, call, data_dir, node, answer["datacenter"], server=answer["role"] == "server", retry_join=servers)
     say(f"{node} has joined the cluster as a {answer['role']}.")
     if call["run"]:
-        return _stay(_spawn(file, None))
+        return _run_in_foreground(_spawn(file, None))
     if call["start"]:
         start_in_background(call, file, data_dir, node, answer.get("token", ""))
         return 0
@@ -93,7 +93,7 @@ def _join(call: Call, file: Path, data_dir: Path, node: str) -> int:
     return 0
 
 
-def _found(call: Call, file: Path, data_dir: Path, node: str) -> int:
+def _bootstrap_cluster(call: Call, file: Path, data_dir: Path, node: str) -> int:
     key_file = Path(call["recovery-key"] or file.parent / "recovery.key")
     if key_file.exists():
         raise Failed(f"{key_file} already exists and is never overwritten: move it away, or use -recovery-key=FILE")
@@ -110,7 +110,7 @@ def _found(call: Call, file: Path, data_dir: Path, node: str) -> int:
     log = data_dir / "init.log"
     agent = _spawn(file, log)
     try:
-        management, own, invitation = _first_tokens(call, client, agent, node, has_encrypt=has_encrypt)
+        management, own, join_token = _first_tokens(call, client, agent, node, has_encrypt=has_encrypt)
         create_key(client.with_token(management), key_file)
         if call["management-token-file"]:
             _save_secret(Path(call["management-token-file"]), management)
@@ -128,12 +128,12 @@ def _found(call: Call, file: Path, data_dir: Path, node: str) -> int:
         say(f"    {management}", "")
     say(f"The recovery key is saved in {key_file}. Move it off the servers and keep it safe:")
     say("if all servers are lost, you need this key and a snapshot to rebuild the cluster.", "")
-    say("This join token admits one client, not a server, and expires in an hour:", "", f"    {invitation}", "")
+    say("This join token admits one client, not a server, and expires in an hour:", "", f"    {join_token}", "")
     # The log so far is of an agent that had no token yet. Its warnings and hints no longer apply.
     if call["run"]:
         os.truncate(log, 0)
         _say_next_steps(call, file, client)
-        return _stay(agent)
+        return _run_in_foreground(agent)
     _stop(agent)
     log.unlink()
     if call["start"]:
@@ -169,8 +169,8 @@ def _first_tokens(call: Call, client: Client, agent: Process, node: str, *, has_
 
     management = ask(path("acl", "bootstrap"))["SecretID"]
     identity = {"NodeName": node.lower(), "Datacenter": call["datacenter"]}
-    rights = {"NodeIdentities": [identity], "TemplatedPolicies": [{"TemplateName": "builtin/dns"}]}
-    own = ask(path("acl", "token"), {"Description": f"agent of {node}", **rights}, management)["SecretID"]
+    permissions = {"NodeIdentities": [identity], "TemplatedPolicies": [{"TemplateName": "builtin/dns"}]}
+    own = ask(path("acl", "token"), {"Description": f"agent of {node}", **permissions}, management)["SecretID"]
     ask(path("agent", "token", "agent"), {"Token": own}, management)
     if not has_encrypt:  # from now on, only a join token admits a node
         ask(path("operator", "cluster-ca", "secret"), None, management, "DELETE")
@@ -284,7 +284,7 @@ def _save_secret(file: Path, secret: str) -> None:
         raise Failed(f"{file}: {e.strerror}") from None
 
 
-def _stay(agent: Process) -> int:
+def _run_in_foreground(agent: Process) -> int:
     """Wait for the agent, and forward signals to it."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda signum, frame: agent.send_signal(signum))
@@ -297,12 +297,12 @@ def _start(file: Path) -> str:
 
 def _write(file: Path, call: Call, data_dir: Path, node: str, datacenter: str, **settings: Any) -> None:
     """Write the configuration file of a node of a cluster with ACLs."""
-    said = {"node_name": node, "datacenter": datacenter, "data_dir": str(data_dir.absolute())}
+    common = {"node_name": node, "datacenter": datacenter, "data_dir": str(data_dir.absolute())}
     if call["bind"]:
-        said["bind_addr"] = call["bind"]
-    said["client_addr"] = call["client"]
-    said["consul_api"] = call["consul-api"] or (CURRENT if is_called_consul() else "")
-    lines = [f"{name} = {json.dumps(value)}" for name, value in {**said, **settings}.items() if value]
+        common["bind_addr"] = call["bind"]
+    common["client_addr"] = call["client"]
+    common["consul_api"] = call["consul-api"] or (CURRENT if is_called_consul() else "")
+    lines = [f"{name} = {json.dumps(value)}" for name, value in {**common, **settings}.items() if value]
     acl = '\nacl {\n  enabled = true\n  default_policy = "deny"\n  enable_token_persistence = true\n}\n'
     try:
         file.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
@@ -345,8 +345,8 @@ COMMANDS = {
                 "switch",
             ),
         ),
-        reach="agent",
-        takes=0,
+        http_flags="agent",
+        max_args=0,
         text="Run it as the user who will run the agent. A new cluster has ACLs with default deny, and admits nodes\n"
         "only by join token, unless another file in the configuration directory sets encrypt.",
         example="# On the first server\nrostra init -bind=10.0.0.11\n# On another host; paste a join token\n"

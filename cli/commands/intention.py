@@ -82,7 +82,7 @@ def _from_file(name: str) -> dict[str, Any]:
 
 def _get(call: Call) -> None:
     found = _named(call, "intention get [options] SRC DST | ID")
-    if call.said_as_json(found):
+    if call.print_if_json(found):
         return
     rows = [("Source", found["SourceName"]), ("Destination", found["DestinationName"])]
     rows += [(name, found[name]) for name in ("Action", "ID", "Description", "OpenConnections") if found.get(name)]
@@ -101,7 +101,7 @@ def _check(call: Call) -> int:
     query = {"source": call.args[0], "destination": call.args[1], "source-type": "consul"}
     with failing("Error checking the connection", 2):
         allowed = call.client.get(path("connect", "intentions", "check"), query)["Allowed"]
-    if not call.said_as_json({"Allowed": allowed}):
+    if not call.print_if_json({"Allowed": allowed}):
         say(paint("Allowed", "green") if allowed else paint("Denied", "red"))
     return 0 if allowed else 1
 
@@ -115,7 +115,7 @@ def _match(call: Call) -> None:
     with failing("Error matching the connection"):
         found = call.client.get(path("connect", "intentions", "match"), query)
     rows = found.get(call.args[0]) or []
-    if call.said_as_json(rows):
+    if call.print_if_json(rows):
         return
     for row in rows:
         say(f"{row['SourceName']} => {row['DestinationName']} ({_action(row)})")
@@ -136,7 +136,7 @@ def _delete(call: Call) -> None:
 def _list(call: Call) -> None:
     with failing("Error listing intentions"):
         found = call.client.get(_LIST, {"filter": call["filter"]})
-    if call.said_as_json(found) or not found:
+    if call.print_if_json(found) or not found:
         return
     table = [["ID", "Source", "Action", "Destination", "Precedence"]]
     for row in found:
@@ -235,7 +235,7 @@ COMMANDS = {
             Flag("file", "Read the arguments as JSON files with one intention each, or - for stdin.", "switch"),
             Flag("meta", "Metadata of the intention.", "pairs"),
         ),
-        reach="server",
+        http_flags="server",
         second_is_data=_is_source,
         second_is_name=True,
         example="rostra intention create web db\nrostra intention create reports db -deny",
@@ -245,7 +245,7 @@ COMMANDS = {
         "Show information about an intention",
         _get,
         (FORMAT,),
-        reach="server",
+        http_flags="server",
         second_is_data=_is_source,
         second_is_name=True,
         example="rostra intention get web db",
@@ -255,7 +255,7 @@ COMMANDS = {
         "Check whether a connection between two services is allowed",
         _check,
         (FORMAT,),
-        reach="server",
+        http_flags="server",
         text="Exit status: 0 allowed, 1 denied, 2 the check failed.",
         second_is_data=_is_source,
         second_is_name=True,
@@ -270,14 +270,14 @@ COMMANDS = {
             Flag("destination", "Match the argument as a destination. This is the default.", "switch"),
             FORMAT,
         ),
-        reach="server",
+        http_flags="server",
         example="rostra intention match db",
     ),
     "delete": Command(
         "intention delete [options] SRC DST | ID",
         "Delete an intention",
         _delete,
-        reach="server",
+        http_flags="server",
         second_is_data=_is_source,
         second_is_name=True,
         example="rostra intention delete web db",
@@ -287,8 +287,8 @@ COMMANDS = {
         "List all intentions",
         _list,
         (Flag("filter", "Filter expression."), FORMAT),
-        reach="server",
-        takes=0,
+        http_flags="server",
+        max_args=0,
         example="rostra intention list",
     ),
 }

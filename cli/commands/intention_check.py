@@ -36,11 +36,11 @@ def _explain(call: Call) -> int:
         entries = {key_of(one): decoded(one) for key in keys if (one := call.client.find(path("config", *key)))}
         policy = Policy(entries, default_allows(call.client))
         request = _request(call, providers_of(entries.get((INTENTIONS, destination.lower()), {})))
-    told = explain_call(policy, source, destination, request)
-    allowed = told.pop("Allowed")
-    if not call.said_as_json({"Allowed": allowed} | told):
+    response = explain_call(policy, source, destination, request)
+    allowed = response.pop("Allowed")
+    if not call.print_if_json({"Allowed": allowed} | response):
         say(paint("Allowed", "green") if allowed else paint("Denied", "red"))
-        for label, value in told.items():
+        for label, value in response.items():
             for i, line in enumerate(value if isinstance(value, list) else [value]):
                 say(f"  {'' if i else label + ':':<11}{line}")
     if not isinstance(policy.ruling(source, destination), bool):
@@ -140,7 +140,7 @@ COMMANDS = {
             Flag("jwt", "File that holds the JWT of the request."),
             FORMAT,
         ),
-        reach="server",
+        http_flags="server",
         text="Exit status: 0 allowed, 1 denied, 2 the check failed.",
         example="rostra intention explain web api -method=POST -path=/orders",
     ),
@@ -171,7 +171,7 @@ COMMANDS = {
             *(flag for flag in OWNERSHIP if flag.name != "force"),
             findings.FORMAT,
         ),
-        reach="server",
+        http_flags="server",
         text="Exit status: 0 no changes, 2 changes, 1 error.",
         example="rostra intention plan mesh/",
     ),

@@ -29,7 +29,7 @@ def _why(call: Call) -> None:
         raise Failed("Missing NODE argument: rostra join why NODE")
     with failing("Error reading the join attempts"):
         found = call.client.get(path("operator", "join", call.args[0]))
-    if call.said_as_json(found):
+    if call.print_if_json(found):
         return
     rows = [["At", "Address", "Join Token", "Server", "Outcome"]]
     rows += [[one[name] for name in ("At", "Address", "JoinToken", "Server", "Outcome")] for one in found]
@@ -42,8 +42,8 @@ COMMANDS = {
         "Show the outcome of a node's attempts to join with a join token",
         _why,
         (FORMAT,),
-        reach="agent",
-        takes=1,
+        http_flags="agent",
+        max_args=1,
         example="rostra join why web-3",
     ),
     "": Command(
@@ -51,7 +51,7 @@ COMMANDS = {
         "Join a running agent to a cluster through the addresses of other nodes",
         _join,
         (Flag("wan", "Join another datacenter.", "switch"),),
-        reach="agent",
+        http_flags="agent",
         text="The agent remembers the addresses until it restarts. To keep them, set retry_join in its configuration.",
         example="rostra join 10.0.0.11 10.0.0.12",
     ),

@@ -14,7 +14,7 @@ def _create(call: Call) -> None:
     asked = {"Role": call["role"], "Node": call["node"], "Uses": call["uses"], "TTL": f"{call['ttl']:f}s"}
     with failing("Failed to create a join token"):
         made = json.loads(call.client.put(path("operator", "join-token"), asked).body)
-    if call.said_as_json(made):
+    if call.print_if_json(made):
         return
     say(made["Token"])
     nodes = f"{call['uses']} {call['role']}s" if call["uses"] > 1 else f"one {call['role']}"
@@ -27,7 +27,7 @@ def _create(call: Call) -> None:
 def _list(call: Call) -> None:
     with failing("Failed to list the join tokens"):
         found = call.client.get(path("operator", "join-tokens"))
-    if call.said_as_json(found):
+    if call.print_if_json(found):
         return
     rows = [["ID", "Role", "Node", "Until", "Joined"]]
     for one in found:
@@ -60,8 +60,8 @@ COMMANDS = {
             Flag("uses", "Number of nodes that the token admits.", "whole", 1),
             FORMAT,
         ),
-        reach="agent",
-        takes=0,
+        http_flags="agent",
+        max_args=0,
         example="rostra join-token create -node=web-1\nrostra join-token create -role=server -uses=2",
     ),
     "list": Command(
@@ -69,16 +69,16 @@ COMMANDS = {
         "List the join tokens and the nodes that used them",
         _list,
         (FORMAT,),
-        reach="agent",
-        takes=0,
+        http_flags="agent",
+        max_args=0,
         example="rostra join-token list",
     ),
     "revoke": Command(
         "join-token revoke ID",
         "Revoke a join token; nodes that used it stay in the cluster",
         _revoke,
-        reach="agent",
-        takes=1,
+        http_flags="agent",
+        max_args=1,
         example="rostra join-token revoke 3f9c2a71d04be865",
     ),
 }

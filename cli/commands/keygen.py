@@ -18,7 +18,7 @@ COMMANDS = {
         "keygen",
         "Generate a cluster secret of 32 random bytes, for the encrypt setting",
         _keygen,
-        takes=0,
+        max_args=0,
         example="rostra keygen",
     )
 }

@@ -53,8 +53,8 @@ COMMANDS = {
             Flag("local-only", "Do not query other datacenters.", "switch"),
             Flag("relay-factor", "Number of nodes that relay responses, from 0 to 5.", "whole", 0),
         ),
-        reach="agent",
-        takes=0,
+        http_flags="agent",
+        max_args=0,
         example="rostra keyring -list",
     )
 }

@@ -24,14 +24,14 @@ def _get(call: Call) -> int | None:
     with failing("Error querying the agent"):
         if call["keys"]:
             names = list_keys(client, key, call["separator"])
-            if not call.said_as_json(names):
+            if not call.print_if_json(names):
                 for name in names:
                     say(name)
             return 0
         rows = read_keys(client, key, recurse=call["recurse"])
     if not rows and not call["recurse"]:
         raise Failed(f"Error! No key exists at: {key}")
-    if call.said_as_json(rows if call["recurse"] else rows[0]):
+    if call.print_if_json(rows if call["recurse"] else rows[0]):
         return 0
     for i, row in enumerate(rows):
         value = (row["Value"] or "").encode() if call["base64"] else binascii.a2b_base64(row["Value"] or "")
@@ -190,8 +190,8 @@ COMMANDS = {
             Flag("keys", "List only the names of the keys.", "switch"),
             Flag("separator", 'With -keys, cut each name after this separator. Default: "/".', default="/"),
         ),
-        reach="server",
-        takes=1,
+        http_flags="server",
+        max_args=1,
         text="With -format=json, entries have the fields of the HTTP API, and values are in base64.",
         example="rostra kv get app/port\nrostra kv get app/ -recurse",
     ),
@@ -208,8 +208,8 @@ COMMANDS = {
             Flag("release", "Release the lock that -session holds on the key.", "switch"),
             Flag("session", "ID of the session for -acquire and -release."),
         ),
-        reach="server",
-        takes=2,
+        http_flags="server",
+        max_args=2,
         second_is_data=always,
         text="Give DATA inline, as @FILE, or as - for stdin. Without DATA the value is empty. A single word"
         " after KEY is always the value, even if it looks like a flag.",
@@ -220,8 +220,8 @@ COMMANDS = {
         "Delete a key, or all keys with a prefix",
         _delete,
         (_CAS, _RECURSE, Flag("modify-index", "Expected index for -cas.", "whole")),
-        reach="server",
-        takes=1,
+        http_flags="server",
+        max_args=1,
         example="rostra kv delete app/ -recurse",
     ),
     "export": Command(
@@ -229,8 +229,8 @@ COMMANDS = {
         "Export keys as JSON",
         _export,
         (ALWAYS_JSON,),
-        reach="server",
-        takes=1,
+        http_flags="server",
+        max_args=1,
         example="rostra kv export app/ > app.json",
     ),
     "import": Command(
@@ -238,8 +238,8 @@ COMMANDS = {
         "Import keys from JSON",
         _import,
         (Flag("prefix", "Import the keys under this prefix.", default=""),),
-        reach="server",
-        takes=1,
+        http_flags="server",
+        max_args=1,
         text="DATA is the output of 'kv export' or /v1/kv/?recurse. Give it inline, as @FILE, or as - for stdin.",
         example="rostra kv import @app.json",
     ),

@@ -19,10 +19,10 @@ COMMANDS = {
         "leave [options]",
         "Remove this node from the cluster and the catalog, and stop its agent",
         _leave,
-        reach="agent",
+        http_flags="agent",
         text="A server also leaves the Raft configuration, unless the others would lose their quorum. If you"
         " start it again, admit it with 'rostra operator raft add-peer'.",
-        takes=0,
+        max_args=0,
         example="rostra leave",
     )
 }

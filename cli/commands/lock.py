@@ -40,7 +40,7 @@ def _lock(call: Call) -> int:
     prefix, words = call.args[0].removeprefix("/"), call.args[1:]
     _on_stop(signal.default_int_handler)
     client = client_for({**call.flags, "stale": False})  # what other servers still believe is no lock
-    client.silent_s = TTL_S
+    client.timeout_s = TTL_S
     name = call["name"] or f"Consul lock for '{' '.join(words)}' at '{prefix}'"
     with failing("Lock setup failed"):
         session = Session(client, name, "delete" if call["n"] > 1 else "release")
@@ -48,7 +48,7 @@ def _lock(call: Call) -> int:
         with session:
             with failing("Lock acquisition failed"):
                 mutex = _set_up(call, client, prefix, session)
-                _tell(call, "Attempting lock acquisition")
+                _say_verbose(call, "Attempting lock acquisition")
                 index = _acquire(mutex, call["timeout"] or call["try"] or math.inf)
             if index is None:
                 raise Failed(_NOT_TAKEN)
@@ -58,7 +58,7 @@ def _lock(call: Call) -> int:
     except KeyboardInterrupt:
         raise Failed(_NOT_TAKEN) from None
     try:
-        _tell(call, "Cleanup succeeded" if mutex.clean_up() else "Cleanup aborted, lock in use")
+        _say_verbose(call, "Cleanup succeeded" if mutex.clean_up() else "Cleanup aborted, lock in use")
     except Failed as e:
         note(f"Lock cleanup failed: {e}")
     return 0 if ended_well or not call["child-exit-code"] else 2
@@ -71,7 +71,7 @@ def _on_stop(handler: Callable[[int, Any], Any]) -> None:
             signal.signal(number, handler)
 
 
-def _tell(call: Call, line: str) -> None:
+def _say_verbose(call: Call, line: str) -> None:
     if call["verbose"]:
         say(line)
         flush()
@@ -79,10 +79,10 @@ def _tell(call: Call, line: str) -> None:
 
 def _set_up(call: Call, client: Client, prefix: str, session: Session) -> Lock | Semaphore:
     if call["n"] > 1:
-        _tell(call, f"Setting up semaphore (limit {call['n']}) at prefix: {prefix}")
+        _say_verbose(call, f"Setting up semaphore (limit {call['n']}) at prefix: {prefix}")
         return Semaphore(client, prefix, session, call["n"])
     lock = Lock(client, prefix, session)
-    _tell(call, f"Setting up lock at path: {lock.key}")
+    _say_verbose(call, f"Setting up lock at path: {lock.key}")
     return lock
 
 
@@ -90,18 +90,18 @@ def _acquire(mutex: Lock | Semaphore, timeout_s: float) -> int | None:
     """Wait until it is ours: the index since when, None once the time is over. Raises Failed."""
     until, index = time.monotonic() + timeout_s, 0
     while True:
-        rows, index = mutex.look(index, min(WAIT_S, until - time.monotonic()))
+        rows, index = mutex.read(index, min(WAIT_S, until - time.monotonic()))
         is_taken = mutex.take(rows)
         if is_taken:
-            rows, _ = mutex.look(0, 0, consistent="")
+            rows, _ = mutex.read(0, 0, consistent="")
             if mutex.is_held(rows):
                 return next(int(row["ModifyIndex"]) for row in rows if row["Key"] == mutex.key)
         if time.monotonic() >= until:
             return None
         if is_taken is not None:
-            time.sleep(max(0.0, min(mutex.again_s, until - time.monotonic())))
+            time.sleep(max(0.0, min(mutex.retry_s, until - time.monotonic())))
             index = 0
-        mutex.session.keep()
+        mutex.session.renew_if_due()
 
 
 def _hold(call: Call, mutex: Lock | Semaphore, words: list[str], index: int) -> bool:
@@ -110,10 +110,10 @@ def _hold(call: Call, mutex: Lock | Semaphore, words: list[str], index: int) -> 
         words = by_shell(" ".join(words))
     # A group of its own is ended with all that is in it. At a terminal it could not read: there it stays in ours.
     has_group = not os.isatty(0)
-    _tell(call, "Starting handler")
+    _say_verbose(call, "Starting handler")
     running, theirs = os.pipe()  # ends with the last one that has inherited it
-    told, tell = os.pipe()  # why the program has to end
-    _on_stop(lambda *_: os.write(tell, b"Shutdown triggered"))  # an exception could come before it is known
+    stop_reader, stop_writer = os.pipe()  # why the program has to end
+    _on_stop(lambda *_: os.write(stop_writer, b"Shutdown triggered"))  # an exception could come before it is known
     woken, wake = os.pipe()  # a signal that comes just before a `select` does not end it by itself
     os.set_blocking(wake, False)
     signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
@@ -130,29 +130,29 @@ def _hold(call: Call, mutex: Lock | Semaphore, words: list[str], index: int) -> 
         return False
     finally:
         os.close(theirs)
-    threading.Thread(target=_watch, args=(mutex, call["monitor-retry"], tell), daemon=True).start()
-    why = _wait(child, told, woken)
+    threading.Thread(target=_watch, args=(mutex, call["monitor-retry"], stop_writer), daemon=True).start()
+    why = _wait(child, stop_reader, woken)
     if why:
         note(f"{why}, terminating the child")
-        _end(partial(os.killpg if has_group else os.kill, child.pid), running, told)
+        _end(partial(os.killpg if has_group else os.kill, child.pid), running, stop_reader)
     code = child.wait()
     if code:
         how = f"exit status {code}" if code > 0 else f"signal: {signal.strsignal(-code)}"
         note(f"Error running handler: {how}")
-    _tell(call, "Child terminated" + ("" if why else ", releasing lock"))
+    _say_verbose(call, "Child terminated" + ("" if why else ", releasing lock"))
     return not code and not why.startswith(_LOST)
 
 
-def _watch(mutex: Lock | Semaphore, retries: int, tell: int) -> None:
-    """Keep the session and watch the lock until it is lost: why is written to `tell`."""
+def _watch(mutex: Lock | Semaphore, retries: int, stop_writer: int) -> None:
+    """Keep the session and watch the lock until it is lost: why is written to `stop_writer`."""
     why, index, failures = "monitoring stopped", 0, 0
     try:
         while True:
             left_s = mutex.session.renewed_at + TTL_S - time.monotonic()  # so long nobody else may take it
-            mutex.client.silent_s = max(left_s, 1.0)
+            mutex.client.timeout_s = max(left_s, 1.0)
             try:
-                mutex.session.keep()
-                rows, index = mutex.look(index, WAIT_S, consistent="")
+                mutex.session.renew_if_due()
+                rows, index = mutex.read(index, WAIT_S, consistent="")
                 failures = 0
                 if not mutex.is_held(rows):
                     why = "this session no longer holds it"
@@ -164,27 +164,27 @@ def _watch(mutex: Lock | Semaphore, retries: int, tell: int) -> None:
                     return
                 time.sleep(1.0)
     finally:
-        os.write(tell, f"{_LOST} ({why})".encode())
+        os.write(stop_writer, f"{_LOST} ({why})".encode())
 
 
-def _wait(child: subprocess.Popen[bytes], told: int, woken: int) -> str:
+def _wait(child: subprocess.Popen[bytes], stop_reader: int, woken: int) -> str:
     """Until the program has ended; else why it has to. `woken`: a signal has come; its handler runs after `select`."""
     ended = os.pidfd_open(child.pid)
     ready: list[int] = []
     while not ready:
-        ready, _, _ = select.select([ended, told, woken], [], [])
+        ready, _, _ = select.select([ended, stop_reader, woken], [], [])
         if ready == [woken]:
             os.read(woken, 64)
             ready = []
     os.close(ended)
-    return "" if ended in ready else os.read(told, 4096).decode()
+    return "" if ended in ready else os.read(stop_reader, 4096).decode()
 
 
-def _end(send: Callable[[int], None], running: int, told: int) -> None:
+def _end(send: Callable[[int], None], running: int, stop_reader: int) -> None:
     """SIGTERM, and SIGKILL for what is left after the grace, or when we are told again."""
     with suppress(ProcessLookupError, PermissionError):
         send(signal.SIGTERM)
-        select.select([running, told], [], [], GRACE_S)
+        select.select([running, stop_reader], [], [], GRACE_S)
         send(signal.SIGKILL)
 
 
@@ -196,7 +196,7 @@ def _why(call: Call) -> None:
         found = [about for name in (key, below(key, ".lock")) for about in _about(call.client, name)]
     if not found:
         raise Failed(f"No lock is held at {key}, and no earlier holder is recorded")
-    if not call.said_as_json(found):
+    if not call.print_if_json(found):
         say(joined(map(_shown, found), "\n\n"))
 
 
@@ -261,7 +261,7 @@ COMMANDS = {
             Flag("shell", "Run CHILD with $SHELL, or /bin/sh. Default: true.", "choice", True),
             Flag("verbose", "Print each step.", "switch"),
         ),
-        reach="server",
+        http_flags="server",
         child_at=1,
         text="Waits for the lock under PREFIX and runs CHILD. Its environment has CONSUL_LOCK_HELD=true, and"
         " in ROSTRA_LOCK_INDEX a fencing number that increases with each holder. If the lock is lost,"
@@ -275,8 +275,8 @@ COMMANDS = {
         "Show who holds a lock, since when, and why the last holder lost it",
         _why,
         (FORMAT,),
-        reach="server",
-        takes=1,
+        http_flags="server",
+        max_args=1,
         text="KEY is the lock's key, or the PREFIX that was given to 'rostra lock'.",
         example="rostra lock why locks/backup",
     ),

@@ -17,8 +17,8 @@ COMMANDS = {
         "logout [options]",
         "Delete a token that was created by login",
         _logout,
-        reach="server",
-        takes=0,
+        http_flags="server",
+        max_args=0,
         example="rostra logout -token-file=token",
     )
 }

@@ -28,7 +28,7 @@ def _maint(call: Call) -> None:
     where = path("agent", "service", "maintenance", service) if service else path("agent", "maintenance")
     with failing(f"Error {doing} {what} maintenance"):
         call.client.put(where, query=query)
-    if call.said_as_json({"Enabled": enable, "Service": service}):
+    if call.print_if_json({"Enabled": enable, "Service": service}):
         return
     say(f"{what.capitalize()} maintenance is now {done}" + (f' for "{service}"' if service else ""))
 
@@ -43,7 +43,7 @@ def _show(call: Call) -> None:
         for check_id, check in sorted(checks.items())
         if check_id.startswith(_SERVICE_CHECK)
     ]
-    if call.said_as_json({"Node": node, "Services": services}):
+    if call.print_if_json({"Node": node, "Services": services}):
         return
     if node:
         say("Node:", f"  Name:   {node['Name']}", f"  Reason: {node['Reason']}", "")
@@ -67,9 +67,9 @@ COMMANDS = {
             Flag("service", "ID of a service on this agent. Default: the whole node."),
             FORMAT,
         ),
-        reach="agent",
+        http_flags="agent",
         text="Without flags, lists what is in maintenance mode. The mode survives a restart of the agent.",
-        takes=0,
+        max_args=0,
         example="rostra maint -enable -service=web -reason='kernel upgrade'\nrostra maint -disable -service=web",
     )
 }

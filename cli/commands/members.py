@@ -32,7 +32,7 @@ def _members(call: Call) -> int:
         note(f"No cluster leader: this list is {since}")
     shown = [m for m in members or () if wanted.search(_STATUS.get(m.get("Status", 0), "unknown"))]
     shown.sort(key=lambda m: str(m["Name"]))
-    if call.said_as_json(shown) or not shown:
+    if call.print_if_json(shown) or not shown:
         return 0 if shown else 2
     servers_in = "<all>" if call["segment"] == "_all" else "<default>"
     say(columns((_detailed if call["detailed"] else _plain)(shown, servers_in)))
@@ -94,8 +94,8 @@ COMMANDS = {
             Flag("status", "Show only nodes whose status matches this regular expression."),
             Flag("wan", "Show only servers, in the format of Consul's WAN pool.", "switch"),
         ),
-        reach="agent",
-        takes=0,
+        http_flags="agent",
+        max_args=0,
         example="rostra members -status=alive",
         text="Build is the Consul API version that the agent announces. On a terminal,"
         " the column Rostra is the version that the node runs.\n"

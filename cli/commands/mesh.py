@@ -45,7 +45,7 @@ def check_service(call: Call) -> int:
     if not call.args or not call.args[0]:
         raise UsageError("name a service of this host")
     results = run_check(call, *call.args)
-    call.said_as_json(report(call.args[0], results))
+    call.print_if_json(report(call.args[0], results))
     return diagnosis.exit_status(results, FAILED)
 
 
@@ -122,7 +122,7 @@ def _of_proxy(call: Call, proxy: Json, only: str) -> Iterator[Result]:
 
 def _once_updated(call: Call, proxy: Json) -> Json:
     """Give Envoy a few seconds to respond to an update, and return the proxy's newest status."""
-    polls = islice(call.client.again_and_again(path("agent", "connect", "proxies"), "Try again"), _UPDATE_POLLS)
+    polls = islice(call.client.poll(path("agent", "connect", "proxies"), "Try again"), _UPDATE_POLLS)
     while _is_updating(proxy) and not proxy["Problems"] and (found := next(polls, None)):
         proxy = next((one for one in found if one["ID"] == proxy["ID"]), proxy)
     return proxy
@@ -405,11 +405,11 @@ COMMANDS = {
             ),
             FORMAT,
         ),
-        reach="agent",
+        http_flags="agent",
         text="Run it on the host of the service. It stops at the first failure, and ends with real traffic: a TLS\n"
         "handshake, an idle TCP connection or one GET request. That needs service:write on the service.\n"
         "Exit status: 0 if all tests passed, 2 if one failed, 3 if none failed but some were skipped.",
-        takes=2,
+        max_args=2,
         example="rostra mesh check web\nrostra mesh check -path=/health web api",
     ),
 }

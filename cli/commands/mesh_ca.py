@@ -55,8 +55,8 @@ def _import(call: Call) -> None:
 
 
 def _status(call: Call) -> int:
-    found = _look(call)
-    if not call.said_as_json(found):
+    found = _get_status(call)
+    if not call.print_if_json(found):
         _say_status(found)
     return 0 if found["Health"] == "passing" else 2
 
@@ -66,7 +66,7 @@ def _rotate(call: Call) -> int:
     if more:
         raise UsageError(f"-{step} and -{more[0]} cannot be combined")
     if step == "plan":
-        _say_plan(_look(call))
+        _say_plan(_get_status(call))
         return 0
     with failing("Error rotating the root"):
         has_begun = _change(call, "rotation", step=step)
@@ -77,7 +77,7 @@ def _rotate(call: Call) -> int:
             " at the provider and rotate again."
         )
     elif call["detach"] or step not in ("begin", "resume"):
-        say(_step_of(_look(call)))
+        say(_step_of(_get_status(call)))
     else:
         return _follow(call)
     return 0
@@ -86,7 +86,7 @@ def _rotate(call: Call) -> int:
 def _follow(call: Call) -> int:
     """Wait for the rotation. Return 2 if it was paused or cancelled meanwhile."""
     shown = RotationProgress("agents and proxies")
-    for found in call.client.again_and_again(_STATUS, "The rotation continues: see rostra connect ca status"):
+    for found in call.client.poll(_STATUS, "The rotation continues: see rostra connect ca status"):
         if found["Step"] not in ("distributing", "renewing"):
             break
         if shown.poll(_step_of(found), len(found["Stragglers"]) + found["More"]):
@@ -172,7 +172,7 @@ def _how_to_skip(found: dict[str, Any]) -> list[str]:
     return [f"To continue without a node: rostra connect ca rotate -resume -force=NODE. That node {fate}."]
 
 
-def _look(call: Call) -> Any:
+def _get_status(call: Call) -> Any:
     with failing("Error querying the CA"):
         return call.client.get(_STATUS)
 
@@ -185,9 +185,9 @@ def _change(call: Call, what: str, body: Any = None, **query: str) -> bool:
     return "x-rostra-rotation" in map(str.lower, answer.headers)
 
 
-def _command(usage: str, summary: str, run: Any, *flags: Flag, text: str = "", takes: int | None = 0) -> Command:
+def _command(usage: str, summary: str, run: Any, *flags: Flag, text: str = "", max_args: int | None = 0) -> Command:
     example = "\n".join(f"rostra connect ca {line}" for line in _EXAMPLES[usage.split()[0]])
-    return Command(f"connect ca {usage}", summary, run, flags, "server", text, takes, example=example)
+    return Command(f"connect ca {usage}", summary, run, flags, "server", text, max_args, example=example)
 
 
 _EXAMPLES = {
@@ -240,6 +240,6 @@ COMMANDS = {
         "Import the signed intermediate and its chain up to the root",
         _import,
         _FORCE,
-        takes=None,
+        max_args=None,
     ),
 }

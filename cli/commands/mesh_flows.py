@@ -80,7 +80,7 @@ def _show(name: str, call: Call) -> None:
             answer["Flows"] = sorted(answer["Flows"], key=lambda row: -row["Requests"])[:_TOP_ROWS]
         if call["follow"]:
             clear_screen()
-        if not call.said_as_json(answer):
+        if not call.print_if_json(answer):
             rows, is_wide = answer["Flows"], call.flags.get("wide")
             rows = _with_identities(call, rows) if is_wide else rows
             if not rows:
@@ -181,7 +181,7 @@ def _simulate(call: Call) -> int:
     reply = call.client.put(f"{_FLOWS}/simulate", body, {"since": call["since"]}, method="POST")
     answer = call.client.decoded(reply)
     changes = answer["Changes"]
-    if not call.said_as_json(answer):
+    if not call.print_if_json(answer):
         if changes:
             say(_table([*map(str.upper, replay.Change._fields), "REQUESTS", "LAST"], changes))
         say(f"Of {answer['Flows']} flows in the last {call['since']}, {len(changes) or 'none'} would change")
@@ -220,12 +220,12 @@ def _suggest(call: Call) -> None:
             if s["Description"].startswith(("RARE", "WIDE"))
         ]
         gaps += [f"{entry['Name']}: {lines(faults)}"] if (faults := decode(entry)[1]) else []
-        _give(entry, call["out"])
+        _write_entry(entry, call["out"])
     for gap in dict.fromkeys(gaps):
         note(f"Warning: {gap}")
 
 
-def _give(entry: Json, directory: str) -> None:
+def _write_entry(entry: Json, directory: str) -> None:
     text = as_json(entry, 2, ensure_ascii=True)
     if not directory:
         return say(text)

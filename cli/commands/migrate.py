@@ -42,37 +42,37 @@ def _cluster(call: Call) -> int:
             try:
                 before = found.get(resource)
                 deletes = before is not None or not resource.is_linked
-                now = _settle(resource, record.of[resource.name], call, until, deletes=deletes)
+                now = _sync(resource, record.of[resource.name], call, until, deletes=deletes)
                 found[resource] = now._replace(written=now.written + (before.written if before else 0))
             finally:
                 if not call["preview"]:
                     record.save()
     locked = next(one.locked for one in resources if isinstance(one, Keys))
     left = list(left_behind(source, call.client, locked))
-    told = {
+    report = {
         resource.name: {"Consul": one.there, "Written": one.written, "Differ": one.differ, "OnlyHere": one.only_here}
         for resource, one in found.items()
     }
-    if not call.said_as_json({"Resources": told, "LeftBehind": left}):
+    if not call.print_if_json({"Resources": report, "LeftBehind": left}):
         _show(found, left)
         for line in advice(source, call.client):
             say("", line)
     return DIFFERS if any(one.differ for one in found.values()) else 0
 
 
-def _settle(resource: Resource, copied: dict[str, str], call: Call, until: float, *, deletes: bool) -> Pass:
+def _sync(resource: Resource, copied: dict[str, str], call: Call, until: float, *, deletes: bool) -> Pass:
     """Copies what differs, then looks again: what is told is what both have."""
     if call["preview"] or not resource.is_copied:
-        return _go_over(resource, copied, until)
-    first = _go_over(resource, copied, until, writes=True, deletes=deletes, prunes=call["prune"])
+        return _compare(resource, copied, until)
+    first = _compare(resource, copied, until, writes=True, deletes=deletes, prunes=call["prune"])
     if not first.written:
         return first
-    now = _go_over(resource, copied, until)
+    now = _compare(resource, copied, until)
     differ = {name: first.differ.get(name, why) for name, why in now.differ.items()}
     return now._replace(written=first.written, differ=differ)
 
 
-def _go_over(
+def _compare(
     resource: Resource,
     copied: dict[str, str],
     until: float,
@@ -182,7 +182,7 @@ def _agent(call: Call) -> None:
         say(as_json(taken.definitions, 2))
         return
     is_new = write(call["out"], taken.definitions, is_preview=call["preview"])
-    if call.said_as_json({"File": call["out"], "Changed": is_new, "Services": len(taken.definitions["services"])}):
+    if call.print_if_json({"File": call["out"], "Changed": is_new, "Services": len(taken.definitions["services"])}):
         return
     done = "Unchanged" if not is_new else "It would be written" if call["preview"] else "Written"
     of = "a server" if taken.is_server else "a client"
@@ -200,7 +200,7 @@ def _check(call: Call) -> int:
         raise Failed(joined(map(str, e.problems))) from None
     verdicts = [one.verdict for one in findings]
     shown = [{"Key": one.key, "Where": one.where, "Result": one.verdict, "Detail": one.detail} for one in findings]
-    if not call.said_as_json(shown):
+    if not call.print_if_json(shown):
         rows = [[one.where or "-", one.key or "-", one.verdict, one.detail] for one in findings]
         counts = ", ".join(f"{verdicts.count(verdict)} {verdict}" for verdict in VERDICTS if verdict in verdicts)
         outcome = "Rostra does not start with these files" if REFUSED in verdicts else "Rostra accepts these files"
@@ -257,8 +257,8 @@ COMMANDS = {
             Flag("within", "Stop cleanly after this time.", "duration", 3600.0),
             FORMAT,
         ),
-        reach="agent",
-        takes=0,
+        http_flags="agent",
+        max_args=0,
         text="Both clusters keep running. Only differences are written, so you can repeat the command while"
         " Consul's clients are still writing. Run it a last time before you move them. Exit status: 0"
         " both have the same data, 2 something differs, 1 error.",
@@ -279,7 +279,7 @@ COMMANDS = {
             ),
             FORMAT,
         ),
-        takes=0,
+        max_args=0,
         text="Run this as root on the agent's host, because check definitions are read from Consul's data"
         " directory. Until -take-over, Rostra's agent asks Consul's agent for the results that only it"
         " has, such as those of TTL checks. Afterwards reload Rostra's agent: systemctl reload rostra.",

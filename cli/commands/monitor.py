@@ -15,7 +15,7 @@ def _monitor(call: Call) -> int:
     query = {"loglevel": call["log-level"], "logjson": "1" if is_json else None}
     rest = b""
     try:
-        for data in call.client.follow(path("agent", "monitor"), query, silent_s=math.inf):
+        for data in call.client.follow(path("agent", "monitor"), query, timeout_s=math.inf):
             lines, has_line, rest = (rest + data).rpartition(b"\n")
             if has_line:
                 text = lines.decode(errors="replace")
@@ -43,8 +43,8 @@ COMMANDS = {
             Flag("log-json", "Print one JSON object per line. The same as -format=json.", "switch"),
             FORMAT,
         ),
-        reach="agent",
-        takes=0,
+        http_flags="agent",
+        max_args=0,
         example="rostra monitor -log-level=debug",
     )
 }

@@ -43,7 +43,7 @@ def _list_peers(call: Call) -> None:
     except Failed as e:
         hint = " (try -stale)" if isinstance(e, ApiError) and "No cluster leader" in e.text else ""
         raise Failed(f"Error getting peers: {e}{hint}") from e
-    if call.said_as_json(found):
+    if call.print_if_json(found):
         return
     rows = [["Node", "ID", "Address", "State", "Voter", "RaftProtocol"]]
     for server in found["Servers"] or ():
@@ -115,7 +115,7 @@ def _transfer_leader(call: Call) -> None:
 def _get_config(call: Call) -> None:
     with failing("Error querying Autopilot configuration"):
         config = call.client.get(_AUTOPILOT)
-    if call.said_as_json(config):
+    if call.print_if_json(config):
         return
     for name in ("CleanupDeadServers", "LastContactThreshold", "MaxTrailingLogs", "MinQuorum"):
         say(f"{name} = {_shown(config.get(name, 0))}")
@@ -170,7 +170,7 @@ def _state(call: Call) -> None:
         raise Failed(f"Error querying Autopilot state: {e}{hint}") from e
     except Failed as e:
         raise Failed(f"Error querying Autopilot state: {e}") from e
-    if not call.said_as_json(state):
+    if not call.print_if_json(state):
         say(_pretty(state))
 
 
@@ -215,7 +215,7 @@ _OF_SERVER = (
 def _list_features(call: Call) -> None:
     with failing("Error listing features"):
         found = call.client.get(_FEATURES)
-    if call.said_as_json(found):
+    if call.print_if_json(found):
         return
     rows = [["Feature", "Level", "InForce", "Reason"]]
     for row in found["Features"]:
@@ -238,7 +238,7 @@ def _revoke(call: Call) -> None:
 def _list_revoked(call: Call) -> None:
     with failing("Error listing the revoked keys"):
         found = call.client.get(path("operator", "revoked-keys"))
-    if not call.said_as_json(found):
+    if not call.print_if_json(found):
         say(columns([["Node", "At", "Key"], *([one["Node"], one["At"], one["KeyHash"]] for one in found)]))
 
 
@@ -258,7 +258,7 @@ def _instances(call: Call) -> None:
     is_everywhere = call["all-datacenters"]
     with failing("Error fetching usage information"):
         answer = call.client.get(path("operator", "usage"), {"global": "1"} if is_everywhere else None)
-    if call.said_as_json(answer["Usage"]):
+    if call.print_if_json(answer["Usage"]):
         return
     found = sorted(answer["Usage"].items())
     say(f"Billable Service Instances Total: {sum(usage['BillableServiceInstances'] for _, usage in found)}")
@@ -289,8 +289,8 @@ COMMANDS = {
         "List the Raft peers, and the servers that are waiting to be admitted",
         _list_peers,
         (FORMAT, Flag("detailed", "Also show each server's Raft index, and how far it trails the leader.", "switch")),
-        reach="server",
-        takes=0,
+        http_flags="server",
+        max_args=0,
         text="With -stale, any server responds, even if the cluster has no leader.",
         example="rostra operator raft list-peers -detailed",
     ),
@@ -302,8 +302,8 @@ COMMANDS = {
             Flag("address", "Address (IP:port) of the server to remove."),
             Flag("id", "ID or name of the server to remove."),
         ),
-        reach="server",
-        takes=1,
+        http_flags="server",
+        max_args=1,
         text="The other servers then refuse it, even if it is running, until it is admitted again.",
         example="rostra operator raft remove-peer s3",
     ),
@@ -312,8 +312,8 @@ COMMANDS = {
         "Admit a server that is waiting to join",
         _add_peer,
         (Flag("id", "ID of the waiting server, if two have the same name."),),
-        reach="server",
-        takes=1,
+        http_flags="server",
+        max_args=1,
         text="The server joins as a learner and receives all cluster secrets, so make sure that it is yours."
         " Only an agent on a server's host accepts this command.",
         example="rostra operator raft add-peer s4",
@@ -323,8 +323,8 @@ COMMANDS = {
         "Make another server the leader",
         _transfer_leader,
         (Flag("id", "ID or name of the new leader. Default: the server with the most complete Raft log."),),
-        reach="server",
-        takes=0,
+        http_flags="server",
+        max_args=0,
         example="rostra operator raft transfer-leader -id=s2",
     ),
     "autopilot get-config": Command(
@@ -332,8 +332,8 @@ COMMANDS = {
         "Show autopilot's configuration",
         _get_config,
         (FORMAT,),
-        reach="server",
-        takes=0,
+        http_flags="server",
+        max_args=0,
         example="rostra operator autopilot get-config",
     ),
     "autopilot set-config": Command(
@@ -341,8 +341,8 @@ COMMANDS = {
         "Change autopilot's configuration",
         _set_config,
         _SETTINGS,
-        reach="server",
-        takes=0,
+        http_flags="server",
+        max_args=0,
         text="Settings that you omit keep their values.",
         example="rostra operator autopilot set-config -min-quorum=3",
     ),
@@ -351,8 +351,8 @@ COMMANDS = {
         "Show the servers' health as autopilot sees it",
         _state,
         (FORMAT,),
-        reach="server",
-        takes=0,
+        http_flags="server",
+        max_args=0,
         example="rostra operator autopilot state",
     ),
     "feature list": Command(
@@ -360,8 +360,8 @@ COMMANDS = {
         "List the features, and which of them older servers block",
         _list_features,
         (FORMAT,),
-        reach="server",
-        takes=0,
+        http_flags="server",
+        max_args=0,
         text="A feature is enabled once every server of the cluster supports it.",
         example="rostra operator feature list",
     ),
@@ -369,8 +369,8 @@ COMMANDS = {
         "operator node revoke NODE",
         "Disconnect a node immediately and revoke its key",
         _revoke,
-        reach="agent",
-        takes=1,
+        http_flags="agent",
+        max_args=1,
         text="Use this for a compromised or stolen host. Remove a server first with `rostra operator raft"
         " remove-peer`.",
         example="rostra operator node revoke web-3",
@@ -380,16 +380,16 @@ COMMANDS = {
         "List the revoked node keys",
         _list_revoked,
         (FORMAT,),
-        reach="agent",
-        takes=0,
+        http_flags="agent",
+        max_args=0,
         example="rostra operator node list-revoked",
     ),
     "node restore": Command(
         "operator node restore KEY",
         "Restore a revoked node key, given by its hash",
         _restore,
-        reach="agent",
-        takes=1,
+        http_flags="agent",
+        max_args=1,
         example='rostra operator node restore "$KEY_HASH"',
     ),
     "usage instances": Command(
@@ -402,8 +402,8 @@ COMMANDS = {
             Flag("connect", "Count only mesh instances, such as proxies and gateways.", "switch"),
             FORMAT,
         ),
-        reach="server",
-        takes=0,
+        http_flags="server",
+        max_args=0,
         example="rostra operator usage instances -billable",
     ),
 }

@@ -30,7 +30,7 @@ def of_envoy(what: str, proxy_id: str) -> str:
 
 def _status(call: Call) -> int:
     found = proxies_of(call.client, *call.args)
-    if not call.said_as_json(found):
+    if not call.print_if_json(found):
         rows = [(one["ID"], one["Service"], _engines(one), _state(one), one["LeafValidBefore"] or "-") for one in found]
         empty = "No proxies that the token may read" if call.client.was_filtered else "No proxies"
         say(columns([("Proxy", "Service", "Served by", "Envoy", "Certificate expires"), *rows]) if rows else empty)
@@ -66,7 +66,7 @@ def _config(call: Call) -> None:
 
 def _clusters(call: Call) -> None:
     found = call.client.get(of_envoy("clusters", _the_one(call)))
-    if not call.said_as_json(found):
+    if not call.print_if_json(found):
         rows = [["Cluster", "Endpoint", "State", "Priority", "Requests", "Failures"]]
         for cluster in found:
             name = short_name(cluster["Name"])
@@ -79,7 +79,7 @@ def _clusters(call: Call) -> None:
 
 def _routes(call: Call) -> None:
     tables = call.client.get(of_envoy("config", _the_one(call)))["routes"]
-    if not call.said_as_json(tables):
+    if not call.print_if_json(tables):
         rows = [
             (short_name(table["name"]), ",".join(host["domains"]), " ".join(_match(route["match"])), *_action(route))
             for table in tables

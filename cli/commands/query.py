@@ -16,7 +16,7 @@ from rostra.runtime.inputs import InputError
 def _list(call: Call) -> None:
     with failing("Error listing prepared queries"):
         queries = call.client.get(path("query"))
-    if call.said_as_json(queries):
+    if call.print_if_json(queries):
         return
     if not queries:
         note("There are no prepared queries.")
@@ -63,7 +63,7 @@ def _execute(call: Call) -> None:
     with failing("Error executing prepared query"):
         query = {"near": call["near"], "limit": call["limit"]}
         found = call.client.get(path("query", _name(call), "execute"), query)["Nodes"]
-    if call.said_as_json(found):
+    if call.print_if_json(found):
         return
     if not found:
         note("No instances match the query.")
@@ -96,25 +96,25 @@ COMMANDS = {
         "List the prepared queries",
         _list,
         (FORMAT,),
-        reach="server",
-        takes=0,
+        http_flags="server",
+        max_args=0,
         example="rostra query list",
     ),
     "set": Command(
         "query set [options] JSON",
         "Create a prepared query, or replace the one with the same name",
         _set,
-        reach="server",
+        http_flags="server",
         text="JSON has the format of /v1/query. Give it inline, as @FILE, or as - for stdin.",
-        takes=1,
+        max_args=1,
         example="rostra query set @primary-db.json",
     ),
     "delete": Command(
         "query delete [options] NAME | ID",
         "Delete a prepared query",
         _delete,
-        reach="server",
-        takes=1,
+        http_flags="server",
+        max_args=1,
         example="rostra query delete primary-db",
     ),
     "explain": Command(
@@ -122,8 +122,8 @@ COMMANDS = {
         "Show which query a name resolves to, with its template filled in",
         _explain,
         (ALWAYS_JSON,),
-        reach="server",
-        takes=1,
+        http_flags="server",
+        max_args=1,
         example="rostra query explain primary-db",
     ),
     "execute": Command(
@@ -135,8 +135,8 @@ COMMANDS = {
             Flag("limit", "Maximum number of instances.", "whole"),
             FORMAT,
         ),
-        reach="server",
-        takes=1,
+        http_flags="server",
+        max_args=1,
         example="rostra query execute primary-db -limit=1",
     ),
 }

@@ -21,11 +21,11 @@ from rostra.wire.errors import RostraError
 def _plan(call: Call) -> int:
     if not call.args:
         raise UsageError("give the data directories of all surviving servers")
-    found = _look(call.args)
+    found = _read_directories(call.args)
     from rostra.server.recovery.plan import plan_recovery
     from rostra.server.recovery.report import as_object, describe, describe_plan
 
-    if call.said_as_json({"Directories": [as_object(each, found) for each in found]}):
+    if call.print_if_json({"Directories": [as_object(each, found) for each in found]}):
         return 0
     plans = plan_recovery(found)
     _say(line for each in found for line in describe(each, found))
@@ -40,7 +40,7 @@ def _apply(call: Call) -> None:
         raise UsageError("-keep=DIR is required: the data directory to continue from (see `rostra recover plan`)")
     if bool(call["members"]) == bool(call["peers"]):
         raise UsageError("say who the members are: -members=NAME,… or -peers=FILE")
-    found = _look([call["keep"], *call.args])
+    found = _read_directories([call["keep"], *call.args])
     keep = found[0]
     from rostra.server.recovery.disk import write
     from rostra.server.recovery.plan import choose, members_by_name, members_by_peers_json, plan_recovery
@@ -48,8 +48,8 @@ def _apply(call: Call) -> None:
 
     if keep.is_empty:
         raise Failed(f"{keep.path} cannot be kept: {(*keep.problems, 'there is no log in it')[0]}")
-    if strangers := [f.path for f in found if f.cluster_id not in ("", keep.cluster_id)]:
-        raise Failed(f"{', '.join(strangers)}: of another cluster than {keep.path} ({keep.cluster_id})")
+    if foreign := [f.path for f in found if f.cluster_id not in ("", keep.cluster_id)]:
+        raise Failed(f"{', '.join(foreign)}: of another cluster than {keep.path} ({keep.cluster_id})")
     plan = plan_recovery(found)[0]
     try:
         if call["members"]:
@@ -66,7 +66,7 @@ def _apply(call: Call) -> None:
     _say(describe_change(change, plan, backup))
 
 
-def _look(paths: Sequence[str]) -> list[Any]:
+def _read_directories(paths: Sequence[str]) -> list[Any]:
     from rostra.server.recovery.disk import look
 
     try:

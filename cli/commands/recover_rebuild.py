@@ -241,8 +241,8 @@ COMMAND = Command(
         Flag("start", "Start the agent in the background, as `rostra init -start` does.", "switch"),
         Flag("no-join-token", "Do not create a join token for the other servers.", "switch"),
     ),
-    reach="agent",
-    takes=1,
+    http_flags="agent",
+    max_args=1,
     text="""
 Run it on one host only, with no agent running there. It fills the data directory, and prints how to start the server
 and add the others. Tokens, both CAs and the clients' identities are kept, so clients reconnect by themselves. If root

@@ -64,7 +64,7 @@ def _create(call: Call) -> None:
         raise UsageError("name the FILE to write the key to")
     with failing("Error creating the recovery key"):
         made = create_key(call.client, Path(call.args[0]), replace=call["replace"])
-    if call.said_as_json(made):
+    if call.print_if_json(made):
         return
     say(f"Wrote recovery key {made['ID']} of cluster {made['ClusterID']} to {call.args[0]}")
     note("Move the file off the servers, and store it apart from the snapshots.")
@@ -74,7 +74,7 @@ def _create(call: Call) -> None:
 def _status(call: Call) -> None:
     with failing("Error reading the recovery key's status"):
         found = call.client.get(_PATH)
-    if call.said_as_json(found):
+    if call.print_if_json(found):
         return
     rows = [("Cluster", found["ClusterID"]), ("Recovery key", found["ID"] or "none")]
     say(wide_columns(rows + ([("Created", found["CreateTime"])] if found["ID"] else [])))
@@ -88,8 +88,8 @@ COMMANDS = {
         "Create the key that rebuilds the cluster from a snapshot",
         _create,
         (Flag("replace", "Replace the current key. Earlier snapshots still need the previous key.", "switch"), FORMAT),
-        reach="agent",
-        takes=1,
+        http_flags="agent",
+        max_args=1,
         text="""
 Run it on a server, with a token that has operator:write and acl:write. FILE gets mode 0600 and is never overwritten.
 The servers keep only the public half of the key. See docs/operate/disaster-recovery.md.""",
@@ -100,8 +100,8 @@ The servers keep only the public half of the key. See docs/operate/disaster-reco
         "Show the ID of the cluster's recovery key",
         _status,
         (FORMAT,),
-        reach="agent",
-        takes=0,
+        http_flags="agent",
+        max_args=0,
         example="rostra recovery-key status",
     ),
 }

@@ -79,9 +79,9 @@ def _outbound(how: Redirect) -> Iterator[str]:
     yield from (f"tcp dport {ports} return" for ports in how.other_outbound)
     yield from (f"ip{'6' * (':' in network)} daddr {network} return" for network in how.other_networks)
     # A virtual address means nothing but its service, whatever the port.
-    whose = f"meta skuid {{ {', '.join(how.users)} }} " * bool(how.users)
-    yield f"{whose}ip daddr 240.0.0.0/4 meta l4proto tcp redirect to :{how.outbound_port}"
-    yield f"{whose}tcp dport != {{ {', '.join(LEFT_ALONE)} }} redirect to :{how.outbound_port}"
+    user_match = f"meta skuid {{ {', '.join(how.users)} }} " * bool(how.users)
+    yield f"{user_match}ip daddr 240.0.0.0/4 meta l4proto tcp redirect to :{how.outbound_port}"
+    yield f"{user_match}tcp dport != {{ {', '.join(LEFT_ALONE)} }} redirect to :{how.outbound_port}"
 
 
 def _inbound(how: Redirect) -> Iterator[str]:
@@ -169,7 +169,7 @@ def _status(call: Call, table: str) -> None:
     plain = sorted((86400 - one["elem"]["expires"], one["elem"]["val"]) for one in seen)
     callers = [{"Address": address, "SecondsAgo": ago} for ago, address in plain]
     found = {"Redirected": is_redirected, "Confirmed": is_confirmed, "TrialSeconds": trial_s, "PlainCallers": callers}
-    if call.said_as_json(found):
+    if call.print_if_json(found):
         return None
     if not is_redirected:
         return say("Nothing is redirected" + ": the rules were not confirmed. -undo removes their table" * has_table)

@@ -21,10 +21,10 @@ COMMANDS = {
         "reload [options]",
         "Reload the agent's configuration, as SIGHUP does",
         _reload,
-        reach="agent",
+        http_flags="agent",
         text="If a file has an error, it is reported and nothing changes. Changed settings that need a restart"
         " are reported too. docs/reference/configuration.md lists the reloadable settings.",
-        takes=0,
+        max_args=0,
         example="rostra reload",
     )
 }

@@ -72,12 +72,12 @@ def each(names: Iterable[str], do: Callable[[str], None]) -> dict[str, str]:
     return failed
 
 
-def bare(value: Any) -> Any:
+def normalized(value: Any) -> Any:
     """Without what is empty or of one cluster alone: both sides leave other things out."""
     if isinstance(value, dict):
-        found = {name: bare(one) for name, one in value.items() if name not in _OF_A_CLUSTER}
+        found = {name: normalized(one) for name, one in value.items() if name not in _OF_A_CLUSTER}
         return {name: one for name, one in found.items() if one not in (None, "", 0, "0s", [], {})}
-    return [bare(one) for one in value] if isinstance(value, list) else value
+    return [normalized(one) for one in value] if isinstance(value, list) else value
 
 
 # -- ACLs --------------------------------------------------------------------------------------------------------------
@@ -92,7 +92,7 @@ class Policies(Resource):
         return {row["Name"]: row["ID"] for row in rows if not row["ID"].startswith(BUILT_IN)}
 
     def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
-        found = {name: bare(client.get(path("acl", "policy", policy_id))) for name, policy_id in some.items()}
+        found = {name: normalized(client.get(path("acl", "policy", policy_id))) for name, policy_id in some.items()}
         for one in found.values():
             del one["ID"]
         return found
@@ -111,8 +111,10 @@ def _links(row: Json) -> Json:
         found[name] = sorted(({"Name": link["Name"]} for link in row.get(name) or ()), key=str)
     templates = row.get("TemplatedPolicies") or ()
     fields = ("TemplateName", "TemplateVariables", "Datacenters")
-    found["TemplatedPolicies"] = sorted((bare({name: one.get(name) for name in fields}) for one in templates), key=str)
-    return dict(bare(found))
+    found["TemplatedPolicies"] = sorted(
+        (normalized({name: one.get(name) for name in fields}) for one in templates), key=str
+    )
+    return dict(normalized(found))
 
 
 class Roles(Resource):
@@ -143,7 +145,7 @@ class Tokens(Resource):
 
     def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
         return {
-            name: {**_links(row), **bare({"Name": row.get("Name")}), "Local": bool(row.get("Local"))}
+            name: {**_links(row), **normalized({"Name": row.get("Name")}), "Local": bool(row.get("Local"))}
             for name, row in some.items()
         }
 
@@ -177,7 +179,7 @@ class AuthMethods(Resource):
             if row := client.find(path("acl", "auth-method", name)):
                 config = (row.get("Config") or {}).items()
                 hidden = {key: HIDDEN if one and key.lower() in SECRETS else one for key, one in config}
-                found[name] = bare(row) | {"Config": hidden}  # here, false and 0 are not the same as absent
+                found[name] = normalized(row) | {"Config": hidden}  # here, false and 0 are not the same as absent
         return found
 
     def write(self, name: str, wanted: Any, there: Any) -> None:
@@ -203,12 +205,14 @@ class BindingRules(Resource):
         found: dict[str, list[Json]] = {}
         for row in client.get(path("acl", "binding-rules")) or ():
             if row["AuthMethod"] in methods:
-                variables = "".join(f" {key}={one}" for key, one in sorted(bare(row.get("BindVars") or {}).items()))
+                variables = "".join(
+                    f" {key}={one}" for key, one in sorted(normalized(row.get("BindVars") or {}).items())
+                )
                 found.setdefault(f"{row['AuthMethod']}: {row['BindType']} {row['BindName']}{variables}", []).append(row)
         return found
 
     def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
-        rules = {name: [bare({**row, "ID": ""}) for row in rows] for name, rows in some.items()}
+        rules = {name: [normalized({**row, "ID": ""}) for row in rows] for name, rows in some.items()}
         return {name: sorted(rows, key=lambda row: json.dumps(row, sort_keys=True)) for name, rows in rules.items()}
 
     def write(self, name: str, wanted: Any, there: Any) -> None:
@@ -310,8 +314,8 @@ class ExternalNodes(Resource):
             services = client.get(path("catalog", "node", name))
             checks = client.get(path("health", "node", name))
             found[name] = {
-                "Node": bare({key: value for key, value in node.items() if key != "Datacenter"}),
-                "Services": {key: bare(one) for key, one in ((services or {}).get("Services") or {}).items()},
+                "Node": normalized({key: value for key, value in node.items() if key != "Datacenter"}),
+                "Services": {key: normalized(one) for key, one in ((services or {}).get("Services") or {}).items()},
                 "Checks": {one["CheckID"]: _check(one) for one in checks},
             }
         return found
@@ -338,7 +342,7 @@ class ExternalNodes(Resource):
 
 def _check(row: Json) -> Json:
     """As it is registered. The catalog adds name and tags of the service."""
-    return {name: one for name, one in bare(row).items() if name not in ("ServiceName", "ServiceTags")}
+    return {name: one for name, one in normalized(row).items() if name not in ("ServiceName", "ServiceTags")}
 
 
 # -- intentions and queries --------------------------------------------------------------------------------------------
@@ -354,7 +358,7 @@ class JwtRequirements(Resource):
         return {one["Name"]: one for one in _entries(client, INTENTIONS) or () if one.get("JWT") and _sources(one)}
 
     def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
-        return {name: {"JWT": bare(entry["JWT"])} for name, entry in some.items()}
+        return {name: {"JWT": normalized(entry["JWT"])} for name, entry in some.items()}
 
     def write(self, name: str, wanted: Any, there: Any) -> None:
         entry = self.target.find(path("config", INTENTIONS, name))
@@ -374,7 +378,9 @@ class JwtRequirements(Resource):
 def _sources(entry: Json) -> list[Json]:
     """Return the sources of a service-intentions entry that are services of this cluster."""
     local = [one for one in entry.get("Sources") or () if not one.get("Peer") and not one.get("SamenessGroup")]
-    return [bare({key: one.get(key) for key in ("Name", "Action", "Permissions", "Description")}) for one in local]
+    return [
+        normalized({key: one.get(key) for key in ("Name", "Action", "Permissions", "Description")}) for one in local
+    ]
 
 
 def _is_foreign(intention: Json) -> bool:
@@ -397,7 +403,7 @@ class Intentions(Resource):
 
     def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
         names = ("SourceName", "DestinationName", "Action", "Permissions", "Description", "Meta")
-        return {key: bare({name: row.get(name) for name in names}) for key, row in some.items()}
+        return {key: normalized({name: row.get(name) for name in names}) for key, row in some.items()}
 
     def write(self, name: str, wanted: Any, there: Any) -> None:
         is_unprotected = wanted["DestinationName"] in self._require_jwt[self.source] - self._require_jwt[self.target]
@@ -491,7 +497,7 @@ class Queries(Resource):
 
 def _query(row: Json) -> Json:
     """Tokens are hidden from some who ask: only whether there is one is compared."""
-    return dict(bare({**row, "ID": "", "Token": HIDDEN if row["Token"] else ""}))
+    return dict(normalized({**row, "ID": "", "Token": HIDDEN if row["Token"] else ""}))
 
 
 # -- services of agents ------------------------------------------------------------------------------------------------
@@ -516,7 +522,9 @@ class AgentServices(ExternalNodes):
         order = ("passing", "warning", "critical")
         found = {}
         for name, row in some.items():
-            service = bare({key: row["Service"].get(key) for key in ("Service", "Tags", "Meta", "Port", "Address")})
+            service = normalized(
+                {key: row["Service"].get(key) for key in ("Service", "Tags", "Meta", "Port", "Address")}
+            )
             worst = max((order.index(check["Status"]) for check in row["Checks"]), default=0)
             found[name] = {**service, "Status": order[worst]}
         return found

@@ -20,7 +20,7 @@ def _estimate(call: Call) -> None:
             agent = call.client.get(path("agent", "self"))["Config"]
             call.args.append(f"{agent['NodeName']}.{agent['Datacenter']}" if call["wan"] else agent["NodeName"])
     one, other = (_find(known, name) for name in call.args)
-    if call.said_as_json({"Nodes": call.args, "Milliseconds": round_trip_s(one, other) * 1000, "Pool": _kind(call)}):
+    if call.print_if_json({"Nodes": call.args, "Milliseconds": round_trip_s(one, other) * 1000, "Pool": _kind(call)}):
         return
     names = " <-> ".join(call.args)
     say(f"Estimated {names} rtt: {round_trip_s(one, other) * 1000:.3f} ms (using {_kind(call)} coordinates)")
@@ -61,7 +61,7 @@ COMMANDS = {
         "Estimate the network round-trip time between two nodes",
         _estimate,
         (Flag("wan", "Use the WAN coordinates of servers, given as NAME.DATACENTER.", "switch"), FORMAT),
-        reach="agent",
+        http_flags="agent",
         second_is_name=True,
         text="NODE2 defaults to the node of the queried agent.",
         example="rostra rtt web-1 db-1",

@@ -187,7 +187,7 @@ COMMANDS = {
             Flag("kind", "Kind of the service, such as api-gateway. Default: an ordinary service."),
             Flag("wait", "Wait up to this long until the services and their sidecars are healthy.", "duration", 0.0),
         ),
-        reach="server",
+        http_flags="server",
         text="FILE is a JSON or HCL file with service definitions. Without a file, the flags describe one service.\n"
         "With -create-token, the agent keeps the token's secret, and a repeated registration reuses the token.",
         example="rostra services register -create-token -wait=30s web.hcl\n"
@@ -199,6 +199,6 @@ COMMANDS = {
         _deregister,
         (Flag("id", "ID of the service."),),
         example="rostra services deregister -id=web",
-        reach="server",
+        http_flags="server",
     ),
 }

@@ -14,7 +14,7 @@ from rostra.cli.output import columns, note, say
 def _show(call: Call, sessions: list[dict[str, Any]]) -> None:
     from rostra.wire.durations import format_duration
 
-    if call.said_as_json(sessions):
+    if call.print_if_json(sessions):
         return
     if not sessions:
         note("There are no sessions, or none that the token may read.")
@@ -60,7 +60,7 @@ def _create(call: Call) -> None:
     body = {name: call[flag] for name, flag in (names | {"Checks": "check"}).items() if call[flag]}
     with failing("Error creating session"):
         made = json.loads(call.client.put(path("session", "create"), body).body)
-    if not call.said_as_json(made):
+    if not call.print_if_json(made):
         say(made["ID"])
 
 
@@ -100,7 +100,7 @@ COMMANDS = {
         _list,
         (FORMAT,),
         "server",
-        takes=0,
+        max_args=0,
         example="rostra session list",
     ),
     "node": Command(
@@ -109,7 +109,7 @@ COMMANDS = {
         _node,
         (FORMAT,),
         "server",
-        takes=1,
+        max_args=1,
         example="rostra session node web-1",
     ),
     "info": Command(
@@ -118,7 +118,7 @@ COMMANDS = {
         _info,
         (FORMAT,),
         "server",
-        takes=1,
+        max_args=1,
         example='rostra session info "$SESSION"',
     ),
     "create": Command(
@@ -128,7 +128,7 @@ COMMANDS = {
         _NEW,
         "server",
         text="Acquire a lock with it: rostra kv put -acquire -session=ID KEY",
-        takes=0,
+        max_args=0,
         example="rostra session create -name=deploy -ttl=30s",
     ),
     "renew": Command(
@@ -137,7 +137,7 @@ COMMANDS = {
         _renew,
         (FORMAT,),
         "server",
-        takes=1,
+        max_args=1,
         example='rostra session renew "$SESSION"',
     ),
     "destroy": Command(
@@ -146,7 +146,7 @@ COMMANDS = {
         _destroy,
         (),
         "server",
-        takes=1,
+        max_args=1,
         example='rostra session destroy "$SESSION"',
     ),
 }

@@ -33,7 +33,7 @@ def _save(call: Call) -> None:
     where = _with_appended(call, Path(_file(call)))
     if where.exists() and not where.is_file():
         raise Failed(f"{where}: exists and is not a regular file; nothing was saved")
-    with failing("Error saving snapshot"), _told(where):
+    with failing("Error saving snapshot"), _reporting_errors(where):
         saved = save(where, _counted(call.client.follow(path("snapshot"))))
     say(f"Saved and verified snapshot to index {saved.origin.at_index}")
     note(f"{where}: {saved.bytes} bytes, {saved.rows}")
@@ -77,10 +77,14 @@ def _preview(call: Call, file: IO[bytes]) -> None:
     from rostra.server.state.resource import parts
 
     where = Path(tempfile.gettempdir())
-    with failing("Error reading the current state"), _told(where), tempfile.TemporaryFile(dir=where) as present:
+    with (
+        failing("Error reading the current state"),
+        _reporting_errors(where),
+        tempfile.TemporaryFile(dir=where) as present,
+    ):
         present.writelines(_counted(call.client.follow(path("snapshot"))))
         now = look(present)
-    with failing("Error verifying snapshot"), _told(Path(call.args[0])):
+    with failing("Error verifying snapshot"), _reporting_errors(Path(call.args[0])):
         found = changes(now.tables, look(file, parts(call["keep"])).tables)
     lines = {change.kind: list(change.describe()) for change in found}
     for line in (line for each in lines.values() for line in each):
@@ -93,7 +97,7 @@ def _preview(call: Call, file: IO[bytes]) -> None:
 def _verified(call: Call) -> Saved:
     from rostra.server.backup.verify import look
 
-    with _opened(call) as file, failing("Error verifying snapshot"), _told(Path(call.args[0])):
+    with _opened(call) as file, failing("Error verifying snapshot"), _reporting_errors(Path(call.args[0])):
         return look(file)
 
 
@@ -102,7 +106,7 @@ def opened_with_key(call: Call) -> Saved:
     from rostra.server.backup.verify import open_with_key
 
     key = read_key(call["recovery-key"])
-    with _opened(call) as file, _told(Path(call.args[0])):
+    with _opened(call) as file, _reporting_errors(Path(call.args[0])):
         return open_with_key(file, key)
 
 
@@ -115,7 +119,7 @@ def _verify(call: Call) -> None:
         raise UsageError("-recovery-key=FILE is required; `rostra snapshot inspect` checks a snapshot without a key")
     with failing("Error verifying snapshot"):
         saved = opened_with_key(call)
-        with _told(Path(call.args[0])):
+        with _reporting_errors(Path(call.args[0])):
             rebuild = Rebuild(saved)  # in memory, as a trial
     assert saved.recovery is not None
     origin, tables = saved.origin, rebuild.tables
@@ -132,7 +136,7 @@ def _verify(call: Call) -> None:
         "ClusterCAs": list(trust_of(tables).anchors),
         "MeshCA": bool(tables.roots.rows),
     }
-    if call.said_as_json(found):
+    if call.print_if_json(found):
         return
     rows = [
         ("Cluster", f"{origin.cluster_id} ({origin.datacenter})"),
@@ -158,7 +162,7 @@ def _inspect(call: Call) -> None:
     if call["format"] == "json":
         stats = snapshot_contents.type_stats(saved)
         sizes = {"TotalSize": sum(one["Sum"] for one in stats), "TotalSizeKV": sum(one["Sum"] for one in keys or ())}
-        call.said_as_json({"Meta": snapshot_contents.header(saved), "Stats": stats, "StatsKV": keys, **sizes})
+        call.print_if_json({"Meta": snapshot_contents.header(saved), "Stats": stats, "StatsKV": keys, **sizes})
         return
     say(*(f"{name:<12} {value}" for name, value in saved.describe()))  # values start in the same column as in Consul
     if keys is not None:
@@ -186,7 +190,7 @@ def _opened(call: Call) -> Iterator[IO[bytes]]:
 
 
 @contextmanager
-def _told(where: Path) -> Iterator[None]:
+def _reporting_errors(where: Path) -> Iterator[None]:
     """What the disk or the snapshot itself refuses, in one line."""
     try:
         yield
@@ -217,8 +221,8 @@ COMMANDS = {
                 default="",
             ),
         ),
-        reach="server",
-        takes=1,
+        http_flags="server",
+        max_args=1,
         text="""
 FILE appears only after the snapshot is complete, on disk and verified by a trial restore. It contains every stored
 value, so it gets mode 0600. The CAs' private keys and token secrets are encrypted.""",
@@ -232,8 +236,8 @@ value, so it gets mode 0600. The CAs' private keys and token secrets are encrypt
             Flag("keep", "Parts of the current state to keep, separated by commas: acl, ca, operator.", default=""),
             Flag("preview", "Show what would change, and change nothing.", "switch"),
         ),
-        reach="server",
-        takes=1,
+        http_flags="server",
+        max_args=1,
         text="""
 Replaces the cluster's data atomically on all servers. A damaged file is refused, and nothing changes. If all servers
 are lost, use `rostra recover rebuild` instead.""",
@@ -244,7 +248,7 @@ are lost, use `rostra recover rebuild` instead.""",
         "Check that a snapshot and a recovery key can rebuild the cluster",
         _verify,
         (KEY_FLAG, FORMAT),
-        takes=1,
+        max_args=1,
         text="""
 Decrypts the snapshot's recovery data, checks that nothing was modified, and rebuilds the cluster's state in memory.
 It needs no agent and writes nothing.""",
@@ -260,7 +264,7 @@ It needs no agent and writes nothing.""",
             Flag("kvdepth", "Path segments in those prefixes. Default: 2.", "whole", 2),
             Flag("kvfilter", "Count only the keys with this prefix.", default=""),
         ),
-        takes=1,
+        max_args=1,
         text="The snapshot is restored into an empty store as a trial. It needs no agent.",
         example="rostra snapshot inspect backup.snap",
     ),
@@ -269,7 +273,7 @@ It needs no agent and writes nothing.""",
         "Print the contents of a snapshot file, one JSON object a line",
         _decode,
         (ALWAYS_JSON,),
-        takes=1,
+        max_args=1,
         text="""
 Each line is {"Type": …, "Data": …}; the first is the SnapshotHeader. It needs no agent. The output includes every
 value and stored credential: protect it like the file.""",
@@ -285,8 +289,8 @@ value and stored credential: protect it like the file.""",
             Flag("local-path", "Directory for the snapshots. Default: the current directory.", default="."),
             Flag("while-leading", "Save only if the server at this IP is the leader. Needs -interval=0.", default=""),
         ),
-        reach="server",
-        takes=0,
+        http_flags="server",
+        max_args=0,
         text="""
 Each snapshot is verified as by `snapshot save`, and is named rostra-TIME.snap. Files with other names are never
 removed. A failed save is logged and retried. If a timer on every server runs it with -interval=0 -while-leading=IP,

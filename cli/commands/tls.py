@@ -36,7 +36,7 @@ def _create_ca(call: Call) -> None:
         raise UsageError("-common-name must have at most 64 bytes")
     serial = x509.random_serial_number()
     name = _name(call["common-name"] or f"Agent CA {serial}")
-    key, builder = _begun(call["days"], name, serial)
+    key, builder = _new_certificate(call["days"], name, serial)
     builder = builder.issuer_name(name).add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
     builder = builder.add_extension(_usage(key_cert_sign=True, crl_sign=True), critical=True)
     if call["cluster-id"]:
@@ -70,7 +70,7 @@ def _create_cert(call: Call) -> None:
     if ca.public_key() != ca_key.public_key():
         raise Failed(f"{key_file} is not the key of {ca_file}")
     name = f"{kind}.{dc}.{domain}"
-    key, builder = _begun(call["days"], _name(name), x509.random_serial_number())
+    key, builder = _new_certificate(call["days"], _name(name), x509.random_serial_number())
     names = [name, *([f"{call['node']}.{name}"] if call["node"] and kind == "server" else [])]
     names += [*call["additional-dnsname"], *([] if kind == "cli" else ["localhost"])]
     addresses = [*call["additional-ipaddress"], *([] if kind == "cli" else ["127.0.0.1"])]
@@ -90,7 +90,7 @@ def _create_cert(call: Call) -> None:
     _write((f"{file}.pem", f"{file}-key.pem"), key, _signed(builder, key, ca_key))
 
 
-def _begun(days: int, name: x509.Name, serial: int) -> tuple[Any, x509.CertificateBuilder]:
+def _new_certificate(days: int, name: x509.Name, serial: int) -> tuple[Any, x509.CertificateBuilder]:
     """A new key, and the certificate about it as far as all have it."""
     from datetime import UTC, datetime, timedelta
 
@@ -212,7 +212,7 @@ COMMANDS = {
                 "additional-name-constraint", "With -name-constraint, another domain that the CA may sign for.", "texts"
             ),
         ),
-        takes=0,
+        max_args=0,
         text="Writes the certificate and key to the current directory. Keep the key secret: anyone who has it"
         " can impersonate any agent's HTTPS API.",
         example="rostra tls ca create",
@@ -234,7 +234,7 @@ COMMANDS = {
             Flag("ca", "Certificate of the CA. Default: DOMAIN-agent-ca.pem."),
             Flag("key", "Key of the CA. Default: DOMAIN-agent-ca-key.pem."),
         ),
-        takes=0,
+        max_args=0,
         example="rostra tls cert create -server -additional-dnsname=rostra.example.com",
     ),
     "seal": Command(
@@ -242,7 +242,7 @@ COMMANDS = {
         "Encrypt a small file so that only one node can read it, and print the result",
         _seal,
         (Flag("for", "Certificate of that node (its tls/issued.pem). Default: stdin.", default="-"),),
-        takes=1,
+        max_args=1,
         example="rostra tls seal -for=issued.pem secret.txt > secret.sealed",
     ),
     "unseal": Command(
@@ -250,7 +250,7 @@ COMMANDS = {
         "Decrypt the output of 'tls seal' from stdin, and write it to a file",
         _unseal,
         (Flag("key", "Private key of this node (its tls/node.key). Required."),),
-        takes=1,
+        max_args=1,
         example="rostra tls unseal -key=/var/lib/rostra/tls/node.key secret.txt < secret.sealed",
     ),
 }

@@ -27,7 +27,7 @@ class _Span(NamedTuple):
 
 def _list(call: Call) -> None:
     traces = _traces(call, "")
-    if call.said_as_json([_summary(trace, spans) for trace, spans in traces]):
+    if call.print_if_json([_summary(trace, spans) for trace, spans in traces]):
         return
     for trace, spans in traces:
         say(f"{_title(trace, spans)}  {spans[0].label}")
@@ -39,7 +39,7 @@ def _show(call: Call) -> None:
     if wanted and len(traces) > 1:
         raise Failed(f"{len(traces)} trace IDs start with {wanted}: give more of the ID")
     trace, spans = traces[-1]
-    if call.said_as_json(_summary(trace, spans) | {"Spans": [_span_as_json(span) for span in spans]}):
+    if call.print_if_json(_summary(trace, spans) | {"Spans": [_span_as_json(span) for span in spans]}):
         return
     start_ns, by_id = spans[0].start_ns, {span.id: span for span in spans}
     scale = _BAR_CHARS / max(1, max(span.end_ns for span in spans) - start_ns)
@@ -152,7 +152,7 @@ COMMANDS = {
         _list,
         (FORMAT,),
         text=_TEXT,
-        takes=1,
+        max_args=1,
         example="rostra trace list traces.json",
     ),
     "show": Command(
@@ -161,7 +161,7 @@ COMMANDS = {
         _show,
         (Flag("tags", "Also show the attributes of each span.", "switch"), FORMAT),
         text=f"{_TEXT} ID may be a prefix. Without it, the newest trace is shown.",
-        takes=2,
+        max_args=2,
         example="rostra trace show traces.json 4bf92f -tags",
     ),
 }

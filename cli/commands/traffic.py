@@ -186,7 +186,7 @@ def _status(call: Call) -> None:
         legs.append({"Subset": leg, "Weight": weight} | counts | times | {"Denied": callers.denied.total()})
     until = (call.client.find(path("config", "fault-injection", service)) or {}).get("Until")
     until = until if until and datetime.fromisoformat(until) > datetime.now(UTC) else None
-    if call.said_as_json({"Legs": legs, "FaultsUntil": until}):
+    if call.print_if_json({"Legs": legs, "FaultsUntil": until}):
         return
     if legs:
         say(columns([list(legs[0]), *([*map(str, leg.values())] for leg in legs)]))
@@ -287,16 +287,16 @@ _EXAMPLES = {
 
 COMMANDS = {
     name: Command(
-        f"traffic {name} {takes} [options]",
+        f"traffic {name} {arguments} [options]",
         summary,
         run,
         flags,
         "server",
         text,
-        len(takes.split()),
+        len(arguments.split()),
         example=_EXAMPLES[name],
     )
-    for name, takes, summary, run, flags, text in (
+    for name, arguments, summary, run, flags, text in (
         (
             "shift",
             "SERVICE SUBSET PERCENT",

@@ -41,7 +41,7 @@ def _upstreams(call: Call) -> None:
         [proxy_id, one["DestinationName"], one.get("LocalBindSocketPath") or _bind_address(one)]
         for proxy_id, one in _upstreams_here(call)
     ]
-    if call.said_as_json([dict(zip(("Proxy", "Upstream", "LocalAddress"), row)) for row in rows]):
+    if call.print_if_json([dict(zip(("Proxy", "Upstream", "LocalAddress"), row)) for row in rows]):
         return
     say(columns([["Proxy", "Upstream", "Local address"], *rows]) if rows else "No explicit upstreams")
     note("Check one with `rostra mesh check SERVICE UPSTREAM`; `rostra proxy clusters SERVICE` lists all endpoints")
@@ -65,7 +65,7 @@ def _proxy(call: Call) -> int:
         if call["format"] != "json":
             say(f"==> rostra mesh check {proxy_id} {upstream}".rstrip())
         results[proxy_id] = mesh.run_check(Call({**call.flags, "path": ""}, []), proxy_id, upstream)
-    call.said_as_json([mesh.report(proxy_id, found) for proxy_id, found in results.items()])
+    call.print_if_json([mesh.report(proxy_id, found) for proxy_id, found in results.items()])
     return diagnosis.exit_status([one for found in results.values() for one in found], mesh.FAILED)
 
 
@@ -82,7 +82,7 @@ def _ports(call: Call) -> int:
         raise UsageError(f"-ports takes at most {_PORTS_MAX} ports from 1 to 65535, separated by commas")
     with ThreadPoolExecutor(len(ports)) as pool:
         errors = list(pool.map(lambda port: _connect(host, int(port)), ports))
-    if call.said_as_json([{"Host": host, "Port": int(p), "Open": not e, "Error": e} for p, e in zip(ports, errors)]):
+    if call.print_if_json([{"Host": host, "Port": int(p), "Open": not e, "Error": e} for p, e in zip(ports, errors)]):
         return 0
     for port, error in zip(ports, errors):
         say(f"TCP: Port {port} on {host} is " + (f"closed or unreachable: {error}" if error else "open."))
@@ -115,8 +115,8 @@ COMMANDS = {
             *_ADMIN,
             FORMAT,
         ),
-        reach="server",
-        takes=1,
+        http_flags="server",
+        max_args=1,
         text="It sends one real request to each upstream. Exit status: 2 if a test failed, 3 if some were skipped.",
         example="rostra troubleshoot proxy web",
     ),
@@ -125,8 +125,8 @@ COMMANDS = {
         "List the upstreams of the proxies of this host",
         _upstreams,
         (*_ADMIN, FORMAT),
-        reach="server",
-        takes=1,
+        http_flags="server",
+        max_args=1,
         example="rostra troubleshoot upstreams web",
     ),
     "ports": Command(
@@ -138,7 +138,7 @@ COMMANDS = {
             Flag("ports", f"Ports, separated by commas. Default: {_PORTS}."),
             FORMAT,
         ),
-        takes=0,
+        max_args=0,
         text="As in Consul, the exit status is 0 even if a port is closed.",
         example="rostra troubleshoot ports -host=10.0.0.11 -ports=8300,8301",
     ),

@@ -29,7 +29,7 @@ COMMANDS = {
         "Print the version",
         _version,
         (FORMAT,),
-        takes=0,
+        max_args=0,
         example="rostra version",
     )
 }

@@ -9,7 +9,7 @@ from contextlib import suppress
 from rostra.agent.definitions.watch import TYPES, read_watch
 from rostra.cli.command import ALWAYS_JSON, Call, Command, Flag
 from rostra.cli.errors import Failed
-from rostra.cli.jobs.follow import News, news
+from rostra.cli.jobs.follow import WatchUpdate, watch_updates
 from rostra.cli.jobs.program import by_shell
 from rostra.cli.output import as_json, flush, note, say
 from rostra.runtime.flags import BOOLEANS
@@ -31,13 +31,13 @@ def _watch(call: Call) -> int:
     argv = by_shell(" ".join(call.args)) if call["shell"] else call.args
     has_come = False
 
-    def failed(why: Failed, again_s: float) -> None:
+    def failed(why: Failed, retry_s: float) -> None:
         if not call.args or not has_come:
             raise why
-        note(f"Watch errored: {why}; trying again in {again_s:g} s")
+        note(f"Watch errored: {why}; trying again in {retry_s:g} s")
 
     with suppress(KeyboardInterrupt):  # its ordinary end
-        for change in news(call.client, watch, failed):
+        for change in watch_updates(call.client, watch, failed):
             has_come = True
             if not call.args:
                 say(as_json(change.value, 4))
@@ -46,7 +46,7 @@ def _watch(call: Call) -> int:
     return 0
 
 
-def _handle(argv: list[str], change: News) -> None:
+def _handle(argv: list[str], change: WatchUpdate) -> None:
     """Run the program, at our own terminal. Raises Failed unless it ends well."""
     flush()
     try:
@@ -83,7 +83,7 @@ COMMANDS = {
             Flag("shell", "Run CHILD with $SHELL, or /bin/sh. Default: true.", "choice", True),
             ALWAYS_JSON,
         ),
-        reach="server",
+        http_flags="server",
         child_at=0,
         text="Without CHILD, prints the current data as JSON and exits. CHILD runs at the start and after each"
         " change, one run at a time. It gets the data as one line of JSON on stdin, and the index in"

@@ -22,7 +22,7 @@ AGAIN_FIRST_S, AGAIN_MOST_S = 0.5, 60.0
 _LEAST_S = 1.0
 
 
-class News(NamedTuple):
+class WatchUpdate(NamedTuple):
     """An answer, and the index since when it holds (0 where there is none)."""
 
     at_index: int
@@ -34,14 +34,14 @@ class News(NamedTuple):
         return json.dumps(self.value, ensure_ascii=False, separators=(",", ":")).encode() + b"\n"
 
 
-def news(client: Client, watch: Watch, failed: Callable[[Failed, float], None]) -> Iterator[News]:
+def watch_updates(client: Client, watch: Watch, failed: Callable[[Failed, float], None]) -> Iterator[WatchUpdate]:
     """What there is now, and then each change, for ever. A handler that is slow misses what was only meanwhile.
 
-    `failed(why, again_s)` is told of each question that failed; what it raises ends this.
+    `failed(why, retry_s)` is told of each question that failed; what it raises ends this.
     """
     where = key_path(watch.parts[1]) if watch.parts[0] == "kv" else path(*watch.parts)
     since: dict[str, str] = {}
-    last: News | None = None
+    last: WatchUpdate | None = None
     pause_s = AGAIN_FIRST_S
     while True:
         asked_at = time.monotonic()
@@ -60,7 +60,7 @@ def news(client: Client, watch: Watch, failed: Callable[[Failed, float], None]) 
         is_back = watch.parts[0] != "event" and index < int(since.get("index", 0))
         since = {} if is_back else {"hash": content, **_WAIT} if content else {"index": str(index), **_WAIT}
         if last is None or value != last.value:
-            last = News(index, value)
+            last = WatchUpdate(index, value)
             yield last
         elif time.monotonic() - asked_at < _LEAST_S:
             time.sleep(_LEAST_S)

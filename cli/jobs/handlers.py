@@ -23,7 +23,7 @@ from typing import Any
 from rostra.agent.definitions.watch import Watch, read_watch
 from rostra.cli.api import Client
 from rostra.cli.errors import Failed
-from rostra.cli.jobs.follow import News, news
+from rostra.cli.jobs.follow import WatchUpdate, watch_updates
 from rostra.cli.jobs.program import by_shell, end_all, started
 from rostra.cli.jobs.remote_job import EVENT, run_job
 from rostra.cli.output import note
@@ -43,7 +43,7 @@ class HandlersProgram:
 
     def __init__(self, settings: Mapping[str, Any], send: Callable[[list[Any]], None]) -> None:
         self._settings, self._send = settings, send
-        self._telling = threading.Lock()
+        self._log_lock = threading.Lock()
         self._jobs = threading.Semaphore(_JOBS_MAX)
 
     def start(self) -> None:
@@ -52,22 +52,22 @@ class HandlersProgram:
         if self._settings["remote_exec"]:
             threading.Thread(target=self._run_jobs, daemon=True).start()
 
-    def tell(self, level: str, event: str, **fields: Any) -> None:
-        with self._telling:
+    def log(self, level: str, event: str, **fields: Any) -> None:
+        with self._log_lock:
             self._send([level, event, fields])
 
     def _client(self, watch: Watch) -> Client:
         address = self._settings["http_addr"]
         return Client(address, token=watch.token, datacenter=watch.datacenter, stale=watch.is_stale)
 
-    def _failed(self, watch: str, why: Failed, again_s: float) -> None:
-        self.tell("err", "watch failed, trying again", watch=watch, reason=str(why), in_s=again_s)
+    def _failed(self, watch: str, why: Failed, retry_s: float) -> None:
+        self.log("err", "watch failed, trying again", watch=watch, reason=str(why), in_s=retry_s)
 
     # -- watches
 
     def _watch(self, given: Mapping[str, Any]) -> None:
         watch = read_watch(given)
-        for change in news(self._client(watch), watch, partial(self._failed, watch.title)):
+        for change in watch_updates(self._client(watch), watch, partial(self._failed, watch.title)):
             http = given.get("http_handler_config")
             if http:
                 problem, output = post(http, change)
@@ -76,11 +76,11 @@ class HandlersProgram:
             if watch.type == "connect_leaf":  # it may be the private key
                 output = ""
             if problem:
-                self.tell("err", "watch handler failed", watch=watch.title, reason=problem, output=output)
+                self.log("err", "watch handler failed", watch=watch.title, reason=problem, output=output)
             else:
-                self.tell("debug", "watch handler has run", watch=watch.title, index=change.at_index, output=output)
+                self.log("debug", "watch handler has run", watch=watch.title, index=change.at_index, output=output)
 
-    def _run(self, name: str, given: Mapping[str, Any], change: News) -> tuple[str, str]:
+    def _run(self, name: str, given: Mapping[str, Any], change: WatchUpdate) -> tuple[str, str]:
         """Run the handler: what went wrong, and the end of what it wrote."""
         argv = list(given.get("args") or by_shell(given["handler"]))
         tail, slow_at = b"", time.monotonic() + _SLOW_S
@@ -89,7 +89,7 @@ class HandlersProgram:
                 for data in program.output(_SLOW_S):
                     tail = (tail + data)[-_TAIL_BYTES:]
                     if time.monotonic() > slow_at:
-                        self.tell(
+                        self.log(
                             "warn",
                             "watch handler is still running; the watch is waiting for it",
                             watch=name,
@@ -107,7 +107,7 @@ class HandlersProgram:
         watch = read_watch({"type": "event", "name": EVENT})
         client = self._client(watch)
         last = math.inf  # what was fired before our start is over
-        for change in news(client, watch, partial(self._failed, "exec")):
+        for change in watch_updates(client, watch, partial(self._failed, "exec")):
             new = [event for event in change.value if event["LTime"] > last]
             last = max((event["LTime"] for event in change.value), default=0)
             for event in new:
@@ -116,15 +116,15 @@ class HandlersProgram:
 
     def _run_job(self, client: Client, event: Mapping[str, Any]) -> None:
         try:
-            run_job(client, self._settings["node"], event, self.tell)
+            run_job(client, self._settings["node"], event, self.log)
         except Exception as e:
             reason = str(e) if isinstance(e, Failed) else repr(e)
-            self.tell("err", "remote command did not finish", id=event["ID"], reason=reason)
+            self.log("err", "remote command did not finish", id=event["ID"], reason=reason)
         finally:
             self._jobs.release()
 
 
-def post(given: Mapping[str, Any], change: News) -> tuple[str, str]:
+def post(given: Mapping[str, Any], change: WatchUpdate) -> tuple[str, str]:
     """Send the news to a URL: what went wrong, and the beginning of the answer."""
     # An http:// handler needs the context too, because it may redirect to https://.
     context = _tls_context(bool(given.get("tls_skip_verify")))
@@ -163,7 +163,7 @@ def main(argv: list[str]) -> int:
     program = HandlersProgram(lifeline.receive(), lifeline.send)
 
     def died(args: threading.ExceptHookArgs) -> None:
-        program.tell("err", "handler thread crashed", error=repr(args.exc_value))
+        program.log("err", "handler thread crashed", error=repr(args.exc_value))
         os._exit(EXIT_FAIL_STOP)
 
     def end(*_: object) -> None:

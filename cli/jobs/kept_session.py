@@ -30,7 +30,7 @@ class Session:
         with suppress(Failed):  # it ends by itself
             self._client.put(path("session", "destroy", self.id))
 
-    def keep(self) -> None:
+    def renew_if_due(self) -> None:
         """Renew it if it is time. Raises Failed where it is gone, or nobody answers."""
         asked_at = time.monotonic()
         if asked_at - self.renewed_at >= WAIT_S / 2:

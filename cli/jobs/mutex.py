@@ -25,13 +25,13 @@ class Lock:
     """For one holder."""
 
     #: One that nobody holds and that cannot be taken is closed for its lock-delay.
-    again_s = 1.0
+    retry_s = 1.0
 
     def __init__(self, client: Client, prefix: str, session: Session) -> None:
         self.client, self.session = client, session
         self.key = below(prefix, ".lock")
 
-    def look(self, index: int, wait_s: float, **how: str) -> tuple[list[dict[str, Any]], int]:
+    def read(self, index: int, wait_s: float, **how: str) -> tuple[list[dict[str, Any]], int]:
         """(its rows, their index), once that is above `index` or the time is over. Raises Failed."""
         return _rows(self.client, self.key, {**how, **_waiting(index, wait_s)})
 
@@ -40,7 +40,7 @@ class Lock:
         return any(row.get("Session") == self.session.id for row in rows)
 
     def take(self, rows: list[dict[str, Any]]) -> bool | None:
-        """Whether it is ours now; None where others hold it. False: try again after `again_s`. Raises Failed."""
+        """Whether it is ours now; None where others hold it. False: try again after `retry_s`. Raises Failed."""
         if rows and rows[0]["Flags"] != LOCK_FLAGS:
             raise Failed(f"{self.key} exists and is not a lock; for a semaphore, give -n")
         if rows and rows[0].get("Session"):
@@ -52,14 +52,14 @@ class Lock:
 
     def clean_up(self) -> bool:
         """Delete what nobody uses; False where somebody does."""
-        rows, _ = self.look(0, 0)
+        rows, _ = self.read(0, 0)
         return not rows or (not rows[0].get("Session") and _delete(self.client, rows[0]))
 
 
 class Semaphore:
     """For up to `limit` holders."""
 
-    again_s = 0.02  # another one was faster
+    retry_s = 0.02  # another one was faster
 
     def __init__(self, client: Client, prefix: str, session: Session, limit: int) -> None:
         self.client, self.session, self.limit = client, session, limit
@@ -70,7 +70,7 @@ class Semaphore:
     def _own_key(self) -> str:
         return self._prefix + self.session.id
 
-    def look(self, index: int, wait_s: float, **how: str) -> tuple[list[dict[str, Any]], int]:
+    def read(self, index: int, wait_s: float, **how: str) -> tuple[list[dict[str, Any]], int]:
         """As a lock does."""
         return _rows(self.client, self._prefix, {"recurse": "", **how, **_waiting(index, wait_s)})
 
@@ -83,12 +83,12 @@ class Semaphore:
 
     def release(self) -> None:
         while True:
-            rows, _ = self.look(0, 0)
+            rows, _ = self.read(0, 0)
             if not self.is_held(rows) or self._write(rows, self._holders(rows) - {self.session.id}):
                 return
 
     def clean_up(self) -> bool:
-        rows, _ = self.look(0, 0)
+        rows, _ = self.read(0, 0)
         lock = _row(rows, self.key)
         return lock is None or (not _sessions(rows) and _delete(self.client, lock))
 
@@ -97,12 +97,12 @@ class Semaphore:
         lock = _row(rows, self.key)
         if lock is None:
             return set()
-        said = holders_in(lock)
-        if said is None:
+        state = holders_in(lock)
+        if state is None:
             raise Failed(f"{self.key} exists and is not a semaphore; for a lock, omit -n")
-        if said["Limit"] != self.limit:
-            raise Failed(f"semaphore limit conflict (lock: {said['Limit']}, local: {self.limit})")
-        return set(said["Holders"]) & _sessions(rows)
+        if state["Limit"] != self.limit:
+            raise Failed(f"semaphore limit conflict (lock: {state['Limit']}, local: {self.limit})")
+        return set(state["Holders"]) & _sessions(rows)
 
     def _write(self, rows: list[dict[str, Any]], holders: set[str]) -> bool:
         """Whether nobody else has changed them meanwhile."""
@@ -122,8 +122,8 @@ def holders_in(row: dict[str, Any]) -> dict[str, Any] | None:
     if row["Flags"] != SEMAPHORE_FLAGS:
         return None
     try:
-        said = parse_json(a2b_base64(row["Value"] or "").decode())
-        return {"Limit": int(said["Limit"]), "Holders": dict(said["Holders"] or {})}
+        state = parse_json(a2b_base64(row["Value"] or "").decode())
+        return {"Limit": int(state["Limit"]), "Holders": dict(state["Holders"] or {})}
     except (ValueError, TypeError, KeyError):
         return None
 

@@ -39,8 +39,8 @@ class Abandoned(Exception):
     """Who asked is gone."""
 
 
-def run_job(client: Client, node: str, event: Mapping[str, Any], tell: Callable[..., None]) -> None:
-    """`tell(level, event, **fields)` writes a line of the log.
+def run_job(client: Client, node: str, event: Mapping[str, Any], log: Callable[..., None]) -> None:
+    """`log(level, event, **fields)` writes a line of the log.
 
     Raises Failed where nobody hears us, and anything for what is no job, as anybody may have written it.
     """
@@ -70,7 +70,7 @@ def run_job(client: Client, node: str, event: Mapping[str, Any], tell: Callable[
         put("ack", b"")
         try:
             with _program(job) as argv:
-                tell("info", "running remote command", command=argv, session=session)
+                log("info", "running remote command", command=argv, session=session)
                 with started(argv) as program:
                     _send_output(program, beat_s, put)
                     status = program.wait()
@@ -80,7 +80,7 @@ def run_job(client: Client, node: str, event: Mapping[str, Any], tell: Callable[
             status = _NOT_STARTED
         put("exit", str(status).encode())
     except Abandoned:
-        tell("warn", "remote command terminated: its caller is gone", session=session)
+        log("warn", "remote command terminated: its caller is gone", session=session)
 
 
 @contextmanager

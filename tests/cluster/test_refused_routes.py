@@ -276,7 +276,7 @@ def commands() -> Iterator[str]:
     """Those of the CLI that ask an agent."""
     for noun in cli.NOUNS:
         module = importlib.import_module(f"rostra.cli.commands.{noun.replace('-', '_')}")
-        yield from (f"{noun} {name}".strip() for name, command in module.COMMANDS.items() if command.reach)
+        yield from (f"{noun} {name}".strip() for name, command in module.COMMANDS.items() if command.http_flags)
 
 
 async def test_no_command_of_the_cli_gets_anything(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -55,7 +55,7 @@ async def test_who_knocks_is_told_which_bound_is_near(tmp_path: Path, monkeypatc
         identity = NodeIdentity.open(tmp_path / "a1", "a1", parse_secrets([cluster.secret]))
 
         async def is_told() -> bool:
-            answer = await doctor._knock(f"127.0.0.1:{server.rpc_port}", identity, {})
+            answer = await doctor._check_admission(f"127.0.0.1:{server.rpc_port}", identity, {})
             return any("1 of 1 nodes" in found for found, _ in answer.near or ())
 
         await eventually(is_told)

@@ -51,8 +51,8 @@ def _command(command: Command) -> Iterator[str]:
     yield from (_code(text) if "\n" in text else _prose(text) for text in paragraphs(command))
     if command.flags:
         yield _flags(command.flags)
-    if command.reach:
-        yield _SHARED[command.reach]
+    if command.http_flags:
+        yield _SHARED[command.http_flags]
     if command.example:
         yield from ("Example:", _code("\n".join(example_lines(command))))
 

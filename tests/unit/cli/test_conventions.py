@@ -25,7 +25,7 @@ def command_and_words(words):
 def parsed(line):
     command, rest = command_and_words(shlex.split(line))
     call = parse(rest, command)
-    check_arguments(call, command.takes)
+    check_arguments(call, command.max_args)
     return call
 
 

@@ -38,7 +38,7 @@ def rotate(request, agent, rostra_cli, monkeypatch):
 
     def run(polls):
         statuses = [*(status(step, *nodes) for step in steps for nodes in polls), status(last)]
-        monkeypatch.setattr(Client, "again_and_again", lambda *_: iter(statuses))
+        monkeypatch.setattr(Client, "poll", lambda *_: iter(statuses))
         done = rostra_cli(*request.param.split())
         assert done.status == 0, done
         assert done.out.splitlines()[-1].startswith("Rotation complete.")

@@ -128,7 +128,7 @@ class Asker:
     def __init__(self, catalog: FakeCatalog, **config: Any) -> None:
         self.counts: dict[str, int] = {}
         options = {
-            k: config.pop(k) for k in list(config) if k in ("watched_max", "kept_max", "hot_bytes_max", "chance")
+            k: config.pop(k) for k in list(config) if k in ("watched_max", "cache_max", "fast_path_bytes_max", "chance")
         }
         self.resolver = Resolver(
             DnsConfig(**config), catalog, count=self._count, clock=lambda: 1_700_000_000.0, **options

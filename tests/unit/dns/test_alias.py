@@ -10,7 +10,7 @@ import pytest
 
 from rostra.dns.alias import NAMES_MAX
 from rostra.dns.message import read_answers
-from rostra.dns.resolver import Look
+from rostra.dns.resolver import AliasLookup
 from rostra.dns.source import Instance
 
 
@@ -40,7 +40,7 @@ class Recursing:
         for _ in range(10):
             if isinstance(found, bytes):
                 return dnslib.DNSRecord.parse(found)
-            assert isinstance(found, Look)
+            assert isinstance(found, AliasLookup)
             known.update({ask: self._answer(*ask) for ask in found.asks})
             found = self.asker.resolver.resolve(packet, tcp=tcp, known=known)
         raise AssertionError("asks for ever")

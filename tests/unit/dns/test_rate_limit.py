@@ -6,7 +6,7 @@ import dnslib
 import pytest
 
 from rostra.dns import rate_limit
-from rostra.dns.rate_limit import Strangers, over_tcp
+from rostra.dns.rate_limit import UntrustedClients, over_tcp
 from tests.support.dns_floods import query
 
 
@@ -14,14 +14,14 @@ def test_private_networks_are_trusted_unless_others_are_named() -> None:
     private = ["127.0.0.1", "10.1.2.3", "172.31.255.255", "192.168.0.1", "::1", "fd00::1", "fe80::1%eth0"]
     public = ["172.32.0.0", "203.0.113.9", "2001:db8::1", "a00::1"]
     for _ in range(2):
-        assert list(filter(Strangers((), 1).is_trusted, private + public)) == private
-    assert list(filter(Strangers(["203.0.113.1/24"], 1).is_trusted, private + public)) == ["203.0.113.9"]
+        assert list(filter(UntrustedClients((), 1).is_trusted, private + public)) == private
+    assert list(filter(UntrustedClients(["203.0.113.1/24"], 1).is_trusted, private + public)) == ["203.0.113.9"]
 
 
 def test_a_socket_on_loopback_need_not_look_at_who_asks() -> None:
     hosts = ["127.0.0.1", "127.9.9.9", "::1", "0.0.0.0", "::", "10.0.0.1"]
-    assert list(filter(Strangers((), 1).can_reach, hosts)) == hosts[3:]
-    assert list(filter(Strangers(["127.0.0.1/32"], 1).can_reach, hosts)) == hosts
+    assert list(filter(UntrustedClients((), 1).can_reach, hosts)) == hosts[3:]
+    assert list(filter(UntrustedClients(["127.0.0.1/32"], 1).can_reach, hosts)) == hosts
 
 
 @pytest.mark.parametrize(
@@ -29,16 +29,16 @@ def test_a_socket_on_loopback_need_not_look_at_who_asks() -> None:
     [("203.0.113.1", "203.0.113.254", "203.0.114.1"), ("2001:db8:0:1::1", "2001:db8:0:ff::1", "2001:db8:0:100::1")],
 )
 def test_a_network_shares_its_answers_of_a_second_and_takes_nobody_elses(one: str, neighbour: str, other: str) -> None:
-    limits = Strangers((), 2)
+    limits = UntrustedClients((), 2)
     for _ in range(2):
         assert list(map(limits.admits, (one, neighbour, one, neighbour, other))) == [True, True, False, False, True]
         limits.tick()
-    assert all(map(Strangers((), 0).admits, 1000 * [one]))
+    assert all(map(UntrustedClients((), 0).admits, 1000 * [one]))
 
 
 def test_forged_addresses_fill_no_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rate_limit, "PREFIXES_MAX", 10)
-    limits = Strangers((), 2)
+    limits = UntrustedClients((), 2)
     assert sum(limits.admits(f"203.0.{n}.1") for n in range(100)) == 10
     assert limits.admits("203.0.0.1")
 

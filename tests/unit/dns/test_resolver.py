@@ -43,7 +43,7 @@ def test_the_answer_follows_health_at_once(web: Any, asking: Any) -> None:
     for _ in range(40):  # until it is served from the innermost cache
         assert asker.answers("web.service.consul") == ["10.0.0.1", "10.1.1.2"]
     web.set("web", [Instance("n1", "dc1", "10.0.0.1", status="critical"), Instance("n9", "dc1", "10.0.0.9")])
-    assert not asker.resolver.hot
+    assert not asker.resolver.fast_path
     assert asker.answers("web.service.consul") == ["10.0.0.9"]
 
 
@@ -139,18 +139,18 @@ def test_random_names_start_no_watch_and_fill_no_cache(web: Any, asking: Any) ->
         assert asker.rcode(f"r{n}.web.service.consul") == "NXDOMAIN"
         assert asker.rcode(f"r{n}.node.consul") == "NXDOMAIN"
     assert set(web.asked) == {"web"}
-    assert len(asker.resolver._kept) == len(asker.resolver.hot) == 0
+    assert len(asker.resolver._cache) == len(asker.resolver.fast_path) == 0
 
 
 def test_caches_are_bounded_by_count_and_bytes(catalog: Any, asking: Any) -> None:
     catalog.set("web", [Instance("n", "dc1", "10.0.0.1", tags=[f"t{n}" for n in range(300)]), *many(50)])
-    asker = asking(catalog, kept_max=100, hot_bytes_max=20_000)
+    asker = asking(catalog, cache_max=100, fast_path_bytes_max=20_000)
     for _ in range(3):
         for n in range(300):
             asker.ask(f"t{n}.web.service.consul")
         asker.ask("web.service.consul", edns=4096)
-    assert len(asker.resolver._kept) <= 100
-    assert len(asker.resolver.hot) < 300
+    assert len(asker.resolver._cache) <= 100
+    assert len(asker.resolver.fast_path) < 300
 
 
 def test_watches_are_bounded_and_the_least_used_is_let_go(catalog: Any, asking: Any) -> None:
@@ -170,7 +170,7 @@ def test_a_watch_nobody_asks_for_ends_and_one_in_use_stays(catalog: Any, asking:
     asker.ask("idle.service.consul")
     for _ in range(1300):
         packet = asker.packet("busy.service.consul")
-        if packet[2:] not in asker.resolver.hot:
+        if packet[2:] not in asker.resolver.fast_path:
             asker.raw(packet)
         asker.resolver.tick()
     assert not catalog.services["idle"].callbacks
@@ -288,7 +288,7 @@ def _shares(asker: Any, qtype: str, edns: int | None, a_second: int) -> tuple[Co
     """How often 10,000 answers about `big` name each record, and how often it stands first."""
     packet, replies = asker.packet("big.service.consul", qtype, edns=edns), Counter[bytes]()
     for n in range(1, 10_001):
-        draw = asker.resolver.hot.get(packet[2:])  # as the socket does
+        draw = asker.resolver.fast_path.get(packet[2:])  # as the socket does
         replies[packet[:2] + draw() if draw else asker.raw(packet)] += 1
         if not n % a_second:
             asker.resolver.tick()
@@ -355,7 +355,7 @@ def test_1000_names_are_all_kept_and_answered_from_their_bytes(catalog: Any, ask
         asker.resolver.tick()
         for packet in 3 * packets:
             asker.raw(packet)
-        assert len(asker.resolver.hot) == 1000
+        assert len(asker.resolver.fast_path) == 1000
     assert len(catalog.asked) == 1000
 
 
@@ -395,12 +395,12 @@ def test_the_same_query_again_is_answered_from_its_bytes(web: Any, asking: Any) 
     packet = asker.packet("web.service.consul")
     for _ in range(17):
         asker.raw(packet)
-    draw = asker.resolver.hot[packet[2:]]
+    draw = asker.resolver.fast_path[packet[2:]]
     for _ in range(20):
         reply = dnslib.DNSRecord.parse(packet[:2] + draw())
         assert sorted(str(rr.rdata) for rr in reply.rr) == ["10.0.0.1", "10.1.1.2"]
     asker.resolver.tick()
-    assert not asker.resolver.hot
+    assert not asker.resolver.fast_path
 
 
 def test_a_cname_stands_alone(catalog: Any, asking: Any) -> None:
@@ -472,7 +472,7 @@ def test_an_answer_to_a_prepared_query_is_kept_until_its_service_or_a_query_chan
     web.queries.queries["q"] = FakeQuery("web", "v1")
     asker = asking(web)
     assert asker.answers("q.query.consul") == ["10.0.0.1"]
-    assert asker.resolver.hot
+    assert asker.resolver.fast_path
     web.add("web", "n9", "10.0.0.9", tags=["v1"])
     assert asker.answers("q.query.consul") == ["10.0.0.1", "10.0.0.9"]
     web.queries.queries["q"] = FakeQuery("ext")
@@ -488,7 +488,7 @@ def test_the_order_of_a_prepared_query_is_the_order_of_its_answer(catalog: Any, 
     for _ in range(3):
         reply = asker.ask("near.query.consul", edns=4096)
         assert [str(rr.rdata) for rr in reply.rr] == [f"10.0.0.{n}" for n in range(20)]
-    assert not asker.resolver.hot
+    assert not asker.resolver.fast_path
 
 
 def test_a_question_for_a_prepared_query_waits_until_they_are_known(web: Any, asking: Any) -> None:

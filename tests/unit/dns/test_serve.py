@@ -18,7 +18,7 @@ import uvloop
 from rostra.dns import serve
 from rostra.dns.answer import DnsConfig
 from rostra.dns.load_shedding import OVERFLOWS, WINDOW_S
-from rostra.dns.serve import DnsServer, way_out
+from rostra.dns.serve import DnsServer, bind_error_hint
 from rostra.dns.source import Instance
 from rostra.wire.errors import Conflict, NoLeader
 from rostra.wire.scheduler import SLICE_S, TURN_BUDGET_S, Scheduler
@@ -394,8 +394,8 @@ def test_datagrams_beyond_a_turns_share_stand_in_line_and_all_are_answered(
                 client.send(packet)
             assert {(await client.next()).header.id for _ in range(500)} == set(range(500))
             assert max(shares.of_turns()) <= TURN_UNITS
-            assert not server._line
-            assert not server._line_bytes
+            assert not server._queue
+            assert not server._queue_bytes
             client.close()
         shares.counter.cancel()
 
@@ -423,7 +423,7 @@ def test_who_floods_the_socket_loses_datagrams_and_the_client_behind_it_none(
                 now[0] += 2 * WINDOW_S
                 for _ in range(1500):
                     flooder.send(packet)
-                await eventually(lambda: not serve._waiting_and_lost(udp)[0] and not server._line)
+                await eventually(lambda: not serve._waiting_and_lost(udp)[0] and not server._queue)
             dropped = server.resolver.dropped
             assert dropped > 0
             for client in (flooder, flooder, other):
@@ -446,8 +446,8 @@ async def test_the_line_of_datagrams_is_bounded_and_what_does_not_fit_is_counted
         answered: list[bytes] = []
         for packet in numbered("none.service.consul", 100):
             server.receive(packet, answered.append)  # one turn of the loop, as many datagrams as the kernel had
-        assert server._line_bytes <= 3000
-        while server._line:
+        assert server._queue_bytes <= 3000
+        while server._queue:
             await asyncio.sleep(0)
         assert len(answered) + server.resolver.dropped == 100
         assert server.resolver.dropped > 0
@@ -490,16 +490,16 @@ async def test_a_port_in_use_is_named_with_the_way_out(catalog: Any, kind: Any) 
 
 def test_port_53_is_named_with_who_has_it_or_what_it_needs() -> None:
     resolved = "  sl  local_address rem_address\n 1234: 3500007F:0035 00000000:0000 07\n"
-    assert "systemd-resolved has 127.0.0.53:53" in way_out(errno.EADDRINUSE, 53, resolved)
-    assert "-dns-port" in way_out(errno.EADDRINUSE, 8600, resolved)
-    assert "-dns-port" in way_out(errno.EADDRINUSE, 53, " 1234: 0100007F:0035 3500007F:0035 01\n")
-    assert "CAP_NET_BIND_SERVICE" in way_out(errno.EACCES, 53, resolved)
+    assert "systemd-resolved has 127.0.0.53:53" in bind_error_hint(errno.EADDRINUSE, 53, resolved)
+    assert "-dns-port" in bind_error_hint(errno.EADDRINUSE, 8600, resolved)
+    assert "-dns-port" in bind_error_hint(errno.EADDRINUSE, 53, " 1234: 0100007F:0035 3500007F:0035 01\n")
+    assert "CAP_NET_BIND_SERVICE" in bind_error_hint(errno.EACCES, 53, resolved)
 
 
 async def test_a_stranger_is_sent_to_tcp_for_what_is_large_or_beyond_its_rate(web: Any) -> None:
     web.set("big", [Instance(f"n{n}", "dc1", f"10.0.0.{n}") for n in range(20)])
     async with serving(web, trusted_networks=("10.0.0.0/8",), rate_limit=2, udp_answer_limit=0) as server:
-        server.strangers.tick = lambda: None  # type: ignore[method-assign]  # it is one second, however long it takes
+        server.untrusted.tick = lambda: None  # type: ignore[method-assign]  # it is one second, however long it takes
         client, replies = await UdpClient.connect(server), []
         for name, qtype in (("web", "A"), ("big", "SRV"), ("web", "A")):
             client.send(question(f"{name}.service.consul", qtype))

@@ -11,7 +11,18 @@ from typing import Any
 import pytest
 
 from rostra.agent.config import load
-from rostra.agent.doctor.facts import Answer, Api, Certificate, Disk, Facts, File, Listener, Port, Process, User
+from rostra.agent.doctor.facts import (
+    AgentStatus,
+    Certificate,
+    Disk,
+    Facts,
+    File,
+    Listener,
+    Port,
+    Process,
+    ServerStatus,
+    User,
+)
 from rostra.agent.doctor.findings import FAULT, HEALTHY, TESTS, UNKNOWN, examine
 
 DAY_S = 86_400.0
@@ -20,7 +31,7 @@ FILE, DIRECTORY = stat.S_IFREG, stat.S_IFDIR
 CONFIG = load(["-data-dir=/var/lib/rostra", "-bind=127.0.0.1", "-server", "-bootstrap", "-retry-join=10.0.0.2"])
 HTTP = Port("HTTP", "ports.http", "tcp", "127.0.0.1", 8500)
 RPC = Port("server", "ports.server", "tcp", "127.0.0.1", 8300)
-S1, S2, S3 = (Answer(f"10.0.0.{n}:8300", f"s{n}", version="0.2.0", clock_off_s=0.01, near=()) for n in (1, 2, 3))
+S1, S2, S3 = (ServerStatus(f"10.0.0.{n}:8300", f"s{n}", version="0.2.0", clock_off_s=0.01, near=()) for n in (1, 2, 3))
 WELL = Facts(
     now=NOW,
     version="0.2.0",
@@ -33,8 +44,8 @@ WELL = Facts(
     ports=(HTTP, RPC),
     listeners=(Listener("tcp", "127.0.0.1", 8500, 10, "rostra"), Listener("tcp", "0.0.0.0", 8300, 11, "rostra")),
     agent=Process(10, 65536),
-    core=Process(11, 65536),
-    api=Api("http://127.0.0.1:8500", "", "0.2.0", "10.0.0.1:8300", True, fast_path_problem=""),
+    server_process=Process(11, 65536),
+    api=AgentStatus("http://127.0.0.1:8500", "", "0.2.0", "10.0.0.1:8300", True, fast_path_problem=""),
     certificates=(Certificate("/var/lib/rostra/tls/issued.pem", NOW - DAY_S, NOW + DAY_S),),
     servers=(S1, S2, S3),
     joins={},
@@ -48,7 +59,7 @@ def faults(facts: Facts) -> dict[str, str]:
     return {one.name: one.found for one in examine(facts) if one.status == FAULT}
 
 
-def api(**changes: Any) -> Api:
+def api(**changes: Any) -> AgentStatus:
     assert WELL.api is not None
     return WELL.api._replace(**changes)
 
@@ -87,10 +98,14 @@ CASES: list[tuple[str, str, dict[str, Any]]] = [
     ("address", "192.0.2.1 is not an address", {"foreign_addresses": ("192.0.2.1",)}),
     ("port-taken", "in use by nginx (process 9)", {"listeners": (Listener("tcp", "::", 8500, 9, "nginx"),)}),
     ("port-closed", "127.0.0.1:8500 (HTTP)", {"listeners": WELL.listeners and WELL.listeners[1:]}),
-    ("agent", "no agent is running", {"agent": None, "core": None, "listeners": ()}),
-    ("server", "server process is not running", {"core": None, "listeners": WELL.listeners and WELL.listeners[:1]}),
-    ("open-files", "process 11 may open 1024 files", {"core": Process(11, 1024)}),
-    ("agent-answers", "process 10 is running but does not respond: timed out", {"api": Api("", error="timed out")}),
+    ("agent", "no agent is running", {"agent": None, "server_process": None, "listeners": ()}),
+    (
+"server", "server process is not running", {"server_process": None, "listeners": WELL.listeners and WELL.listeners[:1]},
+),
+    ("open-files", "process 11 may open 1024 files", {"server_process": Process(11, 1024)}),
+    (
+"agent-answers", "process 10 is running but does not respond: timed out", {"api": AgentStatus("", error="timed out")},
+),
     ("http-fast-path", "aiohttp 3.14.0", {"api": api(fast_path_problem="aiohttp 3.14.0 differs")}),
     ("agent-version", "runs 0.1.0, but 0.2.0 is installed", {"api": api(version="0.1.0")}),
     ("proxy-tokens", "db is closed", {"api": api(proxy_token_problems=(("db is closed", "register it again"),))}),
@@ -101,7 +116,9 @@ CASES: list[tuple[str, str, dict[str, Any]]] = [
     ("https-certificate", "web.pem: expired", {"https_problem": "web.pem: expired"}),
     ("join-token", "damaged", {"uses_join_token": True, "join_token_problem": "damaged"}),
     ("join-token", "it ended", {"uses_join_token": True, "servers": (S1._replace(refusal="it ended"),)}),
-    ("server-ports", "0.2:8300 is unreachable", {"servers": (S1, Answer("10.0.0.2:8300", unreachable="refused"))}),
+    (
+"server-ports", "0.2:8300 is unreachable", {"servers": (S1, ServerStatus("10.0.0.2:8300", unreachable="refused"))},
+),
     ("join-addresses", "10.0.0.9: no answer", {"joins": {"10.0.0.9": "no answer"}}),
     ("trust", "10.0.0.1:8300, 10.0.0.2:8300: strange", {"servers": [s._replace(distrust="strange") for s in (S1, S2)]}),
     ("trust", "no secret", {"no_identity": "no secret", "servers": ()}),
@@ -148,7 +165,7 @@ def test_of_a_configuration_that_cannot_be_read_nothing_else_is_told() -> None:
     assert not [one for one in findings if one.status == HEALTHY]
 
 
-UNREACHABLE = (Answer("10.0.0.1:8300", unreachable="refused"),)
+UNREACHABLE = (ServerStatus("10.0.0.1:8300", unreachable="refused"),)
 SECURED = replace(CONFIG, acl_enabled=True)
 
 
@@ -169,7 +186,14 @@ def test_a_test_without_evidence_is_skipped_with_the_reason(names: str, reason: 
 
 
 def test_what_only_follows_from_another_fault_is_not_told() -> None:
-    gone = replace(WELL, agent=None, core=None, api=Api("", error="refused"), dns={"a": "no answer"}, resolver="none")
+    gone = replace(
+        WELL,
+        agent=None,
+        server_process=None,
+        api=AgentStatus("", error="refused"),
+        dns={"a": "no answer"},
+        resolver="none",
+    )
     taken = replace(gone, listeners=(Listener("tcp", "127.0.0.1", 8500, 9, "nginx"),))
     assert list(faults(replace(gone, listeners=()))) == ["agent"]
     assert list(faults(taken)) == ["port-taken"]
@@ -179,14 +203,14 @@ def test_what_only_follows_from_another_fault_is_not_told() -> None:
 
 def test_the_page_has_every_test_in_its_words() -> None:
     page = (Path(__file__).parents[4] / "docs/operate/troubleshooting.md").read_text()
-    rows = [f"| `{test.name}` | {test.holds} | {test.mend} |" for test in TESTS]
+    rows = [f"| `{test.name}` | {test.holds} | {test.fix} |" for test in TESTS]
     assert [line for line in page.splitlines() if line.startswith("| `")] == rows, "\n".join(rows)
 
 
 @pytest.mark.parametrize("down", [1, 3])
 def test_unreachable_servers_do_not_pass_as_join_addresses(down: int) -> None:
-    lost = [Answer(one.address, unreachable="refused") for one in (S1, S2, S3)[:down]]
+    lost = [ServerStatus(one.address, unreachable="refused") for one in (S1, S2, S3)[:down]]
     joins = {one.address.replace("8300", "8301"): "refused" for one in lost}
     found = {one.name: one for one in examine(replace(WELL, servers=(*lost, *(S1, S2, S3)[down:]), joins=joins))}
     assert found["join-addresses"].status == UNKNOWN
-    assert ("docs/operate/disaster-recovery.md" in found["server-ports"].mend) == (down == 3)
+    assert ("docs/operate/disaster-recovery.md" in found["server-ports"].fix) == (down == 3)
