@@ -1,7 +1,7 @@
-"""The CLI's way to the agent: one small HTTP client on http.client (aiohttp costs 150 ms to import).
+"""The CLI's HTTP client for the agent. It uses http.client, because aiohttp takes 150 ms to import.
 
-`client_for(flags)` settles address, token and TLS from flags and environment. Every failure is a `Failed` with one
-line: the request, the agent's address, and the way out.
+`client_for(flags)` takes the address, token and TLS settings from flags and the environment. Every failure is a
+`Failed` with one line that names the request, the agent's address and what to do.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from rostra.runtime.inputs import InputError, clean_secret
 _DEFAULT_ADDRESS = "127.0.0.1:8500"
 _TIMEOUT_S = 70.0
 _TOKEN_HINT = "give a token with -token or CONSUL_HTTP_TOKEN"  # noqa: S105
-#: Of an answer that is held in memory.
+#: Size limit of a response that is read into memory.
 RESPONSE_BYTES_MAX = 1 << 30
 
 Query = Mapping[str, str | int | Sequence[str] | None]
@@ -42,12 +42,12 @@ class HttpReply(NamedTuple):
 
     @property
     def warnings(self) -> list[str]:
-        """What the agent has to say about an entry or an intention that it has written."""
+        """Return the agent's warnings about a configuration entry or intention that it has written."""
         return list(json.loads(self.headers.get("X-Rostra-Warnings", "[]")))
 
 
 class ApiError(Failed):
-    """The agent answered, and said no."""
+    """An error response from the agent, with its HTTP status `code` and its body `text`."""
 
     def __init__(self, code: int, text: str, token_hint: str = _TOKEN_HINT) -> None:
         hint = ""
@@ -60,7 +60,7 @@ class ApiError(Failed):
 
 
 class Client:
-    """Requests to one agent; query parameters that every request needs are added here."""
+    """An HTTP client for one agent. It adds the token, datacenter, namespace and `stale` to every request."""
 
     def __init__(
         self,
@@ -73,7 +73,7 @@ class Client:
         tls: Mapping[str, str] | None = None,
         token_hint: str = _TOKEN_HINT,
     ) -> None:
-        """`token_hint` ends the message of a 403: how to give another token."""
+        """Create a client. `token_hint` is appended to 403 errors, and says how to give another token."""
         self.address = address
         self.secret = token
         self._token_hint = token_hint
@@ -85,31 +85,31 @@ class Client:
         if stale:
             self._always["stale"] = ""
         self._tls = tls or {}
-        self.timeout_s = _TIMEOUT_S  # how long an agent may say nothing
+        self.timeout_s = _TIMEOUT_S  # how long the agent may stay silent
         #: Whether ACLs have, or may have, removed rows from the last response.
         self.was_filtered = False
         #: Print a note about the first such response. A command that reports it in its own way turns this off.
         self.notes_filtering = True
 
     def with_token(self, token: str) -> Client:
-        """The same agent, asked by whoever has that token."""
+        """Return a client for the same agent that uses another token."""
         other = Client(self.address, token=token, tls=self._tls)
         other.timeout_s, other.notes_filtering = self.timeout_s, self.notes_filtering
         return other
 
     def get(self, path: str, query: Query | None = None) -> Any:
-        """The decoded JSON of an answer. Raises ApiError unless it is 200."""
+        """Send a GET and return the decoded JSON. Raises ApiError unless the status is 200."""
         return self.decoded(self.request("GET", path, query))
 
     def get_with_headers(self, path: str, query: Query | None = None) -> tuple[Any, Mapping[str, str]]:
-        """As `get`, and the answer's headers."""
+        """Send a GET and return the decoded JSON and the headers. Raises ApiError unless the status is 200."""
         answer = self.request("GET", path, query)
         return self.decoded(answer), answer.headers
 
     def poll(self, path: str, otherwise: str) -> Iterator[Any]:
-        """The state of long work, twice a second. Raises Failed, with `otherwise`, after a minute without an answer.
+        """Yield the JSON at `path` twice a second, to follow a long operation through elections and agent restarts.
 
-        The work goes on through an election or a restart of the agent, and so does this.
+        Raises Failed, with `otherwise` appended, after a minute without a successful response.
         """
         answered = time.monotonic()
         while True:
@@ -124,22 +124,22 @@ class Client:
             time.sleep(0.5)
 
     def find(self, path: str, query: Query | None = None) -> Any | None:
-        """Like get, but None where the agent answers 404."""
+        """Send a GET and return the decoded JSON, or None for a 404."""
         answer = self.request("GET", path, query)
         return None if answer.status == 404 else self.decoded(answer)
 
     def put(self, path: str, body: Any = None, query: Query | None = None, *, method: str = "PUT") -> HttpReply:
-        """Sends bytes as they are and anything else as JSON. Raises ApiError unless the answer is 2xx."""
+        """Send `body`: bytes unchanged, anything else as JSON. Raises ApiError unless the status is 2xx."""
         data = body if isinstance(body, bytes) else b"" if body is None else json.dumps(body).encode()
         return self._check_status(self.request(method, path, query, data))
 
     def upload(self, path: str, file: IO[bytes], query: Query | None = None, *, within_s: float) -> HttpReply:
-        """PUTs a whole file, whose answer may take so long. Raises ApiError unless it is 2xx."""
+        """PUT a file, and wait up to `within_s` for the response. Raises ApiError unless the status is 2xx."""
         with self._open_request("PUT", path, query, file, within_s) as (_, response):
             return self._check_status(_read_response(response))
 
     def post(self, path: str, query: Query | None = None) -> Any:
-        """The decoded JSON that a POST without a body is answered with. Raises ApiError unless it is 200."""
+        """Send a POST without a body and return the decoded JSON. Raises ApiError unless the status is 200."""
         return self.decoded(self.request("POST", path, query, b""))
 
     def request(self, method: str, path: str, query: Query | None = None, body: bytes | None = None) -> HttpReply:
@@ -149,9 +149,9 @@ class Client:
     def follow(
         self, path: str, query: Query | None = None, *, timeout_s: float = _TIMEOUT_S, until: float = math.inf
     ) -> Iterator[bytes]:
-        """An answer as it comes, until then (monotonic seconds) at most. Raises ApiError unless it is 200.
+        """Stream a response body, at most until the monotonic time `until`. Raises ApiError unless the status is 200.
 
-        `timeout_s`: how long it may say nothing.
+        `timeout_s` is the longest wait for the next chunk.
         """
         with self._open_request("GET", path, query, None) as (sock, response):
             if response.status != 200:
@@ -178,7 +178,7 @@ class Client:
         url = path + (f"?{urlencode(pairs, doseq=True, errors='surrogateescape')}" if pairs else "")
         headers: dict[str, str | bytes] = {"Connection": "close", "User-Agent": "rostra-cli"}
         if body is not None and not isinstance(body, bytes):
-            headers["Content-Length"] = str(os.fstat(body.fileno()).st_size)  # or it would go in chunks
+            headers["Content-Length"] = str(os.fstat(body.fileno()).st_size)  # avoids chunked encoding
         if self.secret:
             try:  # http.client would repeat an invalid header in its error
                 headers["X-Consul-Token"] = clean_secret(self.secret, "ACL token").encode()
@@ -190,8 +190,8 @@ class Client:
                 connection.request(method, url, body, headers)
             except (BrokenPipeError, ConnectionResetError):
                 if connection.sock is None:
-                    raise  # else the agent wants no more of the body, and has said why
-            sock = connection.sock  # it forgets it when the answer is the last one
+                    raise  # otherwise the agent refused the rest of the body, and its response says why
+            sock = connection.sock  # getresponse() clears this for a closing connection
             sock.settimeout(within_s or self.timeout_s)
             response = connection.getresponse()
             self._notice_filtering(response)
@@ -202,7 +202,7 @@ class Client:
             connection.close()
 
     def _notice_filtering(self, response: HTTPResponse) -> None:
-        """Without a token the agent does not reveal whether it removed rows, only that it might have."""
+        """Record whether ACLs filtered a response, and print a note once. Without a token, assume that they did."""
         is_anonymous = response.getheader("X-Rostra-Anonymous") == "true"
         self.was_filtered = is_anonymous or response.getheader("X-Consul-Results-Filtered-By-ACLs") == "true"
         if self.was_filtered and self.notes_filtering:
@@ -218,7 +218,7 @@ class Client:
         return answer
 
     def decoded(self, answer: HttpReply) -> Any:
-        """The JSON of an answer. Raises ApiError unless it is 200."""
+        """Decode the JSON of a response. Raises ApiError unless the status is 200."""
         if answer.status != 200:
             raise ApiError(answer.status, answer.text, self._token_hint)
         try:
@@ -263,7 +263,7 @@ class Client:
 
 
 def _read_response(response: HTTPResponse) -> HttpReply:
-    """Raises Failed for one without end."""
+    """Read a whole response. Raises Failed if it exceeds RESPONSE_BYTES_MAX."""
     body = response.read(RESPONSE_BYTES_MAX + 1)
     if len(body) > RESPONSE_BYTES_MAX:
         raise Failed(
@@ -273,17 +273,17 @@ def _read_response(response: HTTPResponse) -> HttpReply:
 
 
 def path(*parts: str) -> str:
-    """A path under /v1 with each part escaped, slashes in it too."""
+    """Join the parts into a path under /v1. Each part is escaped, including its slashes."""
     return "/v1/" + "/".join(quote(part, safe="") for part in parts)
 
 
 def key_path(key: str) -> str:
-    """The path of a KV key: its slashes stay, and bytes that are not UTF-8 pass through."""
+    """Return the URL path of a KV key. Slashes stay, and bytes that are not UTF-8 are preserved."""
     return "/v1/kv/" + quote(os.fsencode(key), safe="/~")
 
 
 def client_for(flags: Mapping[str, Any]) -> Client:
-    """The client that these flags and the environment ask for."""
+    """Create a client from the HTTP flags and the environment. Raises Failed."""
     for name, what in (("partition", "admin partitions"), ("namespace", "namespaces")):
         variable = f"CONSUL_{name.upper()}"  # if it were ignored, the command would act on other data than was meant
         if os.environ.get(variable, "").lower() not in ("", "default"):
@@ -323,7 +323,7 @@ def _token_hint(flags: Mapping[str, Any], file: str) -> str:
 
 
 def parse_address(text: str) -> str:
-    """`scheme://rest`; without a scheme it is http, or https where CONSUL_HTTP_SSL says so."""
+    """Normalize an agent address to `scheme://rest`. The default scheme is http, or https with CONSUL_HTTP_SSL."""
     scheme, separator, rest = text.partition("://")
     if not separator:
         is_tls = os.environ.get("CONSUL_HTTP_SSL", "").lower() in ("1", "t", "true")

@@ -1,8 +1,8 @@
-"""What a command of the CLI is: its flags, its arguments and its help.
+"""The declaration of a CLI command, and the parser for its flags and arguments.
 
-A noun's module declares `COMMANDS`, a map from the words after the noun ("" where there are none) to a `Command`.
-`cli/main.py` finds it, parses its flags into a `Call` and runs it. Must not import anything slow: it is on the way of
-every command.
+The module of each top-level command declares `COMMANDS`, a map from subcommand words ("" for none) to a `Command`.
+`cli/main.py` finds the command, parses its flags into a `Call` and runs it. Every command loads this module, so it must
+not import anything slow.
 """
 
 from __future__ import annotations
@@ -20,9 +20,10 @@ if TYPE_CHECKING:
 
 
 class Flag(NamedTuple):
-    """`kind`: "switch", "choice" (a switch that may be left open: None), "text", "whole" (≥ 0), "duration" (seconds),
-    "texts" (repeatable) or "pairs" (repeatable key=value). `values`: the only ones that a text may have.
-    `refusal`: why the flag is not supported; see `unsupported`.
+    """A command-line flag. `values` restricts a text flag to those values. For `refusal`, see `unsupported`.
+
+    `kind` is "switch", "choice" (a switch that is None if omitted), "text", "whole" (an integer ≥ 0), "duration" (in
+    seconds), "texts" (repeatable) or "pairs" (repeatable key=value).
     """
 
     name: str
@@ -42,9 +43,9 @@ def unsupported(names: str, reason: str, kind: str = "text", *, accepts: str = "
     return tuple(Flag(name, f"{text}: {reason}.", kind, accepts or None, refusal=reason) for name in names.split())
 
 
-#: Of commands that show something: "json" is what the agent answered, for programs.
+#: For commands that show data. "json" prints the agent's response, for scripts.
 FORMAT = Flag("format", "Output format.", default="pretty", values=("pretty", "json"))
-#: Of commands whose only output is JSON, so that `-format=json` works for them too.
+#: For commands whose only output is JSON, so that they accept `-format=json` too.
 ALWAYS_JSON = Flag("format", "Has no effect: the output is always JSON.", values=FORMAT.values)
 
 AGENT_FLAGS = (
@@ -75,7 +76,7 @@ _TAKEN_AS_DATA = (
 
 
 class Call:
-    """One invocation: its flags by name, its arguments, and the way to the agent."""
+    """One invocation of a command: its flags by name, its arguments, and a client for the agent."""
 
     def __init__(self, flags: Mapping[str, Any], args: Sequence[str], given: Sequence[str] = ()) -> None:
         self.flags = flags
@@ -96,7 +97,7 @@ class Call:
         return self._client
 
     def print_if_json(self, value: Any) -> bool:
-        """Whether -format=json was given; then the value has been said."""
+        """Print `value` as JSON if -format=json was given. Return whether it was printed."""
         if self.flags.get("format") != "json":
             return False
         say(tabbed_json(value))
@@ -141,7 +142,7 @@ class Command(NamedTuple):
 
 
 def always(_first: str) -> bool:
-    """The `second_is_data` of a command whose second argument may be any text."""
+    """Return True. This is the `second_is_data` of a command whose second argument may be any text."""
     return True
 
 
@@ -221,12 +222,12 @@ def _is_program(word: str) -> bool:
 
 
 def _dashed(name: str) -> str:
-    """`MinQuorum`, as settings are shown, is the flag `min-quorum`."""
+    """Convert a setting's name, such as `MinQuorum`, to its flag, `min-quorum`."""
     return "".join(f"-{c.lower()}" if c.isupper() else c for c in name).removeprefix("-")
 
 
 def check_arguments(call: Call, max_args: int | None) -> None:
-    """Raises UsageError for an argument that nobody would look at. `-flag false` leaves "false" over, too."""
+    """Raise UsageError if there are too many arguments. `-flag false` also leaves "false" as an extra argument."""
     if max_args == 0 and call.args:
         raise UsageError(f"unexpected argument {call.args[0]!r}: this command takes only flags, written as -flag=value")
     if max_args is not None and len(call.args) > max_args:
@@ -280,7 +281,7 @@ def _seconds(flag: Flag, text: str) -> float:
 
 
 def did_you_mean(word: str, known: Mapping[str, Any], prefix: str = "") -> str:
-    """`; did you mean "x"?` where something known is close, else nothing."""
+    """Return `; did you mean "x"?` if a known word is similar to `word`, else ""."""
     import difflib
 
     close = difflib.get_close_matches(word, [k for k in known if k], n=1, cutoff=0.6)

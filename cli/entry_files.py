@@ -16,7 +16,7 @@ from rostra.mesh.kinds.intentions import SOURCE
 from rostra.runtime.inputs import InputError, read_text
 from rostra.wire.hcl import Document, SyntaxProblem, parse_hcl
 
-#: The key in `Meta` by which `apply -prune` knows its own.
+#: The `Meta` key that names an entry's owner, for `apply -prune`.
 OWNER = "rostra-owner"
 OWNERSHIP = (
     Flag("owner", "Owner name to mark these entries with. Default: the directory's name, if one directory is given."),
@@ -37,7 +37,7 @@ class Written(NamedTuple):
     document: Document
 
     def where(self, path: Path = ()) -> str:
-        """`file:line:column` of as much of the path as the file has."""
+        """Return `file:line:column` of the longest prefix of `path` that exists in the file."""
         place, value = self.document.file, self.document.value
         for step in path:
             container, key = _below(value, step)
@@ -49,21 +49,21 @@ class Written(NamedTuple):
 
 
 class Files(NamedTuple):
-    """`faults`: (where, what) of all files; an entry that has any is not among `written`."""
+    """The valid entries that were read from files, and the errors of the others as (location, message)."""
 
     written: dict[EntryKey, Written]
     faults: list[tuple[str, str]]
 
     @property
     def entries(self) -> dict[EntryKey, Json]:
-        """Raises Failed with all faults."""
+        """Return the entries by key. Raises Failed with all errors, if there are any."""
         if self.faults:
             raise Failed(joined(f"{where}: {what}" for where, what in self.faults))
         return {key: one.entry for key, one in self.written.items()}
 
 
 def read_files(names: Sequence[str]) -> Files:
-    """Each file has one entry, in HCL or JSON. A directory stands for all such files below it, and `-` for stdin."""
+    """Read one HCL or JSON entry from each file. Directories are searched recursively, and `-` is stdin."""
     from rostra.agent.config.check_entries import read_entry
 
     if not names:
@@ -92,13 +92,13 @@ def read_files(names: Sequence[str]) -> Files:
 
 
 def read_cluster(client: Client, kinds: Iterable[str]) -> tuple[dict[EntryKey, Json], dict[EntryKey, int]]:
-    """All entries of these kinds that the token may see, and the ModifyIndex of each."""
+    """Return all entries of these kinds that the token may read, and the ModifyIndex of each."""
     shown = [one for kind in kinds for one in client.get(path("config", kind)) or ()]
     return {key_of(one): decoded(one) for one in shown}, {key_of(one): one["ModifyIndex"] for one in shown}
 
 
 def decoded(shown: Json) -> Json:
-    """An entry of a cluster. Raises Failed where parts of it would be lost."""
+    """Decode an entry from the API. Raises Failed if this version would lose parts of it."""
     entry, faults = decode(shown)
     for fault in faults:
         if fault.is_decoding:
@@ -109,7 +109,7 @@ def decoded(shown: Json) -> Json:
 
 
 def read_snapshot(name: str) -> dict[EntryKey, Json]:
-    """Raises Failed."""
+    """Return all configuration entries in a snapshot file. Raises Failed."""
     from rostra.server.backup.verify import look
     from rostra.server.state.config_entry import all_entries
     from rostra.wire.errors import RostraError
@@ -126,7 +126,7 @@ def owner_of(entry: Json) -> str:
 
 
 def applied(call: Call, wanted: dict[EntryKey, Json], present: dict[EntryKey, Json]) -> dict[EntryKey, Json]:
-    """All entries that there are after `config apply` with these files, and with the flags of OWNERSHIP."""
+    """Return the entries that would exist after `config apply` with these files and the OWNERSHIP flags."""
     is_directory = len(call.args) == 1 and os.path.isdir(call.args[0])
     owner = call["owner"] or (os.path.basename(os.path.abspath(call.args[0])) if is_directory else "")
     if call["prune"] and not owner:
@@ -166,7 +166,7 @@ def _files(name: str) -> Iterator[str]:
 
 
 def _below(value: Any, step: str | int) -> tuple[Any, Any]:
-    """The container that has this step, and its key there."""
+    """Resolve one step of a path in `value`. Return the container and its key, or (None, None)."""
     if isinstance(step, int):
         return (value, step) if isinstance(value, list) and step < len(value) else (None, None)
     blocks = [block for block in (value if isinstance(value, list) else [value]) if isinstance(block, dict)]

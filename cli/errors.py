@@ -1,4 +1,4 @@
-"""How a command of the CLI ends where it does not work."""
+"""The exceptions that end a CLI command."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Failed(Exception):
 
 @contextmanager
 def failing(doing: str, status: int = 1) -> Iterator[None]:
-    """What fails in this block says first what it was to do: `Error removing peer: …`."""
+    """Prefix any failure in the block with `doing`, as in `Error removing peer: …`, and set its exit status."""
     try:
         yield
     except Failed as e:

@@ -1,4 +1,4 @@
-"""What a check of files has found, for people and for CI: as lines, JSON, SARIF 2.1.0 or JUnit's XML."""
+"""Reports of file checks, for people and for CI: as lines, JSON, SARIF 2.1.0 or JUnit XML."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ FORMAT = Flag(
 
 
 class Finding(NamedTuple):
-    """`where`: `file`, `file:line:column`, or "". `more`: fields for the JSON form."""
+    """A problem in a file. `where` is `file`, `file:line:column` or "". `more` has extra fields for JSON output."""
 
     rule: str
     message: str
@@ -29,7 +29,7 @@ class Finding(NamedTuple):
 
 
 def report(findings: Sequence[Finding], form: str, tool: str, nothing: str) -> int:
-    """Says them, or for people `nothing`. The exit status: 0 for none, 1 with an error among them, else 2."""
+    """Print the findings, or the text `nothing`. Return the exit status: 0 for none, 1 for any error, else 2."""
     if form == "json":
         rows = [{"Rule": f.rule, "Level": f.level, "Message": f.message, "Where": f.where} | f.more for f in findings]
         say(as_json(rows, 2, ensure_ascii=True))

@@ -1,8 +1,7 @@
-"""`rostra`: the table of nouns, and how an ending becomes an exit status.
+"""The entry point of `rostra`: the table of top-level commands ("nouns"), dispatch and exit statuses.
 
-`main()` is the console script. It imports a noun's module only when that noun was given, and asks nothing of the
-environment but its arguments. Every failure is one line on stderr: 1 for what did not work, 127 for no such command,
-130 after Ctrl-C, 141 where the reader of our output went away.
+`main()` is the console script. It imports only the module of the command that was given. Every failure is one line on
+stderr. The status is 1 for an error, 127 for an unknown command, 130 after Ctrl-C, and 141 if stdout's pipe was closed.
 """
 
 from __future__ import annotations
@@ -103,7 +102,7 @@ NOT_AVAILABLE = {
 
 
 def main(argv: list[str] | None = None) -> int:
-    """Runs the command of these words (default: the process's) and returns its exit status."""
+    """Run a command line (default: `sys.argv`) and return its exit status."""
     if argv is None:
         open_standard_files()
         _insist_on_utf8()
@@ -129,7 +128,7 @@ def main(argv: list[str] | None = None) -> int:
 
 
 def _insist_on_utf8() -> None:
-    """Paths and names are UTF-8 for all who read them; Python takes it from the locale, and only at its start."""
+    """Restart Python in UTF-8 mode if the locale has another encoding. Paths and names must always be UTF-8."""
     if sys.getfilesystemencoding() != "utf-8" and os.environ.get("PYTHONUTF8") != "1":
         os.environ["PYTHONUTF8"] = "1"
         os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606
@@ -178,7 +177,7 @@ def _module_of(noun: str) -> Any:
 
 
 def commands_of(noun: str) -> dict[str, Command]:
-    """By the words that follow the noun."""
+    """Return the subcommands of a top-level command, by the words that follow it."""
     commands: dict[str, Command] = _module_of(noun).COMMANDS
     return commands
 
@@ -238,7 +237,7 @@ def _run_noun(noun: str, words: list[str]) -> int:
 
 
 def choose(commands: Iterable[str], words: list[str]) -> tuple[str, list[str]]:
-    """The command with the most words, and what is left; or a group of commands, where more words are needed."""
+    """Return the longest subcommand or group of subcommands that `words` start with, and the remaining words."""
     groups = {" ".join(name.split()[:n]) for name in commands for n in range(1, len(name.split()) + 1)}
     name, rest = "", list(words)
     while rest and rest[0]:

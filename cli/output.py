@@ -108,7 +108,7 @@ def json_text(document: str) -> Escaped:
 
 
 def pairs(values: Mapping[str, str], separator: str = ", ") -> str:
-    """`a=1, b=2`, sorted."""
+    """Format a mapping as `a=1, b=2`, sorted by key."""
     return separator.join(f"{key}={value}" for key, value in sorted(values.items()))
 
 

@@ -1,16 +1,17 @@
-"""DNS: what every host answers on port 8600.
+"""The DNS server that every agent runs on port 8600.
 
-    name.py      a query's name → Lookup (service, node, address, apex, ...)        pure
-    answer.py    Lookup + what the source knows → Plan (rcode and records)          pure
-    alias.py     a host name for an address → what stands behind it                 pure
-    message.py   the wire: packets → Query, Plan → bytes, truncation                pure
-    source.py    the port to the catalog, and the values that cross it
-    resolver.py  the caches in between: packet in, packet out, no sockets
-    recurse.py   names of other people, asked of recursors
-    rate_limit.py how much clients outside the trusted networks get over UDP         pure
-    serve.py     UDP and TCP sockets
-    text.py      types and replies as people write them
+    name.py           parses a query's name into a Lookup (service, node, address, ...)   pure
+    answer.py         builds an AnswerPlan (rcode and records) for a Lookup               pure
+    alias.py          follows CNAME chains                                                pure
+    message.py        wire format: parses queries, encodes and truncates replies          pure
+    rate_limit.py     limits UDP replies to untrusted clients                             pure
+    load_shedding.py  drops the datagrams of flooding senders                             pure
+    source.py         the interface to the catalog
+    resolver.py       turns a query packet into a reply, with caches and without sockets
+    recurse.py        forwards other names to recursors
+    serve.py          UDP and TCP sockets
+    text.py           record types and replies as text
 
-The agent implements the port (`agent/views/dns_source.py`) and starts `serve.DnsServer`. Nothing here knows agent or
-server.
+The agent implements `Source` (`agent/views/dns_source.py`) and starts `serve.DnsServer`. This package imports neither
+agent nor server.
 """

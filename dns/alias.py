@@ -1,8 +1,8 @@
-"""Where an alias leads: the CNAMEs in between and the records at the end, from our own zone and from recursors. Pure.
+"""Resolution of CNAME chains, through our own zones and through recursors. Pure.
 
-A service or node whose address is a host name answers with a CNAME. A stub resolver wants the address behind it in the
-same answer. A recursor's answer is used as far as it belongs to the alias: the names on the way, nothing else.
-Bounded: so many names on the way, each name once.
+A service or node whose address is a host name is answered with a CNAME, and stub resolvers expect the final address in
+the same reply. Only records on the chain are taken from a recursor's reply. A chain has at most NAMES_MAX names, each
+once.
 """
 
 from __future__ import annotations
@@ -24,30 +24,30 @@ from rostra.dns.message import (
 )
 
 NAMES_MAX = 8
-#: Addresses of one name in Additional: others have names, too.
+#: Limit of addresses per name in the Additional section, to leave room for other names.
 GLUE_MAX = 16
 
 
 class Ask(NamedTuple):
-    """A name and a type: the key of what recursors are asked and have answered."""
+    """A query for a recursor: a name in wire form and a record type."""
 
     name: bytes
     qtype: int
 
 
-#: Answers of recursors by question; one that did not answer has none.
+#: The records that recursors returned for each query; empty if none responded.
 Known = Mapping[Ask, Sequence[ParsedRecord]]
 
 
 class Step(NamedTuple):
-    """One CNAME; its owner is the question, or the target of the one before."""
+    """One CNAME of a chain. Its owner is the query's name, or the previous step's target."""
 
     ttl_s: int
     target: bytes
 
 
 class AliasChain(NamedTuple):
-    """`records` are of the last step's target, though their owner still says "the question"."""
+    """A CNAME chain and the records of its last target. The records' owner still points to the query's name."""
 
     steps: list[Step]
     records: Sequence[Record]
@@ -62,18 +62,18 @@ def follow(
     *,
     may_ask: bool,
 ) -> AliasChain | Ask | Any:
-    """The whole trail; or what to ask a recursor for; or what `own` waits for.
+    """Follow a CNAME. Return the whole chain, the next query for a recursor, or whatever `own` is waiting for.
 
-    `own(name, qtype)` gives a Trail for a name of our zones, None for another; anything else is passed on.
-    Without `may_ask`, names that are not known yet stay unknown.
+    `own(name, qtype)` returns a chain for a name in our zones and None for other names; any other result is returned as
+    it is. Without `may_ask`, the chain ends at the first name that is not in `known`.
     """
     if qtype == TYPE_ANY:
-        qtype = TYPE_A  # as Consul: a question for any type gets an address
+        qtype = TYPE_A  # as in Consul, an ANY query gets an address
     steps, seen = [first], {question}
     while True:
         name = steps[-1].target.lower()
         if name in seen or len(seen) >= NAMES_MAX:
-            return AliasChain(steps, ())  # a loop, or as good as one
+            return AliasChain(steps, ())  # a loop, or too long
         seen.add(name)
         chain = own(name, qtype)
         if chain is None:
@@ -89,7 +89,7 @@ def follow(
 
 
 def _within(found: Sequence[ParsedRecord], ask: Ask, seen: set[bytes]) -> AliasChain:
-    """What an answer says about the name that was asked for, along its own CNAMEs."""
+    """Extract the chain for the queried name from a recursor's records."""
     aliases = {f.owner: Step(f.ttl_s, f.rdata) for f in found if f.rtype == TYPE_CNAME}
     name, steps = ask.name, list[Step]()
     while (step := aliases.get(name)) is not None and len(seen) < NAMES_MAX:
@@ -102,12 +102,12 @@ def _within(found: Sequence[ParsedRecord], ask: Ask, seen: set[bytes]) -> AliasC
         Record(owner_is_question(f.rtype, f.ttl_s, f.rdata)) for f in found if (f.owner, f.rtype) == (name, ask.qtype)
     ]
     if steps and not records:
-        seen.discard(name)  # the search that goes on from here looks at that name first
+        seen.discard(name)  # the caller continues the search at this name
     return AliasChain(steps, records)
 
 
 def place(chain: AliasChain, offset: int) -> tuple[list[bytes], list[Record]]:
-    """The CNAMEs, and the records as those of the last name, in an Answer section that begins at `offset`."""
+    """Encode a chain for an Answer section at `offset`. Return the CNAMEs, and the records of the last name."""
     owner, lead = pointer(12), list[bytes]()
     for step in chain.steps:
         wire = encode_record(owner, TYPE_CNAME, step.ttl_s, step.target)
@@ -118,7 +118,7 @@ def place(chain: AliasChain, offset: int) -> tuple[list[bytes], list[Record]]:
 
 
 def spell_out(chain: AliasChain, target: bytes) -> list[bytes]:
-    """A trail that begins at `target`, as records that can stand anywhere."""
+    """Encode a chain that starts at `target` without compression, so that its records can be placed anywhere."""
     out, owner = list[bytes](), target
     for step in chain.steps[1:]:
         out.append(encode_record(owner, TYPE_CNAME, step.ttl_s, step.target))

@@ -1,8 +1,8 @@
-"""What a Lookup is answered with: rcode and records, from values alone. Pure; `resolver.py` orders and encodes them.
+"""Selection of the rcode and records for a Lookup. Pure; `resolver.py` orders and encodes them.
 
-An instance counts while neither its node nor itself has a critical check; `only_passing` also leaves out warnings.
-A service without any such instance does not exist for DNS (NXDOMAIN, as in Consul). A name that exists without records
-of the asked type is NODATA: no answer, and an SOA in Authority that says for how long to remember it.
+An instance is returned unless it or its node has a critical check; `only_passing` also excludes warnings. A service
+without such an instance is NXDOMAIN, as in Consul. A name without records of the queried type is NODATA: an empty
+answer, with an SOA in Authority for negative caching.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from rostra.dns.name import Labels, Lookup, parse_zone
 from rostra.dns.source import Instance, Node, PreparedQuery
 
 NAME_SERVERS_MAX = 3
-#: Records of one set; the rest of a service that is larger than this is reached in other rotations.
+#: Limit of records in one plan.
 RECORDS_MAX = 4096
 
 TruncationFlag = Literal["size", "always", "never"]
@@ -47,8 +47,9 @@ TruncationFlag = Literal["size", "always", "never"]
 
 @dataclass(frozen=True, slots=True)
 class DnsConfig:
-    """Names and limits. `truncation_flag`: set TC where bytes ran out ("size"), also where `udp_answer_limit` cut
-    ("always": Consul's enable_truncate = true), or not at all ("never": enable_truncate = false)."""
+    """The DNS server's settings. `truncation_flag` sets TC when records do not fit ("size"), also when
+    `udp_answer_limit` drops some ("always": Consul's enable_truncate = true), or "never" (enable_truncate = false).
+    """
 
     domain: str = "consul"
     alt_domain: str = ""
@@ -60,29 +61,29 @@ class DnsConfig:
     soa_retry_s: int = 600
     soa_expire_s: int = 86400
     soa_min_ttl_s: int = 0
-    a_record_limit: int = 0  # 0: none
-    udp_answer_limit: int = 3  # where the client did not say that it takes more than 512 bytes; 0: none
+    a_record_limit: int = 0  # 0: no limit
+    udp_answer_limit: int = 3  # for clients that accept only 512 bytes; 0: no limit
     edns_bytes_max: int = 4096
     truncation_flag: TruncationFlag = "size"
     recursors: tuple[str, ...] = ()
     recursor_timeout_s: float = 2.0
     is_recursor_random: bool = False
-    trusted_networks: tuple[str, ...] = ()  # none: the private ones; all others are strangers, see `rate_limit.py`
+    trusted_networks: tuple[str, ...] = ()  # empty: the private networks; see `rate_limit.py`
     rate_limit: int = 0
 
     @property
     def zones(self) -> tuple[Labels, ...]:
-        """Longest first, so that a domain inside another is found. Raises ValueError."""
+        """Return the served domains, longest first, so that a nested domain matches first. Raises ValueError."""
         zones = {parse_zone(d) for d in (self.domain, self.alt_domain) if d.strip(".")}
         return tuple(sorted(zones, key=len, reverse=True))
 
     @property
     def zone(self) -> Labels:
-        """The one that answers are in where the question is in none. Raises ValueError."""
+        """Return the primary domain, which is used for names in reverse lookups. Raises ValueError."""
         return parse_zone(self.domain if self.domain.strip(".") else self.alt_domain)
 
     def ttl_of(self, service: str) -> int:
-        """The exact name's, else the longest matching prefix's."""
+        """Return a service's TTL: that of its exact name, else of the longest matching prefix, else 0."""
         exact = self.service_ttl_s.get(service)
         if exact is not None:
             return exact
@@ -124,18 +125,18 @@ def _encode_zone(zone: Labels) -> bytes:
 
 
 def make_soa(config: DnsConfig, zone: Labels, name_size: int, serial: int) -> bytes:
-    """The zone's SOA; `name_size` is the size of the question's name, which ends in the zone."""
+    """Encode the zone's SOA record. `name_size` is the length of the query's name, which ends with the zone."""
     times = (serial & 0xFFFFFFFF, config.soa_refresh_s, config.soa_retry_s, config.soa_expire_s, config.soa_min_ttl_s)
     return encode_soa(12 + name_size - len(_encode_zone(zone)), times)
 
 
 def plan_nothing(rcode: int, soa: bytes, *, is_cacheable: bool = False) -> AnswerPlan:
-    """NXDOMAIN, or NODATA with `rcode` NOERROR."""
+    """Plan an empty answer: NXDOMAIN, or NODATA if `rcode` is NOERROR."""
     return AnswerPlan(rcode, authority=(soa,), is_cacheable=is_cacheable)
 
 
 def select_instances(instances: Sequence[Instance], tag: str, *, only_passing: bool) -> list[Instance]:
-    """The healthy ones that carry `tag` (lower case, or "" for any)."""
+    """Return the healthy instances that have `tag` (lower case, or "" for any)."""
     if only_passing:
         return [i for i in instances if i.status == "passing" and (not tag or tag in i.tags)]
     return [i for i in instances if i.status != "critical" and (not tag or tag in i.tags)]
@@ -177,7 +178,7 @@ def _plan_instances(
     chosen: Sequence[Instance], zone: Labels, qtype: int, ttl_s: int, config: DnsConfig, soa: bytes, port: str = ""
 ) -> AnswerPlan:
     if qtype == TYPE_SRV:
-        # Two instances at one address and port are one for a client: Consul names them once too.
+        # Deduplicate instances with the same address and port, as Consul does.
         found = {r.wire: r for i in chosen if (r := _srv_record(i, zone, ttl_s, config, port)) is not None}
         records, is_cname = list(found.values()), False
     else:
@@ -188,14 +189,14 @@ def _plan_instances(
 
 
 def encode_ahead(config: DnsConfig, name: str, instances: Sequence[Instance]) -> None:
-    """Make the SRV records of some instances of the service `name`; `plan_service` finds them made."""
+    """Encode and cache the SRV records of some instances of a service, so that `plan_service` finds them ready."""
     zone, ttl_s = config.zone, config.ttl_of(name)
     for instance in instances:
         _srv_record(instance, zone, ttl_s, config)
 
 
 def _address_records(found: Sequence[Instance] | Sequence[Node], qtype: int, ttl_s: int) -> tuple[list[Record], bool]:
-    """A and AAAA as asked; where all addresses are host names, a CNAME whatever is asked: DNS admits only one."""
+    """Return the A or AAAA records, or CNAMEs if all addresses are host names. The flag is true for CNAMEs."""
     addresses: dict[bytes, Record] = {}
     hosts: dict[str, Record] = {}
     any_address = False
@@ -215,7 +216,9 @@ def _address_records(found: Sequence[Instance] | Sequence[Node], qtype: int, ttl
 
 
 def _srv_record(instance: Instance, zone: Labels, ttl_s: int, config: DnsConfig, port: str = "") -> Record | None:
-    """`port`: the name of one of the instance's ports; "" for its default."""
+    """Return an instance's SRV record with its glue, cached. `port` names one of its ports, or is "" for the
+    default.
+    """
     key = (ttl_s, config.node_ttl_s, zone, port)
     made = instance.encoded.get(key)
     if isinstance(made, Record):
@@ -234,7 +237,9 @@ def _srv_record(instance: Instance, zone: Labels, ttl_s: int, config: DnsConfig,
 
 
 def _srv_target(instance: Instance, zone: Labels) -> bytes | None:
-    """`<node>.node.<dc>.<domain>`, or `<hex>.addr.<dc>.<domain>` for an address of its own, or the host name."""
+    """Return the SRV target: `<node>.node.<dc>.<domain>`, `<hex>.addr.<dc>.<domain>` for a service address, or the
+    host.
+    """
     if not instance.ip:
         return _host_or_none(instance.host)
     try:
@@ -265,12 +270,12 @@ def _host_or_none(host: str) -> bytes | None:
 
 
 def plan_node(node: Node | None, qtype: int, config: DnsConfig, soa: bytes, *, has_below: bool = False) -> AnswerPlan:
-    """A node's address whatever its health, and its metadata as TXT; `rfc1035-` keys give the bare value."""
+    """Plan a node's address, whatever its health, and its metadata as TXT. `rfc1035-` keys give only the value."""
     if node is None:
         return plan_nothing(NOERROR if has_below else NXDOMAIN, soa)
     records, is_cname = _address_records([node], qtype, config.node_ttl_s)
     if qtype == TYPE_TXT and node.meta:
-        records, is_cname = [], False  # TXT was asked for and exists, whatever a CNAME admits
+        records, is_cname = [], False  # the requested TXT records take precedence over a CNAME
     if qtype in (TYPE_TXT, TYPE_ANY) and not (records and is_cname):
         for key, value in sorted(node.meta.items()):
             text = value if key.lower().startswith("rfc1035-") else f"{key}={value}"
@@ -281,7 +286,7 @@ def plan_node(node: Node | None, qtype: int, config: DnsConfig, soa: bytes, *, h
 
 
 def plan_address(lookup: Lookup, qtype: int, config: DnsConfig, soa: bytes) -> AnswerPlan:
-    """`0a000001.addr.dc1.consul`: the name is the answer."""
+    """Plan the answer for a name that encodes its own address, such as `0a000001.addr.dc1.consul`."""
     ip = bytes.fromhex(lookup.name)
     rtype = TYPE_A if len(ip) == 4 else TYPE_AAAA
     if qtype not in (rtype, TYPE_ANY):
@@ -290,14 +295,14 @@ def plan_address(lookup: Lookup, qtype: int, config: DnsConfig, soa: bytes) -> A
 
 
 def plan_servers(qtype: int, servers: Sequence[Instance], config: DnsConfig, soa: bytes) -> AnswerPlan:
-    """`ns.consul`, which the SOA names: the addresses of servers."""
+    """Plan the answer for `ns.consul`, the name server in the SOA: the addresses of servers."""
     healthy = select_instances(servers, "", only_passing=config.only_passing)
     records, is_cname = _address_records(healthy[:NAME_SERVERS_MAX], qtype, config.node_ttl_s)
     return plan_nothing(NOERROR, soa) if is_cname or not records else AnswerPlan(records=records)
 
 
 def plan_apex(lookup: Lookup, qtype: int, servers: Sequence[Instance], config: DnsConfig, soa: bytes) -> AnswerPlan:
-    """SOA and NS of the domain; the name servers are the cluster's servers."""
+    """Plan the SOA and NS records of the domain. The name servers are the cluster's servers."""
     ns: dict[bytes, Record] = {}
     if qtype in (TYPE_NS, TYPE_SOA, TYPE_ANY):
         for server in select_instances(servers, "", only_passing=config.only_passing):
@@ -305,7 +310,7 @@ def plan_apex(lookup: Lookup, qtype: int, servers: Sequence[Instance], config: D
                 break
             target = _srv_target(server, lookup.zone)
             if target is not None and server.ip:
-                wire = encode_record(soa[:2], TYPE_NS, config.node_ttl_s, target)  # of the zone, as the SOA
+                wire = encode_record(soa[:2], TYPE_NS, config.node_ttl_s, target)  # the same owner as the SOA
                 rtype = TYPE_A if len(server.ip) == 4 else TYPE_AAAA
                 glue = encode_record(b"", rtype, config.node_ttl_s, server.ip)
                 ns[target] = Record(wire, 1, target, len(wire) - len(target), glue)
@@ -320,14 +325,14 @@ def plan_apex(lookup: Lookup, qtype: int, servers: Sequence[Instance], config: D
 
 
 def plan_texts(lines: Sequence[str]) -> AnswerPlan:
-    """One TXT record for each."""
+    """Plan one TXT record for each line."""
     return AnswerPlan(
         records=[Record(owner_is_question(TYPE_TXT, 0, encode_txt(t))) for t in lines], needs_all_records=True
     )
 
 
 def plan_reverse(node: Node | None, service: str, config: DnsConfig) -> AnswerPlan | None:
-    """The node that has the address, else the service; None where DNS cannot carry the name."""
+    """Plan a PTR record for the node, or else the service. Return None if its name is not valid in DNS."""
     try:
         if node is not None:
             target = _encode_node(node.name, node.datacenter, config.zone)

@@ -1,21 +1,22 @@
-"""Who is answered while datagrams come faster than answers can go. Pure.
+"""Load shedding for UDP sockets that receive queries faster than we can answer. Pure.
 
-A full socket drops anybody's datagrams. Reading is much cheaper than answering. So where a socket overflows again and
-again, what one sender has beyond its share is read and dropped, until the socket is empty. A burst is answered whole.
+A full socket drops all senders' datagrams alike, and reading is much cheaper than answering. So if a socket overflows
+repeatedly, datagrams beyond each sender's share are read and dropped until it is empty. A single burst is answered in
+full.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 
-#: While we are behind, one sender is answered so often in each window: at most 2,000 times a second.
+#: Replies per sender and window while shedding: at most 2,000 a second.
 SHARE, WINDOW_S = 4, 0.002
-#: We are behind once the socket has overflowed in more windows than this. So many are forgotten each second.
+#: Shedding starts after more windows than this have overflowed. The count decays by this much per second.
 OVERFLOWS = 10
 
 
 class Backlog:
-    """Of one socket. `look()` gives the bytes that wait, and how many datagrams it ever lost; `clock()` seconds."""
+    """The load shedder of one socket. `look()` returns its queued bytes and total drops; `clock()` returns seconds."""
 
     def __init__(self, look: Callable[[], tuple[int, int]], clock: Callable[[], float]) -> None:
         self._look, self._clock = look, clock
@@ -25,7 +26,9 @@ class Backlog:
         self.is_behind = False
 
     def admits(self, sender: Hashable) -> bool:
-        """Whether this datagram is answered. `sender` is address and port: all clients of a host have one address."""
+        """Return whether to answer a datagram. `sender` includes the port, because a host's clients share one
+        address.
+        """
         if (now := self._clock()) >= self._looked_at + WINDOW_S:
             self._begin_window(now)
         if not self.is_behind:

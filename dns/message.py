@@ -1,10 +1,10 @@
-"""The wire format (RFC 1035, 6891): a packet → Query, records → bytes. Pure; never raises on what a peer sent.
+"""The DNS wire format (RFC 1035, 6891): parses queries and encodes replies. Pure; never raises on a peer's input.
 
-Answers are assembled from ready-made records. Their owner is a pointer to the question (offset 12), which is copied
-from the packet, so one encoding serves every spelling of the name. Targets of SRV records are never compressed:
-RFC 2782 forbids it and Go's resolver refuses it; their addresses in Additional point back into them.
+Replies are assembled from encoded records. Their owner is a pointer to the question (offset 12), which is copied from
+the packet, so one encoding serves every spelling of the name. Targets of SRV records are never compressed: RFC 2782
+forbids it and Go's resolver refuses it; their addresses in Additional point back into them.
 
-dnslib writes what is rare: SOA and TXT records, and our questions to recursors. It reads nothing here (ADR 9).
+dnslib encodes the rare parts: SOA and TXT records, and our queries to recursors. It parses nothing here (ADR 9).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ FLAG_AD = 0x0020
 UDP_PLAIN_BYTES_MAX = 512
 TCP_BYTES_MAX = 65535
 NAME_BYTES_MAX = 255
-#: What we tell clients that they may send us, and what resolvers should ask for to avoid fragments.
+#: The EDNS payload size that we advertise. It avoids IP fragmentation.
 EDNS_ADVERTISED_BYTES = 1232
 OPT_BYTES = 11
 OPTION_CLIENT_SUBNET = 8
@@ -39,19 +39,19 @@ _SRV = Struct(">HHHIHHHH")
 _POINTER_TO_QUESTION = b"\xc0\x0c"
 _POINTER_MAX = 0x3FFF
 _RECORDS_MAX = 8  # in a query: one OPT, perhaps a TSIG
-#: So many records of a recursor's answer are read: the addresses of a service are fewer.
+#: Limit of records that are read from a recursor's reply.
 ANSWERS_MAX = 256
 
 
 class Subnet(NamedTuple):
-    """A packed address, of which so many bits count."""
+    """An EDNS client subnet: a packed address and its prefix length."""
 
     ip: bytes
     bits: int
 
 
 class Query(NamedTuple):
-    """A well-formed question. `question` are its bytes as sent; `edns_bytes` is None without EDNS."""
+    """A parsed query. `question` is its Question section as sent; `edns_bytes` is None without EDNS."""
 
     question: bytes
     name: bytes  # wire form, lower case, with the root's zero
@@ -61,8 +61,8 @@ class Query(NamedTuple):
     edns_bytes: int | None
     edns_version: int
     edns_do: bool
-    is_plain: bool  # nothing in it varies between queries of one client: worth remembering byte by byte
-    subnet: bytes = b""  # the OPT option that goes back: the client's subnet, answered for everybody (RFC 7871)
+    is_plain: bool  # its bytes repeat between a client's queries, so it is a useful fast path key
+    subnet: bytes = b""  # the client subnet option to echo, with scope 0 (RFC 7871)
 
     @property
     def opcode(self) -> int:
@@ -74,20 +74,20 @@ class Query(NamedTuple):
 
     @property
     def client(self) -> Subnet | None:
-        """For whom a resolver asks, where it says so."""
+        """Return the EDNS client subnet, or None if the query has none."""
         option = self.subnet
         if not option or not option[6]:
             return None
         return Subnet(option[8:].ljust(4 if option[5] == 1 else 16, b"\0"), option[6])
 
     def for_its_client(self) -> Query:
-        """The same, whose reply says that it holds for that subnet alone."""
+        """Return a copy whose reply is scoped to the client's subnet."""
         option = self.subnet
         return self._replace(subnet=option[:7] + option[6:7] + option[8:]) if option else self
 
 
 def labels_of(name: bytes) -> tuple[str, ...]:
-    """The labels of a name in wire form."""
+    """Split a name in wire form into its labels."""
     out, at = [], 0
     while name[at]:
         out.append(name[at + 1 : at + 1 + name[at]].decode("latin-1"))
@@ -96,12 +96,12 @@ def labels_of(name: bytes) -> tuple[str, ...]:
 
 
 def parse_query(packet: bytes) -> Query | bytes | None:
-    """The question; or the answer to a packet that is none; or None where silence is right."""
+    """Parse a packet. Return the Query, an error reply if it is malformed, or None if it must be ignored."""
     if len(packet) < 12:
         return None
     flags, questions, answers, authorities, additionals = _HEADER.unpack_from(packet, 2)
     if flags & FLAG_QR:
-        return None  # answering answers makes loops
+        return None  # replying to a reply could cause a loop
     opcode = (flags >> 11) & 15
     if opcode:
         return _bare(packet, flags, NOTIMP)
@@ -141,9 +141,9 @@ def parse_query(packet: bytes) -> Query | bytes | None:
 
 
 def _echo_subnet(options: bytes) -> bytes | None:
-    """What is answered to a client's subnet: the same with scope 0, for most answers do not depend on it.
+    """Return the client subnet option to echo, with scope 0, because most answers do not depend on it.
 
-    Empty where there is none; None where the options cannot be read (RFC 7871 §7.2.1, §7.1.1).
+    Return b"" if there is none, and None if the options are malformed (RFC 7871 §7.2.1, §7.1.1).
     """
     at, found = 0, b""
     while at < len(options):
@@ -165,14 +165,14 @@ def _echo_subnet(options: bytes) -> bytes | None:
 
 
 def _skip_question_name(packet: bytes) -> int | None:
-    """The offset behind the question's name, where type and class follow; None if there is no such thing."""
+    """Return the offset after the question's name, or None if the name is malformed."""
     at, last = 12, min(len(packet) - 5, 12 + NAME_BYTES_MAX - 1)
     while at <= last:
         size = packet[at]
         if size == 0:
             return at + 1
         if size > 63:
-            return None  # a pointer: nothing stands before the question that it could point to
+            return None  # a compression pointer has no earlier name to point to
         at += 1 + size
     return None
 
@@ -191,7 +191,7 @@ def _skip_name(packet: bytes, at: int) -> int | None:
 
 
 def _bare(packet: bytes, flags: int, rcode: int) -> bytes:
-    """An answer without any section, for a packet whose question cannot be repeated."""
+    """Encode a header-only reply, for a packet whose question cannot be echoed."""
     return packet[:2] + _HEADER.pack(FLAG_QR | (flags & (0x7800 | FLAG_RD | FLAG_CD)) | rcode, 0, 0, 0, 0)
 
 
@@ -199,7 +199,7 @@ def _bare(packet: bytes, flags: int, rcode: int) -> bytes:
 
 
 def encode_labels(labels: Sequence[str]) -> bytes:
-    """Wire form without the root at its end. Raises ValueError where a label is too long, or empty."""
+    """Encode labels in wire form, without the root. Raises ValueError if a label is empty or too long."""
     out = b""
     for label in labels:
         raw = label.encode()
@@ -210,7 +210,7 @@ def encode_labels(labels: Sequence[str]) -> bytes:
 
 
 def encode_name(labels: Sequence[str]) -> bytes:
-    """Uncompressed wire form. Raises ValueError where a label or the whole is too long, or empty."""
+    """Encode a name in uncompressed wire form. Raises ValueError if a label is invalid or the name is too long."""
     name = encode_labels(labels) + b"\0"
     if len(name) > NAME_BYTES_MAX:
         raise ValueError(f"name of more than {NAME_BYTES_MAX} bytes")
@@ -218,7 +218,7 @@ def encode_name(labels: Sequence[str]) -> bytes:
 
 
 def encode_host(host: str) -> bytes:
-    """A host name written with dots, as `encode_name` gives it."""
+    """Encode a dotted host name in wire form. Raises ValueError."""
     return encode_name(host.rstrip(".").split("."))
 
 
@@ -227,12 +227,12 @@ def encode_record(owner: bytes, rtype: int, ttl_s: int, rdata: bytes) -> bytes:
 
 
 def encode_srv_record(ttl_s: int, priority: int, weight: int, port: int, target: bytes) -> bytes:
-    """An SRV record of the question's name."""
+    """Encode an SRV record whose owner is the query's name."""
     return _SRV.pack(0xC00C, TYPE_SRV, CLASS_IN, ttl_s, 6 + len(target), priority, weight, port) + target
 
 
 def encode_txt(text: str) -> bytes:
-    """Character strings of at most 255 bytes each."""
+    """Encode text as TXT data, in strings of at most 255 bytes."""
     raw, buffer = text.encode(), DNSBuffer()
     TXT([raw[at : at + 255] for at in range(0, len(raw) or 1, 255)]).pack(buffer)
     return bytes(buffer.data)
@@ -240,9 +240,9 @@ def encode_txt(text: str) -> bytes:
 
 @lru_cache(maxsize=256)
 def encode_soa(zone_at: int, times: tuple[int, int, int, int, int]) -> bytes:
-    """The SOA record of the zone whose name stands at `zone_at`, in the question. `times`: as in RFC 1035 §3.3.13.
+    """Encode the SOA record of the zone whose name is at offset `zone_at`. `times` are as in RFC 1035 §3.3.13.
 
-    It is remembered because floods ask for names that do not exist, and each such answer has it.
+    The result is cached, because floods query names that do not exist, and each such reply has an SOA.
     """
     buffer, zone = DNSBuffer(), b"the zone"
     buffer.names[(zone,)] = zone_at
@@ -269,12 +269,12 @@ class Record(NamedTuple):
 
 
 def owned_by(owner: bytes, record: Record) -> Record:
-    """A record of the question's name as one of another name; pointers into it are not valid any more."""
+    """Return a record with another owner than the query's name. Its target and glue are dropped."""
     return Record(owner + record.wire[2:], record.weight)
 
 
 class Sections(NamedTuple):
-    """Counts and bytes behind the question; `truncated` means that answers had to be left out."""
+    """The encoded sections after the question, and their record counts. `truncated`: answers were left out."""
 
     counts: tuple[int, int, int]  # answer, authority, additional without OPT
     tail: bytes
@@ -294,12 +294,11 @@ def assemble(
     lead: Sequence[bytes] = (),
     extras: Sequence[bytes] = (),
 ) -> Sections:
-    """As many `records` as `room` bytes take, and their glue.
+    """Assemble a reply's sections from as many `records`, with their glue, as fit into `room` bytes.
 
-    `offset` is where the Answer section starts. `lead` stands before the records, in this order; `extras` are further
-    Additional records that may be left out. When all answers fit but not all glue, glue is left out and nothing is
-    truncated (RFC 2181 §9): clients ask for it separately. When answers do not fit, those that do bring their glue,
-    because some clients never come back over TCP.
+    `offset` is where the Answer section starts. `lead` precedes the records; `extras` are optional Additional records.
+    If all answers fit but not all glue, glue is left out and nothing is truncated (RFC 2181 §9): clients query it
+    separately. If answers do not fit, those that do keep their glue, because some clients never retry over TCP.
     """
     lead_bytes = sum(map(len, lead)) if lead else 0
     fixed = sum(map(len, authority)) + sum(map(len, additional)) + lead_bytes
@@ -337,7 +336,7 @@ def assemble(
 
 
 def _fitting(records: Sequence[Record], room: int) -> Sequence[Record]:
-    """The first records that fit together with their glue; or the first one alone."""
+    """Return the leading records that fit together with their glue, or else the first one if it fits alone."""
     left = room
     for count, record in enumerate(records):
         left -= len(record.wire) + (2 + len(record.glue) if record.glue else 0)
@@ -347,7 +346,7 @@ def _fitting(records: Sequence[Record], room: int) -> Sequence[Record]:
 
 
 def encode_reply(query: Query, rcode: int, flags: int, sections: Sections) -> bytes:
-    """Everything behind the id. `flags` are AA, TC and RA as they apply; RD and CD are copied from the query."""
+    """Encode a reply without its ID. `flags` may have AA, TC and RA; RD and CD are copied from the query."""
     opt = b""
     answers, authorities, additionals = sections.counts
     if query.edns_bytes is not None:
@@ -369,7 +368,7 @@ NOTHING = Sections((0, 0, 0), b"", False)
 
 
 class ParsedRecord(NamedTuple):
-    """A record of an Answer section: names in it are whole, those that are compared are lower case."""
+    """A record from a recursor's Answer section. Its names are decompressed, and its owner is lower case."""
 
     owner: bytes
     rtype: int
@@ -378,14 +377,14 @@ class ParsedRecord(NamedTuple):
 
 
 def encode_query(name: bytes, qtype: int) -> bytes:
-    """A question of ours for a recursor; its id is still 0."""
+    """Encode our own query for a recursor, with ID 0."""
     question = DNSQuestion([label.encode("latin-1") for label in labels_of(name)], qtype)
     asked = DNSRecord(DNSHeader(id=0, rd=1), q=question, ar=[EDNS0(udp_len=EDNS_ADVERTISED_BYTES)])
     return bytes(asked.pack())
 
 
 def encode_forwarded(query: Query) -> bytes:
-    """A client's question for a recursor, without an id, and without what differs between clients who ask the same."""
+    """Encode a client's query for a recursor, without its ID. It is normalized, so that equal queries can be merged."""
     opt = b""
     if query.edns_bytes is not None:
         opt = b"\0" + _RECORD.pack(TYPE_OPT, query.edns_bytes, 0x8000 if query.edns_do else 0, len(query.subnet))
@@ -398,7 +397,7 @@ def is_truncated(packet: bytes) -> bool:
 
 
 def read_answers(packet: bytes) -> list[ParsedRecord]:
-    """The records of the Answer section, as far as they can be read."""
+    """Parse the records of a reply's Answer section, up to the first malformed one."""
     found: list[ParsedRecord] = []
     _, questions, answers, _, _ = _HEADER.unpack_from(packet, 2)
     at: int | None = 12
@@ -443,7 +442,7 @@ def _whole_rdata(packet: bytes, rtype: int, at: int, size: int) -> bytes | None:
 
 
 def _read_name(packet: bytes, at: int) -> tuple[bytes, int] | None:
-    """The name at `at` without pointers, and where what follows it begins. None where it is none."""
+    """Decompress the name at `at`. Return it with the offset after it, or None if it is malformed."""
     out, end, lowest = bytearray(), 0, at
     while at < len(packet):
         size = packet[at]
@@ -453,7 +452,7 @@ def _read_name(packet: bytes, at: int) -> tuple[bytes, int] | None:
             end = end or at + 2
             at = (size & 0x3F) << 8 | packet[at + 1]
             if at >= lowest:
-                return None  # a pointer points back, always further: no loops
+                return None  # each pointer must point further back, which prevents loops
             lowest = at
             continue
         if size > 63 or at + 1 + size > len(packet) or len(out) + 1 + size > NAME_BYTES_MAX:

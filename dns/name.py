@@ -1,9 +1,8 @@
-"""What a query's name asks for: labels → Lookup. Pure, and total: every name has an answer.
+"""The parser from a query's name to a Lookup. Pure; every name gives a result.
 
-Labels are lower case here (DNS compares names without regard to case; the packet keeps its spelling elsewhere).
-The kind of a name is its rightmost keyword, as in Consul: `v1.web.service.dc1.consul` is tag `v1` of service `web`.
-Names that have no records but others below them (`service.consul`) are `empty`, not unknown. Resolvers that minimise
-the names they ask for would otherwise conclude that nothing lies below (RFC 8020).
+Labels are lower case here, because DNS ignores case. As in Consul, the rightmost keyword gives the kind of a name:
+`v1.web.service.dc1.consul` is tag `v1` of service `web`. Empty non-terminals such as `service.consul` are `EMPTY`, not
+`UNKNOWN`: resolvers that minimise query names would otherwise conclude that nothing exists below them (RFC 8020).
 """
 
 from __future__ import annotations
@@ -29,12 +28,13 @@ class Kind(Enum):
     EMPTY = "empty"  # exists, has no records of its own
     UNKNOWN = "unknown"  # inside the domain, and there is no such name
     REVERSE = "reverse"
-    OUTSIDE = "outside"  # not ours
+    OUTSIDE = "outside"  # not in our domains
 
 
 class Lookup(NamedTuple):
-    """`name` is that of the service, node or prepared query, or an address packed, as hex; `zone` the domain it was
-    asked under; `port` the name of a service's port."""
+    """A parsed query name. `name` is a service, node or prepared query, or a packed address in hex. `zone` is the
+    matching domain, and `port` a named port of the service.
+    """
 
     kind: Kind
     name: str = ""
@@ -51,7 +51,7 @@ _HEX = frozenset("0123456789abcdef")
 
 
 def parse_zone(domain: str) -> Labels:
-    """Labels of a configured domain: `consul.` and `Consul` alike give `("consul",)`. Raises ValueError."""
+    """Split a configured domain into labels: both `consul.` and `Consul` give `("consul",)`. Raises ValueError."""
     labels = tuple(domain.strip(".").lower().split("."))
     if not all(0 < len(label) <= 63 and label.isascii() for label in labels) or sum(map(len, labels)) > 200:
         raise ValueError(f"{domain!r} is not a domain name")
@@ -59,7 +59,7 @@ def parse_zone(domain: str) -> Labels:
 
 
 def parse_name(labels: Labels, qtype: int, zones: tuple[Labels, ...], datacenter: str) -> Lookup:
-    """The meaning of `labels` (lower case) asked with `qtype`, served under any of `zones`."""
+    """Parse a query's lower-case `labels` into a Lookup. `zones` are the domains that we serve."""
     for zone in zones:
         if labels[-len(zone) :] == zone:
             return _parse_inside(labels[: -len(zone)], qtype, zone, datacenter)
@@ -101,7 +101,7 @@ def _parse_inside(labels: Labels, qtype: int, zone: Labels, datacenter: str) -> 
     if keyword == "service":
         found = _parse_service(parts, where, zone)
         return found._replace(port=port) if port and found.kind is Kind.SERVICE else found
-    if keyword in ("connect", "ingress", "virtual"):  # tags say nothing here, as in Consul
+    if keyword in ("connect", "ingress", "virtual"):  # tags are ignored here, as in Consul
         return Lookup(Kind(keyword), parts[-1], "", where, zone) if parts else Lookup(Kind.EMPTY, zone=zone)
     if keyword == "node":
         if not parts:
@@ -155,7 +155,7 @@ def _parse_address(parts: Labels, datacenter: str, zone: Labels) -> Lookup:
 
 
 def _parse_reverse(labels: Labels) -> Lookup:
-    """`1.0.0.10.in-addr.arpa` → the packed address as hex; incomplete ones are not ours."""
+    """Parse a reverse name such as `1.0.0.10.in-addr.arpa`. An incomplete address gives OUTSIDE."""
     if len(labels) == 6 and labels[4] == "in-addr":
         octets = labels[3::-1]
         if all(o.isascii() and o.isdigit() and len(o) <= 3 and int(o) <= 255 for o in octets):

@@ -1,7 +1,7 @@
-"""What strangers get over UDP, whose address anybody can forge: so many answers a second, and none that is large. Pure.
+"""Rate and size limits for UDP replies to untrusted clients, whose addresses may be spoofed. Pure.
 
-A stranger is a client outside the trusted networks. Beyond a limit it is told to come back over TCP, by a reply that is
-no longer than its question. So an honest one loses no answer, and a forger gains nothing by asking us.
+A client is untrusted if it is outside the trusted networks. Beyond a limit it gets a truncated reply, no longer than
+its query, and retries over TCP. So a real client loses no answer, and an attacker gains no amplification.
 """
 
 from __future__ import annotations
@@ -12,22 +12,24 @@ from collections.abc import Sequence
 from rostra.dns.message import FLAG_TC, NOERROR, NOTHING, Query, encode_reply, parse_query
 from rostra.wire.address import pack_address
 
-#: Those that the Internet does not route: trusted unless others are named.
+#: Networks that the Internet does not route. They are trusted by default.
 PRIVATE_NETWORKS = (
     *("127.0.0.0/8", "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "169.254.0.0/16"),
     *("::1/128", "fc00::/7", "fe80::/10"),
 )
-#: A datagram to a stranger is at most so many times as long as its question.
+#: Maximum size of a UDP reply to an untrusted client, as a multiple of its query's size.
 AMPLIFICATION_MAX = 10
-#: Networks that are counted in one second; further ones are beyond the limit.
+#: Limit of networks tracked per second. Further ones are treated as over the rate limit.
 PREFIXES_MAX = 65_536
 TRUSTED_KEPT_MAX = 4096
-#: By the bytes of an address, those of its network: /24 and /56.
+#: Prefix length in bytes, by address length: /24 and /56.
 _PREFIX_BYTES = {4: 3, 16: 7}
 
 
 class UntrustedClients:
-    """`rate`: answers a second to one network, 0 for any number. `tick` wants to be called once a second."""
+    """The rate limiter for untrusted clients: `rate` replies per second and network (0: no limit). Call `tick` every
+    second.
+    """
 
     def __init__(self, trusted: Sequence[str], rate: int) -> None:
         networks = [ipaddress.ip_network(text, strict=False) for text in trusted or PRIVATE_NETWORKS]
@@ -37,7 +39,7 @@ class UntrustedClients:
         self._answered: dict[bytes, int] = {}
 
     def can_reach(self, host: str) -> bool:
-        """Whether one may ask at this address of ours: only loopback asks at loopback."""
+        """Return whether untrusted clients can reach this listen address. Only loopback clients reach loopback."""
         ends = ("::1",) if ":" in host else ("127.0.0.0", "127.255.255.255")
         return not (host == "::1" or host.startswith("127.")) or not all(map(self.is_trusted, ends))
 
@@ -53,7 +55,7 @@ class UntrustedClients:
         return True
 
     def admits(self, client: str) -> bool:
-        """Whether the network of this stranger gets one more answer in this second."""
+        """Count a query from an untrusted client. Return whether its network is within the rate limit."""
         if not self._rate:
             return True
         ip = _packed(client)
@@ -69,7 +71,9 @@ class UntrustedClients:
 
 
 def over_tcp(packet: bytes) -> bytes | None:
-    """The reply that has a client ask again over TCP; for a packet that is no question, the usual one."""
+    """Return a truncated reply, which makes the client retry over TCP. A malformed packet gets the usual error
+    or None.
+    """
     query = parse_query(packet)
     return packet[:2] + encode_reply(query, NOERROR, FLAG_TC, NOTHING) if isinstance(query, Query) else query
 

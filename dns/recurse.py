@@ -1,9 +1,9 @@
-"""Other people's names, asked of the configured recursors, one after the other. Small on purpose: no cache.
+"""Forwarding of names outside our domains to the configured recursors, one after another, without a cache.
 
-Each question goes out under a fresh random id from a fresh random port. An answer counts only if it comes from that
-recursor with that id and that question. Clients who ask the same wait for one exchange, so a forger has one id to guess
-(RFC 5452). For the same reason a question that a recursor hands back to us goes round no further. The number of
-queries under way is bounded. Answers keep the client's own id and spelling. A dead recursor is asked last.
+Each query uses a new random ID and source port, and a reply is accepted only from that recursor with that ID and
+question. Identical queries share one exchange, so a spoofer has only one ID to guess (RFC 5452); this also stops a
+query that a recursor sends back to us. The number of queries in flight is limited. Replies keep the client's ID and
+spelling. A dead recursor is tried last.
 """
 
 from __future__ import annotations
@@ -36,19 +36,19 @@ from rostra.wire.address import host_port, parse_recursor
 
 IN_FLIGHT_MAX = 256
 TIMEOUT_S = 2.0
-#: So often a recursor that was silent is tried for a loop.
+#: Minimum interval between forwarding-loop probes of a recursor that timed out.
 PROBE_EVERY_S = 60.0
-#: So often one that was silent is asked for `localhost`, which it knows by itself (RFC 6761).
+#: Minimum interval between liveness checks. They query `localhost`, which a recursor answers itself (RFC 6761).
 CHECK_EVERY_S = 5.0
 _LOCALHOST = b"\x09localhost\0"
-#: With these a recursor says nothing about the name: the next one may know it.
+#: After these rcodes, the next recursor is tried.
 _FAILURES = (SERVFAIL, NOTIMP, REFUSED)
 
 Address = tuple[str, int]
 
 
 class Recursor:
-    """`ask` gives the recursor's answer, or None where none of them answered in time."""
+    """A client for the configured recursors. `ask` returns a recursor's reply, or None if none responded in time."""
 
     def __init__(self, recursors: Sequence[str], *, timeout_s: float = TIMEOUT_S, is_random: bool = False) -> None:
         self._recursors = [parse_recursor(r) for r in recursors]
@@ -57,9 +57,9 @@ class Recursor:
         self._log = logging.RateLimited(logging.get("dns"))
         self._in_flight = 0
         self._under_way: dict[tuple[bytes, bool], asyncio.Future[bytes | None]] = {}
-        self._silent: dict[Address, bytes] = {}  # and the name that it was asked for
-        self._doubted: set[Address] = set()  # silent once
-        self._dead: set[Address] = set()  # silent about localhost, too
+        self._silent: dict[Address, bytes] = {}  # timed out, with the queried name
+        self._doubted: set[Address] = set()  # due for a liveness check
+        self._dead: set[Address] = set()  # failed the liveness check
         self._checked_at: dict[Address, float] = {}
         self._probed_at: dict[Address, float] = {}
         self._probes: dict[bytes, Address] = {}
@@ -118,7 +118,9 @@ class Recursor:
         return None
 
     async def find_dead(self) -> None:
-        """Ask those that were silent whether they live. A slow name proves nothing: any client can ask for one."""
+        """Check whether recursors that timed out are alive. A timeout alone proves nothing: any client can query a slow
+        name.
+        """
         now = time.monotonic()
         due = [one for one in self._doubted if now - self._checked_at.get(one, -math.inf) >= CHECK_EVERY_S]
         if due and len(self._recursors) > 1:
@@ -129,7 +131,7 @@ class Recursor:
         try:
             async with asyncio.timeout(self._timeout_s):
                 await _ask_udp(address, secrets.token_bytes(2) + encode_query(_LOCALHOST, TYPE_A)[2:])
-        except OSError:  # a timeout is one
+        except OSError:  # includes TimeoutError
             if address not in self._dead:
                 self._log.warn(
                     "recursor does not respond; trying it last", key=address[0], recursor=host_port(*address)
@@ -141,7 +143,7 @@ class Recursor:
             self._doubted.discard(address)
 
     async def find_loops(self) -> None:
-        """Ask those that were silent for a name that nobody else knows. Where it arrives at `ask`, the log says so."""
+        """Send a random name to recursors that timed out. If it comes back to `ask`, a forwarding loop is logged."""
         while self._silent:
             address, name = self._silent.popitem()
             probe, now = encode_labels((secrets.token_hex(8),)) + name, time.monotonic()
@@ -154,7 +156,7 @@ class Recursor:
                 del self._probes[probe]
 
     async def look_up(self, ask: Ask) -> list[ParsedRecord]:
-        """The records of an answer to a question of ours; none where nobody gave one."""
+        """Query the recursors, over TCP if needed, and return the answer's records; none if that fails."""
         if not self.has_room:
             return []
         packet = encode_query(ask.name, ask.qtype)
@@ -170,7 +172,7 @@ def is_answer_to(question: bytes, answer: bytes) -> bool:
         return False
     name, rest = query.name, query.question[len(query.name) :]
     asked = answer[12 : 12 + len(query.question)]
-    # An answer that repeats no question is of no use against spoofing (RFC 5452 §9.1).
+    # A reply must echo the question, as a defence against spoofing (RFC 5452 §9.1).
     return answer[4:6] == b"\0\1" and asked[: len(name)].lower() == name and asked[len(name) :] == rest
 
 

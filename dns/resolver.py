@@ -73,21 +73,21 @@ from rostra.dns.message import (
 from rostra.dns.name import Kind, Lookup, parse_name
 from rostra.dns.source import Instance, LiveRows, QueriesView, ServiceView, Source
 
-#: The fewest orders to which `ROUND_BYTES_MAX` cuts.
+#: `ROUND_BYTES_MAX` never reduces the number of orders below this.
 ROTATIONS = 16
-#: Where weights differ, a round has at most so many orders for each record.
+#: Limit of orders per record in a round, if weights differ.
 _WEIGHED_MAX = 64
-#: Of the orders of one plan in one second, with what it costs to keep each.
+#: Memory limit for one plan's encoded orders, and the overhead of each order.
 ROUND_BYTES_MAX, _ORDER_BYTES = 256 << 10, 100
 #: Sizes that replies are encoded for; a client's own size is rounded down to one of them.
 SIZE_CLASSES = (4096, 2048, 1452, 1400, 1232, 1024, 512)
 SERVERS_SERVICE = "consul"
 #: Host names in one SRV answer whose addresses are looked up.
 HOSTS_MAX = 8
-#: What a watch is of: a service, a destination in the mesh, the addresses of all services, or all prepared queries.
+#: Identifies a live view: a service, a mesh destination, all service addresses, or all prepared queries.
 _WatchKey = tuple[Kind, str]
 _ADDRESSES, _QUERIES = (Kind.ADDRESS, ""), (Kind.QUERY, "")
-#: Answers from knowledge older than this are counted as stale.
+#: Answers from data older than this are counted as stale.
 STALE_AFTER_S = 5.0
 _EXPLAIN = b"\x08_explain"
 
@@ -102,11 +102,11 @@ class Wait(NamedTuple):
 
 
 class Forward:
-    """Not our name: ask a recursor."""
+    """The name is outside our domains: forward the query to a recursor."""
 
 
 class AliasLookup(NamedTuple):
-    """The answer depends on what recursors say to these: resolve again when it is known."""
+    """The answer needs these queries to recursors: resolve again with their results."""
 
     asks: tuple[Ask, ...]
 
@@ -119,7 +119,7 @@ class Explain(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class _Watched:
-    """A live view and what was encoded from it."""
+    """A live view, and the cache keys that its changes invalidate."""
 
     view: LiveRows
     keys: set[_Key] = field(default_factory=set)
@@ -128,7 +128,7 @@ class _Watched:
 
 
 class _Planned(NamedTuple):
-    """`watched`: all that it depends on, for as long as that does not change."""
+    """An answer plan, and the live views that it depends on."""
 
     plan: AnswerPlan
     watched: tuple[_Watched, ...] = ()
@@ -140,23 +140,25 @@ class _Key(NamedTuple):
     room: int
 
 
-#: Bytes for all records; the number of answers; and what it would be but for `udp_answer_limit`.
+#: The bytes available for records, the maximum number of answers, and that maximum without `udp_answer_limit`.
 _Limits = tuple[int, int, int]
 
 
 class _Wheel:
-    """A round where weights differ: each record has an arc by its weight, and each order begins at another place."""
+    """A generator of weighted record orders. Each record has an arc sized by weight; each order starts at another
+    point.
+    """
 
     def __init__(self, records: Sequence[Record], orders: int, chance: Callable[[], float]) -> None:
         # Weighted sampling without replacement (Efraimidis, Spirakis): the earlier, the likelier by weight.
         self._records = sorted(records, key=lambda r: -math.log(1 - chance()) / (r.weight or 1e-9))
         self._ends = list(accumulate(r.weight for r in self._records))
         self._orders, self._start = orders, int(chance() * self._ends[-1])
-        # Steps of the golden ratio spread a part of a round evenly, too.
+        # A golden-ratio stride spreads even a partial round evenly.
         self._stride = next(n for n in count(round(orders * 0.618)) if math.gcd(n, orders) == 1)
 
     def order(self, number: int, spokes: int, take: int) -> list[Record]:
-        """First those at `spokes` even distances around the wheel, then the others."""
+        """Return order `number`: first the records at `spokes` evenly spaced points of the wheel, then the others."""
         whole = self._ends[-1]
         at = self._start + number * self._stride % self._orders * whole // self._orders
         hit = dict.fromkeys(bisect_right(self._ends, (at + n * whole // spokes) % whole) for n in range(spokes))
@@ -167,9 +169,9 @@ class _Wheel:
 
 
 class _Rotation:
-    """The encoded orders of one plan. Each has `take` records at most, of the `most` that there were to take.
+    """The encoded record orders of one plan, for round-robin replies. Each has up to `take` of `most` possible records.
 
-    A *round* is one shuffle, begun once at each of its records: in it all are named, and stand first, equally often.
+    A *round* is one shuffle, started once at each record, so that all records appear, and come first, equally often.
     """
 
     __slots__ = (
@@ -203,19 +205,19 @@ class _Rotation:
         self.made: list[tuple[Sections, bool]] = []
         self._next = 0
         self._shuffled: list[Record] = []
-        self._dealt = 0  # orders of this shuffle
+        self._dealt = 0  # orders encoded from this shuffle
         self._step = 1  # records that a reply holds
         self._wheel: _Wheel | None = None
         weights = [r.weight for r in plan.records]
         self._weighted = len(set(weights)) > 1
-        self._round = len(weights)  # orders
+        self._round = len(weights)  # orders per round
         if self._weighted:
             self._round = max(self._round, min(sum(weights) // math.gcd(*weights), _WEIGHED_MAX * self._round))
         is_shuffled = len(plan.records) > 1 and not (plan.needs_all_records or plan.is_ordered)
         self.wanted = self._round if is_shuffled else 1
 
     def draw(self, room: int, chance: Callable[[], float]) -> tuple[Sections, bool]:
-        """One encoded order, and whether `take` cut the number of records. Encodes at most one more."""
+        """Return the next encoded order, and whether `take` dropped records. Encodes at most one new order."""
         made = self.made
         if len(made) < self.wanted:
             made.append(self._encode(room, chance))
@@ -224,13 +226,13 @@ class _Rotation:
         return made[self._next]
 
     def renew(self) -> int:
-        """Encode again, in other orders, from the next query on. Gives the number of bytes let go."""
+        """Discard the encoded orders, so that later queries get new ones. Return the number of bytes freed."""
         self.fast_path_keys.clear()
         if self.wanted == 1:
             return 0
         freed, self.size = self.size, 0
         self.made = []
-        if self._dealt >= self._round:  # else the round goes on: rare questions have their share, too
+        if self._dealt >= self._round:  # otherwise continue the round, so that rare queries are balanced too
             self._shuffled, self._wheel, self._dealt = [], None, 0
         return freed
 
@@ -255,7 +257,7 @@ class _Rotation:
             return self._wheel.order(self._dealt, self._step, self.take)
         if not self._shuffled:
             self._shuffled = sorted(records, key=lambda _: chance())
-        # A reply goes on where the last one ended. Where that has been a beginning before, it begins one further on.
+        # Each reply continues where the last one ended. If a reply has already started there, start one further on.
         size, n = len(records), self._dealt % len(records)
         at = (n * self._step + n * math.gcd(size, self._step) // size) % size
         order = self._shuffled[at : at + self.take]
@@ -263,7 +265,9 @@ class _Rotation:
 
 
 class Resolver:
-    """`resolve` answers; `tick` wants to be called once a second; `close` lets go of the views."""
+    """The resolver for the cluster's names. Call `resolve` for each query, `tick` every second, and `close` at
+    the end.
+    """
 
     def __init__(
         self,
@@ -281,7 +285,7 @@ class Resolver:
     ) -> None:
         self.fast_path: dict[bytes, Draw] = {}
         self.fast_path_hits = 0
-        self.dropped = 0  # datagrams for which the shell had no room
+        self.dropped = 0  # datagrams that the server had to drop
         self._source = source
         self._count = count or (lambda _name, _n: None)
         self._counts: dict[str, int] = {}
@@ -305,11 +309,11 @@ class Resolver:
 
     @property
     def age_s(self) -> float:
-        """Of what answers are made from; 0 while a server is connected."""
+        """Return the age of the data behind the answers; 0 while a server is connected."""
         return self._source.age_s
 
     def follow(self, config: DnsConfig) -> None:
-        """Answer by this configuration from now on. Raises ValueError where it has no domain."""
+        """Apply a new configuration and clear the cache. Raises ValueError if it has no domain."""
         self._zones = config.zones
         if not self._zones:
             raise ValueError("the DNS domain is empty")
@@ -320,7 +324,7 @@ class Resolver:
             self._invalidate(key)
 
     def ask(self, source: Source) -> None:
-        """Answer from this source from now on."""
+        """Switch to another source of catalog data, and clear the cache."""
         for key in list(self._cache):
             self._invalidate(key)
         self.close()
@@ -380,19 +384,19 @@ class Resolver:
         return packet[:2] + reply
 
     def fail(self, packet: bytes) -> bytes | None:
-        """SERVFAIL for a query whose wait was in vain."""
+        """Return a SERVFAIL reply, for a query that could not be resolved in time."""
         query = parse_query(packet)
         return self._refuse(packet, query, SERVFAIL) if isinstance(query, Query) else query
 
     def explain_reply(self, packet: bytes, lines: Sequence[str], *, tcp: bool) -> bytes:
-        """The reply to a query for which `resolve` gave an `Explain`."""
+        """Return the TXT reply with these lines, for a query for which `resolve` returned `Explain`."""
         query = cast(Query, parse_query(packet))
         room = self._limits(query, tcp)[0]
         sections = assemble(plan_texts(lines).records, (), (), 12 + len(query.question), room)
         return packet[:2] + self._encode(query, NOERROR, sections, False, tcp)
 
     def tick(self) -> None:
-        """Renew the orders, report the counts, let go of what nobody asks for any more."""
+        """Reshuffle the cached orders, report the metrics, and release idle views."""
         self._now += 1
         self.fast_path.clear()
         self._fast_path_bytes = 0
@@ -401,7 +405,7 @@ class Resolver:
                 self._invalidate(key)  # its SOA carries the time
             else:
                 self._cache_bytes -= rotation.renew()
-        if self._now % 60 == 0 and not self._source.age_s:  # without servers, what is let go cannot be had again
+        if self._now % 60 == 0 and not self._source.age_s:  # without servers, a released view could not be reloaded
             for watched_key, watched in list(self._watched.items()):
                 if self._now - watched.used > self._idle_ticks:
                     self._unwatch(watched_key, watched)
@@ -458,7 +462,7 @@ class Resolver:
     def _plan(
         self, name: bytes, labels: Sequence[str], qtype: int, client: Subnet | None = None
     ) -> _Planned | Wait | int | None:
-        """What a question is answered with; a wait; the rcode of a refusal; None where it is not ours."""
+        """Return the plan for a name, a Wait, the rcode of a failure, or None if the name is outside our domains."""
         config, source = self._config, self._source
         lookup = parse_name(tuple(labels), qtype, self._zones, config.datacenter)
         kind = lookup.kind
@@ -534,9 +538,9 @@ class Resolver:
     def _resolve_aliases(
         self, query: Query, planned: _Planned, known: Known | None, may_ask: bool
     ) -> _Planned | Wait | AliasLookup:
-        """The plan with what stands behind its host names, as far as it is ours or recursors tell.
+        """Add the addresses behind a plan's host names, from our zones or from recursors.
 
-        Where that is nothing, the plan stays as it was, and is kept. A plan that depends on others is not kept.
+        If there is nothing to resolve, the plan is returned unchanged. A plan with resolved aliases is not cached.
         """
         plan = planned.plan
         if plan.is_cname:
@@ -569,7 +573,7 @@ class Resolver:
         return cast("AliasChain | Ask | Wait", follow(question, first, qtype, self._own, known, may_ask=may_ask))
 
     def _own(self, name: bytes, qtype: int) -> AliasChain | Wait | None:
-        """What our zones say about a name."""
+        """Resolve a name in our own zones. Return None if it is outside them."""
         planned = self._plan(name, labels_of(name), qtype) if self._is_ours(name) else None
         if not isinstance(planned, _Planned):
             return AliasChain([], ()) if isinstance(planned, int) else planned
@@ -583,7 +587,7 @@ class Resolver:
         return any(labels[-len(zone) :] == zone for zone in self._zones)
 
     def _pick(self, hosts: Sequence[Record]) -> Step:
-        """One of several CNAMEs."""
+        """Pick one of several CNAME records at random."""
         record = hosts[int(self._chance() * len(hosts))]
         return Step(int.from_bytes(record.wire[6:10], "big"), record.target)
 
@@ -600,7 +604,7 @@ class Resolver:
         return self._source.queries if kind is Kind.QUERY else self._source.addresses
 
     def _watch(self, key: _WatchKey) -> _Watched | Wait | None:
-        """None where the service is not registered, or nothing is known yet."""
+        """Return the watched view for a key, or a Wait while it loads. Return None if the service is not known."""
         watched = self._watched.get(key)
         if watched is None:
             view = self._view(key)
@@ -627,7 +631,7 @@ class Resolver:
             return ()
         instances = cast(ServiceView, watched.view).instances()
         if not instances and self._view(key) is None:
-            self._unwatch(key, watched)  # deregistered: the names' watch alone will tell when it is back
+            self._unwatch(key, watched)  # deregistered: the watch of all service names will notice its return
         return instances
 
     def _changed(self, watched: _Watched) -> None:
@@ -658,7 +662,7 @@ class Resolver:
         return encode_reply(query, rcode, flags, sections)
 
     def _add_to_fast_path(self, fast_path_key: bytes, query: Query, rotation: _Rotation) -> None:
-        # Each is encoded when it is drawn first: a thousand at once would hold up the loop.
+        # Encode each reply on first use: a thousand at once would block the event loop.
         replies = (self._encode(query, rotation.plan.rcode, s, is_cut, False) for s, is_cut in rotation.made)
         self._fast_path_bytes += rotation.size + len(rotation.made) * len(fast_path_key) + 600
         if self._fast_path_bytes > self._fast_path_bytes_max:
@@ -669,7 +673,7 @@ class Resolver:
         rotation.fast_path_keys.append(fast_path_key)
 
     def _nothing(self, query: Query, plan: AnswerPlan, tcp: bool) -> bytes:
-        """The short way for names that do not exist or have no records: floods ask for them."""
+        """Encode an NXDOMAIN or NODATA reply directly, without a rotation, because floods query such names."""
         if plan.rcode == NXDOMAIN:
             self._add("nxdomain")
         sections = Sections((0, len(plan.authority), 0), b"".join(plan.authority), False)

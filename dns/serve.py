@@ -36,19 +36,19 @@ from rostra.wire.address import host_port
 from rostra.wire.errors import Conflict, RostraError
 from rostra.wire.scheduler import Scheduler, get_scheduler
 
-#: Of the answers of one second that wait for nothing. Timing all of a flood would slow it down.
+#: Limit of immediate replies that are timed per second. Timing a whole flood would be too slow.
 TIMED_MAX = 500
-#: So ends a question for the name of an address.
+#: The end of a PTR query's question.
 _REVERSE = b"\x04arpa\x00\x00\x0c"
 
 log = logging.get("dns")
 
 PARKED_MAX = 4096
 READY_TIMEOUT_S = 2.0
-#: For all that recursors are asked about one query, and how often: a client does not wait longer either.
+#: Limits of time and rounds for resolving one query's aliases through recursors. Clients wait no longer.
 LOOK_TIMEOUT_S = 3.0
 LOOKS_MAX = 6
-#: An explanation costs as much as hundreds of answers: so many are begun in a second, and so many are under way.
+#: An explanation costs as much as hundreds of answers. Limits: started per second, and in progress.
 EXPLAINED_MAX, EXPLAINING_MAX = 20, 4
 TCP_CONNECTIONS_MAX = 512
 TCP_IDLE_S = 10.0
@@ -56,10 +56,10 @@ TCP_QUERY_BYTES_MAX = 4096
 TCP_WAITING_MAX = 32
 TCP_UNREAD_BYTES_MAX = 256 << 10
 UDP_BUFFER_BYTES = 4 << 20
-#: Datagrams that may stand in line, by their bytes and what it costs to keep each; the kernel drops no sooner.
+#: Memory limit of the queue of datagrams, including an overhead for each. The kernel would not drop them sooner.
 LINE_BYTES_MAX = 2 << 20
 _KEPT_BYTES = 300
-#: After so many datagrams we look whether we are behind.
+#: Check for overload after this many datagrams.
 _LOOK_EVERY = 64
 #: Linux's option for the memory of a socket: of its nine numbers, the bytes that wait and the datagrams that were lost.
 _SO_MEMINFO, _MEMINFO = 55, struct.Struct("I28xI")
@@ -68,12 +68,12 @@ _SO_MEMINFO, _MEMINFO = 55, struct.Struct("I28xI")
 _RESOLVED = ": 3500007F:0035 "
 
 Reply = Callable[[bytes], None]
-#: Lines about a name in wire form. Raises RostraError.
+#: Returns the lines that explain a name in wire form. Raises RostraError.
 Explainer = Callable[[bytes], Awaitable[Sequence[str]]]
 
 
 class DnsServer:
-    """`await start()`, `await stop()`. `port` is the bound one where 0 was asked for."""
+    """The DNS server. Call `await start()` and `await stop()`. If `port` is 0, `start` sets it to the bound port."""
 
     def __init__(
         self,
@@ -88,14 +88,14 @@ class DnsServer:
     ) -> None:
         self.resolver = Resolver(config, source, count=count)
         self.port = port
-        #: Milliseconds until an answer of our own, for names and for addresses. Stored answers are not timed.
+        #: Latency in milliseconds of forward and reverse queries. Fast path replies are not timed.
         self.of_names, self.of_addresses = Histogram(), Histogram()
         self._timed = self._untimed = 0  # in this second
         self.tcp_idle_s = tcp_idle_s
         self.connections: set[_TcpConnection] = set()
         self._hosts = tuple(hosts)
         self.untrusted = UntrustedClients(config.trusted_networks, config.rate_limit)
-        self.limited = 0  # datagrams of strangers that were sent to TCP
+        self.limited = 0  # queries of untrusted clients that were redirected to TCP
         self._recursor = _recursor_of(config)
         self._explain = explain
         self._explained = self._explaining = 0
@@ -113,17 +113,17 @@ class DnsServer:
         metrics.alias("dns.domain_query", self.of_names)
         metrics.alias("dns.ptr_query", self.of_addresses)
         for name in ("queries", "nxdomain", "stale_queries", "dropped_queries"):
-            metrics.count(f"dns.{name}", 0)  # a number that begins above 0 would hide its first rise
+            metrics.count(f"dns.{name}", 0)  # a counter that starts above 0 would hide its first increase
         metrics.total("dns.limited_queries", lambda: self.limited)
         metrics.gauge("dns.age_seconds", lambda: self.resolver.age_s)
 
     def follow(self, config: DnsConfig) -> None:
-        """Answer by this configuration from now on."""
+        """Apply a new configuration."""
         self.resolver.follow(config)
         self._recursor = _recursor_of(config)
 
     async def start(self) -> None:
-        """Bind and serve. Raises Conflict with a line for the operator where an address cannot be had."""
+        """Bind the sockets and start serving. Raises Conflict, with a hint for the operator, if binding fails."""
         loop = asyncio.get_running_loop()
         self.turns = get_scheduler()
         pairs = bind_pairs(self._hosts, self.port)
@@ -156,7 +156,7 @@ class DnsServer:
         self.resolver.close()
 
     def answer(self, packet: bytes, reply: Reply, *, tcp: bool, began: float = 0.0) -> None:
-        """Reply now, later or never; never raise. `reply` is called at most once."""
+        """Answer a query now, later or never, without raising. `reply` is called at most once."""
         try:
             if not began and self._timed < TIMED_MAX:
                 began = perf_counter()
@@ -183,7 +183,9 @@ class DnsServer:
             log.err("DNS query failed", query=packet[:300].hex(), exc_info=True)
 
     def receive(self, packet: bytes, reply: Reply) -> None:
-        """A datagram: answered at once while there is room in this turn of the loop, else in its turn, else dropped."""
+        """Answer a datagram at once if the scheduler's budget allows. Otherwise queue it, or drop it if the queue is
+        full.
+        """
         if not self._queue and self.turns.begin():
             self.answer(packet, reply, tcp=False)
             return
@@ -267,7 +269,7 @@ class DnsServer:
         await recursor.find_dead()
 
     def _reply_with(self, known: dict[Ask, list[ParsedRecord]], packet: bytes, reply: Reply, tcp: bool) -> None:
-        """The best answer that can be had now: at least the alias itself."""
+        """Reply with the recursor results known so far: at least the CNAME itself."""
         try:
             answer = self.resolver.resolve(packet, tcp=tcp, known=known, may_ask=False)
         except Exception:
@@ -342,7 +344,7 @@ def _recursor_of(config: DnsConfig) -> Recursor | None:
 def _waiting_and_lost(udp: socket.socket) -> tuple[int, int]:
     try:
         waiting, lost = _MEMINFO.unpack(udp.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMINFO.size))
-    except (OSError, struct.error):  # a kernel that does not say
+    except (OSError, struct.error):  # the kernel does not support SO_MEMINFO
         return 0, 0
     return waiting, lost
 
@@ -372,13 +374,13 @@ class _UdpProtocol(asyncio.DatagramProtocol):
             try:
                 self._sendto(data[:2] + draw(), addr)
             except OSError:
-                pass  # an address that nothing can be sent to
+                pass  # the sender's address is unusable
         else:
             self._server.receive(data, lambda reply: self._reply(reply, addr))
 
     def _reply(self, reply: bytes, addr: Any) -> None:
         if self._blocked or self._transport.is_closing():
-            return  # UDP may drop; a queue of answers that nobody takes must not grow
+            return  # drop the reply, so that the send buffer cannot grow
         try:
             self._sendto(reply, addr)
         except OSError:
@@ -395,7 +397,7 @@ class _UdpProtocol(asyncio.DatagramProtocol):
 
 
 class _OpenUdpProtocol(_UdpProtocol):
-    """At an address that strangers can reach. Other sockets trust all who ask."""
+    """A UDP listener that untrusted clients can reach, with rate and size limits. Other listeners trust all clients."""
 
     def datagram_received(self, data: bytes, addr: Any) -> None:
         untrusted = self._server.untrusted
@@ -421,9 +423,9 @@ class _OpenUdpProtocol(_UdpProtocol):
 
 
 class _TcpConnection(asyncio.Protocol):
-    """Frames of two length bytes; queries may be pipelined, and answers come in any order (RFC 7766).
+    """A DNS connection over TCP. Queries may be pipelined, and replies are sent in any order (RFC 7766).
 
-    Reading is paused while whole queries wait: for the loop's next turn, for answers, for the client to read.
+    Reading is paused while complete queries wait for the scheduler, for answers, or for the client to read.
     """
 
     def __init__(self, server: DnsServer) -> None:
@@ -462,7 +464,7 @@ class _TcpConnection(asyncio.Protocol):
     def eof_received(self) -> bool:
         self._ended = True
         self._resume()
-        return True  # stay until what was asked is answered
+        return True  # stay open until all queries are answered
 
     def pause_writing(self) -> None:
         self._paused = True
@@ -472,7 +474,9 @@ class _TcpConnection(asyncio.Protocol):
         self._resume()
 
     def close_if_idle(self, now: float, idle_s: float) -> None:
-        """Counted from the last whole query, so that a client cannot stay by sending a byte now and then."""
+        """Close the connection if no complete query arrived for `idle_s`. Trickling single bytes does not keep
+        it open.
+        """
         if now - self._last > idle_s:
             if self._paused or self._waiting:
                 self.abort()
@@ -480,7 +484,7 @@ class _TcpConnection(asyncio.Protocol):
                 self._transport.close()
 
     def _resume(self) -> None:
-        """Something changed: handle what came, now or in this connection's turn."""
+        """Handle the buffered queries now, or when the scheduler gives this connection its turn."""
         if self._is_in_line:
             return
         if self._turns.begin():
@@ -546,7 +550,7 @@ class _TcpConnection(asyncio.Protocol):
 
 
 def bind_pairs(hosts: Sequence[str], port: int) -> list[tuple[socket.socket, socket.socket]]:
-    """A UDP and a TCP socket per host, all on one port (any free one for 0). Raises Conflict."""
+    """Bind a UDP and a TCP socket for each host, all on one port (any free one for 0). Raises Conflict."""
     for attempt in range(20):
         pairs: list[tuple[socket.socket, socket.socket]] = []
         try:
@@ -597,7 +601,7 @@ def _bind_pair(host: str, port: int) -> tuple[socket.socket, socket.socket]:
 
 
 def bind_error_hint(error: int | None, port: int, udp_sockets: str) -> str:
-    """What an operator does about a port that cannot be had. `udp_sockets`: the kernel's table of them."""
+    """Return what an operator can do about a failed bind. `udp_sockets` is the content of /proc/net/udp."""
     if error == errno.EACCES:
         return "a port below 1024 needs CAP_NET_BIND_SERVICE: give it by AmbientCapabilities= in the agent's unit"
     if error == errno.EADDRNOTAVAIL:

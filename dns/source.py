@@ -1,9 +1,8 @@
-"""The port through which DNS sees the catalog, and the values that cross it.
+"""The interface through which DNS reads the catalog, and its value types.
 
-Reading is synchronous and costs nothing at servers. The names of all services come from one watch, so a name that
-nobody registered is refused from memory. The instances of a service come from a watch that starts with the first
-question for it: `ServiceView.ready` is the only wait. Views go on answering what they last knew when the servers are
-gone.
+Reads are synchronous and put no load on the servers. One watch supplies all service names, so unknown names are refused
+from memory. A service's instances come from a watch that its first query starts; `ServiceView.ready` is the only wait.
+While the servers are unreachable, views serve their last known data.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ def _packed_ips(address: str, ipv4: object, ipv6: object) -> tuple[bytes, ...]:
 
 
 class Instance:
-    """One instance of a service as DNS needs it. Immutable by custom; derived once because it is read often."""
+    """A service instance, with the values that DNS needs precomputed. Treat it as immutable."""
 
     __slots__ = (
         "datacenter",
@@ -64,10 +63,10 @@ class Instance:
         ipv4: object = None,
         ipv6: object = None,
     ) -> None:
-        """`row`: what the source made it of, for its prepared queries. `ports`: by lower-case name.
+        """Create an instance. `row` is the source's own data, for prepared queries. `ports` has lower-case names.
 
-        `ipv4`, `ipv6`: the tagged addresses `lan_ipv4` and `lan_ipv6` of the service, or of the node if the service
-        has no address.
+        `ipv4` and `ipv6` are the tagged addresses `lan_ipv4` and `lan_ipv6` of the service, or of the node if the
+        service has no address.
         """
         self.row = row
         self.node = node
@@ -82,7 +81,7 @@ class Instance:
         self.tags = frozenset(tag.lower() for tag in tags)
         self.status = status
         self.weight = min(max(weight_warning if status == "warning" else weight_passing, 0), 65535)
-        #: Its SRV record, by TTLs, zone and port: after a change of one instance `answer.py` encodes one again.
+        #: Cache of its SRV records by TTLs, zone and port, so that only a changed instance is encoded again.
         self.encoded: dict[tuple[int, int, tuple[str, ...], str], object] = {}
 
 
@@ -108,55 +107,57 @@ class Node:
 
 
 class LiveRows(Protocol):
-    """Something live: known or not yet, told when it changes."""
+    """A live view of catalog data, which may still be loading, and reports its changes."""
 
     @property
     def is_ready(self) -> bool: ...
 
     async def ready(self, timeout_s: float) -> bool:
-        """Wait until it is known; False when that takes too long."""
+        """Wait until the view has loaded. Return False on timeout."""
 
     def on_change(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """`callback()` after every change, on the loop. Keeps the view alive until the returned remover is called."""
+        """Call `callback` on the event loop after each change. Return a remover; the view stays alive until it is
+        called.
+        """
 
 
 class ServiceView(LiveRows, Protocol):
     def instances(self) -> Sequence[Instance]:
-        """All instances, the unhealthy ones too."""
+        """Return all instances, including unhealthy ones."""
 
 
 class NodesView(LiveRows, Protocol):
     def get(self, name: str) -> Node | None:
-        """The node of this name, which is lower case."""
+        """Return the node with this lower-case name, or None."""
 
     def has_below(self, name: str) -> bool:
-        """Whether a node's name ends in `.` and this lower-case name."""
+        """Return whether any node's name ends with a dot and this lower-case name."""
 
     def by_address(self, ip: bytes) -> Node | None:
-        """A node that has this packed address."""
+        """Return a node with this packed address, or None."""
 
 
 class AddressesView(LiveRows, Protocol):
     def service_at(self, ip: bytes) -> str:
-        """The name of a service of which an instance has this packed address for its own; "" where there is none."""
+        """Return the name of a service with an instance whose own address is this packed one, or ""."""
 
 
 class PreparedQuery(Protocol):
-    """What the name of one stands for: some instances of a service."""
+    """A prepared query, which selects instances of a service."""
 
     service: str  # in lower case
-    is_connect: bool  # what accepts connections of the mesh for it
-    ttl_s: int | None  # None: as for the service
-    is_ordered: bool  # `choose` gives the nearest first, and anew each time
-    is_for_client: bool  # nearest to whoever asks
+    is_connect: bool  # selects the service's mesh endpoints
+    ttl_s: int | None  # None: the service's TTL
+    is_ordered: bool  # `choose` sorts by distance, so its result is not cached
+    is_for_client: bool  # the distance is measured from the client
 
     def choose(self, instances: Sequence[Instance]) -> Sequence[Instance]:
-        """Those of the service's instances with which it is answered."""
+        """Return the instances that the query selects."""
 
 
 class QueriesView(LiveRows, Protocol):
     def find(self, name: str, client: Subnet | None = None) -> PreparedQuery | None:
-        """The prepared query of this lower-case name. `client`: for whom it is asked, where not for this host."""
+        """Return the prepared query with this lower-case name, or None. `client` is the EDNS client subnet, if any."""
 
 
 class Source(Protocol):
@@ -165,23 +166,23 @@ class Source(Protocol):
 
     @property
     def is_ready(self) -> bool:
-        """Whether the names of services are known. They stay known when the servers go away."""
+        """Return whether the service names have been loaded. This stays true when the servers become unreachable."""
 
     @property
     def age_s(self) -> float:
-        """Seconds since the last proof that what is known is current; 0 while connected."""
+        """Return the seconds since the data was last known to be current; 0 while connected."""
 
     def service(self, name: str) -> ServiceView | None:
-        """The live view of the service of this lower-case name; None where none is registered."""
+        """Return the live view of the service with this lower-case name, or None if it is not registered."""
 
     def connect(self, name: str) -> ServiceView | None:
-        """As `service`, of what accepts connections of the mesh for it."""
+        """Return the live view of a service's mesh endpoints, or None."""
 
     def ingress(self, name: str) -> ServiceView | None:
-        """As `service`, of the gateways that lead to it."""
+        """Return the live view of the ingress gateways that expose a service, or None."""
 
     def virtual(self, name: str) -> bytes:
-        """The packed address by which transparent proxies know the service; none where it is not registered."""
+        """Return a service's packed virtual IP for transparent proxies, or b"" if it is not registered."""
 
     @property
     def nodes(self) -> NodesView: ...

@@ -1,4 +1,4 @@
-"""Types and replies as people write them. dnslib reads the replies, which are our own (ADR 9)."""
+"""Record types and replies as text. dnslib parses the replies, which are our own (ADR 9)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dnslib import QTYPE, RCODE, DNSRecord
 
 
 def type_of(name: str) -> int:
-    """The number of `SRV`. Raises ValueError where there is no such type."""
+    """Return the number of a record type such as `SRV`. Raises ValueError if it is unknown."""
     number = QTYPE.reverse.get(name.upper())
     if number is None:
         raise ValueError(f"{name!r} is not a DNS record type; use A, AAAA, SRV, TXT, ANY …")
@@ -16,7 +16,7 @@ def type_of(name: str) -> int:
 
 
 def read_reply(reply: bytes) -> tuple[str, list[dict[str, Any]]]:
-    """Its rcode, and the records of its Answer section."""
+    """Return a reply's rcode and the records of its Answer section."""
     record = DNSRecord.parse(reply)
     answer = [
         {"Name": str(rr.rname), "Type": QTYPE[rr.rtype], "TTL": rr.ttl, "Data": str(rr.rdata)} for rr in record.rr

@@ -1,8 +1,8 @@
-"""`rostra doctor`: what is wrong on this host, found without the agent's help, for that is when it is needed.
+"""The tests of `rostra doctor`. They find problems on this host even when the agent is not running.
 
-facts.py      what is known of the host, the agent and the servers; a value
-host.py       gathers it from the host: files, disk, ports, processes, resolver
-servers.py    asks the servers, with this node's own certificate
-examine.py    gathers all at once, each within seconds
-findings.py   pure: the table of all tests, and what the facts say to each
+facts.py      the facts about the host, the agent and the servers, as plain values
+host.py       probes of the host: files, disk, ports, processes, resolver
+servers.py    probes of the servers, with this node's own certificate
+examine.py    runs all probes concurrently, with a timeout
+findings.py   the table of tests, and their evaluation against the facts (pure)
 """

@@ -1,4 +1,4 @@
-"""Gathers all facts at once, each in a thread and within seconds: what hangs is not known, and holds up nobody."""
+"""Collection of the doctor's facts. Each probe runs in its own thread, so one that hangs delays no other."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from rostra.agent.doctor.facts import AgentStatus, Facts
 from rostra.runtime.data_directory import FORMAT
 from rostra.wire.errors import RostraError
 
-#: All that is asked in one go has so long.
+#: Timeout of one batch of concurrent probes.
 WITHIN_S = 10.0
 
 
 def read_configuration(argv: Sequence[str]) -> tuple[Config | None, tuple[str, ...], str]:
-    """(the configuration, what is wrong with it, what is wrong with its files for HTTPS alone)."""
+    """Return the configuration (None if invalid), its errors, and any error that concerns only its TLS files."""
     try:
         return load(argv), (), ""
     except ConfigErrors as e:
         problems = tuple(map(str, e.problems))
-    try:  # an unusable certificate must not hide all else
+    try:  # an unusable certificate must not block the other tests
         return load([*argv, "-https-port=-1", "-grpc-tls-port=-1"]), (), "; ".join(problems)
     except ConfigErrors:
         return None, problems, ""
@@ -84,10 +84,10 @@ def gather(
     known, unfinished = _within(WITHIN_S, probes)
     if "resolver" in unfinished and not host.resolver_should_work(config):
         del unfinished["resolver"]  # a slow resolver that is not meant to know these names leaves nothing untested
-    sync_s = known.pop("sync_s", math.inf)  # without an answer it hangs
+    sync_s = known.pop("sync_s", math.inf)  # no result means that the disk hangs
     if "disk" in known:
         known["disk"] = known["disk"]._replace(sync_s=sync_s)
-    if config.dev:  # there is no lock that says who it is
+    if config.dev:  # no lock file names a development agent's process
         own = [one.pid for one in known.get("listeners", ()) if one.number == config.http_port and one.pid]
         known["agent"] = host.process(own[0]) if own else None
     asked: servers.Found = known.pop("servers", None) or servers.Found()

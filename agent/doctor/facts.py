@@ -1,4 +1,4 @@
-"""What is known of a host, its agent and its cluster when `rostra doctor` judges. Values only.
+"""The facts about a host, its agent and its cluster that `rostra doctor` evaluates. Values only.
 
 None stands for what is absent or could not be determined. `Facts.unfinished` tells the two apart.
 """
@@ -13,7 +13,9 @@ from rostra.agent.config import Config
 
 
 class File(NamedTuple):
-    """`is_secret`: nobody but its owner, its group and root may read it; a `is_key` is for the owner alone."""
+    """A file's owner and mode. With `is_secret` it must not be world-readable; with `is_key`, only its owner may read
+    it.
+    """
 
     path: str
     uid: int
@@ -24,7 +26,7 @@ class File(NamedTuple):
 
 
 class User(NamedTuple):
-    """Who runs the agent: the owner of its data directory."""
+    """The user that runs the agent: the owner of its data directory."""
 
     uid: int
     name: str
@@ -32,7 +34,7 @@ class User(NamedTuple):
 
 
 class Disk(NamedTuple):
-    """Of the data directory. `sync_s`: the fastest of some syncs."""
+    """The file system of the data directory. `sync_s` is the fastest of several syncs."""
 
     free_bytes: int
     free_files: int | None  # None: this file system does not count them
@@ -41,14 +43,14 @@ class Disk(NamedTuple):
 
 
 class Process(NamedTuple):
-    """`open_files`: how many it may have."""
+    """A running Rostra process. `open_files` is its limit of open files."""
 
     pid: int
     open_files: int
 
 
 class Port(NamedTuple):
-    """One that the configuration names."""
+    """A port that the configuration tells the agent or server to listen on."""
 
     what: str  # HTTP, DNS, …
     setting: str
@@ -58,7 +60,7 @@ class Port(NamedTuple):
 
 
 class Listener(NamedTuple):
-    """A port that a program of this host has. `pid` is 0 where this user may not know."""
+    """A listening socket on this host. `pid` is 0 if this user may not see its process."""
 
     protocol: str
     host: str
@@ -74,7 +76,7 @@ class Certificate(NamedTuple):
 
 
 class ServerStatus(NamedTuple):
-    """What a server says to this node. `unreachable`, `distrust`, `refusal`: why it says nothing more, or ""."""
+    """The result of contacting one server. `unreachable`, `distrust` and `refusal` say why that failed, or are ""."""
 
     address: str
     name: str = ""
@@ -82,19 +84,19 @@ class ServerStatus(NamedTuple):
     distrust: str = ""
     refusal: str = ""
     version: str = ""
-    clock_off_s: float | None = None  # its clock is so much ahead of ours, at least
+    clock_off_s: float | None = None  # its clock is at least this far ahead of ours
     is_here: bool = False  # it is the server of this host
-    near: tuple[tuple[str, str], ...] | None = None  # the bounds that it is near: what it has found, and what helps
+    near: tuple[tuple[str, str], ...] | None = None  # limits that it is close to, as (problem, fix)
 
 
 class AgentStatus(NamedTuple):
-    """What this host's agent answers over HTTP. `error`: why it does not, or ""."""
+    """The state that this host's agent reports over HTTP. `error` says why it does not respond, or is ""."""
 
     address: str
     error: str = ""
     version: str = ""
     leader: str | None = None
-    #: Of the agent's own token: whether servers know it, and what it may not do, as `node:write on n1`.
+    #: Whether the servers know the agent's token, and the missing permissions, such as `node:write on n1`.
     token_is_known: bool | None = None
     lacks: tuple[str, ...] = ()
     #: Why the tokens could not be tested, and why not all proxies could be read; or "".
@@ -118,9 +120,9 @@ class AgentStatus(NamedTuple):
 class Facts:
     now: float
     version: str
-    #: What is wrong with the configuration; then there is no `config`.
+    #: Errors in the configuration. If there are any, `config` is None.
     config_problems: tuple[str, ...] = ()
-    #: With the files for HTTPS alone.
+    #: An error that concerns only the HTTPS certificate files.
     https_problem: str = ""
     config: Config | None = None
     user: User | None = None
@@ -133,21 +135,21 @@ class Facts:
     foreign_addresses: tuple[str, ...] = ()
     ports: tuple[Port, ...] = ()
     listeners: tuple[Listener, ...] | None = None
-    #: The agent, and the server's core where there is one; None while it does not run.
+    #: The agent and the server process; each is None if it is not running.
     agent: Process | None = None
     server_process: Process | None = None
     api: AgentStatus | None = None
     certificates: tuple[Certificate, ...] = ()
-    #: Why this node can show the servers nothing, or "".
+    #: Why this node cannot authenticate to the servers, or "".
     no_identity: str = ""
     join_token_problem: str = ""
     uses_join_token: bool = False
     servers: tuple[ServerStatus, ...] | None = None
-    #: Join addresses where nobody answers, and why.
+    #: Join addresses that do not respond, each with the reason.
     joins: Mapping[str, str] | None = None
-    #: What went wrong with a question to the agent's DNS, by address; "" where it answered.
+    #: The error of a test query to each DNS address of the agent; "" if it succeeded.
     dns: Mapping[str, str] | None = None
-    #: The same through the resolver of this host; None where it is not set up to ask the agent.
+    #: The error of that query through this host's resolver; None if it does not forward to the agent.
     resolver: str | None = None
     recursors: Mapping[str, str] = field(default_factory=dict)
     #: The probes that failed or timed out, each with the reason.

@@ -1,4 +1,4 @@
-"""Which tests there are, and what the facts say to each. Pure.
+"""The table of the doctor's tests, and their evaluation against the collected facts. Pure.
 
 Each test states a condition that holds on a healthy host. Its name is for programs and never changes;
 docs/operate/troubleshooting.md lists them all. A failure that only follows from another one is reported as skipped
@@ -22,22 +22,22 @@ from rostra.wire.address import host_port
 
 SPACE_MIN_BYTES = 200 << 20
 FILES_MIN = 1000
-#: Each write waits for a sync of a majority. Disks of servers take one to ten milliseconds.
+#: Each write waits until a majority has synced. Server disks take one to ten milliseconds.
 SYNC_MAX_S = 0.05
-#: Logins, tokens and certificates tell the time.
+#: Logins, tokens and certificates depend on the clock.
 CLOCK_OFF_MAX_S = 5.0
-#: Of a certificate's life: agents renew theirs before 0.9 of it.
+#: Fraction of a certificate's lifetime. Agents renew theirs before 0.9.
 RENEWED_BY = 0.92
-#: Of one test, so that ten thousand files with a wrong owner are one line.
+#: Paths named in one finding, so that ten thousand files with a wrong owner are one line.
 NAMED_MAX = 3
-#: So many clients that depend on `consul_api` get a note.
+#: At most this many clients that depend on `consul_api` get a note.
 CLIENTS_SHOWN_MAX = 10
 
 FAULT, HEALTHY, UNKNOWN = "fault", "healthy", "unknown"
 
 
 class Problem(NamedTuple):
-    """`fix` "" is what the test says."""
+    """A problem that a test found. If `fix` is empty, the test's default fix is shown."""
 
     found: str
     fix: str = ""
@@ -45,7 +45,7 @@ class Problem(NamedTuple):
 
 @dataclass(frozen=True)
 class NotRun:
-    """Why a test has no result. `is_skipped`: it applies to this host, so the report is incomplete without it."""
+    """The reason why a test has no result. With `is_skipped`, the test applies here, so the report is incomplete."""
 
     reason: str
     is_skipped: bool = True
@@ -69,8 +69,8 @@ class Test(NamedTuple):
     holds: str
     fix: str
     judge: Callable[[Facts], Verdict]
-    because: tuple[str, ...] = ()  # a fault of these explains one of this
-    notes: Callable[[Facts], Sequence[str]] | None = None  # what is worth knowing although it is no fault
+    because: tuple[str, ...] = ()  # tests whose failure explains a failure of this one
+    notes: Callable[[Facts], Sequence[str]] | None = None  # remarks that are not failures
     needs: tuple[str, ...] = ()  # probes of `examine.gather`: the test is skipped if one of them did not finish
 
 
@@ -89,7 +89,7 @@ class Finding(NamedTuple):
 
 
 def examine(facts: Facts) -> list[Finding]:
-    """All tests in their order; one with several faults or notes has several findings."""
+    """Run all tests in order. A test with several problems or notes gives several findings."""
     verdicts = {test.name: _verdict(test, facts) for test in TESTS}
     failed = {name for name, verdict in verdicts.items() if isinstance(verdict, list) and verdict}
     findings = []
@@ -256,7 +256,7 @@ def _port_taken(facts: Facts) -> Verdict:
     faults = {}
     for port in facts.ports:
         for listener in _at(port, facts.listeners):
-            # Whose it is may be hidden: then it is the agent's where one runs.
+            # If the owning process is hidden, assume that it is the agent, provided that one is running.
             if listener.pid not in own if listener.pid else not own:
                 who = f"{listener.program} (process {listener.pid})" if listener.pid else "another program"
                 message = f"{_shown(port)} is in use by {who}"
@@ -276,7 +276,7 @@ def _port_closed(facts: Facts) -> Verdict:
 
 
 def _at(port: Port, listeners: Iterable[Listener]) -> list[Listener]:
-    """Those that have it."""
+    """Return the listeners that occupy this port."""
     return [
         one
         for one in listeners
@@ -343,7 +343,7 @@ def _fast_path_settings(facts: Facts) -> Sequence[str]:
 
 
 def _consul_api(facts: Facts) -> Verdict:
-    """Either value is valid, so this check only has notes."""
+    """Pass whenever the agent responds: either value is valid, so this test only has notes."""
     return _no_api(facts) if facts.api is None or facts.api.error else []
 
 
@@ -374,7 +374,7 @@ def _proxies(facts: Facts) -> Verdict:
 
 
 def _of_proxies(api: AgentStatus, faults: list[Problem]) -> Verdict:
-    """Faults of the proxies that could be read are real. Their absence proves nothing about the other proxies."""
+    """Return the problems found. If there are none and some proxies could not be read, skip the test."""
     return NotRun(api.proxies_skipped) if api.proxies_skipped and not faults else faults
 
 
@@ -602,7 +602,7 @@ def _some(paths: Sequence[str]) -> str:
     return ", ".join(paths[:NAMED_MAX]) + (f" and {more} more" if more > 0 else "")
 
 
-#: What keeps an agent from starting.
+#: Tests whose failure keeps an agent from starting.
 _STOPPERS = (
     *("config-access", "secret-files", "data-owner", "data-format", "data-writable", "disk-space", "disk-files"),
     *("address", "port-taken", "https-certificate", "join-token"),

@@ -1,6 +1,6 @@
-"""What a host says by itself: files and disk, processes and ports, and whether names are resolved here.
+"""Probes of the local host: files and disk, processes and ports, and name resolution.
 
-Nothing is changed: a file for the disk's sake has no name. All of it may block, so each runs in a thread of its own.
+Nothing is changed: the disk test writes to an unnamed file. Every probe may block, so each runs in its own thread.
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ from rostra.agent.config import Config
 from rostra.agent.doctor.facts import Certificate, Disk, File, Listener, Port, Process, User
 from rostra.wire.address import host_port, parse_recursor
 
-#: Of a data directory; where one file is wrong, so are others.
+#: Files examined in a data directory. If one has a wrong owner, others usually do too.
 FILES_MAX = 5000
 CONFIG_BYTES_MAX = 1 << 20
 SYNCS, SYNCS_S = 5, 1.0
 DNS_S = 1.5
-#: In the data directory, for the agent's user alone.
+#: Files in the data directory that only the agent's user may read.
 _KEYS = frozenset({"node.key", "acl-tokens.json", "founding.key", "auto-encrypt.json"})
-#: The hexadecimal digits of an address are a name that every agent knows, whatever is registered and whoever asks.
+#: Every agent resolves `HEX.addr.DOMAIN` to that address, whatever is registered and whichever token is used.
 KNOWN_ADDRESS = "192.0.2.1"
 _KNOWN_LABEL = socket.inet_aton(KNOWN_ADDRESS).hex() + ".addr."
 _TYPE_A, _TYPE_NS = 1, 2
-#: Where resolvers of a host are told whom to ask for which domain.
+#: Files that tell a host's resolvers where to forward each domain.
 _FORWARDERS = (
     *("/etc/systemd/resolved.conf", "/etc/systemd/resolved.conf.d/*", "/run/systemd/resolved.conf.d/*"),
     *("/etc/dnsmasq.conf", "/etc/dnsmasq.d/*", "/etc/unbound/unbound.conf", "/etc/unbound/unbound.conf.d/*"),
@@ -44,7 +44,7 @@ _LISTENS, _IS_UDP = "0A", "07"
 
 
 def owner(data_dir: str) -> User | None:
-    """Who runs the agent there."""
+    """Return the owner of the data directory, or None if the directory cannot be examined."""
     try:
         about = os.stat(data_dir)
     except OSError:
@@ -57,7 +57,7 @@ def owner(data_dir: str) -> User | None:
 
 
 def config_files(paths: Iterable[str], secrets: Iterable[str]) -> tuple[File, ...]:
-    """The files of the configuration and their directories. One that holds any of `secrets` is secret."""
+    """Return the configuration files and directories. A file that contains any of `secrets` is marked as secret."""
     found = []
     hidden = [secret.encode() for secret in secrets if secret]
     for given in map(Path, paths):
@@ -73,7 +73,7 @@ def config_files(paths: Iterable[str], secrets: Iterable[str]) -> tuple[File, ..
 
 
 def data_files(data_dir: str) -> tuple[File, ...]:
-    """The data directory and what is in it, but for the sockets of Envoy, which may have another user."""
+    """Return the data directory and its contents, except Envoy's sockets, which may belong to another user."""
     return tuple(one for one in _walk(Path(data_dir)) if not Path(one.path).is_relative_to(Path(data_dir, "envoy")))
 
 
@@ -81,7 +81,7 @@ def _walk(directory: Path) -> Iterator[File]:
     count = 0
     for root, _, names in os.walk(directory):
         for path in (root, *(os.path.join(root, name) for name in names)):
-            with suppress(FileNotFoundError):  # the agent works in there
+            with suppress(FileNotFoundError):  # the agent may remove files meanwhile
                 about = os.lstat(path)
                 yield File(path, about.st_uid, about.st_gid, about.st_mode, is_key=os.path.basename(path) in _KEYS)
             count += 1
@@ -90,7 +90,7 @@ def _walk(directory: Path) -> Iterator[File]:
 
 
 def disk(data_dir: str) -> Disk:
-    """Of the data directory, or of the place where it will be."""
+    """Describe the file system of the data directory, or of its nearest existing parent."""
     place = Path(data_dir)
     while not place.exists():
         place = place.parent
@@ -101,7 +101,9 @@ def disk(data_dir: str) -> Disk:
 
 
 def sync_s(data_dir: str) -> float | None:
-    """Infinite where the disk fails. None where nothing can be written there: other tests say why."""
+    """Return the disk's sync time: infinity after an I/O error, None if nothing can be written (other tests say
+    why).
+    """
     try:
         return _sync_s(Path(data_dir))
     except OSError as error:
@@ -109,7 +111,7 @@ def sync_s(data_dir: str) -> float | None:
 
 
 def _sync_s(directory: Path) -> float:
-    """The fastest one: others may use the disk just now."""
+    """Return the fastest of several syncs, because other programs may be using the disk."""
     took: list[float] = []
     began = time.monotonic()
     with tempfile.TemporaryFile(dir=directory) as file:
@@ -123,7 +125,7 @@ def _sync_s(directory: Path) -> float:
 
 
 def certificate(path: str) -> Certificate | None:
-    """None where there is none."""
+    """Return the validity period of a PEM certificate, or None if the file is missing or invalid."""
     from cryptography import x509
 
     try:
@@ -137,13 +139,15 @@ def certificate(path: str) -> Certificate | None:
 
 
 def read_small(path: Path) -> bytes:
-    """A file of the data directory, which belongs to the agent: root follows no link there, and reads no end of it."""
+    """Read up to 64 KiB of a file without following a symlink: the agent's user controls it, and root may be
+    reading.
+    """
     with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
         return file.read(64 << 10)
 
 
 def holder(lock: Path) -> Process | None:
-    """The process that holds this lock of a data directory."""
+    """Return the running Rostra process that a lock file names, or None."""
     try:
         return process(int(read_small(lock)))
     except (OSError, ValueError):
@@ -155,7 +159,7 @@ _AS_CONSUL = re.compile(rb"[^\0]*python[^\0/]*\0(-\w+\0)*([^\0]*/)?consul\0")
 
 
 def process(pid: int) -> Process | None:
-    """None where it is none of ours."""
+    """Describe a process. Return None if it is not running or is not Rostra."""
     try:
         command = Path(f"/proc/{pid}/cmdline").read_bytes()
         if b"rostra" not in command and not _AS_CONSUL.match(command):
@@ -180,7 +184,7 @@ def foreign_program(pid: int) -> str:
 
 
 def foreign_addresses(config: Config) -> tuple[str, ...]:
-    """Those to listen on that this host does not have."""
+    """Return the configured listen addresses that this host does not have."""
     wanted = (config.bind_addr, *config.http_addrs, *config.dns_addrs, *config.https_addrs)
     return tuple(host for host in dict.fromkeys(wanted) if not host.startswith("unix://") and not _is_here(host))
 
@@ -195,7 +199,7 @@ def _is_here(host: str) -> bool:
 
 
 def http_address(config: Config) -> str:
-    """Where this host asks its agent; "" where it serves no plain HTTP."""
+    """Return the URL at which this host reaches its agent, or "" if the agent serves no plain HTTP."""
     for host in config.http_addrs:
         if host.startswith("unix://"):
             return host
@@ -205,13 +209,13 @@ def http_address(config: Config) -> str:
 
 
 def serves(addresses: Iterable[str], host: str) -> bool:
-    """Whether connections to `host` arrive at a listener on one of these addresses of this host. Raises OSError."""
+    """Return whether connections to `host` reach a listener on one of these local addresses. Raises OSError."""
     bound, named = set(addresses), {str(at[0]) for *_, at in socket.getaddrinfo(host, None)}
     return bool(bound & named) or (bool(bound & {"0.0.0.0", "::"}) and any(map(_is_here, named)))
 
 
 def listens(path: Path) -> bool:
-    """Whether somebody answers at this unix socket."""
+    """Return whether this Unix socket accepts connections."""
     with socket.socket(socket.AF_UNIX) as line:
         try:
             line.connect(str(path))
@@ -221,12 +225,12 @@ def listens(path: Path) -> bool:
 
 
 def _reached(host: str) -> str:
-    """An address at which this host reaches what listens there."""
+    """Replace a wildcard listen address with the loopback address."""
     return {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
 
 
 def ports(config: Config) -> tuple[Port, ...]:
-    """All on which agent and server are to listen."""
+    """Return all ports that the agent and the server are configured to listen on."""
     wanted = [("HTTP", "ports.http", "tcp", host, config.http_port) for host in config.http_addrs]
     wanted += [("HTTPS", "ports.https", "tcp", host, config.https_port) for host in config.https_addrs]
     wanted += [("gRPC", "ports.grpc", "tcp", host, config.grpc_port) for host in config.grpc_addrs if not config.dev]
@@ -245,7 +249,7 @@ _BOTH = ("tcp", "udp")
 
 
 def listeners(numbers: Iterable[int]) -> tuple[Listener, ...]:
-    """Who has these ports on this host."""
+    """Return the sockets that listen on these ports on this host, with their processes."""
     found: dict[str, tuple[str, str, int]] = {}
     wanted = set(numbers)
     for protocol, state in (("tcp", _LISTENS), ("udp", _IS_UDP)):
@@ -261,16 +265,16 @@ def listeners(numbers: Iterable[int]) -> tuple[Listener, ...]:
 
 
 def _address(digits: str) -> str:
-    """As the kernel shows it: words of four bytes in the order of this machine, which is little-endian."""
+    """Decode an address from /proc/net, which is in hex, as little-endian words of four bytes."""
     packed = b"".join(bytes.fromhex(digits[at : at + 8])[::-1] for at in range(0, len(digits), 8))
     return socket.inet_ntop(socket.AF_INET6 if len(packed) == 16 else socket.AF_INET, packed)
 
 
 def _owners(sockets: set[str]) -> dict[str, tuple[int, str]]:
-    """(process, its name) of each socket, where this user may know."""
+    """Return the pid and program name for each socket whose process this user may inspect."""
     found: dict[str, tuple[int, str]] = {}
     for pid in filter(str.isdigit, os.listdir("/proc")):
-        with suppress(OSError):  # it has ended, or is somebody else's
+        with suppress(OSError):  # the process has exited, or belongs to another user
             for fd in os.scandir(f"/proc/{pid}/fd"):
                 with suppress(OSError):
                     if (where := os.readlink(fd.path)) in sockets:
@@ -282,7 +286,7 @@ def _owners(sockets: set[str]) -> dict[str, tuple[int, str]]:
 
 
 def ask_agent_dns(config: Config) -> dict[str, str]:
-    """What went wrong with a question over UDP, by address; "" where it was answered."""
+    """Send a UDP test query to each DNS address of the agent. Return the error by address, "" for success."""
     hosts = map(_reached, config.dns_addrs if config.dns_port > 0 else ())
     return {host_port(host, config.dns_port): agent_dns_problem(host, config.dns_port, config.domain) for host in hosts}
 
@@ -295,7 +299,7 @@ def agent_dns_problem(host: str, port: int, domain: str) -> str:
 
 
 def resolver_problem(domain: str) -> str:
-    """The same question as an application asks it."""
+    """Resolve the test name as an application would. Return the error, or ""."""
     os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:2")  # else it may take ten seconds
     try:
         answers = {str(where[0]) for *_, where in socket.getaddrinfo(f"{_KNOWN_LABEL}{domain}.", None, socket.AF_INET)}
@@ -305,7 +309,7 @@ def resolver_problem(domain: str) -> str:
 
 
 def ask_resolver(config: Config) -> str | None:
-    """What is wrong with it. None where this host is not set up for such names."""
+    """Test this host's resolver. Return the error, "" for success, or None if it is not set up for the domain."""
     why = resolver_problem(config.domain)
     if not why:
         return ""
@@ -315,12 +319,12 @@ def ask_resolver(config: Config) -> str | None:
 
 
 def resolver_should_work(config: Config) -> bool:
-    """Whether this host is set up to resolve the cluster's names through its own resolver."""
+    """Return whether this host is set up to resolve the cluster's names through its own resolver."""
     return config.dns_port == 53 or _is_forwarded(config.domain)
 
 
 def _is_forwarded(domain: str) -> bool:
-    """Whether a resolver of this host is told where to ask for the domain."""
+    """Return whether a resolver's configuration file on this host mentions the domain."""
     named = re.compile(rf"^[^#;\n]*\b{re.escape(domain)}\b", re.MULTILINE)
     for pattern in _FORWARDERS:
         for path in Path("/").glob(pattern[1:]):
@@ -331,7 +335,7 @@ def _is_forwarded(domain: str) -> bool:
 
 
 def ask_recursors(config: Config) -> dict[str, str]:
-    """As `ask_agent_dns`: who are the servers of the root?"""
+    """Query each recursor for the root's name servers. Return the error by recursor, "" for success."""
     found = {}
     for recursor in config.recursors:
         reply = _ask(*parse_recursor(recursor), ".", _TYPE_NS)
@@ -340,7 +344,7 @@ def ask_recursors(config: Config) -> dict[str, str]:
 
 
 def _ask(host: str, port: int, name: str, kind: int) -> bytes | str:
-    """The reply, or why there is none."""
+    """Send a DNS query over UDP. Return the reply as bytes, or the error as text."""
     question = b"".join(bytes([len(label)]) + label.encode() for label in name.split(".") if label) + b"\0"
     query = os.urandom(2) + bytes([1, 0, 0, 1, 0, 0, 0, 0, 0, 0]) + question + bytes([0, kind, 0, 1])
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as asking:

@@ -1,7 +1,7 @@
-"""What the servers say to this node: whether they can be reached, what time it is there, and whether they let it in.
+"""Probes of the servers: whether they are reachable, how far their clocks differ, and whether they admit this node.
 
-The node shows what its agent would show. It only knocks: a server counts no node as alive by it, and writes nothing.
-The identity is opened in a directory of its own, with links to the node's files, so that nothing there is changed.
+The probe presents the agent's identity in an admission check (the `knock` protocol), for which a server writes nothing
+and does not mark the node alive. The identity is opened in a temporary directory, so the node's files are not changed.
 """
 
 from __future__ import annotations
@@ -35,12 +35,14 @@ from rostra.wire.rpc import check_hello, hello
 
 ANSWER_S = 2.5
 SERVERS_MAX = 16
-#: How a server of a version before 0.2.0 answers a knock.
+#: The error with which a server before version 0.2.0 refuses an admission check.
 _OLDER = "unknown protocol"
 
 
 class Found(NamedTuple):
-    """`problem`: why this node can show the servers nothing; `token_problem`: what is wrong with the join token."""
+    """The results of probing the servers. `problem`: why this node has no identity. `token_problem`: why its join token
+    is invalid.
+    """
 
     servers: tuple[ServerStatus, ...] = ()
     joins: dict[str, str] | None = None
@@ -50,7 +52,9 @@ class Found(NamedTuple):
 
 
 def ask(config: Config, peers: tuple[str, ...], config_paths: Iterable[str]) -> Found | None:
-    """`peers`: "host:port" of the servers that the agent names. None where there is nobody to ask."""
+    """Probe the servers, including the "host:port" `peers` that the agent names. Return None if there are none to
+    probe.
+    """
     if config.dev:
         return None
     token = None
@@ -83,7 +87,7 @@ def _lookup_uid(config: Config, config_paths: Iterable[str]) -> int | None:
 
 
 def _needs_token(config: Config) -> bool:
-    """As `agent/run.py` decides it."""
+    """Return whether the agent would use its join token. This must match `agent/run.py`."""
     text = config.join_token.reveal()
     if not text or not has_certificate(config.data_dir):
         return bool(text)
@@ -95,7 +99,7 @@ def _needs_token(config: Config) -> bool:
 
 @contextmanager
 def _copied(data_dir: str) -> Iterator[Path]:
-    """A data directory with the identity of that one."""
+    """Yield a temporary data directory that has the node identity of `data_dir`."""
     with tempfile.TemporaryDirectory(prefix="rostra-doctor-") as name:
         directory = Path(name)
         (directory / "tls").mkdir(mode=0o700)
@@ -109,7 +113,7 @@ def _copied(data_dir: str) -> Iterator[Path]:
 
 
 def _identity(config: Config, directory: Path, token: JoinToken | None) -> NodeIdentity | None:
-    """None for the first server of a cluster that is not founded yet. Raises BadRequest."""
+    """Open the node's identity. Return None for a first server that has not bootstrapped yet. Raises BadRequest."""
     if token is not None:
         return NodeIdentity.joining(directory, config.node_name, token, node_id=config.node_id)
     joins = (*config.retry_join, *config.start_join)
@@ -143,9 +147,9 @@ async def _ask_all(
             except (LookupFailed, BadRequest) as e:
                 joins[source.label] = str(e)
         hints = await discover(others, identity, timeout_s=ANSWER_S, on_failure=joins.__setitem__)
-        remembered = peers or joined_servers(Path(config.data_dir))  # a server does not keep the latter up to date
+        remembered = peers or joined_servers(Path(config.data_dir))  # a server does not update that file
         known = [*remembered, *(host_port(one.host, one.port) for one in hints)]
-        # Whoever distrusts this node names no servers. Those who answer to joins mostly are some.
+        # An agent that distrusts this node names no servers. Join addresses are usually servers, so try those.
         guesses = [] if known else [host_port(parse_address(one)[0], config.server_port) for one in others]
     places = list(dict.fromkeys([*known, *guesses]))
     about = {"datacenter": config.datacenter, "version": __version__, "serf_port": config.join_port}
@@ -167,7 +171,7 @@ async def _check_admission(address: str, identity: NodeIdentity, about: dict[str
     except RostraError as e:
         if not e.message.startswith(_OLDER):
             return ServerStatus(address, refusal=e.message)
-        try:  # of a greeting between servers such a one takes no notice, either
+        try:  # an older server records nothing for a bootstrap hello either
             answer = await _greet(address, identity, "bootstrap", about)
         except RostraError as e:
             return ServerStatus(address, refusal=e.message)
@@ -175,7 +179,7 @@ async def _check_admission(address: str, identity: NodeIdentity, about: dict[str
 
 
 async def _greet(address: str, identity: NodeIdentity, protocol: str, about: dict[str, Any]) -> ServerStatus:
-    """Raises RostraError where the server says no."""
+    """Connect to a server, exchange hellos, and return its status. Raises RostraError if the server refuses."""
     host, _, port = address.rpartition(":")
     connection, is_tls = FrameConnection(), False
     first = connection.first_frame()
@@ -208,7 +212,7 @@ async def _greet(address: str, identity: NodeIdentity, protocol: str, about: dic
 
 
 def _near(told: Any) -> tuple[tuple[str, str], ...] | None:
-    """None where an older server says nothing of it."""
+    """Parse the limits that a server is close to. Return None if it is too old to report them."""
     try:
         return tuple((str(found)[:300], str(fix)[:300]) for found, fix, *_ in told[:16])
     except (TypeError, ValueError, KeyError):

@@ -1,4 +1,4 @@
-"""`rostra acl`: policies, roles and tokens, in Consul's grammar; and why a token may do something or not."""
+"""`rostra acl`: manages policies, roles and tokens with Consul's flags, and explains a token's permissions."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from rostra.runtime.inputs import STDIN, clean_secret, read_secret, read_text
 
 Json = dict[str, Any]
 
-#: What each kind of object is called, and by which field it is known.
+#: The ID field of each kind of ACL object.
 _IDS = {"policy": "ID", "role": "ID", "token": "AccessorID"}
 
 
@@ -98,7 +98,7 @@ def _list(call: Call, kind: str) -> None:
 
 
 def _id(call: Call, kind: str) -> str:
-    """What -id begins, or -name names."""
+    """Return the full ID of the object that -id (possibly a prefix) or -name selects. Raises Failed."""
     given, name = call.flags.get("accessor-id") or call["id"] or "", call.flags.get("name") if kind != "token" else ""
     if not given and not name:
         raise Failed(f"Must specify the -id{'' if kind == 'token' else ' or -name'} parameter")
@@ -144,7 +144,7 @@ def _delete(call: Call, kind: str) -> None:
 
 
 def _given(call: Call, kind: str) -> Json:
-    """What the flags say of an object, without what none says."""
+    """Return the fields of a policy, role or token that the flags set."""
     found: Json = {}
     for flag, name in (("description", "Description"), ("accessor", "AccessorID"), ("secret", "SecretID")):
         if call.flags.get(flag):
@@ -371,7 +371,7 @@ def _needs_name(permission: str) -> bool:
 
 
 def _lint(call: Call, kind: str) -> int:
-    """Looks at the rules here: no agent is asked."""
+    """Check a policy file locally, without an agent."""
     from rostra.acl.rules import BadRule, read_rules
     from rostra.wire.hcl import SyntaxProblem, parse_entries
 
@@ -403,7 +403,7 @@ def _templates(call: Call, kind: str) -> None:
 
 
 def _template(call: Call, kind: str) -> None:
-    """With the flag -var, which `preview` has, it is filled in."""
+    """Show a templated policy. For `preview`, substitute the name from -var or -file."""
     from rostra.acl.templates import problem
 
     template, name = call["name"], _variable(call["var"][-1]) if call.flags.get("var") else ""

@@ -1,4 +1,4 @@
-"""`rostra agent`: the door to the agent's program, which reads its own flags (`agent/config/`)."""
+"""`rostra agent`: starts the agent, which parses its own flags (`agent/config/`)."""
 
 from __future__ import annotations
 

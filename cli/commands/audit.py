@@ -1,4 +1,4 @@
-"""`rostra audit`: who has written what, and whether the record of it is as it was."""
+"""`rostra audit`: searches, exports and verifies the audit log."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from rostra.cli.errors import Failed, failing
 from rostra.cli.output import as_json, columns, say
 from rostra.runtime.inputs import InputError, read_lines
 
-#: How long a server may look through its files before the first line.
+#: How long a server may search its files before it sends the first line.
 SILENT_S = 300.0
 
 
 def _lines(call: Call, **asked: Any) -> Iterator[bytes]:
-    """The answer's lines; the last one is signed."""
+    """Yield the lines of the audit log that match the query. The last line is the server's signature."""
     rest = b""
     with failing("Error reading the audit log"):
         for data in call.client.follow(path("operator", "audit"), asked, timeout_s=SILENT_S):

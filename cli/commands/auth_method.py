@@ -1,4 +1,4 @@
-"""`rostra acl auth-method` and `rostra acl binding-rule`: who may log in, and what a login gets."""
+"""`rostra acl auth-method` and `rostra acl binding-rule`: configure logins and the permissions that they get."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ def _delete_method(call: Call) -> None:
 
 
 def _id(call: Call) -> str:
-    """What -id begins."""
+    """Return the full ID of the binding rule that -id, possibly a prefix, selects. Raises Failed."""
     given = str(call["id"] or "")
     if not given:
         raise Failed("Must specify the -id parameter")

@@ -1,4 +1,4 @@
-"""`rostra operator cluster-ca`: exchanges the CA of the nodes' certificates, and says for whom that waits."""
+"""`rostra operator cluster-ca`: rotates the CA of the node certificates, and shows which nodes a rotation waits for."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""`rostra completion bash|zsh|fish`: what a shell needs to complete our command lines, and `-autocomplete-install`.
+"""`rostra completion bash|zsh|fish` and `-autocomplete-install`: shell completion.
 
-The shells ask `rostra completion words LINE` at each Tab, so there is one table of commands for all of them.
+Each shell runs `rostra completion words LINE` on every Tab, so they all share one table of commands.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def _words(call: Call) -> None:
 
 
 def candidates(line: str) -> list[tuple[str, str]]:
-    """What the last word of `line` may become, with the meaning of each; nothing where it may be anything."""
+    """Return the completions of the last word of `line`, each with its description. Free text has none."""
     *before, last = re.split(r"\s+", line.lstrip())
     return [(word, meaning) for word, meaning in _possible(before[1:], last) if word.startswith(last)]
 
@@ -85,7 +85,7 @@ def _possible(before: list[str], last: str) -> Iterable[tuple[str, str]]:
 
 def _of_flags(command: Command, previous: str, last: str) -> Iterator[tuple[str, str]]:
     flags = {flag.name: flag for flag in command.all_flags}
-    if command.program:  # it knows its flags itself
+    if command.program:  # it parses its own flags, so read them from its help
         flags = {name: Flag(name, "") for name in re.findall(r"^  -([\w-]+)", help_text(command), re.MULTILINE)}
     dashes, name = "--" if last.startswith("--") else "-", previous.lstrip("-")
     if previous.startswith("-") and name in flags and flags[name].values:
@@ -101,7 +101,7 @@ def _of_flags(command: Command, previous: str, last: str) -> Iterator[tuple[str,
 
 
 def install() -> None:
-    """Make every shell of this user load it that has a file for such things. Raises Failed."""
+    """Add completion to the startup file of each shell that this user has configured. Raises Failed."""
     done = []
     for file, line in _places():
         text = _read(file)
@@ -114,7 +114,7 @@ def install() -> None:
 
 
 def uninstall() -> None:
-    """Raises Failed."""
+    """Remove completion from the shells' startup files. Raises Failed."""
     done = []
     for file, line in _places():
         text = _read(file)
@@ -152,7 +152,7 @@ def _read(file: Path) -> str:
 
 
 def _write(file: Path, text: str) -> None:
-    """In place: it may be a link, and has its owner and mode."""
+    """Overwrite a file in place, which preserves a symlink, the owner and the mode."""
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text, errors="surrogateescape")

@@ -1,4 +1,4 @@
-"""`rostra config`: configuration entries, one by one as in Consul, or a whole set of files in one transaction."""
+"""`rostra config`: manages configuration entries singly, as in Consul, or applies many files in one transaction."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def _send(call: Call, method: str, where: str, body: Json | None, query: Query |
 
 
 def _changes(call: Call) -> Json:
-    """Says what the files would change, and gives the request that does just that."""
+    """Print the diff between the files and the cluster, and return the request body that applies it."""
     wanted = read_files(call.args).entries
     with failing("Error reading the entries of the cluster"):
         present, indexes = read_cluster(call.client, KINDS if call["prune"] else {kind for kind, _ in wanted})
@@ -122,7 +122,7 @@ def _lines(entries: dict[EntryKey, Json], key: EntryKey) -> list[str]:
     if key not in entries:
         return []
     shown = show(entries[key])
-    if key[0] == "inline-certificate":  # a diff gets into the logs of CI
+    if key[0] == "inline-certificate":  # diffs end up in CI logs
         shown["PrivateKey"] = f"(hidden, {hashlib.sha256(shown['PrivateKey'].encode()).hexdigest()[:16]})"
     return as_json(shown, 2).splitlines()
 

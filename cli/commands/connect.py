@@ -1,4 +1,4 @@
-"""`rostra connect`: the commands of the mesh's CA, and the doors to the programs of proxies."""
+"""`rostra connect`: the commands that manage the mesh CA and start proxies."""
 
 from __future__ import annotations
 

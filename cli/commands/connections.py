@@ -1,4 +1,4 @@
-"""`rostra connections list|kill`: the connections that go through the built-in proxies, by who is at their ends."""
+"""`rostra connections list|kill`: lists and closes connections of the built-in proxies, by source and destination."""
 
 from __future__ import annotations
 

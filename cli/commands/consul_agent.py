@@ -1,7 +1,7 @@
-"""The services and checks of a Consul agent, as definitions in a file for ours.
+"""Conversion of a Consul agent's services and checks to a Rostra configuration file.
 
-The agent's API shows services, but not how their checks are run. For those of its files its settings say it, and for
-those that came over HTTP its data directory, which root may read.
+Consul's API lists services, but not how their checks are run. Checks from files are read from its DebugConfig, and
+checks registered over HTTP from its data directory, which root may read.
 """
 
 from __future__ import annotations
@@ -24,20 +24,20 @@ Json = dict[str, Any]
 _SIDECAR = "-sidecar-proxy"
 #: Settings of a sidecar's proxy that are copied as they are.
 _OF_SIDECAR = ("upstreams", "config", "mode", "transparent_proxy", "expose", "local_service_socket_path")
-#: Only Consul's agent hears of these, or can run them.
+#: Settings of checks that only Consul's agent can run, or receives updates for.
 _OF_CONSUL = ("ttl", "docker_container_id", "shell")
 
 
 class Taken(NamedTuple):
     definitions: Json  # `services` and `checks`
-    notes: list[str]  # what is not among them
+    notes: list[str]  # what was not converted
     is_server: bool
 
 
 def definitions(source: Client, besides: Container[str] = (), *, takes_over: bool) -> Taken:
-    """Of all services and checks but those with the ids `besides`.
+    """Convert all services and checks, except those whose IDs are in `besides`.
 
-    `takes_over`: Consul's agent ends now. Before, what only it can know of a service's health is asked of it.
+    `takes_over` means that Consul's agent is about to stop. Until then, results that only it has are polled from it.
     """
     from rostra.agent.definitions import schema
 
@@ -108,7 +108,7 @@ def _service(row: Json, sidecar: Json | None, schema: Any) -> Json:
 
 
 def _parent(row: Json, services: Mapping[str, Json]) -> bool:
-    """Whether it is the sidecar of another service here, and comes with that."""
+    """Return whether a service is the sidecar of another one here, and is converted together with it."""
     return row["ID"].endswith(_SIDECAR) and row["ID"].removesuffix(_SIDECAR) in services
 
 
@@ -140,7 +140,7 @@ def _debug_config(source: Client) -> Json:
 
 
 def _of_files(debug_config: Json) -> Json:
-    """By id. Consul names the checks of a service after it, and numbers them where there are several."""
+    """Return the checks from Consul's configuration files, by ID. Consul derives default IDs from the service's ID."""
     found = {one["ID"] or one["Name"]: one for one in debug_config.get("Checks") or ()}
     for service in debug_config.get("Services") or ():
         checks = [one for one in (service["Check"], *(service["Checks"] or ())) if one and _is_run(one)]
@@ -157,27 +157,28 @@ _ADDED = (["text/plain, text/*, */*"], ["Consul Health Check"])
 
 
 def _is_run(check: Json) -> bool:
-    """Whether it says how: an agent shows empty ones, too."""
+    """Return whether a check has a definition. Consul also lists empty ones."""
     return any(check[name] not in ("", "0s", [], None) for name in ("Interval", "TTL", "AliasService", "AliasNode"))
 
 
 def _of_directory(debug_config: Json) -> Json:
-    """By id, what came over HTTP."""
+    """Return the checks that were registered over HTTP, by ID, from Consul's data directory."""
     directory = os.path.join(debug_config.get("DataDir") or "/nowhere", "checks")
     found = {}
     try:
         for entry in os.scandir(directory):
             if entry.is_file():
                 kept = read_json(entry.path)
-                if not kept["ChkType"].get("ScriptArgs"):  # files may run programs where requests may not
+                # in a file, a script would bypass the rule against remote scripts
+                if not kept["ChkType"].get("ScriptArgs"):
                     found[kept["Check"]["CheckID"]] = kept["ChkType"]
     except (OSError, ValueError, KeyError, TypeError):
-        return found  # those that are missing are told by name
+        return found  # the caller reports the missing checks
     return found
 
 
 def in_file(value: Mapping[str, Any], table: Any) -> Json:
-    """What is set of an object of the API, as files spell it. Tokens stay behind: our agent has its own."""
+    """Convert an API object to the configuration file's spelling. Empty fields and Consul's tokens are dropped."""
     from rostra.agent.definitions import types
     from rostra.mesh.fields import Many, MapOf, Table
     from rostra.wire.durations import format_duration
@@ -204,7 +205,7 @@ def in_file(value: Mapping[str, Any], table: Any) -> Json:
 
 
 def defined_besides(file: str) -> set[str]:
-    """The ids of services and checks that other files of its directory define. Raises Failed."""
+    """Return the IDs of the services and checks that other files in this file's directory define. Raises Failed."""
     from rostra.agent import config
 
     directory = os.path.dirname(os.path.abspath(file))
@@ -220,9 +221,9 @@ def defined_besides(file: str) -> set[str]:
 
 
 def write(file: str, taken: Json, *, is_preview: bool = False) -> bool:
-    """Whether it is another one now, or would be. Raises Failed.
+    """Validate and write the definitions. Return whether the file changed, or would change. Raises Failed.
 
-    The agent's group may read it, as all of its configuration.
+    The agent's group may read the file, like the rest of its configuration.
     """
     from rostra.agent import config
 
@@ -233,7 +234,7 @@ def write(file: str, taken: Json, *, is_preview: bool = False) -> bool:
             return False
         fd, new = tempfile.mkstemp(
             prefix=".from-consul.", dir=directory
-        )  # the directory may be the agent's: no known name
+        )  # the agent's user may own the directory, so use a random name
         try:
             with open(fd, "w", encoding="utf-8") as out:
                 out.write(text)

@@ -1,4 +1,4 @@
-"""`rostra debug`: what somebody needs who has to find out what is wrong, in one directory."""
+"""`rostra debug`: collects an agent's state, metrics and logs in one directory, for a bug report."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import note, say
 
-#: Of the log: it may be written faster than anybody reads it.
+#: Size limit of the captured log.
 LOG_BYTES_MAX = 64 << 20
-#: The agent's pages, by their name in -capture. Consul 1.8 says "cluster" for "members".
+#: The agent's endpoints, by their name in -capture. Consul 1.8 says "cluster" for "members".
 _PAGES = {"agent": "self", "metrics": "metrics", "members": "members", "cluster": "members", "host": "host"}
 _TARGETS = (*_PAGES, "logs")
 _DURATION_MAX_S = 24 * 3600
@@ -32,7 +32,7 @@ def _debug(call: Call) -> int:
     archive = Path(f"{directory}.tar.gz")
     if call["archive"] and os.path.lexists(archive):
         raise Failed(f"{archive} already exists; choose another name with -output")
-    client.get(path("agent", "self"))  # without an agent there is no directory either
+    client.get(path("agent", "self"))  # fail before creating the directory
     try:
         directory.mkdir(mode=0o700)
     except OSError as e:

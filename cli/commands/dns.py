@@ -1,7 +1,7 @@
-"""`rostra dns setup|explain`: the host's resolver asks the agent for the domain, and its former servers for all else.
+"""`rostra dns setup|explain`: makes the host's resolver forward the cluster's domain, and only that, to the agent.
 
-`RESOLVERS` has what each one is told; the role `rostra_dns` runs this command. Nothing is written before the agent has
-answered. A file stays only where an application finds a name by it: else the resolver gets back what it had.
+`RESOLVERS` has the configuration for each resolver; the role `rostra_dns` runs this command. Nothing is written until
+the agent has responded. If applications cannot resolve a name afterwards, the previous file is restored.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from rostra.cli.commands import explain
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import block, note, say
 
-#: For a program of the host to end, and for a restarted resolver to answer.
+#: Timeouts for a command to finish, and for a restarted resolver to respond.
 RUN_S, PROOF_S = 60.0, 10.0
 RESOLVED = "systemd-resolved"
 _DOMAIN = re.compile(r"[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*")
 
 
 class Resolver(NamedTuple):
-    """`once` and `each` (for each domain) are the file's text; `check`: a command that judges it, before its path."""
+    """A resolver's configuration file. Its text is `once`, then `each` per domain. The command `check` validates it."""
 
     file: str
     once: str
@@ -36,7 +36,7 @@ class Resolver(NamedTuple):
     check: tuple[str, ...] = ()
 
 
-#: By the name of its unit. Of several that run the first is taken: systemd-resolved often runs where nobody asks it.
+#: By systemd unit. The first one that is running is chosen; systemd-resolved is last, as it often runs unused.
 RESOLVERS = {
     "dnsmasq": Resolver(
         "/etc/dnsmasq.d/rostra.conf",
@@ -58,7 +58,7 @@ RESOLVERS = {
 
 
 class Target(NamedTuple):
-    """Where the agent answers, and for what."""
+    """The agent's DNS address, and the domains to forward to it."""
 
     host: str
     port: int
@@ -75,7 +75,7 @@ class Target(NamedTuple):
 
 
 class Host:
-    """The files below `root`, the programs, and the names of this host."""
+    """Access to this host: its files under `root`, its commands and its name resolution."""
 
     def __init__(self, root: str = "/") -> None:
         self.root = Path(root)
@@ -89,7 +89,7 @@ class Host:
             raise Failed(f"{self.root / file[1:]} cannot be read: {e.strerror}") from None
 
     def write(self, file: str, text: str | None) -> None:
-        """None removes it."""
+        """Write a file under `root`, or remove it if `text` is None. Raises Failed."""
         from rostra.runtime.files import write_durably
 
         place = self.root / file[1:]
@@ -109,7 +109,7 @@ class Host:
             raise Failed(f"{place} cannot be written: {e.strerror}{hint}") from None
 
     def run(self, *argv: str) -> str:
-        """What it printed. Raises Failed."""
+        """Run a command and return its stdout. Raises Failed."""
         try:
             done = subprocess.run(argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=RUN_S)
         except (OSError, subprocess.TimeoutExpired) as e:
@@ -119,7 +119,7 @@ class Host:
         return done.stdout
 
     def misses(self, domain: str) -> str:
-        """Why an application does not find a name of the agent's; "" where it does."""
+        """Return why an application cannot resolve a name in the domain, or "" if it can."""
         from rostra.agent.doctor.host import resolver_problem
 
         return resolver_problem(domain)
@@ -151,7 +151,7 @@ def _setup(call: Call) -> None:
 
 
 def _target(call: Call) -> Target:
-    """From the flags; the agent is asked for what they leave open."""
+    """Return the DNS address and domains from the flags. Missing values are read from the agent."""
     address, domains = call["dns-addr"], call["domain"]
     if not address or not domains:
         with failing("Error reading the agent's DNS settings (you can give -dns-addr and -domain instead)"):
@@ -184,7 +184,7 @@ def _ask_agent(target: Target) -> None:
 
 
 def choose(host: Host) -> str:
-    """The resolver that this host asks."""
+    """Return the name of the resolver that this host uses. Raises Failed."""
     if re.search(r"^\s*nameserver\s+127\.0\.0\.53\b", host.read("/etc/resolv.conf") or "", re.MULTILINE):
         return RESOLVED
     for name in RESOLVERS:
@@ -202,7 +202,7 @@ def _runs(host: Host, name: str) -> bool:
 
 
 def apply(host: Host, name: str, target: Target, *, within_s: float = PROOF_S) -> bool:
-    """Tell the resolver, and prove it; whether anything had to be done. Raises Failed: the file is as before."""
+    """Configure, restart and test a resolver. Return whether anything changed. On failure, restore its file."""
     resolver = RESOLVERS[name]
     before, text = host.read(resolver.file), target.text_for(name)
     if not _runs(host, name):
@@ -231,7 +231,7 @@ def apply(host: Host, name: str, target: Target, *, within_s: float = PROOF_S) -
 
 
 def _refuse_mixing(host: Host, target: Target, before: str) -> None:
-    """systemd-resolved has one list of servers beside those of links, and asks any of them for our domain."""
+    """Fail if systemd-resolved has other global DNS servers: it would send our domain's queries to any of them."""
     listed = re.search(r"^Global:(.*)$", host.run("resolvectl", "dns"), re.MULTILINE)
     ours = {one.removesuffix(":53").strip("[]") for one in (target.address, *re.findall(r"(?m)^DNS=(\S+)", before))}
     if others := [one for one in (listed[1].split() if listed else ()) if one.strip("[]") not in ours]:

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from rostra.agent.doctor.findings import Finding
 
 CONFIG_DIR = "/etc/rostra.d"
-#: One answer of the agent.
+#: Timeout of one request to the agent.
 ANSWER_S = 2.0
 FAILED, CANNOT_RUN = 1, 2
 _CONFIG = (".json", ".hcl")
@@ -36,7 +36,7 @@ _CONFIG = (".json", ".hcl")
 def _doctor(call: Call) -> int:
     from rostra.runtime import log
 
-    with log.only("err"):  # parts of the agent tell what the findings say, too
+    with log.only("err"):  # the agent's modules would log what the findings report
         return _examined(call)
 
 
@@ -102,7 +102,7 @@ def _show(findings: list[Finding], results: list[Result]) -> None:
 
 
 def _ask_agent(config: Config, flags: Mapping[str, Any]) -> tuple[AgentStatus | None, tuple[str, ...]]:
-    """What it answers, and the servers that it names. None where nobody has said how to ask it."""
+    """Return the agent's status and the servers that it names. The status is None if the agent's address is unknown."""
     from rostra.agent.doctor.facts import AgentStatus
 
     client = _client(config, flags)
@@ -128,7 +128,7 @@ def _ask_agent(config: Config, flags: Mapping[str, Any]) -> tuple[AgentStatus | 
     except Failed:
         pass  # no server answers the agent
     api = api._replace(leader=leader)
-    # While the agent is away, anybody may listen at its port: tokens go to its socket alone.
+    # While the agent is down, any program may listen on its port, so send tokens only to its Unix socket.
     if not client.address.startswith("unix://"):
         why = f"tokens are sent only to the agent's Unix socket, and the agent was reached at {client.address}"
         return _with_proxies(api._replace(tokens_skipped=why), client), peers
@@ -163,7 +163,7 @@ def _client(config: Config, flags: Mapping[str, Any]) -> Client | None:
 
 
 def _is_address_of(config: Config, url: str) -> bool:
-    """Whether the agent of this configuration serves its API at this URL."""
+    """Return whether the agent of this configuration serves its API at this URL."""
     from rostra.agent.doctor.host import serves
 
     if url.startswith("unix://"):
@@ -178,7 +178,7 @@ def _is_address_of(config: Config, url: str) -> bool:
 
 
 def _tokens(config: Config) -> Tokens:
-    """Those of the agent."""
+    """Load the agent's tokens from its configuration and data directory."""
     from rostra.agent.cluster.node_settings import keeps_tokens
     from rostra.agent.cluster.tokens import Tokens
 

@@ -1,4 +1,4 @@
-"""`rostra connect envoy`: becomes an Envoy for one proxy, or prints its bootstrap. The flags are Consul's."""
+"""`rostra connect envoy`: executes Envoy for one proxy, or prints its bootstrap. The flags are Consul's."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def _run(call: Call) -> None:
         start = _bootstrap(call, proxy, features_of(program))
         if why := altered(program) if program and call["ignore-envoy-compatibility"] else unusable(program):
             raise Failed(why)
-        file = os.memfd_create("bootstrap", 0)  # it has the token
+        file = os.memfd_create("bootstrap", 0)  # in memory, because it contains the token
         os.write(file, json.dumps(start).encode())
         restarts = any(word.startswith("--restart-epoch") or word == "--disable-hot-restart" for word in call.args)
         os.execvp(program, [program, "-c", f"/dev/fd/{file}", *["--disable-hot-restart"] * (not restarts), *call.args])  # noqa: S606
@@ -85,7 +85,7 @@ def _register(call: Call, kind: str, proxy_id: str) -> str:
 
 
 def _checked_address(call: Call) -> str:
-    """Where a gateway shows that it runs."""
+    """Return the address for a gateway's health check."""
     text = _expanded(next(iter(call["bind-address"].values()), call["address"] or ":8443"))
     host = call.client.get(path("agent", "self"))["Member"]["Addr"] if text.startswith(":") else ""
     return str((f"[{host}]" if ":" in host else host) + text)
@@ -142,7 +142,7 @@ def _grpc_address(call: Call) -> str:
     if given := call["grpc-addr"] or os.environ.get("CONSUL_GRPC_ADDR"):
         return str(given)
     answer = call.client.request("GET", path("agent", "self"))
-    if answer.status == 403:  # the token of a service need not read its agent
+    if answer.status == 403:  # a service's token may lack agent:read
         return "127.0.0.1:8502"
     about = call.client.decoded(answer)["DebugConfig"]
     for key, scheme in (("GRPCAddrs", "http"), ("GRPCTLSAddrs", "https")):

@@ -1,4 +1,4 @@
-"""`rostra event`: fires a user event, which `/v1/event/list` shows to whoever watches it."""
+"""`rostra event`: fires a user event, which watchers receive from `/v1/event/list`."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
-"""`rostra exec`: runs a command on many nodes at once, and shows what it writes there.
+"""`rostra exec`: runs a command on many nodes at once and shows their output, with the protocol of `consul exec`.
 
-The nodes are told by an event, and job and answers are keys (`jobs/remote_job.py`). It is the protocol of `consul
-exec`.
+An event notifies the nodes. The job and its results are KV keys (`jobs/remote_job.py`).
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ def _exec(call: Call) -> int:
     began = time.monotonic()
     with failing("Failed to create session"):
         session = Session(call.client, "Remote Exec", "delete")
-    with session:  # all keys of the execution go with it, whatever becomes of us
+    with session:  # the job's keys are deleted with the session, even if we crash
         _say_verbose(call, f"Created remote execution session: {session.id}")
         above = f"{call['prefix']}/{session.id}"
         with failing("Failed to create job file"):
@@ -69,21 +68,21 @@ def _say_verbose(call: Call, line: str) -> None:
 
 
 class _SessionOver(Failed):
-    """Nobody can answer any more."""
+    """The job's session was invalidated, so no node can respond any more."""
 
 
 class _Answers:
-    """What the nodes write below `above`, as it comes."""
+    """The collector of the acknowledgements, output and exit codes that nodes write under the prefix `above`."""
 
     def __init__(self, call: Call, above: str, session: Session) -> None:
         self.acks: set[str] = set()
         self.exits: dict[str, int] = {}
         self._call, self._client, self._above, self._session = call, call.client, above + "/", session
-        self._lines: dict[str, bytes] = {}  # a line of a node that has not come to its end
+        self._lines: dict[str, bytes] = {}  # each node's incomplete last line
         self._seen, self._index = {f"{above}/job"}, 0
 
     def collect(self, wait_s: float) -> None:
-        """Show answers until none came for so long, and twice as long while somebody is at work."""
+        """Show results until none has arrived for `wait_s`, or for twice as long while a node is still running."""
         nodes, until = self._nodes(), time.monotonic() + wait_s
         while (left := until - time.monotonic()) > 0 and len(self.exits) < nodes:
             try:
@@ -92,7 +91,7 @@ class _Answers:
                 self._session.renew_if_due()
             except _SessionOver:
                 raise
-            except Failed:  # a new leader is elected sooner than the session ends
+            except Failed:  # an election takes less time than the session's TTL
                 if time.monotonic() - self._session.renewed_at > TTL_S:
                     raise
                 time.sleep(_AGAIN_S)
@@ -100,20 +99,20 @@ class _Answers:
             progress(f"{len(self.exits)} of {len(self.acks)} nodes done")
 
     def _read_new_keys(self, wait_s: float) -> bool:
-        """Show what is new, and wait so long for it. Whether anything was."""
+        """Wait up to `wait_s` for new keys and show them. Return whether there were any."""
         query = {"keys": "", "index": self._index or None, "wait": f"{int(wait_s * 1000) + 1}ms"}
         answer = self._client.request("GET", key_path(self._above), query)
         if answer.status == 404:
             raise _SessionOver("The session of this execution was invalidated, and its keys were deleted")
         keys = [key for key in self._client.decoded(answer) if key not in self._seen]
-        for key in sorted(keys, key=lambda key: key.endswith("/exit")):  # after all that was written
+        for key in sorted(keys, key=lambda key: key.endswith("/exit")):  # exit codes after the output
             self._take(key)
             self._seen.add(key)
         self._index = int(answer.headers.get("X-Consul-Index") or 0)
         return bool(keys)
 
     def _nodes(self) -> float:
-        """How many could answer at most: once they have all ended, nobody is waited for."""
+        """Return the number of live nodes, or infinity if unknown. Once that many have finished, waiting ends."""
         try:
             members = self._client.get(path("agent", "members"))
         except Failed:

@@ -1,4 +1,4 @@
-"""`rostra explain service|dns`: for each instance whether clients find it, and why."""
+"""`rostra explain service|dns`: shows why each instance is or is not returned to clients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`rostra force-leave`: an operator says that a failed node is gone for good."""
+"""`rostra force-leave`: marks a failed node as left."""
 
 from __future__ import annotations
 

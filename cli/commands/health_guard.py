@@ -1,4 +1,4 @@
-"""`rostra operator guard`: which failing instances are held in answers, the end of that, and the guard's settings."""
+"""`rostra operator guard`: configures the health guard, and shows or releases the failing instances that it holds."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`rostra info`: the agent's figures for operators."""
+"""`rostra info`: shows the agent's runtime stats."""
 
 from __future__ import annotations
 

@@ -105,7 +105,7 @@ def _bootstrap_cluster(call: Call, file: Path, data_dir: Path, node: str) -> int
     except BaseException:
         file.unlink()
         raise
-    for number in (signal.SIGTERM, signal.SIGHUP):  # the agent must not outlive whoever knows its first token
+    for number in (signal.SIGTERM, signal.SIGHUP):  # on exit, stop the agent: only we know its first token
         signal.signal(number, lambda *_: sys.exit(1))
     log = data_dir / "init.log"
     agent = _spawn(file, log)
@@ -116,7 +116,7 @@ def _bootstrap_cluster(call: Call, file: Path, data_dir: Path, node: str) -> int
             _save_secret(Path(call["management-token-file"]), management)
     except BaseException as e:
         _stop(agent)
-        file.unlink()  # only the data directory stands in the way of another attempt
+        file.unlink()  # only the data directory now blocks another attempt
         if isinstance(e, Failed):
             raise Failed(joined([f"the cluster was not bootstrapped: {e}", *_last_lines(log)])) from None
         raise

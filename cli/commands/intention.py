@@ -146,7 +146,7 @@ def _list(call: Call) -> None:
 
 
 def _named(call: Call, usage: str) -> dict[str, Any]:
-    """The intention that the arguments name. Raises Failed where there is none."""
+    """Return the intention that the arguments name. Raises Failed if there is none."""
     if len(call.args) not in (1, 2):
         raise Failed(f"Error: wrong number of arguments; usage: rostra {usage}")
     with failing("Error reading the intention"):

@@ -1,4 +1,4 @@
-"""`rostra intention explain|lint|plan`: why a call is allowed, and what files would do."""
+"""`rostra intention explain|lint|plan`: explains a decision, and checks or previews files of intentions."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def _request(call: Call, providers: set[str]) -> HttpRequest:
 
 
 def _verified(client: Client, token: str, providers: set[str]) -> Iterator[tuple[str, Json]]:
-    """The payload for each provider that takes the token."""
+    """Yield the name of each JWT provider that accepts the token, with the token's claims."""
     import jwt
 
     for name in sorted(providers):
@@ -93,7 +93,7 @@ def default_allows(client: Client) -> bool:
 def _lint(call: Call) -> int:
     files = read_files(call.args)
     found = [Finding("invalid", what, where, "error") for where, what in files.faults]
-    if not found:  # without a faulty entry, the others would be blamed for its absence
+    if not found:  # an invalid entry is left out, which would cause false findings in others
         found += [Finding("contradiction", problem, level="error") for problem in contradictions_among(files.entries)]
         default_allow = call["default"] == "allow" if call["default"] else None
         for entry, remark in remarks_among(files.entries, default_allow):
@@ -105,7 +105,7 @@ def _plan(call: Call) -> int:
     if call["against"] and call["snapshot"]:
         raise UsageError("give -against or -snapshot, not both")
     files = read_files(call.args)
-    call = Call({**call.flags, "force": True}, call.args)  # a plan takes nothing from anybody
+    call = Call({**call.flags, "force": True}, call.args)  # a plan writes nothing, so skip the ownership checks
     wanted, default_allow = files.entries, call["default"] == "allow"
     if call["against"]:
         before, after = read_files(call["against"]).entries, wanted

@@ -1,4 +1,4 @@
-"""`rostra join`: tells a running agent where others are."""
+"""`rostra join`: joins a running agent to a cluster, and shows the outcome of a node's join attempts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`rostra join-token`: lets new nodes into the cluster, each with a token instead of a secret that all share."""
+"""`rostra join-token`: manages the tokens that admit new nodes without a shared secret."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`rostra keyring`: Consul's command for the keys of its gossip, of which there is none here."""
+"""`rostra keyring`: Consul's command for gossip keys, kept for compatibility. Rostra has no gossip."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed
 from rostra.cli.output import joined, say
 
-#: Flag → what it says that it does, and the method that asks for it.
+#: The progress message and HTTP method of each action flag.
 _ACTIONS = {
     "install": ("Installing new gossip encryption key...", "POST"),
     "use": ("Changing primary gossip encryption key...", "PUT"),

@@ -134,7 +134,7 @@ def _import(call: Call) -> None:
 
 
 def _checked(entries: Any) -> list[tuple[str, int, bytes]]:
-    """All entries as (key, flags, value), before the first of them is written."""
+    """Validate all entries before any is imported, and return them as (key, flags, value)."""
     if not isinstance(entries, list):
         raise Failed("Cannot import data: expected a list such as 'rostra kv export' prints")
     found = []

@@ -1,7 +1,7 @@
-"""`rostra lock`: runs a program while it holds a lock or a semaphore, the same ones as `consul lock`.
+"""`rostra lock`: runs a program while holding a lock or semaphore that is compatible with `consul lock`.
 
-The main thread waits for the program. Another one renews the session and watches the lock; where that is lost, it says
-so through a pipe, and the program is ended. The lock is released only once the program has ended.
+The main thread waits for the program. A second thread renews the session and monitors the lock. If the lock is lost, it
+reports that through a pipe, and the program is terminated. The lock is released only after the program has exited.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from rostra.cli.jobs.mutex import Lock, Semaphore, below, holders_in
 from rostra.cli.jobs.program import by_shell
 from rostra.cli.output import flush, joined, note, say, wide_columns
 
-#: A program may take so long to end after SIGTERM.
+#: Time between SIGTERM and SIGKILL.
 GRACE_S = 5.0
 _NOT_TAKEN = "Shutdown triggered or timeout during lock acquisition"
 _LOST = "Lock lost"
@@ -39,7 +39,7 @@ def _lock(call: Call) -> int:
         raise Failed("Lock holder limit must be positive")
     prefix, words = call.args[0].removeprefix("/"), call.args[1:]
     _on_stop(signal.default_int_handler)
-    client = client_for({**call.flags, "stale": False})  # what other servers still believe is no lock
+    client = client_for({**call.flags, "stale": False})  # a stale read does not prove that we hold the lock
     client.timeout_s = TTL_S
     name = call["name"] or f"Consul lock for '{' '.join(words)}' at '{prefix}'"
     with failing("Lock setup failed"):
@@ -65,7 +65,7 @@ def _lock(call: Call) -> int:
 
 
 def _on_stop(handler: Callable[[int, Any], Any]) -> None:
-    """What whoever wants us to stop gets, but for what nohup and its like have us ignore."""
+    """Install a handler for SIGINT, SIGTERM and SIGHUP, except those that are ignored, as under nohup."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) != signal.SIG_IGN:
             signal.signal(number, handler)
@@ -87,7 +87,7 @@ def _set_up(call: Call, client: Client, prefix: str, session: Session) -> Lock |
 
 
 def _acquire(mutex: Lock | Semaphore, timeout_s: float) -> int | None:
-    """Wait until it is ours: the index since when, None once the time is over. Raises Failed."""
+    """Wait for the lock. Return the index at which it was acquired, or None on timeout. Raises Failed."""
     until, index = time.monotonic() + timeout_s, 0
     while True:
         rows, index = mutex.read(index, min(WAIT_S, until - time.monotonic()))
@@ -105,16 +105,16 @@ def _acquire(mutex: Lock | Semaphore, timeout_s: float) -> int | None:
 
 
 def _hold(call: Call, mutex: Lock | Semaphore, words: list[str], index: int) -> bool:
-    """Run the program. Whether it ended well, and the lock was ours until then."""
+    """Run the program. Return whether it succeeded and the lock was held throughout."""
     if call["shell"]:
         words = by_shell(" ".join(words))
-    # A group of its own is ended with all that is in it. At a terminal it could not read: there it stays in ours.
+    # A separate process group can be killed as a whole, but cannot read a terminal. On a terminal, share ours.
     has_group = not os.isatty(0)
     _say_verbose(call, "Starting handler")
-    running, theirs = os.pipe()  # ends with the last one that has inherited it
-    stop_reader, stop_writer = os.pipe()  # why the program has to end
-    _on_stop(lambda *_: os.write(stop_writer, b"Shutdown triggered"))  # an exception could come before it is known
-    woken, wake = os.pipe()  # a signal that comes just before a `select` does not end it by itself
+    running, theirs = os.pipe()  # closes when the program and all its children have exited
+    stop_reader, stop_writer = os.pipe()  # carries the reason to stop the program
+    _on_stop(lambda *_: os.write(stop_writer, b"Shutdown triggered"))  # raising could lose the child
+    woken, wake = os.pipe()  # a signal just before `select` would not interrupt it
     os.set_blocking(wake, False)
     signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
     try:
@@ -144,11 +144,11 @@ def _hold(call: Call, mutex: Lock | Semaphore, words: list[str], index: int) -> 
 
 
 def _watch(mutex: Lock | Semaphore, retries: int, stop_writer: int) -> None:
-    """Keep the session and watch the lock until it is lost: why is written to `stop_writer`."""
+    """Renew the session and monitor the lock until it is lost. Then write the reason to the pipe."""
     why, index, failures = "monitoring stopped", 0, 0
     try:
         while True:
-            left_s = mutex.session.renewed_at + TTL_S - time.monotonic()  # so long nobody else may take it
+            left_s = mutex.session.renewed_at + TTL_S - time.monotonic()  # nobody else can acquire it before then
             mutex.client.timeout_s = max(left_s, 1.0)
             try:
                 mutex.session.renew_if_due()
@@ -168,7 +168,9 @@ def _watch(mutex: Lock | Semaphore, retries: int, stop_writer: int) -> None:
 
 
 def _wait(child: subprocess.Popen[bytes], stop_reader: int, woken: int) -> str:
-    """Until the program has ended; else why it has to. `woken`: a signal has come; its handler runs after `select`."""
+    """Wait for the program to exit and return "", or return the reason to stop it. `woken` is the signal wakeup
+    pipe.
+    """
     ended = os.pidfd_open(child.pid)
     ready: list[int] = []
     while not ready:
@@ -181,7 +183,7 @@ def _wait(child: subprocess.Popen[bytes], stop_reader: int, woken: int) -> str:
 
 
 def _end(send: Callable[[int], None], running: int, stop_reader: int) -> None:
-    """SIGTERM, and SIGKILL for what is left after the grace, or when we are told again."""
+    """Send SIGTERM, then SIGKILL after the grace period or on a second request to stop."""
     with suppress(ProcessLookupError, PermissionError):
         send(signal.SIGTERM)
         select.select([running, stop_reader], [], [], GRACE_S)
@@ -201,7 +203,7 @@ def _why(call: Call) -> None:
 
 
 def _about(client: Client, key: str) -> Iterator[dict[str, Any]]:
-    """What the servers know of a lock, or of each holder of a semaphore."""
+    """Yield the holder and history of a lock, or of each holder of a semaphore."""
     rows = client.find(key_path(key), {}) or []
     semaphore = holders_in(rows[0]) if rows else None
     for name in [key] if semaphore is None else [key.removesuffix(".lock") + holder for holder in semaphore["Holders"]]:

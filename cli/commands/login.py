@@ -1,4 +1,4 @@
-"""`rostra login`: a token of this cluster for one that another system has signed, or for a login with the browser."""
+"""`rostra login`: obtains an ACL token with a JWT, or with an OIDC login in the browser."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def _with_file(call: Call) -> Any:
 
 
 def _with_browser(call: Call) -> Any:
-    """Wait on this host for the browser, which the identity provider sends here."""
+    """Log in with OIDC: serve the callback on this host until the identity provider redirects the browser to it."""
     from http.server import BaseHTTPRequestHandler, HTTPServer
     from urllib.parse import parse_qs, urlsplit
 

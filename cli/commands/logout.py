@@ -1,4 +1,4 @@
-"""`rostra logout`: removes the token that it is given, which a login has made."""
+"""`rostra logout`: deletes the request's own token, which a login created."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`rostra maint`: takes a node or a service out of health queries and DNS, and lets it in again."""
+"""`rostra maint`: sets maintenance mode, which removes a node or service from health queries and DNS."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`rostra members`: who is in the cluster, as the agent sees it."""
+"""`rostra members`: lists the cluster's nodes as the agent sees them."""
 
 from __future__ import annotations
 

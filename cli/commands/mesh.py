@@ -165,7 +165,7 @@ def _allowed(call: Call, *permissions: tuple[str, str, str]) -> list[bool]:
 
 
 def _why_no_probe(call: Call, service: str, may_write: bool) -> Result | None:
-    """Test traffic carries the service's identity, so it takes the permission to act as the service."""
+    """Return why no test traffic may be sent, or None. It carries the service's identity, so it needs service:write."""
     from rostra.cli.commands.mesh_probes import is_on_this_host
 
     if not may_write:
@@ -197,7 +197,7 @@ def _health(check: _Check) -> Result:
 
 
 def _traces(received: int, continued: int, begun: int) -> Result:
-    """A proxy cannot tell which request caused a call, so this compares the application's recent totals."""
+    """Test trace propagation by comparing recent totals, because a proxy cannot tell which request caused a call."""
     found = f"{received} sampled requests received; {continued} outgoing calls continued a trace, {begun} started one"
     if not continued and min(received, begun) >= _TRACES_MIN:
         return Result(FAIL, "traces", found, "the application must copy traceparent and tracestate to its calls")
@@ -345,7 +345,9 @@ def _intention(check: _Check, destination: str, protocol: str) -> Iterator[Resul
 
 
 def healthy(call: Call, target: Json) -> int:
-    """How many instances a target of a chain has. Without any in the mesh, those of its terminating gateways."""
+    """Count the healthy instances of a discovery chain target. Without any in the mesh, count its terminating
+    gateways.
+    """
     client, service, subset = call.client, target["Service"], target["Subset"]
     rows = client.get(path("health", "connect", service), {"filter": subset.get("Filter")})
     for gateway in (

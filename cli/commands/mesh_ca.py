@@ -1,4 +1,4 @@
-"""`rostra connect ca`: sets the mesh's CA up, rotates its root, and says for whom that waits."""
+"""`rostra connect ca`: configures the mesh CA, rotates its root, and shows which nodes a rotation waits for."""
 
 from __future__ import annotations
 
@@ -178,7 +178,7 @@ def _get_status(call: Call) -> Any:
 
 
 def _change(call: Call, what: str, body: Any = None, **query: str) -> bool:
-    """Whether a rotation has begun."""
+    """Send a change to the CA and print its warnings. Return whether it started a rotation."""
     answer = call.client.put(path("connect", "ca", what), body, {**query, "force": call["force"]})
     for warning in answer.warnings:
         note(f"Warning: {warning}")

@@ -1,4 +1,4 @@
-"""`rostra mesh stat|top|edges|routes|tap` and `rostra intention simulate|suggest`: what the flow ledger knows."""
+"""`rostra mesh stat|top|edges|routes|tap` and `rostra intention simulate|suggest`: reports from the flow log."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def _ms(value: float | None) -> str:
     return "-" if value is None else f"{value:.1f}ms" if value < 100 else f"{value:.0f}ms"
 
 
-#: By heading: the field of a row, and how it is shown. Other headings are fields that are shown as they are.
+#: The field and the formatter of each column. Other headings name fields that are shown unchanged.
 _COLUMNS: dict[str, tuple[str, Callable[[Any], str]]] = {
     "SUCCESS": ("Success", _percent),
     "RPS": ("Rate", _rate),
@@ -50,7 +50,7 @@ _COLUMNS: dict[str, tuple[str, Callable[[Any], str]]] = {
     "DENIED_BY": ("DeniedBy", ", ".join),
     "LAST": ("Last", lambda at: f"{at[:19]}Z"),
 }
-#: What each command does, by what it sums up, and its figures.
+#: Each command's summary, the fields that it groups by, and its stats columns.
 _TABLES = {
     "stat": (
         "Show the success rate, request rate and latency of each service",

@@ -98,7 +98,7 @@ def _clusters(action: Json) -> list[str]:
 
 
 def _service_in(cluster: str, services: set[str]) -> str:
-    """A cluster is named `[SUBSET.]SERVICE.default…`, and a service's name may contain dots."""
+    """Return the service in a cluster name, `[SUBSET.]SERVICE.default…`. Service names may contain dots."""
     name = short_name(cluster)
     without_subset = name.partition(".")[2]
     return without_subset if name.lower() not in services and without_subset.lower() in services else name

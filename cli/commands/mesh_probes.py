@@ -59,7 +59,7 @@ class Request(NamedTuple):
 
 
 def is_on_this_host(agent_address: str) -> bool:
-    """Whether the agent at this URL runs on the same host as this command."""
+    """Return whether the agent at this URL runs on the same host as this command."""
     if agent_address.startswith("unix://"):
         return True
     try:
@@ -130,7 +130,9 @@ def send(name: str, at: Listener, request: Request, destination: str) -> Result:
 
 
 def _hold_open(name: str, connection: socket.socket, at: Listener, request: Request, fix: str) -> Result:
-    """A proxy accepts a connection before it reaches the destination, and closes it after its last failed attempt."""
+    """Test that a TCP connection stays open. A proxy accepts it first, and closes it if all connection attempts
+    fail.
+    """
     gives_up_s = request.attempts * request.connect_timeout_s
     wait_s = min(gives_up_s + 1, SILENCE_S)
     connection.settimeout(wait_s)

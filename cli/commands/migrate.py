@@ -22,11 +22,11 @@ _SHOWN_MAX = 20
 
 
 class Pass(NamedTuple):
-    """What one look at all of a resource found, and what it wrote."""
+    """The result of one pass over a resource: how many objects Consul has, what was written, and what differs."""
 
     there: int  # in Consul
     written: int
-    differ: dict[str, str]  # in what, by name
+    differ: dict[str, str]  # the difference, by name
     only_here: list[str]
 
 
@@ -36,7 +36,7 @@ def _cluster(call: Call) -> int:
     resources = [of(source, call.client) for of in RESOURCES]
     record = Record(call["record"], [source.address, call.client.get(path("connect", "ca", "roots"))["TrustDomain"]])
     found: dict[Resource, Pass] = {}
-    # What others depend on is deleted last: the tokens of a renamed policy have the new one by then.
+    # Delete dependencies last. By then, the tokens of a renamed policy link to the new one.
     for resource in [*resources, *(one for one in reversed(resources) if one.is_linked)]:
         with failing(f"Error migrating {resource.name}"):
             try:
@@ -61,7 +61,7 @@ def _cluster(call: Call) -> int:
 
 
 def _sync(resource: Resource, copied: dict[str, str], call: Call, until: float, *, deletes: bool) -> Pass:
-    """Copies what differs, then looks again: what is told is what both have."""
+    """Copy the differences of a resource, then compare again, so that the report shows the actual state."""
     if call["preview"] or not resource.is_copied:
         return _compare(resource, copied, until)
     first = _compare(resource, copied, until, writes=True, deletes=deletes, prunes=call["prune"])
@@ -81,7 +81,10 @@ def _compare(
     deletes: bool = False,
     prunes: bool = False,
 ) -> Pass:
-    """`copied`: of each name, the digest of what both had last."""
+    """Compare a resource in both clusters, and optionally write and delete to match Consul.
+
+    `copied` maps each name to the digest of the last value that both clusters had, and is updated.
+    """
     try:
         there = resource.listed(resource.source)
     except ApiError as e:
@@ -101,9 +104,9 @@ def _compare(
         other = {}
         for name, one in wanted.items():
             if present.get(name) == one or (name not in resource.written and copied.get(name) == digest(one)):
-                continue  # equal, or changed here alone
+                continue  # equal, or changed only here
             if name in resource.written and copied.get(name) == digest(one):
-                del copied[name]  # it has not arrived as it was sent, and that is no change made here
+                del copied[name]  # it was stored differently than sent, which is not a local change
             if name in copied and copied[name] != digest(present.get(name)):
                 differ[name] = "has changed on both sides since it was copied: make them equal"
             else:
@@ -128,7 +131,7 @@ def _compare(
 
 
 def _why_kept(resource: Resource, gone: dict[str, Any], copied: dict[str, str], *, deletes: bool) -> dict[str, str]:
-    """Of what was copied and is in Consul no more: why it is not deleted here, by name."""
+    """Return, by name, why copied objects that Consul no longer has must not be deleted here."""
     if not deletes:
         return dict.fromkeys(gone, "was deleted in Consul, and is still here")
     if gone and may_miss(resource.source):
@@ -136,7 +139,7 @@ def _why_kept(resource: Resource, gone: dict[str, Any], copied: dict[str, str], 
             gone, "was deleted in Consul, or the Consul token cannot read it: use a token with global-management"
         )
     if not resource.can_prune:
-        return {}  # a right that was taken back goes, whatever happened to it here
+        return {}  # a revoked permission is deleted even if it was changed here
     return {
         name: "was deleted in Consul, but has changed here: delete it here, or recreate it in Consul"
         for name, there in gone.items()
@@ -211,7 +214,7 @@ def _check(call: Call) -> int:
 
 
 def _source(call: Call) -> Client:
-    """Of the environment nothing counts for it: that is about this cluster, and so are its secrets."""
+    """Create the client for Consul from the -from flags only. The environment's address and secrets are Rostra's."""
     if not call["from"]:
         raise Failed("-from is missing: give the address of a Consul agent, such as http://127.0.0.1:8500")
     tls = {name: call[f"from-{flag}"] or "" for name, flag in _TLS.items()}

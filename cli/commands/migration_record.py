@@ -1,7 +1,7 @@
-"""What Consul and this cluster had in common after the last `rostra migrate cluster`: it tells which side has changed.
+"""The record of what the last `rostra migrate cluster` copied. It shows which side has changed since.
 
 Without it, a token that was revoked in Consul would stay valid here, and a key that a client has written here would get
-Consul's older value again. The file holds names and hashes, and no value.
+Consul's older value again. The file holds only names and hashes.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _CHARS_MAX = 512 << 20
 
 
 class Record:
-    """`of[resource][name]` is a `digest`. One of another pair of clusters counts as empty. Raises Failed."""
+    """The digests of copied objects, as `of[resource][name]`. A file from other clusters is ignored. Raises Failed."""
 
     def __init__(self, file: str, sides: list[str]) -> None:
         self._file, self._sides = file, sides

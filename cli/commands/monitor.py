@@ -1,4 +1,4 @@
-"""`rostra monitor`: the agent's log as it is written."""
+"""`rostra monitor`: streams the agent's log."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def _monitor(call: Call) -> int:
                 text = lines.decode(errors="replace")
                 say(json_text(text) if is_json else block(text))
                 flush()
-    except KeyboardInterrupt:  # its ordinary end
+    except KeyboardInterrupt:  # the normal way to stop
         return 0
     except Failed as e:
         raise Failed(f"Error starting monitor: {e}") from e

@@ -1,4 +1,4 @@
-"""`rostra operator …`: who the servers are, who leads, what they can do together, and whom nodes trust."""
+"""`rostra operator`: manages Raft peers, autopilot, feature levels and node keys, and reports usage."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def _remove_peer(call: Call) -> None:
     address, server_id = call["address"], call["id"]
     if call.args and (address or server_id):
         raise Failed("Error removing peer: give exactly one of a name, -id and -address")
-    server_id = server_id or "".join(call.args)  # agents take a name for an id
+    server_id = server_id or "".join(call.args)  # agents accept a name as the ID
     with failing("Error removing peer"):
         if not address and not server_id:
             raise Failed("an address or id is required for the peer to remove")
@@ -149,10 +149,10 @@ _SETTINGS = (
 
 
 def _set_config(call: Call) -> None:
-    """Read, change, write back if nobody else did meanwhile: settings that are not named stay as they are."""
+    """Update autopilot's configuration with check-and-set. Settings without a flag keep their values."""
     with failing("Error querying Autopilot configuration"):
         config = call.client.get(_AUTOPILOT)
-    config.pop("AutoAdmitServers", None)  # not given, it stays as it is; to set it takes an agent on a server's host
+    config.pop("AutoAdmitServers", None)  # omit it unless changed: only a server's agent may set it
     given = (flag.name for flag in _SETTINGS if call[flag.name] is not None)
     config |= {name.title().replace("-", ""): call[name] for name in given}
     with failing("Error setting Autopilot configuration"):
@@ -276,7 +276,7 @@ def _instances(call: Call) -> None:
 
 
 def _say_table(title: str, head: list[str], rows: list[list[Any]], shows_datacenter: bool) -> None:
-    """Each row begins with its datacenter."""
+    """Print a titled table. Each row starts with its datacenter, which is dropped unless `shows_datacenter`."""
     lines = [["Datacenter", *head], *([str(cell) for cell in row] for row in rows)]
     say("", title, columns(lines if shows_datacenter else [line[1:] for line in lines]))
 

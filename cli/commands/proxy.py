@@ -1,4 +1,4 @@
-"""`rostra proxy status|config|clusters|routes|log-level`: what a host's proxies are told, and how they fare."""
+"""`rostra proxy status|config|clusters|routes|log-level`: inspects the state and configuration of a host's proxies."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Json = dict[str, Any]
 
 
 def proxies_of(client: Client, name: str = "") -> list[Json]:
-    """Those of this host with that id, or of the service with that name or id; all without one. Raises Failed."""
+    """Return the agent's proxies that match a proxy ID, service name or service ID; all for "". Raises Failed."""
     there = client.get(path("agent", "connect", "proxies"))
     found = [one for one in there if name in ("", one["ID"], one["Service"], one["ID"].removesuffix("-sidecar-proxy"))]
     if name and not found:

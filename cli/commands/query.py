@@ -1,4 +1,4 @@
-"""`rostra query`: prepared queries, which choose among the instances of a service under a name of their own."""
+"""`rostra query`: manages and executes prepared queries."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def _name(call: Call) -> str:
 
 
 def _named(call: Call, name: str) -> dict[str, Any] | None:
-    """The query of this very name, which "" is for the template of all names only."""
+    """Return the prepared query with this name, or None. An empty name matches only the catch-all template."""
     for query in call.client.get(path("query")):
         if query["Name"].lower() == name.lower() and (name or query["Template"]["Type"]):
             return dict(query)

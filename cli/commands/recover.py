@@ -1,7 +1,7 @@
-"""`rostra recover`: what to do when a majority of the servers is lost. Reads data directories while no server runs.
+"""`rostra recover`: restores quorum after losing a majority of the servers. It reads data directories offline.
 
-A thin edge over `server/raft/`: server/recovery/disk.py reads and writes the directories, server/recovery/plan.py
-compares and decides, server/recovery/report.py says it.
+The work is done in `server/recovery/`: disk.py reads and writes the directories, plan.py compares and decides, and
+report.py formats the result.
 """
 
 from __future__ import annotations

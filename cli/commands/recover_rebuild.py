@@ -156,7 +156,7 @@ def _check_configuration(call: Call, config: Config, rebuild: Rebuild, datacente
 
 
 def _check_no_server_runs(rebuild: Rebuild, cluster_id: str) -> None:
-    """A rebuild beside a running server, old or already rebuilt, would split the cluster in two."""
+    """Fail if a server of the cluster, old or already rebuilt, is running: a rebuild would split the cluster in two."""
     import asyncio
     import tempfile
 
@@ -200,7 +200,7 @@ def _write_configuration(file: Path, text: str, data_dir: Path) -> None:
 
 @contextmanager
 def _as_owner_of(directory: Path) -> Iterator[None]:
-    """Root can read the key and the snapshot, but the files that it writes must belong to the agent's user."""
+    """Switch from root to the directory's owner, so that the files written belong to the agent's user."""
     owner = directory.stat() if os.geteuid() == 0 and directory.exists() else None
     if owner is None or owner.st_uid == 0:
         yield

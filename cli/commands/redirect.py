@@ -1,8 +1,8 @@
-"""`rostra connect redirect-traffic`: the rules of nftables that bring connections to a transparent proxy.
+"""`rostra connect redirect-traffic`: installs the nftables rules that send connections to a transparent proxy.
 
-Each proxy has a table of its own, for IPv4 and IPv6. Rules on trial count while the set `trial` has its element, and
-the kernel drops that after a minute. Then the confirmed ones count, if any.
-So no process has to survive for a lock-out to end.
+Each proxy has its own table, for IPv4 and IPv6. Trial rules apply while the set `trial` has its element, which the
+kernel expires after a minute. Then the confirmed rules, if any, apply again. So a lockout ends without any process
+running.
 """
 
 from __future__ import annotations
@@ -43,7 +43,9 @@ WantedBy=multi-user.target
 
 
 class Redirect(NamedTuple):
-    """All texts are checked. `users`: only these are redirected; `service_port`: only this one. None: all."""
+    """Validated redirection settings. If set, `users` and `service_port` limit what is redirected. `other_…` are
+    excluded.
+    """
 
     outbound_port: int
     inbound_port: int
@@ -56,7 +58,9 @@ class Redirect(NamedTuple):
 
 
 def ruleset(how: Redirect, trial_s: int) -> str:
-    """One transaction. `trial_s` 0: for good, in place of all others. A trial replaces only a former trial."""
+    """Return the rules as one nft transaction. With `trial_s` 0 they replace all rules; a trial replaces only a
+    trial.
+    """
     table = _table(how.outbound_port)
     of, lines = f"inet {table}", [] if trial_s else [_removal(table)]
     lines += [f"add table {of}", f"add set {of} trial {{ type inet_proto; flags timeout; }}"]
@@ -78,7 +82,7 @@ def _outbound(how: Redirect) -> Iterator[str]:
     yield from (f"meta skuid {user} return" for user in how.other_users)
     yield from (f"tcp dport {ports} return" for ports in how.other_outbound)
     yield from (f"ip{'6' * (':' in network)} daddr {network} return" for network in how.other_networks)
-    # A virtual address means nothing but its service, whatever the port.
+    # A virtual IP always stands for its service, so redirect all its ports.
     user_match = f"meta skuid {{ {', '.join(how.users)} }} " * bool(how.users)
     yield f"{user_match}ip daddr 240.0.0.0/4 meta l4proto tcp redirect to :{how.outbound_port}"
     yield f"{user_match}tcp dport != {{ {', '.join(LEFT_ALONE)} }} redirect to :{how.outbound_port}"
@@ -180,7 +184,7 @@ def _status(call: Call, table: str) -> None:
 
 
 def _files(call: Call, table: str) -> tuple[Path, Path, Path]:
-    """The rules, the unit that loads them at boot, and the link that enables it."""
+    """Return the paths of the rules, the unit that loads them at boot, and the link that enables the unit."""
     units, name = Path(call["unit-dir"]).absolute(), table.replace("_", "-")
     return units / f"{name}.nft", units / f"{name}.service", units / "multi-user.target.wants" / f"{name}.service"
 

@@ -1,4 +1,4 @@
-"""`rostra reload`: the agent reads its configuration anew."""
+"""`rostra reload`: makes the agent reload its configuration."""
 
 from __future__ import annotations
 

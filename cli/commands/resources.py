@@ -1,7 +1,7 @@
-"""What `rostra migrate cluster` takes from Consul: each resource once, in the order in which one needs another.
+"""The resources that `rostra migrate cluster` copies from Consul, in dependency order.
 
-Both sides are asked by the same API. A resource is a map from names that both know to what is compared: without ids and
-indexes, which each cluster gives by itself, and without what is empty.
+Both clusters are read through the same API. A resource maps names that are the same in both to normalized values, which
+omit empty fields and the IDs and indexes that each cluster assigns itself.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from rostra.mesh.entries import INTENTIONS, KINDS, decode, title
 
 Json = dict[str, Any]
 
-#: As many operations as a transaction takes, and so many bytes of values: in base64 they must fit its body.
+#: Limits of one transaction: operations, and bytes of values, which must fit into its body as base64.
 BATCH, BATCH_BYTES = 64, 256 * 1024
 BUILT_IN = "00000000-0000-0000-0000-00000000000"
 ANONYMOUS = BUILT_IN + "2"
@@ -29,7 +29,7 @@ _OF_A_CLUSTER = ("CreateIndex", "ModifyIndex", "Hash")
 
 
 class Resource:
-    """What one cluster has of a kind, and how another gets it."""
+    """One kind of object to migrate: how to list, compare, write and delete it."""
 
     name = ""
     is_linked = False  # later resources depend on it, so it is deleted after them
@@ -42,19 +42,19 @@ class Resource:
         self.written: set[str] = set()  # in this run
 
     def listed(self, client: Client) -> dict[str, Any]:
-        """By name whatever `load` needs of it."""
+        """List a cluster's objects by name, each with the data that `load` needs."""
         raise NotImplementedError
 
     def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
-        """What is compared, of at most BATCH names that were listed. What has gone meanwhile is missing."""
+        """Return the normalized values of a batch of listed objects. Objects deleted meanwhile are omitted."""
         return dict(some)
 
     def write(self, name: str, wanted: Any, there: Any) -> None:
-        """`there`: what the target listed, or None. Raises Failed."""
+        """Create or update an object in the target. `there` is the target's listing of it, or None. Raises Failed."""
         raise NotImplementedError
 
     def write_all(self, wanted: Mapping[str, Any], there: Mapping[str, Any]) -> dict[str, str]:
-        """Why not, by name, of those that could not be written."""
+        """Write several objects. Return the errors by name."""
         return each(wanted, lambda name: self.write(name, wanted[name], there.get(name)))
 
     def delete(self, name: str, there: Any) -> None:
@@ -62,7 +62,7 @@ class Resource:
 
 
 def each(names: Iterable[str], do: Callable[[str], None]) -> dict[str, str]:
-    """Why not, by name, where it did not work."""
+    """Call `do` for each name. Return the API errors by name."""
     failed = {}
     for name in names:
         try:
@@ -73,7 +73,7 @@ def each(names: Iterable[str], do: Callable[[str], None]) -> dict[str, str]:
 
 
 def normalized(value: Any) -> Any:
-    """Without what is empty or of one cluster alone: both sides leave other things out."""
+    """Remove empty and cluster-specific fields recursively, because Consul and Rostra omit different ones."""
     if isinstance(value, dict):
         found = {name: normalized(one) for name, one in value.items() if name not in _OF_A_CLUSTER}
         return {name: one for name, one in found.items() if one not in (None, "", 0, "0s", [], {})}
@@ -105,7 +105,9 @@ class Policies(Resource):
 
 
 def _links(row: Json) -> Json:
-    """What a role or token is given. Policies and roles are meant by name: their ids are other ones."""
+    """Return the normalized grants of a role or token. Policies and roles are linked by name, because their IDs
+    differ.
+    """
     found = {name: row.get(name) for name in ("Description", "ServiceIdentities", "NodeIdentities")}
     for name in ("Policies", "Roles"):
         found[name] = sorted(({"Name": link["Name"]} for link in row.get(name) or ()), key=str)
@@ -135,7 +137,7 @@ class Roles(Resource):
 
 
 class Tokens(Resource):
-    """By AccessorID, each with the secret that its owners have."""
+    """ACL tokens, by AccessorID. Each is copied with its secret."""
 
     name = "tokens"
 
@@ -166,7 +168,9 @@ class Tokens(Resource):
 
 
 class AuthMethods(Resource):
-    """By name, those of the types that Rostra has. Rostra hides a client secret, so only its presence is compared."""
+    """Auth methods of the types that Rostra has, by name. Rostra hides client secrets, so only their presence is
+    compared.
+    """
 
     name = "auth methods"
 
@@ -193,7 +197,7 @@ class AuthMethods(Resource):
 
 
 class BindingRules(Resource):
-    """Grouped by method and by what they grant, because each cluster chooses the IDs of rules itself.
+    """Binding rules, grouped by method and by what they grant, because each cluster assigns its own rule IDs.
 
     So a selector that was narrowed in Consul replaces the wider one here, and is not added beside it.
     """
@@ -235,7 +239,7 @@ def _seconds_until(text: str) -> int:
 
 
 class Keys(Resource):
-    """Values are never all in memory: a batch of each side is."""
+    """KV keys. Only one batch of values from each cluster is in memory at a time."""
 
     name = "keys"
     can_prune = True
@@ -255,7 +259,8 @@ class Keys(Resource):
         except ApiError as e:
             if e.code != 409:
                 raise
-            rows = [row for key in some for row in read_keys(client, key)]  # one has gone, or all are too large
+            # a key was deleted, or the batch is too large
+            rows = [row for key in some for row in read_keys(client, key)]
         if client is self.source:
             self.locked |= {row["Key"] for row in rows if row.get("Session")}
         return {row["Key"]: (row["Flags"], row["Value"] or "") for row in rows}
@@ -266,7 +271,7 @@ class Keys(Resource):
             sets = [{"Verb": "set", "Key": key, "Flags": wanted[key][0], "Value": wanted[key][1]} for key in keys]
             try:
                 self.target.put(path("txn"), [{"KV": one} for one in sets])
-            except ApiError:  # which of them it is, each says by itself
+            except ApiError:  # write them singly to find which fail
                 failed |= each(keys, lambda key: self.write(key, wanted[key], None))
         return failed
 
@@ -294,7 +299,7 @@ def _batches(wanted: Mapping[str, Any]) -> Iterator[list[str]]:
 
 
 class ExternalNodes(Resource):
-    """Each with its services and checks: somebody has registered it in the catalog, and no agent looks after it."""
+    """Nodes that are registered in the catalog without an agent, with their services and checks."""
 
     name = "external nodes"
     can_prune = True
@@ -341,7 +346,7 @@ class ExternalNodes(Resource):
 
 
 def _check(row: Json) -> Json:
-    """As it is registered. The catalog adds name and tags of the service."""
+    """Normalize a check, without the service name and tags that the catalog adds."""
     return {name: one for name, one in normalized(row).items() if name not in ("ServiceName", "ServiceTags")}
 
 
@@ -384,7 +389,7 @@ def _sources(entry: Json) -> list[Json]:
 
 
 def _is_foreign(intention: Json) -> bool:
-    """Whether its source is in another cluster. A copy would apply to the local service of that name."""
+    """Return whether the source is in another cluster. A copy would apply to the local service of that name."""
     return bool(intention.get("SourcePeer") or intention.get("SourceSamenessGroup"))
 
 
@@ -420,7 +425,7 @@ def _pair(row: Json) -> dict[str, str]:
 
 
 class ConfigEntries(Resource):
-    """Of all kinds that the source has, except intentions. They need each other, so they go in one transaction."""
+    """Configuration entries, except intentions. They refer to each other, so they are written in one transaction."""
 
     name = "configuration entries"
     can_prune = is_linked = True
@@ -437,7 +442,7 @@ class ConfigEntries(Resource):
         return {title(one): one for entries in by_kind.values() for one in entries or ()}
 
     def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
-        """One with faults stays as Consul has it: the write is refused then, and names them."""
+        """Decode the entries. An invalid one stays as Consul has it, so that its write is refused with the errors."""
         decoded = {name: decode(one) for name, one in some.items()}
         return {name: some[name] if faults else entry for name, (entry, faults) in decoded.items()}
 
@@ -469,7 +474,7 @@ def _entries(client: Client, kind: str) -> list[Json] | None:
 
 
 class Queries(Resource):
-    """By name. One without a name is known by what it says. Those of a session end with it."""
+    """Prepared queries, by name, or by content if unnamed. Queries that are tied to a session are skipped."""
 
     name = "prepared queries"
     can_prune = True
@@ -496,7 +501,7 @@ class Queries(Resource):
 
 
 def _query(row: Json) -> Json:
-    """Tokens are hidden from some who ask: only whether there is one is compared."""
+    """Normalize a prepared query. Its token may be hidden, so only the token's presence is compared."""
     return dict(normalized({**row, "ID": "", "Token": HIDDEN if row["Token"] else ""}))
 
 
@@ -504,7 +509,7 @@ def _query(row: Json) -> Json:
 
 
 class AgentServices(ExternalNodes):
-    """Compared alone: `rostra migrate agent` takes them over, on each host."""
+    """Services of agents. They are only compared: `rostra migrate agent` moves them, on each host."""
 
     name = "agents' services"
     can_prune = is_copied = False
@@ -541,7 +546,7 @@ _OTHER_KINDS = ("sameness-group", "control-plane-request-limit", "rate-limit")
 
 
 def left_behind(source: Client, target: Client, locked: set[str]) -> Iterator[str]:
-    """What Consul has and no other cluster can take over, one line for each kind of it."""
+    """Yield one line for each kind of data in Consul that cannot be migrated."""
     if may_miss(source):
         yield (
             "anything that the Consul token cannot read: lists omit it silently, so use a token with global-management"
@@ -572,7 +577,7 @@ def left_behind(source: Client, target: Client, locked: set[str]) -> Iterator[st
 
 
 def may_miss(source: Client) -> bool:
-    """Consul's lists leave out, in silence, what a token may not read."""
+    """Return whether the Consul token might not read everything. Consul's lists omit such objects silently."""
     try:
         links = source.get(path("acl", "token", "self")).get("Policies") or ()
     except ApiError as e:
@@ -581,7 +586,7 @@ def may_miss(source: Client) -> bool:
 
 
 def _list(client: Client, *parts: str) -> list[Json]:
-    """Nothing where this Consul has no such thing, or has ACLs switched off."""
+    """Return a list from the API; an empty one if this Consul lacks the endpoint or has ACLs disabled."""
     try:
         return list(client.find(path(*parts)) or ())
     except ApiError:
@@ -594,7 +599,7 @@ def some_of(names: Iterable[str], most: int = 5) -> str:
 
 
 def check_sides(source: Client, target: Client) -> None:
-    """CONSUL_HTTP_ADDR may name either. Raises Failed."""
+    """Raise Failed unless the source is Consul and the target is Rostra. CONSUL_HTTP_ADDR could name either."""
     version = path("agent", "version")
     if "Rostra" in (source.find(version) or {}):
         raise Failed(f"{source.address} is Rostra, not Consul: -from must be the address of a Consul agent")

@@ -1,4 +1,4 @@
-"""`rostra rtt`: how long the way between two nodes takes, estimated from their network coordinates."""
+"""`rostra rtt`: estimates the round-trip time between two nodes from their network coordinates."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`rostra server`: the door to the core alone (service mode), with the agent's flags."""
+"""`rostra server`: starts only the server process (service mode), with the agent's flags."""
 
 from __future__ import annotations
 

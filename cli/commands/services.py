@@ -1,4 +1,4 @@
-"""`rostra services register|deregister`: services of the agent that is asked, from flags or definition files."""
+"""`rostra services register|deregister`: changes an agent's services, from flags or definition files."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import joined, note, say
 
-#: Flags whose value is a field's as it is.
+#: Flags that set an API field directly.
 _FIELDS = {"name": "Name", "id": "ID", "address": "Address", "kind": "Kind", "socket": "SocketPath"}
 _FIELDS |= {"port": "Port", "tag": "Tags", "meta": "Meta"}
 
@@ -97,7 +97,7 @@ def _deregister(call: Call) -> None:
     ids = [call["id"]] if call["id"] else [s.get("ID") or s["Name"] for s in _from_files(call.args)]
     for service_id in ids:
         with failing(f"Error deregistering service {service_id!r}"):
-            if call.client.find(path("agent", "service", service_id)) is None:  # deregistering itself would not say
+            if call.client.find(path("agent", "service", service_id)) is None:  # deregistering would succeed silently
                 raise Failed("this agent has no service with that ID; /v1/agent/services lists its services")
             call.client.put(path("agent", "service", "deregister", service_id))
         say(f"Deregistered service: {service_id}")
@@ -122,7 +122,7 @@ def _address_port(text: str) -> dict[str, Any]:
 
 
 def _from_files(files: list[str]) -> list[dict[str, Any]]:
-    """The service definitions of all files, in the API's spelling; none is registered while one is wrong."""
+    """Read the service definitions of all files, in the API's spelling. Raises Failed if any is invalid."""
     from rostra.agent import config
     from rostra.agent.definitions import schema
 
@@ -149,7 +149,7 @@ def _from_files(files: list[str]) -> list[dict[str, Any]]:
 
 
 def api_form(value: Mapping[str, Any], table: Any) -> dict[str, Any]:
-    """A definition with the API's names; what is inside meta, config and header stays as written."""
+    """Convert a definition's keys to the API's spelling. Keys inside meta, config and header are unchanged."""
     return {table.in_files[name].api: _api_value(one, table.in_files[name].type) for name, one in value.items()}
 
 

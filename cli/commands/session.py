@@ -1,4 +1,4 @@
-"""`rostra session`: what locks are held by."""
+"""`rostra session`: manages the sessions that hold locks."""
 
 from __future__ import annotations
 

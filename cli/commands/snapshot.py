@@ -1,7 +1,6 @@
-"""`rostra snapshot save|restore|verify|inspect|decode|agent`: the servers' state in a file, and back.
+"""`rostra snapshot save|restore|verify|inspect|decode|agent`: backs up and restores the cluster's state.
 
-A thin edge over `server/backup/verify.py`, which proves that a file can be restored from, and says what is in it.
-`snapshot_agent.py` saves by the clock.
+`server/backup/verify.py` checks that a file can be restored, and describes it. `snapshot_agent.py` saves on a schedule.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from rostra.wire.errors import RostraError
 if TYPE_CHECKING:
     from rostra.server.backup.verify import Saved
 
-#: A large state goes through the log of every server.
+#: Timeout of a restore. The whole state passes through every server's Raft log.
 RESTORE_S = 3600.0
 
 
@@ -191,7 +190,7 @@ def _opened(call: Call) -> Iterator[IO[bytes]]:
 
 @contextmanager
 def _reporting_errors(where: Path) -> Iterator[None]:
-    """What the disk or the snapshot itself refuses, in one line."""
+    """Convert file and snapshot errors to `Failed`, prefixed with the path."""
     try:
         yield
     except RostraError as e:
@@ -201,7 +200,7 @@ def _reporting_errors(where: Path) -> Iterator[None]:
 
 
 def _counted(pieces: Iterable[bytes]) -> Iterator[bytes]:
-    """As they come; a terminal shows how far it is."""
+    """Yield the chunks, and show the size so far on a terminal."""
     size = 0
     for piece in pieces:
         size += len(piece)

@@ -1,7 +1,7 @@
-"""`rostra snapshot agent`: saves by the clock into a directory, and removes the oldest snapshots there.
+"""`rostra snapshot agent`: saves snapshots into a directory on a schedule, and removes the oldest ones.
 
-When the next one is due follows from the newest one in the directory, so a restart saves nothing twice. The servers may
-be away for any time. Files with other names are never touched.
+The next save is scheduled from the newest file, so a restart causes no extra snapshot. Failed saves are retried
+indefinitely. Files with other names are never touched.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import flush, note, say
 from rostra.wire.errors import RostraError
 
-#: How soon a save that failed is tried again, at first and at last.
+#: First and longest delay before a failed save is retried.
 RETRY_MIN_S, RETRY_MAX_S = 5.0, 300.0
 
 _NAME = "rostra-%Y%m%dT%H%M%SZ.snap"
@@ -25,18 +25,18 @@ _OURS = f"rostra-{'[0-9]' * 8}T{'[0-9]' * 6}Z.snap"
 
 
 def snapshots(directory: Path) -> list[Path]:
-    """Those that this command has saved there, the oldest first."""
+    """Return the snapshots that this command has saved in the directory, oldest first."""
     return sorted(directory.glob(_OURS))
 
 
 def due_in(directory: Path, interval_s: float, now_s: float) -> float:
-    """Seconds until the next save. A clock that was set back saves at once."""
+    """Return the seconds until the next save; 0 if the clock was set back."""
     newest_s = max((file.stat().st_mtime for file in snapshots(directory)), default=0.0)
     return 0.0 if newest_s > now_s else max(0.0, newest_s + interval_s - now_s)
 
 
 def save(client: Client, directory: Path, retain: int) -> None:
-    """One more snapshot, and none above `retain`, where that is not 0. Raises Failed."""
+    """Save a snapshot, and keep only the newest `retain` (0 keeps all). Raises Failed."""
     from rostra.server.backup import verify
 
     file = directory / time.strftime(_NAME, time.gmtime())
@@ -52,7 +52,7 @@ def save(client: Client, directory: Path, retain: int) -> None:
 
 
 def run(call: Call) -> int:
-    """Ends by a signal; with `-interval=0` after one snapshot."""
+    """Save snapshots until a signal arrives, or once with `-interval=0`."""
     directory = Path(call["local-path"])
     if not directory.is_dir():
         raise Failed(f"-local-path={directory}: there is no such directory")
@@ -63,7 +63,7 @@ def run(call: Call) -> int:
         return 0
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with suppress(KeyboardInterrupt):
-        for left in directory.glob(f".{_OURS}.*"):  # by one that was killed
+        for left in directory.glob(f".{_OURS}.*"):  # partial files of a killed run
             left.unlink(missing_ok=True)
         if call["interval"]:
             _keep_saving(call.client, directory, call["interval"], call["retain"])
@@ -72,7 +72,7 @@ def run(call: Call) -> int:
 
 
 def _leader(client: Client) -> str:
-    """The host of its address. Raises Failed where there is none."""
+    """Return the host part of the leader's address. Raises Failed if there is no leader."""
     with failing("Error querying the leader"):
         address = str(client.get(path("status", "leader")))
     if not address:

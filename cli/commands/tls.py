@@ -1,6 +1,6 @@
-"""`rostra tls`: a CA and certificates for HTTPS, in files with Consul's names. Nodes need none: they have their own.
+"""`rostra tls`: creates a CA and certificates for HTTPS, with Consul's file names. Traffic between nodes needs none.
 
-`seal` and `unseal` bring a secret from one node to another, through hands that must not read it.
+`seal` and `unseal` encrypt a secret for one node, so that whoever carries it there cannot read it.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ def _create_cert(call: Call) -> None:
 
 
 def _new_certificate(days: int, name: x509.Name, serial: int) -> tuple[Any, x509.CertificateBuilder]:
-    """A new key, and the certificate about it as far as all have it."""
+    """Generate a key, and return it with a certificate builder that has the fields common to all certificates."""
     from datetime import UTC, datetime, timedelta
 
     from cryptography import x509
@@ -101,7 +101,7 @@ def _new_certificate(days: int, name: x509.Name, serial: int) -> tuple[Any, x509
         raise UsageError(f"-days must be at most {_DAYS_MAX}")
     key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
     builder = x509.CertificateBuilder().subject_name(name).public_key(key.public_key()).serial_number(serial)
-    # Clocks differ: who gets it at once must not find that it is not valid yet.
+    # Backdate the certificate to allow for clock skew.
     builder = builder.not_valid_before(now - timedelta(minutes=5)).not_valid_after(now + timedelta(days=days))
     about = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
     return key, builder.add_extension(about, critical=False)
@@ -141,7 +141,7 @@ def _pem(name: str, hint: str = "") -> bytes:
 
 
 def _write(files: tuple[str, str], key: Any, certificate: bytes) -> None:
-    """The certificate and its key, of which only this user can read the second."""
+    """Write a certificate and its key to new files. Only this user may read the key."""
     from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
     pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
@@ -189,7 +189,7 @@ def _unseal(call: Call) -> None:
 
 
 def _suite() -> Any:
-    """HPKE (RFC 9180) with the kind of key that nodes have."""
+    """Return the HPKE (RFC 9180) suite for the nodes' P-256 keys."""
     from cryptography.hazmat.primitives import hpke
 
     return hpke.Suite(hpke.KEM.P256, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)

@@ -1,4 +1,6 @@
-"""`rostra trace list|show`: traces from a collector's file export, which has one request of OTLP as JSON a line."""
+"""`rostra trace list|show`: displays traces from a collector's file export, which has one OTLP JSON request per
+line.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +63,7 @@ def _show(call: Call) -> None:
 
 
 def _tree(spans: list[_Span]) -> Iterator[tuple[int, _Span]]:
-    """Each once, below its parent, also where parents form a circle."""
+    """Yield each span once with its depth, after its parent, even if the parent links form a cycle."""
     ids, seen, children = {span.id for span in spans}, set(), dict[str, list[_Span]]()
     for span in spans:
         children.setdefault(span.parent, []).append(span)
@@ -75,7 +77,7 @@ def _tree(spans: list[_Span]) -> Iterator[tuple[int, _Span]]:
 
 
 def _traces(call: Call, prefix: str) -> list[tuple[str, list[_Span]]]:
-    """The oldest first, and so are their spans."""
+    """Read the traces whose IDs start with `prefix`. Traces and their spans are sorted oldest first."""
     if not call.args:
         raise UsageError("give the file that the collector's `file` exporter writes, or - for stdin")
     name, found, unread = call.args[0], dict[str, set[_Span]](), 0

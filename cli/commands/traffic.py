@@ -1,7 +1,7 @@
-"""`rostra traffic shift|status|rollback|fault`: canaries and rehearsals, as writes of ordinary entries.
+"""`rostra traffic shift|status|rollback|fault`: canary releases and fault injection through configuration entries.
 
-Each write is a check-and-set, so two people cannot undo each other unnoticed. The splitter's `Meta` keeps the weights
-to which a rollback returns.
+Splitters are written with check-and-set, so concurrent changes are detected. A splitter's `Meta` stores the weights
+that a rollback restores.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ Json = dict[str, Any]
 
 _BEFORE = "rostra-before"
 _LOOK_S = 0.5
-#: Windows in a row with too few requests, after which nothing is decided.
+#: The shift stops undecided after this many consecutive windows with too few requests.
 _QUIET_MAX = 3
 _NO_COUNTS: Json = {"Counts": []}
 
 
 class _Splitter:
-    """That of one service, as it was read or written last."""
+    """The service-splitter entry of one service, as last read or written."""
 
     def __init__(self, client: Client, service: str) -> None:
         self._client, self.service = client, service
@@ -43,7 +43,7 @@ class _Splitter:
         return list(self.entry["Splits"])
 
     def write(self, splits: list[Json], before: list[Json] | None) -> None:
-        """Raises Failed where somebody else has changed it."""
+        """Write new splits, and store `before` for a rollback. Raises Failed if someone else changed the entry."""
         meta = {key: value for key, value in self.entry.get("Meta", {}).items() if key != _BEFORE}
         meta |= {_BEFORE: json.dumps(self.weights(before), separators=(",", ":"))} if before else {}
         wanted = self.entry | {"Splits": splits, "Meta": meta}
@@ -91,7 +91,7 @@ def _shift(call: Call) -> int:
             raise Failed(error.message) from None
         if splitter.weights(splits) != splitter.weights(splitter.splits):
             splitter.write(splits, before)
-        else:  # to repeat a command must not cost the way back
+        else:  # repeating a command must not overwrite the rollback weights
             say(f"{service}: {subset} has {now:g}% already")
         label = f"step {number} of {steps}"
         if call["auto"] and now and (status := _watch(call, splitter, subset, bounds, label, is_first=number == 1)):
@@ -101,7 +101,7 @@ def _shift(call: Call) -> int:
 
 
 def _beginning(call: Call, splitter: _Splitter, subset: str, goal: float) -> tuple[list[Json], list[Json]]:
-    """The splits whose proportions count, and those to which a rollback returns."""
+    """Validate a shift. Return the splits whose proportions it keeps, and those that a rollback restores."""
     service, source = splitter.service, call["from"]
     resolver = call.client.find(path("config", "service-resolver", service)) or {}
     if not resolver:
@@ -124,9 +124,9 @@ def _beginning(call: Call, splitter: _Splitter, subset: str, goal: float) -> tup
 
 
 def _watch(call: Call, splitter: _Splitter, subset: str, bounds: Bounds, step: str, *, is_first: bool) -> int:
-    """0 if the subset has passed a window. A window with too few requests is extended."""
+    """Observe one step of a canary. Return 0 if it passed, 2 after a rollback, or 3 if it got too few requests."""
     window, callers, last = Window(), Callers(subset), _counts(call.client, splitter.service) or _NO_COUNTS
-    # What the subset did between those reports and this shift does not count.
+    # Ignore the subset's traffic between those reports and this shift.
     stale = last["Counts"] if is_first else []
     for extension in range(_QUIET_MAX):
         ends, is_over = time.monotonic() + call["every"], False
@@ -156,7 +156,7 @@ def _watch(call: Call, splitter: _Splitter, subset: str, bounds: Bounds, step: s
 
 
 def _counts(client: Client, service: str) -> Json | None:
-    """None while nothing has been reported, during an election, or while the agent restarts."""
+    """Return a service's request counts; None if none are reported yet, during an election or an agent restart."""
     try:
         found: Json = client.get(path("connect", "traffic", service))
     except Failed as error:
@@ -235,7 +235,7 @@ def _fault(call: Call) -> None:
 
 
 def _require_service(client: Client, service: str) -> None:
-    """Raises Failed unless the catalog has it, or a resolver or router defines it as a virtual service."""
+    """Raise Failed unless the service is in the catalog, or a resolver or router defines it as a virtual service."""
     names = client.get(path("catalog", "services"))
     if service.lower() not in map(str.lower, names) and not any(
         client.find(path("config", kind, service)) for kind in ("service-resolver", "service-router")

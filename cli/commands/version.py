@@ -1,4 +1,4 @@
-"""`rostra version`: the version of this program, and of Consul's API that it speaks."""
+"""`rostra version`: prints the version of Rostra, and of the Consul API that it serves."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from rostra.runtime.consul_version import ANNOUNCED, default_consul_api, is_call
 
 
 def _version(call: Call) -> None:
-    """Called as `consul`, Consul's version is where installers and scripts look for it."""
+    """Print the versions. When run as `consul`, put Consul's version where installers and scripts expect it."""
     announced = ANNOUNCED[default_consul_api()]
     if call["format"] == "json":
         shown = {"Version": rostra.__version__, "ConsulAPI": announced}

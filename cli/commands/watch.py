@@ -1,4 +1,4 @@
-"""`rostra watch`: what there is of something now, or a program that is run at each change."""
+"""`rostra watch`: prints the current data of a watch, or runs a program on each change."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def _watch(call: Call) -> int:
             raise why
         note(f"Watch errored: {why}; trying again in {retry_s:g} s")
 
-    with suppress(KeyboardInterrupt):  # its ordinary end
+    with suppress(KeyboardInterrupt):  # the normal way to stop
         for change in watch_updates(call.client, watch, failed):
             has_come = True
             if not call.args:
@@ -47,7 +47,7 @@ def _watch(call: Call) -> int:
 
 
 def _handle(argv: list[str], change: WatchUpdate) -> None:
-    """Run the program, at our own terminal. Raises Failed unless it ends well."""
+    """Run the handler with our stdout and stderr. Raises Failed unless it exits with status 0."""
     flush()
     try:
         child = subprocess.Popen(argv, stdin=subprocess.PIPE, env={**os.environ, "CONSUL_INDEX": str(change.at_index)})

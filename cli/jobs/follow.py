@@ -1,6 +1,6 @@
-"""Follows a watch: asks its question again and again, and hands on each answer that differs from the last one.
+"""The blocking-query loop of a watch, which yields each result that differs from the previous one.
 
-For `rostra watch`, and for the program that runs an agent's `watches` (handlers.py).
+Used by `rostra watch`, and by the process that runs an agent's `watches` (handlers.py).
 """
 
 from __future__ import annotations
@@ -15,29 +15,29 @@ from rostra.agent.definitions.watch import Watch
 from rostra.cli.api import Client, key_path, path
 from rostra.cli.errors import Failed
 
-#: The agent answers after so long, where nothing changes.
+#: Timeout of each blocking query.
 _WAIT = {"wait": "60s"}
 AGAIN_FIRST_S, AGAIN_MOST_S = 0.5, 60.0
-#: An agent that does not wait is not asked more often.
+#: Minimum interval between queries, in case the agent does not block.
 _LEAST_S = 1.0
 
 
 class WatchUpdate(NamedTuple):
-    """An answer, and the index since when it holds (0 where there is none)."""
+    """A result of a watch, and its index (0 if it has none)."""
 
     at_index: int
     value: Any
 
     @property
     def json(self) -> bytes:
-        """One line, as handlers read it."""
+        """Return the value as one line of JSON, for a handler."""
         return json.dumps(self.value, ensure_ascii=False, separators=(",", ":")).encode() + b"\n"
 
 
 def watch_updates(client: Client, watch: Watch, failed: Callable[[Failed, float], None]) -> Iterator[WatchUpdate]:
-    """What there is now, and then each change, for ever. A handler that is slow misses what was only meanwhile.
+    """Yield the current result and then each change, forever. A slow consumer skips intermediate results.
 
-    `failed(why, retry_s)` is told of each question that failed; what it raises ends this.
+    `failed(error, retry_s)` is called for each failed query. It may raise to end the watch.
     """
     where = key_path(watch.parts[1]) if watch.parts[0] == "kv" else path(*watch.parts)
     since: dict[str, str] = {}
@@ -56,7 +56,7 @@ def watch_updates(client: Client, watch: Watch, failed: Callable[[Failed, float]
             continue
         pause_s = AGAIN_FIRST_S
         index, content = int(answer.headers.get("X-Consul-Index") or 0), answer.headers.get("X-Consul-ContentHash")
-        # A lower index means another state, such as a restored one. The index of events is a hash, and has no order.
+        # A lower index means that the state was replaced, as by a restore. An event index is a hash, and has no order.
         is_back = watch.parts[0] != "event" and index < int(since.get("index", 0))
         since = {} if is_back else {"hash": content, **_WAIT} if content else {"index": str(index), **_WAIT}
         if last is None or value != last.value:

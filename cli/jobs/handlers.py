@@ -1,7 +1,7 @@
-"""`python -m rostra.cli.jobs.handlers`: runs the `watches` of an agent, and what others ask this node to run.
+"""`python -m rostra.cli.jobs.handlers`: the process that runs an agent's `watches` and remote exec jobs.
 
-The agent (`agent/handlers.py`) starts it where there is any of it, and it dies with the agent. It is a client of HTTP
-like every command, with a thread for each watch. Its log lines go to the agent, as [level, event, fields].
+The agent (`agent/handlers.py`) starts it if either is configured, and it exits with the agent. It is an HTTP client
+like any command, with one thread per watch. It sends its log lines to the agent as [level, event, fields].
 """
 
 from __future__ import annotations
@@ -29,17 +29,19 @@ from rostra.cli.jobs.remote_job import EVENT, run_job
 from rostra.cli.output import note
 from rostra.wire.durations import SECOND, parse_duration
 
-#: Of a handler's output, in the log.
+#: How much of a handler's output is logged.
 _TAIL_BYTES = 4096
-#: A handler that takes longer is told once: until it ends, its watch stands still.
+#: A handler that runs longer is logged once, because it blocks its watch.
 _SLOW_S = 60.0
 _STOP_S = 0.5
-#: Commands for `rostra exec` at once; the next ones wait.
+#: Limit of concurrent `rostra exec` jobs. Further ones wait.
 _JOBS_MAX = 16
 
 
 class HandlersProgram:
-    """`settings`: {http_addr, node, watches: definitions as in files, remote_exec}. `send` is the way to the agent."""
+    """The runner of watches and exec jobs. `settings` has http_addr, node, watches and remote_exec; `send` logs to the
+    agent.
+    """
 
     def __init__(self, settings: Mapping[str, Any], send: Callable[[list[Any]], None]) -> None:
         self._settings, self._send = settings, send
@@ -73,7 +75,7 @@ class HandlersProgram:
                 problem, output = post(http, change)
             else:
                 problem, output = self._run(watch.title, given, change)
-            if watch.type == "connect_leaf":  # it may be the private key
+            if watch.type == "connect_leaf":  # the output may contain the private key
                 output = ""
             if problem:
                 self.log("err", "watch handler failed", watch=watch.title, reason=problem, output=output)
@@ -81,7 +83,7 @@ class HandlersProgram:
                 self.log("debug", "watch handler has run", watch=watch.title, index=change.at_index, output=output)
 
     def _run(self, name: str, given: Mapping[str, Any], change: WatchUpdate) -> tuple[str, str]:
-        """Run the handler: what went wrong, and the end of what it wrote."""
+        """Run a script handler. Return the error ("" for success) and the end of its output."""
         argv = list(given.get("args") or by_shell(given["handler"]))
         tail, slow_at = b"", time.monotonic() + _SLOW_S
         try:
@@ -106,7 +108,7 @@ class HandlersProgram:
     def _run_jobs(self) -> None:
         watch = read_watch({"type": "event", "name": EVENT})
         client = self._client(watch)
-        last = math.inf  # what was fired before our start is over
+        last = math.inf  # ignore events from before this process started
         for change in watch_updates(client, watch, partial(self._failed, "exec")):
             new = [event for event in change.value if event["LTime"] > last]
             last = max((event["LTime"] for event in change.value), default=0)
@@ -125,7 +127,7 @@ class HandlersProgram:
 
 
 def post(given: Mapping[str, Any], change: WatchUpdate) -> tuple[str, str]:
-    """Send the news to a URL: what went wrong, and the beginning of the answer."""
+    """Send an update to an HTTP handler. Return the error ("" for success) and the start of the response."""
     # An http:// handler needs the context too, because it may redirect to https://.
     context = _tls_context(bool(given.get("tls_skip_verify")))
     ways = urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
@@ -159,7 +161,7 @@ def main(argv: list[str]) -> int:
         note("this program is started by the agent for its `watches`; use `rostra watch` instead")
         return 1
     lifeline = Lifeline(int(argv[1]))
-    signal.signal(signal.SIGINT, lambda *_: None)  # what is ignored, handlers would ignore too
+    signal.signal(signal.SIGINT, lambda *_: None)  # handlers would inherit SIG_IGN
     program = HandlersProgram(lifeline.receive(), lifeline.send)
 
     def died(args: threading.ExceptHookArgs) -> None:

@@ -1,4 +1,4 @@
-"""The session of a command: what it holds keys by while it runs."""
+"""The lock session with which a command holds keys while it runs."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from rostra.cli.api import Client, path
 from rostra.cli.errors import Failed
 
 TTL_S = 15
-#: How long a question waits for a change at most. The session is renewed between two of them.
+#: Timeout of a blocking query. The session is renewed between queries.
 WAIT_S = TTL_S / 2
 
 
 class Session:
-    """Use as `with Session(…) as session`. It ends with the block, or by itself where nobody keeps it."""
+    """A session with a TTL. As a context manager it is destroyed on exit; it expires if it is not renewed."""
 
     def __init__(self, client: Client, name: str, behavior: str) -> None:
-        """`behavior`: release | delete, what becomes of its keys. Raises Failed."""
+        """Create the session. `behavior`, release or delete, applies to its keys when it ends. Raises Failed."""
         self._client, self.renewed_at = client, time.monotonic()
         created = client.put(path("session", "create"), {"Name": name, "TTL": f"{TTL_S}s", "Behavior": behavior})
         self.id: str = json.loads(created.body)["ID"]
@@ -27,11 +27,11 @@ class Session:
         return self
 
     def __exit__(self, *error: object) -> None:
-        with suppress(Failed):  # it ends by itself
+        with suppress(Failed):  # it will expire anyway
             self._client.put(path("session", "destroy", self.id))
 
     def renew_if_due(self) -> None:
-        """Renew it if it is time. Raises Failed where it is gone, or nobody answers."""
+        """Renew the session if that is due. Raises Failed if it has expired or the agent does not respond."""
         asked_at = time.monotonic()
         if asked_at - self.renewed_at >= WAIT_S / 2:
             self._client.put(path("session", "renew", self.id))

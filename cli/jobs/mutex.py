@@ -1,9 +1,9 @@
-"""The lock and the semaphore of Consul's own clients, as keys: whoever uses `consul lock` and we exclude each other.
+"""Locks and semaphores in the KV layout of Consul's clients, so that `consul lock` and Rostra exclude each other.
 
-    PREFIX/.lock            of a lock: a session holds it. Of a semaphore: {"Limit": 2, "Holders": {SESSION: true}}
-    PREFIX/SESSION          of a semaphore: one who wants to be among the holders, held by that session
+    PREFIX/.lock      lock: acquired by the holder's session. Semaphore: {"Limit": 2, "Holders": {SESSION: true}}
+    PREFIX/SESSION    semaphore: a contender's key, acquired by that session
 
-Flags tell the two apart. A holder whose own key is gone, or is held by nobody, counts no longer.
+The keys' flags tell the two kinds apart. A semaphore holder is ignored once its contender key is deleted or released.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ LOCK_FLAGS, SEMAPHORE_FLAGS = 0x2DDCCBC058A50C18, 0xE0F69A2BAA414DE0
 
 
 class Lock:
-    """For one holder."""
+    """An exclusive lock on the key PREFIX/.lock."""
 
-    #: One that nobody holds and that cannot be taken is closed for its lock-delay.
+    #: Retry interval while the lock is free but still in its lock-delay.
     retry_s = 1.0
 
     def __init__(self, client: Client, prefix: str, session: Session) -> None:
@@ -32,15 +32,17 @@ class Lock:
         self.key = below(prefix, ".lock")
 
     def read(self, index: int, wait_s: float, **how: str) -> tuple[list[dict[str, Any]], int]:
-        """(its rows, their index), once that is above `index` or the time is over. Raises Failed."""
+        """Return the lock's entries and their index, blocking until it exceeds `index` or `wait_s` is over. Raises
+        Failed.
+        """
         return _rows(self.client, self.key, {**how, **_waiting(index, wait_s)})
 
     def is_held(self, rows: list[dict[str, Any]]) -> bool:
-        """Whether our session is among the holders."""
+        """Return whether our session holds the lock."""
         return any(row.get("Session") == self.session.id for row in rows)
 
     def take(self, rows: list[dict[str, Any]]) -> bool | None:
-        """Whether it is ours now; None where others hold it. False: try again after `retry_s`. Raises Failed."""
+        """Try to acquire the lock. Return True on success, None if it is held, False to retry after `retry_s`."""
         if rows and rows[0]["Flags"] != LOCK_FLAGS:
             raise Failed(f"{self.key} exists and is not a lock; for a semaphore, give -n")
         if rows and rows[0].get("Session"):
@@ -51,15 +53,15 @@ class Lock:
         _put(self.client, self.key, b"", release=self.session.id, flags=LOCK_FLAGS)
 
     def clean_up(self) -> bool:
-        """Delete what nobody uses; False where somebody does."""
+        """Delete the lock's key. Return False if it is in use."""
         rows, _ = self.read(0, 0)
         return not rows or (not rows[0].get("Session") and _delete(self.client, rows[0]))
 
 
 class Semaphore:
-    """For up to `limit` holders."""
+    """A semaphore for up to `limit` holders, with the same methods as `Lock`."""
 
-    retry_s = 0.02  # another one was faster
+    retry_s = 0.02  # after a lost check-and-set
 
     def __init__(self, client: Client, prefix: str, session: Session, limit: int) -> None:
         self.client, self.session, self.limit = client, session, limit
@@ -71,7 +73,7 @@ class Semaphore:
         return self._prefix + self.session.id
 
     def read(self, index: int, wait_s: float, **how: str) -> tuple[list[dict[str, Any]], int]:
-        """As a lock does."""
+        """Return the entries under the prefix and their index, blocking like `Lock.read`."""
         return _rows(self.client, self._prefix, {"recurse": "", **how, **_waiting(index, wait_s)})
 
     def is_held(self, rows: list[dict[str, Any]]) -> bool:
@@ -93,7 +95,7 @@ class Semaphore:
         return lock is None or (not _sessions(rows) and _delete(self.client, lock))
 
     def _holders(self, rows: list[dict[str, Any]]) -> set[str]:
-        """Sessions that hold it. Raises Failed where it is none, or has another limit."""
+        """Return the live holders' session IDs. Raises Failed if the key is not a semaphore, or has another limit."""
         lock = _row(rows, self.key)
         if lock is None:
             return set()
@@ -105,20 +107,20 @@ class Semaphore:
         return set(state["Holders"]) & _sessions(rows)
 
     def _write(self, rows: list[dict[str, Any]], holders: set[str]) -> bool:
-        """Whether nobody else has changed them meanwhile."""
+        """Store the holders with check-and-set. Return False if the key has changed since `rows`."""
         lock = _row(rows, self.key)
         value = json.dumps({"Limit": self.limit, "Holders": dict.fromkeys(sorted(holders), True)}).encode()
         return _put(self.client, self.key, value, cas=lock["ModifyIndex"] if lock else 0, flags=SEMAPHORE_FLAGS)
 
 
 def below(prefix: str, name: str) -> str:
-    """The key `name` below a prefix, which may begin and end with slashes."""
+    """Return the key `name` under a prefix, ignoring the prefix's leading and trailing slashes."""
     clean = posixpath.normpath("/" + prefix).strip("/")
     return f"{clean}/{name}" if clean else name
 
 
 def holders_in(row: dict[str, Any]) -> dict[str, Any] | None:
-    """What the key of a semaphore says, {"Limit": int, "Holders": {session: true}}; None where it is not one's."""
+    """Parse a semaphore's key as {"Limit": int, "Holders": {session: true}}. Return None if it is not a semaphore."""
     if row["Flags"] != SEMAPHORE_FLAGS:
         return None
     try:
@@ -133,7 +135,7 @@ def _row(rows: list[dict[str, Any]], key: str) -> dict[str, Any] | None:
 
 
 def _sessions(rows: list[dict[str, Any]]) -> set[str]:
-    """Of all who hold a key of their own."""
+    """Return the IDs of the sessions that hold their contender key."""
     return {row["Session"] for row in rows if row.get("Session") and row["Key"].endswith(row["Session"])}
 
 
@@ -152,5 +154,5 @@ def _put(client: Client, key: str, value: bytes, **query: Any) -> bool:
 
 
 def _delete(client: Client, row: dict[str, Any]) -> bool:
-    """Whether it was still as it is in `row`."""
+    """Delete a key with check-and-set. Return False if it has changed since `row`."""
     return client.put(key_path(row["Key"]), None, {"cas": row["ModifyIndex"]}, method="DELETE").text == "true"

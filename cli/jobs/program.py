@@ -1,7 +1,7 @@
-"""A program that is run for somebody else: a watch's handler, or what `rostra exec` asked for.
+"""Child processes for watch handlers and `rostra exec` jobs.
 
-It gets a process group of its own, which `end_all` ends with all that is in it. What it leaves behind after its own end
-lives on, for a handler may start a service.
+Each child gets its own process group, which `end_all` terminates as a whole. Processes that a child leaves behind after
+it exits keep running, because a handler may start a service.
 """
 
 from __future__ import annotations
@@ -17,23 +17,23 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 
 _PIECE_BYTES = 1 << 16
-#: Of what was written just before the end.
+#: Limit of chunks that are read after the program has exited.
 _REST_PIECES = 64
 
-#: Held while a program is started, and while the file of one is written: nobody can run what a child has open.
-#: `end_all` keeps it, so that none is started after it.
+#: Held while a program is started or a script is written: a file that a forked child has open cannot be executed.
+#: `end_all` never releases it, so nothing starts afterwards.
 starting = threading.Lock()
 _groups: set[int] = set()
 
 
 def by_shell(line: str) -> list[str]:
-    """The program that runs a line of the shell."""
+    """Return the argv that runs a command line with $SHELL, or /bin/sh."""
     return [os.environ.get("SHELL") or "/bin/sh", "-c", line]
 
 
 @contextmanager
 def started(argv: Sequence[str], *, stdin: bytes = b"", env: Mapping[str, str] | None = None) -> Iterator[Program]:
-    """Raises OSError or ValueError where it cannot be started. One that still runs at the end of the block is ended."""
+    """Start a program, and kill it if it outlives the block. Raises OSError or ValueError if it cannot be started."""
     with tempfile.TemporaryFile() as file:
         file.write(stdin)
         file.seek(0)
@@ -59,13 +59,13 @@ def started(argv: Sequence[str], *, stdin: bytes = b"", env: Mapping[str, str] |
 
 
 class Program:
-    """One that runs."""
+    """A running child process."""
 
     def __init__(self, process: subprocess.Popen[bytes]) -> None:
         self._process = process
 
     def output(self, within_s: float) -> Iterator[bytes]:
-        """What it writes, as it comes, until it has ended; b"" where it wrote nothing for so long."""
+        """Yield the program's output until it exits. Yield b"" after each `within_s` without output."""
         assert self._process.stdout is not None
         out, ended = self._process.stdout.fileno(), os.pidfd_open(self._process.pid)
         poll = select.poll()
@@ -80,20 +80,20 @@ class Program:
         finally:
             os.close(ended)
         os.set_blocking(out, False)
-        with suppress(BlockingIOError):  # something else may have it open yet
+        with suppress(BlockingIOError):  # its children may still have the pipe open
             for _ in range(_REST_PIECES):
                 if not (data := os.read(out, _PIECE_BYTES)):
                     break
                 yield data
 
     def wait(self) -> int:
-        """The exit status as shells tell it: 128 and the number of the signal that ended it."""
+        """Wait for the program and return its exit status. As in shells, a fatal signal gives 128 plus its number."""
         code = self._process.wait()
         return code if code >= 0 else 128 - code
 
 
 def end_all(grace_s: float) -> None:
-    """SIGTERM to every program that runs, and SIGKILL to what is left after the grace. This process must end then."""
+    """Send SIGTERM to all running programs, and SIGKILL after `grace_s`. This process must exit afterwards."""
     until = time.monotonic() + grace_s
     starting.acquire(timeout=grace_s)
     for number in (signal.SIGTERM, signal.SIGKILL):

@@ -1,11 +1,11 @@
-"""One command that `rostra exec` or `consul exec` asked this node to run: Consul's protocol over the KV store.
+"""Execution of one `rostra exec` or `consul exec` job on this node, with Consul's protocol over the KV store.
 
-    PREFIX/SESSION/job           who asks puts it there: {"Command" or "Args" or "Script", "Wait"}
-    PREFIX/SESSION/NODE/ack      a node that runs it
-    PREFIX/SESSION/NODE/out/N    what it writes, in hexadecimal order; an empty one says that it still runs
+    PREFIX/SESSION/job           written by the caller: {"Command" or "Args" or "Script", "Wait"}
+    PREFIX/SESSION/NODE/ack      the node has accepted the job
+    PREFIX/SESSION/NODE/out/N    its output, numbered in hex; an empty value is a heartbeat
     PREFIX/SESSION/NODE/exit     its exit status
 
-All of it is locked by the session of who asks. When that ends, the keys go, and what still runs is ended.
+The caller's session holds all these keys. When it is invalidated, they are deleted and the command is terminated.
 """
 
 from __future__ import annotations
@@ -25,24 +25,24 @@ from rostra.cli.jobs.program import Program, by_shell, started, starting
 from rostra.wire.durations import SECOND
 
 EVENT = "_rexec"
-#: Output is sent when there is so much, or so long after it was written.
+#: Output is sent in chunks of this size, or after this delay.
 _PIECE_BYTES, _PIECE_S = 32 << 10, 0.5
 #: The rest is dropped, and the output says so.
 OUTPUT_BYTES_MAX = 16 << 20
 _BEAT_S_MIN, _BEAT_S_MAX = 0.5, 30.0
 _NOT_STARTED = 255
-#: A leader that is gone has a successor by then.
+#: Writes are retried for long enough to outlast an election.
 _AWAY_S, _AGAIN_S = 10.0, 0.5
 
 
 class Abandoned(Exception):
-    """Who asked is gone."""
+    """The session of the job's caller was invalidated."""
 
 
 def run_job(client: Client, node: str, event: Mapping[str, Any], log: Callable[..., None]) -> None:
-    """`log(level, event, **fields)` writes a line of the log.
+    """Run the job that an event announces, and store its results. `log(level, event, **fields)` writes a log line.
 
-    Raises Failed where nobody hears us, and anything for what is no job, as anybody may have written it.
+    Raises Failed if the results cannot be stored. A malformed job, which anyone may write, can raise any exception.
     """
     payload = json.loads(binascii.a2b_base64(event["Payload"]))
     session, above = str(payload["Session"]), f"{payload['Prefix']}/{payload['Session']}"
