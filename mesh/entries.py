@@ -7,7 +7,7 @@ ignore case.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from rostra.acl.authorizer import Authorizer
 from rostra.mesh.fields import Cursor, Decoder, FieldError, Json, did_you_mean
@@ -64,7 +64,7 @@ def kind_named(name: str) -> Kind:
     return KINDS[name]
 
 
-def decode(given: Any, decoder: Decoder | None = None) -> Decoded:
+def decode(given: object, decoder: Decoder | None = None) -> Decoded:
     """Decode an entry from parsed JSON or HCL. Never raises. `decoder` also collects its regular expressions."""
     decoder = decoder or Decoder()
     try:
@@ -77,12 +77,12 @@ def decode(given: Any, decoder: Decoder | None = None) -> Decoded:
     return Decoded({"Kind": kind.name, "Name": kind.only_name} | entry, decoder.errors)
 
 
-def too_large(decoded: Any) -> list[str]:
+def too_large(decoded: object) -> list[str]:
     """Return an error if the entry is too large. An entry is one row, which must fit into responses and snapshots."""
     return size_problems(*size_of(decoded))
 
 
-def size_of(decoded: Any) -> tuple[int, int]:
+def size_of(decoded: object) -> tuple[int, int]:
     """Count the values, including `decoded` itself, and the characters in an entry or a part of one."""
     values, chars = [decoded], 0
     for value in values:
@@ -140,7 +140,7 @@ def lines(errors: Iterable[object]) -> str:
     return "\n".join(dict.fromkeys(map(str, errors)))
 
 
-def _kind_in(given: Any) -> Kind:
+def _kind_in(given: object) -> Kind:
     if type(given) is not dict:
         raise BadRequest("an entry must be an object")
     name = given.get("Kind", given.get("kind"))

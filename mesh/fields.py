@@ -209,7 +209,7 @@ class Type:
     #: Shown for an absent field that Consul always shows.
     empty: ClassVar[object] = None
 
-    def read(self, raw: Any, at: Cursor) -> Any:
+    def read(self, raw: object, at: Cursor) -> Any:
         """Return the decoded value, or None if `raw` has the wrong type. Errors are reported through `at`."""
         raise NotImplementedError
 
@@ -231,7 +231,7 @@ class Text(Type):
     chars_max: int = 4096
     empty: ClassVar[object] = ""
 
-    def read(self, raw: Any, at: Cursor) -> Any:
+    def read(self, raw: object, at: Cursor) -> Any:
         if type(raw) not in (str, int, float, bool):
             return at.wrong_type("a text", raw)
         text = self.case(str(raw).lower() if type(raw) is bool else str(raw))
@@ -249,7 +249,7 @@ class Text(Type):
 class Pattern(Text):
     """A regular expression in RE2 syntax that must match a whole string."""
 
-    def read(self, raw: Any, at: Cursor) -> Any:
+    def read(self, raw: object, at: Cursor) -> Any:
         text, seen = super().read(raw, at), at.decoder.patterns
         if text and text not in seen and len(seen) >= PATTERNS_MAX:
             at.reject(f"more than {PATTERNS_MAX} regular expressions")
@@ -289,7 +289,7 @@ class Number(Type):
 class Switch(Type):
     empty: ClassVar[object] = False
 
-    def read(self, raw: Any, at: Cursor) -> Any:
+    def read(self, raw: object, at: Cursor) -> Any:
         word = str(raw).lower() if type(raw) in (bool, int, str) else "neither"
         if word not in ("true", "t", "1", "false", "f", "0", ""):
             return at.wrong_type("true or false", raw)
@@ -327,7 +327,7 @@ class Duration(Type):
 class Opaque(Type):
     """A JSON object with arbitrary keys and values."""
 
-    def read(self, raw: Any, at: Cursor) -> Any:
+    def read(self, raw: object, at: Cursor) -> Any:
         pairs = _pairs(raw)
         if pairs is None:
             return at.wrong_type("an object", raw)
@@ -343,7 +343,7 @@ class Opaque(Type):
 class Unread(Type):
     """A field that servers add to responses. It is ignored, so that an entry that was read can be written back."""
 
-    def read(self, raw: Any, at: Cursor) -> Any:
+    def read(self, raw: object, at: Cursor) -> Any:
         return ""
 
     def schema(self) -> Json:
@@ -395,7 +395,7 @@ class Field:
     #: The Consul version that added the field, or "Rostra"; "" if it is as old as its table.
     since: str = ""
     #: The effective value if the field is not set, in the API's format.
-    default: Any = None
+    default: object = None
     rule: Rule | None = None
     #: The error message if the field is missing; "" if it is optional.
     required: str = ""

@@ -370,7 +370,7 @@ def _end_for(question: FlowQuery) -> str:
     return DESTINATION if by & {"decision", "rule", "port", "node"} else SOURCE if by & {"subset", "class"} else ""
 
 
-def _shown(row: _Sum, seconds: float, now_ms: int) -> dict[str, Any]:
+def _shown(row: _Sum, seconds: float, now_ms: int) -> dict[str, object]:
     tally, reporters = row.tally, {flow.reporter for flow in row.flows}
     requests, tries = tally[COUNT], max(tally[TRIES], tally[COUNT])
     allowed, allowed_tries = requests - row.denied, tries - row.denied_tries

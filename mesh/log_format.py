@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
-from typing import Any
 
 from rostra.mesh.fields import Json
 
@@ -65,7 +64,7 @@ def errors(logs: Json) -> Iterator[str]:
             yield f"{match[0][:64]} in column {match.start() + 1} cannot be logged: see docs/guides/observability.md"
 
 
-def filled(form: Any, line: Json, levels: int = 8) -> Any:
+def filled(form: object, line: Json, levels: int = 8) -> object:
     """Expand a parsed JSONFormat with a log line's values. A string that is just one operator keeps the value's
     type.
     """
@@ -86,7 +85,7 @@ def _operators(logs: Json) -> list[re.Match[str]]:
     return [match for match in OPERATOR.finditer(logs.get("JSONFormat") or logs.get("TextFormat", "")) if match[1]]
 
 
-def _value(match: re.Match[str], line: Json) -> Any:
+def _value(match: re.Match[str], line: Json) -> object:
     if not match[1]:
         return "%"
     value = line.get(KEY_OF.get(operator := match[1].upper(), operator))

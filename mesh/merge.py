@@ -64,7 +64,7 @@ def _gateway(holder: Json) -> Json:
     return _set(**holder.get("mesh_gateway") or {})
 
 
-def _set(**fields: Any) -> Json:
+def _set(**fields: object) -> Json:
     return {name: value for name, value in fields.items() if value}
 
 

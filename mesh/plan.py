@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from itertools import islice, product
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from rostra.acl.intention import ANY, decide
 from rostra.acl.permission import HttpIntention, HttpRequest, decide_request
@@ -137,7 +137,7 @@ def _headers(match: Json) -> dict[str, tuple[str]]:
 def _token(provider: Json) -> dict[str, Json]:
     payload: Json = {}
     for claim in provider.get("VerifyClaims", ()):
-        holder: Any = payload
+        holder: object = payload
         for name in claim["Path"][:-1]:
             holder = holder.setdefault(name, {}) if isinstance(holder, dict) else None
         if isinstance(holder, dict) and isinstance(values := holder.setdefault(claim["Path"][-1], []), list):

@@ -20,7 +20,7 @@ from rostra.mesh.merge import snake
 class _Objects(Type):
     """A string of comma-separated JSON objects with raw Envoy configuration: an *escape hatch*."""
 
-    def read(self, given: Any, at: Cursor) -> Any:
+    def read(self, given: object, at: Cursor) -> Any:
         try:
             found = json.loads(f"[{LONG_TEXT.read(given, at) or ''}]")
         except (ValueError, RecursionError):

@@ -74,7 +74,7 @@ async def _asked(socket: str, method: str, path: str, body: Any = None) -> dict[
     return answer
 
 
-async def _ask(socket: str, method: str, path: str, body: Any, keep: int) -> Response:
+async def _ask(socket: str, method: str, path: str, body: object, keep: int) -> Response:
     """Return the response, with the last `keep` bytes of its body. Raises OSError, Malformed and _Refused."""
     content = b"" if body is None else json.dumps(body).encode()
     head = (

@@ -88,7 +88,7 @@ class ExposedChecks:
         return port
 
 
-def _path_of(spec: CheckSpec) -> dict[str, Any] | None:
+def _path_of(spec: CheckSpec) -> dict[str, object] | None:
     try:
         if spec.type == "http" and (parts := url.parse(spec.http)).scheme == "http":
             return {"path": parts.target.partition("?")[0], "local_path_port": parts.port, "protocol": "http"}

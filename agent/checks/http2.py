@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import importlib
 import ssl
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
@@ -26,6 +26,7 @@ from rostra.wire.targets import ANYWHERE, Targets
 
 if TYPE_CHECKING:
     from h2.connection import H2Connection
+    from h2.events import Event
 
 _PING = b"rostra!?"
 #: More than a server needs to send up to the end of its response.
@@ -41,7 +42,7 @@ class _Failed(Exception):
 async def ping(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
     """Pass if the server acknowledges an HTTP/2 ping. Errors become a critical result."""
 
-    async def asked(connection: H2Connection, events: AsyncGenerator[Any]) -> str:
+    async def asked(connection: H2Connection, events: AsyncGenerator[Event]) -> str:
         from h2.events import PingAckReceived
 
         connection.ping(_PING)
@@ -57,7 +58,7 @@ async def grpc(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
     """Pass if the gRPC health service reports SERVING. `spec.grpc` is `host:port` or `host:port/service`."""
     address, _, service = spec.grpc.partition("/")
 
-    async def asked(connection: H2Connection, events: AsyncGenerator[Any]) -> str:
+    async def asked(connection: H2Connection, events: AsyncGenerator[Event]) -> str:
         from h2.events import DataReceived, ResponseReceived, StreamEnded, StreamReset, TrailersReceived
 
         name = service.encode()
@@ -86,7 +87,13 @@ async def grpc(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
     return await _ask(spec, address, spec.grpc_use_tls, targets, asked)
 
 
-async def _ask(spec: CheckSpec, address: str, use_tls: bool, targets: Targets, asked: Any) -> Result:
+async def _ask(
+    spec: CheckSpec,
+    address: str,
+    use_tls: bool,
+    targets: Targets,
+    asked: Callable[[H2Connection, AsyncGenerator[Event]], Awaitable[str]],
+) -> Result:
     """Run `asked(connection, events)` on a new connection, and turn its output or error into a result."""
     if not _load_h2.cache_info().currsize:
         await asyncio.to_thread(_load_h2)
@@ -125,7 +132,7 @@ async def _ask(spec: CheckSpec, address: str, use_tls: bool, targets: Targets, a
 
 async def _events(
     connection: H2Connection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-) -> AsyncGenerator[Any]:
+) -> AsyncGenerator[Event]:
     """Yield HTTP/2 events until the connection closes. Pending output is sent before each read."""
     left, frames = _BYTES_MAX, Frames(_HEADERS_BYTES_MAX)
     while left > 0:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
-from typing import Any
 
 from rostra.agent.checks import docker, http, http2, os_service, script, tcp, udp
 from rostra.agent.checks.check import Result
@@ -69,13 +68,13 @@ def of(spec: CheckSpec) -> Kind:
     return _BY_NAME.get(spec.type) or Kind(spec.type, (), probe=_refuse)
 
 
-def shown_as(given: Mapping[str, Any]) -> str:
+def shown_as(given: Mapping[str, object]) -> str:
     """Return the name of the type that a catalog registration describes, even if no agent could run the check."""
     said = {name for name, value in given.items() if _is_set(value)}
     return next((kind.name for kind in KINDS if said.issuperset(kind.needs) and not said.isdisjoint(kind.asked_by)), "")
 
 
-def asked_for(given: Mapping[str, Any]) -> Kind:
+def asked_for(given: Mapping[str, object]) -> Kind:
     """Return the check type that a definition selects. Raises BadRequest if there is none, or if fields conflict."""
     said = {name for name, value in given.items() if _is_set(value)}
     asked = [kind for kind in KINDS if not said.isdisjoint(kind.asked_by) and said.issuperset(kind.also)]
@@ -94,7 +93,7 @@ def asked_for(given: Mapping[str, Any]) -> Kind:
     return asked[0]
 
 
-def _is_set(value: Any) -> bool:
+def _is_set(value: object) -> bool:
     return bool(value) and (not isinstance(value, int) or value > 0)
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import socket
 from contextlib import suppress
-from typing import Any
 
 from rostra.agent.checks import tcp
 from rostra.agent.checks.check import CRITICAL, PASSING, Result
@@ -41,7 +40,7 @@ async def run(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
     return Result(CRITICAL, reason.replace("tcp", "udp", 1))
 
 
-async def _send(family: int, place: tuple[Any, ...], timeout_s: float) -> None:
+async def _send(family: int, place: tuple[object, ...], timeout_s: float) -> None:
     """Send the datagram and wait. Raises OSError for a refusal, but not for a timeout."""
     loop = asyncio.get_running_loop()
     with socket.socket(family, socket.SOCK_DGRAM) as line, suppress(TimeoutError):

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import re
-from typing import Any
 
 from rostra.agent.config.check_entries import read_entry
 from rostra.agent.config.problems import LoadState
@@ -22,7 +21,7 @@ def validate_bootstrap(found: LoadState) -> None:
     v = found.values
     if v["ca_config"] or v["ca_provider"] != "consul":
         _settle_ca(found)
-    first_of_name: dict[tuple[str, str], dict[str, Any]] = {}
+    first_of_name: dict[tuple[str, str], dict[str, object]] = {}
     blocks = _blocks(v["first_entries"])
     for n, block in enumerate(blocks):
         entry, errors = read_entry(block)
@@ -63,7 +62,7 @@ def _settle_ca(found: LoadState) -> None:
             found.reject_setting("ca_config", line)
 
 
-def _usable_fields(found: LoadState, given: dict[str, tuple[str, Any]]) -> dict[str, Any]:
+def _usable_fields(found: LoadState, given: dict[str, tuple[str, object]]) -> dict[str, object]:
     """Return the supported keys of `ca_config`, and warn about each of the others."""
     from rostra.server.ca.settings import CONFIG, OF_A_VAULT
 
@@ -85,5 +84,5 @@ def _usable_fields(found: LoadState, given: dict[str, tuple[str, Any]]) -> dict[
     return fields
 
 
-def _blocks(kept: Secret) -> list[dict[str, Any]]:
+def _blocks(kept: Secret) -> list[dict[str, object]]:
     return list(json.loads(kept.reveal() or "[]"))

@@ -12,7 +12,6 @@ import base64
 import json
 from collections.abc import Iterator
 from itertools import islice
-from typing import Any
 from urllib.parse import urlsplit
 
 from rostra.agent.views.api_json import INSTANCE_FIELDS
@@ -28,7 +27,7 @@ _RSA_BITS_MIN = 2048
 _OF_KEY = {"RSA": "ne", "EC": "xy", "OKP": "x", "oct": "k"}
 
 
-def read_entry(given: Any, ignored: list[Path] | None = None) -> Decoded:
+def read_entry(given: object, ignored: list[Path] | None = None) -> Decoded:
     """Decode an entry like `mesh.entries.decode`, and also run the slow validations. For `ignored`, see `Decoder`."""
     decoder = Decoder(ignored)
     decoded = decode(given, decoder)
@@ -37,7 +36,7 @@ def read_entry(given: Any, ignored: list[Path] | None = None) -> Decoded:
     return decoded
 
 
-async def read_entry_in_turns(given: Any, ignored: list[Path] | None = None) -> Decoded:
+async def read_entry_in_turns(given: object, ignored: list[Path] | None = None) -> Decoded:
     """Do the same as `read_entry`, but yield to the event loop between the slow steps."""
     decoder = Decoder(ignored)
     decoded = decode(given, decoder)

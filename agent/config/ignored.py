@@ -9,7 +9,7 @@ shows this table, and a test compares the two.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from rostra.wire.durations import SECOND, parse_duration
 
@@ -21,29 +21,29 @@ class Ignored(NamedTuple):
 
     names: tuple[str, ...]
     reason: str
-    warns_if: Callable[[Any], bool] | None
+    warns_if: Callable[[object], bool] | None
 
 
 def harmless(names: str, reason: str) -> Ignored:
     return Ignored(tuple(names.split()), reason, None)
 
 
-def unsupported(names: str, reason: str, warns_if: Callable[[Any], bool] = bool) -> Ignored:
+def unsupported(names: str, reason: str, warns_if: Callable[[object], bool] = bool) -> Ignored:
     """Declare unsupported keys. By default, every value except false, zero and empty ones causes a warning."""
     return Ignored(tuple(names.split()), reason, warns_if)
 
 
-def _other_than(*same: Any) -> Callable[[Any], bool]:
+def _other_than(*same: object) -> Callable[[object], bool]:
     return lambda value: value not in same
 
 
-def _below(limit: int) -> Callable[[Any], bool]:
+def _below(limit: int) -> Callable[[object], bool]:
     """Match a number that is stricter than Rostra's fixed limit. Zero means no limit."""
     return lambda value: not isinstance(value, int | float) or 0 < value < limit
 
 
-def _shorter_than(seconds: int) -> Callable[[Any], bool]:
-    def is_stricter(value: Any) -> bool:
+def _shorter_than(seconds: int) -> Callable[[object], bool]:
+    def is_stricter(value: object) -> bool:
         try:
             return 0 < parse_duration(str(value)) < seconds * SECOND
         except ValueError:

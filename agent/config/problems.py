@@ -7,14 +7,16 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from rostra.agent.definitions.values import TOKEN, Kind
 from rostra.agent.settings.table import SETTINGS, Definition
 from rostra.agent.settings.tolerant import IGNORED_IF_MALFORMED, Unusable
 from rostra.agent.settings.writers import Writer
 
-BAD: Any = object()
+_T = TypeVar("_T")
+#: Returned in place of a value whose problem has been reported.
+BAD = object()
 
 
 class Problem(NamedTuple):
@@ -110,7 +112,7 @@ class LoadState:
         """Note a file or directory for `auto_reload_config`. Call it before reading, so that no change is missed."""
         self.sources.setdefault(path, stamp(path))
 
-    def convert(self, read: Callable[[Any], Any], kind: Kind, raw: Any, where: str, key: str) -> Any:
+    def convert(self, read: Callable[[_T], object], kind: Kind, raw: _T, where: str, key: str) -> object:
         try:
             return read(raw)
         except Unusable as e:
@@ -161,7 +163,7 @@ def stamp(path: str) -> object:
     return about.st_ino, about.st_size, about.st_mtime_ns, about.st_ctime_ns
 
 
-def describe(value: Any) -> str:
+def describe(value: object) -> str:
     """Describe a value for an error message, without quoting strings, which may be secret or long."""
     if isinstance(value, bool):
         return "true" if value else "false"

@@ -52,8 +52,8 @@ class _Recording(Loading):
         self.keys: list[_Key] = []
 
     def known(
-        self, document: hcl.Document, value: dict[str, Any], names: Mapping[str, Any], prefix: str
-    ) -> Iterator[tuple[str, str, Any, str]]:
+        self, document: hcl.Document, value: dict[str, object], names: Mapping[str, object], prefix: str
+    ) -> Iterator[tuple[str, str, object, str]]:
         for name, raw, item, where in super().known(document, value, names, prefix):
             if isinstance(node := names[name], str):
                 self.keys.append(_Key(where, prefix + name, prefix + raw, item, node if node in SETTINGS else ""))

@@ -24,7 +24,7 @@ _WHY_NOT_AS_ROOT = (
 )
 
 
-def is_reference(value: Any) -> bool:
+def is_reference(value: object) -> bool:
     """Return whether a value is a block, or a list of one block, and so may refer to a secret."""
     return isinstance(value, dict) or (isinstance(value, list) and len(value) == 1 and isinstance(value[0], dict))
 
@@ -71,7 +71,7 @@ def _from_file(found: LoadState, path: str, where: str, key: str, is_pem: bool) 
     return secret
 
 
-def resolve_headers(found: LoadState, headers: Any, where: str, key: str) -> Any:
+def resolve_headers(found: LoadState, headers: object, where: str, key: str) -> object:
     """Resolve the values of a check's or a watch handler's `header`."""
     if not isinstance(headers, dict):
         return headers
@@ -83,10 +83,10 @@ def resolve_headers(found: LoadState, headers: Any, where: str, key: str) -> Any
     return BAD if any(BAD in each for each in resolved.values()) else headers | resolved
 
 
-def resolve_blocks(found: LoadState, blocks: Any, where: str, key: str) -> Any:
+def resolve_blocks(found: LoadState, blocks: object, where: str, key: str) -> object:
     """Resolve the credentials at any depth of `connect.ca_config` or `config_entries.bootstrap`."""
 
-    def walk(value: Any, path: str) -> Any:
+    def walk(value: object, path: str) -> object:
         if isinstance(value, list):
             return [walk(one, path) for one in value]
         if not isinstance(value, dict):

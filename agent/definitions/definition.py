@@ -11,7 +11,6 @@ import ipaddress
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, fields, replace
-from typing import Any
 
 from rostra.agent.checks import kinds
 from rostra.agent.checks.spec import OUTPUT_BYTES_MAX, SIDECAR_LISTENING, CheckSpec
@@ -20,6 +19,7 @@ from rostra.agent.definitions.fields import listed, read, stored
 from rostra.agent.definitions.location import location_fields
 from rostra.agent.definitions.proxy_limits import refuse_beyond_limits
 from rostra.agent.definitions.schema import CHECK, PROXY, SERVICE
+from rostra.mesh.fields import Json
 from rostra.mesh.merge import has_listener
 from rostra.server.state.normalize import STATUSES
 from rostra.server.state.rows import ServiceRow
@@ -80,12 +80,12 @@ class ServiceDefinition:
     default_sidecar_checks: bool = False  # a sidecar that defines no checks, and gets the default ones
 
 
-def parse_service(raw: Any, *, node: str) -> ServiceDefinition:
+def parse_service(raw: object, *, node: str) -> ServiceDefinition:
     """Parse and validate a service definition for `node`. Raises DecodeError or BadRequest."""
     return _service(read(SERVICE, raw), node)
 
 
-def parse_check(raw: Any, *, from_file: bool = False) -> CheckSpec:
+def parse_check(raw: object, *, from_file: bool = False) -> CheckSpec:
     """Parse and validate a standalone check. In a file, an ID can replace the name. Raises DecodeError or
     BadRequest.
     """
@@ -136,7 +136,7 @@ def listener_address(proxy: ServiceRow, bind_address: str) -> str:
     return str(config.get("bind_address") or proxy.address or bind_address)
 
 
-def _service(given: dict[str, Any], node: str, *, parent: ServiceRow | None = None) -> ServiceDefinition:
+def _service(given: Json, node: str, *, parent: ServiceRow | None = None) -> ServiceDefinition:
     """Validate a decoded service definition. For a sidecar, `parent` is its service."""
     if parent is not None:
         _complete_sidecar(given, parent)
@@ -186,7 +186,7 @@ def _service(given: dict[str, Any], node: str, *, parent: ServiceRow | None = No
     return ServiceDefinition(row, checks, given["token"], sidecar, default_checks)
 
 
-def _complete_sidecar(given: dict[str, Any], parent: ServiceRow) -> None:
+def _complete_sidecar(given: Json, parent: ServiceRow) -> None:
     """Fill in a sidecar's defaults from its parent service. The agent always chooses the ID."""
     if given["id"]:
         raise _errors("A SidecarService cannot specify an ID as this is managed by the agent")
@@ -214,7 +214,7 @@ def _complete_sidecar(given: dict[str, Any], parent: ServiceRow) -> None:
     }
 
 
-def _service_checks(given: dict[str, Any], service_id: str, service_name: str) -> Iterator[CheckSpec]:
+def _service_checks(given: Json, service_id: str, service_name: str) -> Iterator[CheckSpec]:
     single, several = given["check"], given["checks"] or []
     says_anything = single and (
         any(value for name, value in single.items() if name != "h2ping_use_tls")  # true by default
@@ -232,7 +232,7 @@ def _service_checks(given: dict[str, Any], service_id: str, service_name: str) -
         yield _check(check, bad_status="Status for checks must 'passing', 'warning', 'critical'")
 
 
-def _check(given: dict[str, Any], *, bad_status: str) -> CheckSpec:
+def _check(given: Json, *, bad_status: str) -> CheckSpec:
     given["args"] = given["args"] or given["script_args"]
     given["failures_before_warning"] = given["failures_before_warning"] or given["failures_before_critical"]
     seconds = {name: (given[name] or 0) / SECOND for name in _DURATIONS}
@@ -296,7 +296,7 @@ def _pair_problem(key: str, value: str, has_consuls: bool) -> str:
     return ""
 
 
-def _check_proxy(kind: str, port: int, proxy: Mapping[str, Any] | None, *, is_native: bool, gets_port: bool) -> None:
+def _check_proxy(kind: str, port: int, proxy: Json | None, *, is_native: bool, gets_port: bool) -> None:
     if kind != "connect-proxy":
         return
     problems: list[str] = []
@@ -318,7 +318,7 @@ def _check_proxy(kind: str, port: int, proxy: Mapping[str, Any] | None, *, is_na
         raise _errors(*problems)
 
 
-def _expose_problems(paths: tuple[dict[str, Any], ...]) -> Iterator[str]:
+def _expose_problems(paths: tuple[Json, ...]) -> Iterator[str]:
     if len({path.get("path", "") for path in paths}) < len(paths):
         yield "expose.paths: duplicate paths exposed"
     if len({path.get("listener_port", 0) for path in paths}) < len(paths):
@@ -335,9 +335,7 @@ def _expose_problems(paths: tuple[dict[str, Any], ...]) -> Iterator[str]:
             yield f"protocol '{protocol}' not supported for path: {path.get('path', '')}, must be in: [http http2]"
 
 
-def _upstream_problems(
-    upstream: dict[str, Any], listeners: set[str], destinations: set[tuple[str, ...]]
-) -> Iterator[str]:
+def _upstream_problems(upstream: Json, listeners: set[str], destinations: set[tuple[str, ...]]) -> Iterator[str]:
     kind, name = upstream["destination_type"], upstream.get("destination_name", "")
     port = upstream.get("local_bind_port", 0)
     if kind not in {"service", "prepared_query"}:

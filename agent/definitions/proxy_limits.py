@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterator
-from typing import Any
 
 from rostra.acl.identity import PART_CHARS_MAX, URI_BYTES_MAX, BadIdentity, ServiceIdentity
 from rostra.agent.definitions.location import PORT_NAME_CHARS_MAX, check_named_ports, socket_path_problem
@@ -117,7 +116,7 @@ def _check_own_name(field: str, name: str | None) -> Iterator[str]:
         yield f"{field} makes the proxy's percent-encoded SPIFFE ID too long; the limit is {URI_BYTES_MAX} bytes"
 
 
-def _check(field: str, kind: Kind, value: Any) -> Iterator[str]:
+def _check(field: str, kind: Kind, value: object) -> Iterator[str]:
     """Yield an error if the value exceeds the snapshot's limit. An empty value means a default, and always passes."""
     try:
         if value:

@@ -74,7 +74,7 @@ class Kind(NamedTuple):
 
 
 def _only(*types: type) -> Callable[[object], Any]:
-    def read(value: object) -> Any:
+    def read(value: object) -> object:
         if type(value) not in types:
             raise TypeError
         return value
@@ -205,7 +205,7 @@ def one_of(*choices: str) -> Kind:
 def shaped(kind: Kind, pattern: str, example: str) -> Kind:
     """Make a parser that requires a string, or each string of a list, to match a regular expression."""
 
-    def read(value: object) -> Any:
+    def read(value: object) -> object:
         found = kind.read(value)
         for text in (found,) if isinstance(found, str) else found:
             if not re.fullmatch(pattern, text, re.ASCII):

@@ -52,6 +52,8 @@ _AT_ONCE = 16  # concurrent writes
 #: The position of `create_index`, which `modify_index` follows, in each row type.
 _INDEXES_AT: dict[type, int] = {row: row._fields.index("create_index") for row in (NodeRow, ServiceRow, CheckRow)}
 
+_Row = NodeRow | ServiceRow | CheckRow
+
 log = _log.get("agent.sync")
 
 
@@ -236,12 +238,12 @@ def _same_service(ours: ServiceRow, theirs: ServiceRow | None) -> bool:
     return theirs is not None and _same_but_for_indexes(ours, theirs)
 
 
-def _same_but_for_indexes(ours: tuple[Any, ...], theirs: tuple[Any, ...]) -> bool:
+def _same_but_for_indexes(ours: tuple[object, ...], theirs: tuple[object, ...]) -> bool:
     ours, theirs = _without_indexes(ours), _without_indexes(theirs)
     return ours == theirs or bool(frozen(ours) == frozen(theirs))
 
 
-def _without_indexes(row: Any) -> tuple[Any, ...]:
+def _without_indexes(row: tuple[object, ...]) -> tuple[object, ...]:
     at = _INDEXES_AT[type(row)]
     return tuple(row[:at] + row[at + 2 :])
 
@@ -298,7 +300,7 @@ class _Write(NamedTuple):
     """A recently written row (None: removed), and the time until which it overrides the watches."""
 
     id: str
-    row: Any
+    row: _Row | None
     until: float
 
 
@@ -330,7 +332,7 @@ class _Written:
         for check_id in step.check_ids:
             self._put("check", check_id, ours.checks[check_id] if isinstance(command, Register) else None, WATCH_LAG_S)
 
-    def _put(self, what: str, row_id: str, row: Any, trusted_s: float) -> None:
+    def _put(self, what: str, row_id: str, row: _Row | None, trusted_s: float) -> None:
         key, until = (what, row_id.lower()), time.monotonic() + trusted_s
         before = self._rows.get(key)
         if before is not None and before.until >= until and row is not None:
@@ -369,7 +371,7 @@ class _Written:
 
         node = self._rows.get(("node", ""))
         return NodeView(
-            node.row if node is not None else seen.node,
+            node.row if node is not None and isinstance(node.row, NodeRow) else seen.node,
             corrected("service", seen.services, scope.services),
             corrected("check", seen.checks, scope.checks),
         )
@@ -392,14 +394,14 @@ class _Written:
         return self._due[0][0] if self._due else None
 
 
-def _by_folded_id(picture: NodeView) -> dict[tuple[str, str], Any]:
+def _by_folded_id(picture: NodeView) -> dict[tuple[str, str], _Row]:
     """Return the rows by type and lower-case ID, like `_Written`: a write also hides other spellings of its ID."""
-    rows: dict[tuple[str, str], Any] = {("node", ""): picture.node} if picture.node is not None else {}
+    rows: dict[tuple[str, str], _Row] = {("node", ""): picture.node} if picture.node is not None else {}
     rows |= {("service", i.lower()): row for i, row in picture.services.items()}
     return rows | {("check", i.lower()): row for i, row in picture.checks.items()}
 
 
-def _shows(there: Any, row: Any) -> bool:
+def _shows(there: _Row | None, row: _Row | None) -> bool:
     if row is None or there is None:
         return row is there
     return _same_but_for_indexes(row, there)

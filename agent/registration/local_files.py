@@ -11,7 +11,7 @@ import asyncio
 import hashlib
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
@@ -53,7 +53,7 @@ class Files:
         self._is_closed = False
         self._committing: asyncio.Task[None] | None = None
 
-    async def save(self, kind: str, name: str, value: Any) -> None:
+    async def save(self, kind: str, name: str, value: object) -> None:
         """Write a file durably. Raises Internal if that fails."""
         await self._commit({(kind, name): orjson.dumps(value)})
 
@@ -101,7 +101,7 @@ class Files:
         finally:
             self._committing = None
 
-    def save_soon(self, name: str, value: Any) -> None:
+    def save_soon(self, name: str, value: object) -> None:
         """Write a check's state in the background. Errors are only logged, since they should not fail a request."""
         if self._thread is None or self._is_closed:
             return
@@ -135,7 +135,7 @@ class Files:
         assert self._directory is not None
         return _path(self._directory, kind, name)
 
-    async def _run(self, work: Any, *args: Any) -> Any:
+    async def _run(self, work: Callable[..., T], *args: object) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work, *args)
 
     # -- in the thread --------------------------------------------------------------------------------------------

@@ -6,7 +6,6 @@ import asyncio
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any
 
 from rostra.agent.checks.check import CRITICAL, PASSING, Thresholds
 from rostra.agent.checks.flaps import Flaps
@@ -83,12 +82,14 @@ class LocalCheck:
             timer.cancel()
         self.output_timer = self.hold_timer = None
 
-    def to_keep(self, wall: float) -> dict[str, Any]:
+    def to_keep(self, wall: float) -> dict[str, object]:
         """Return the state to restore after a restart. The flap score is not stored, so it has the undamped status."""
         row = self.row
         if self.flaps.status != row.status:
             row = row._replace(status=self.flaps.status, output="")
-        kept: dict[str, Any] = {name: getattr(row, name) for name in ("id", "service_id", "type", "status", "output")}
+        kept: dict[str, object] = {
+            name: getattr(row, name) for name in ("id", "service_id", "type", "status", "output")
+        }
         if self.ttl is not None and row.status != CRITICAL:
             kept["expires_at"] = wall + self.ttl.ttl_s
         return kept

@@ -117,7 +117,7 @@ def _this_boot() -> str:
         return ""
 
 
-def _checked(value: dict[str, Any]) -> bytes:
+def _checked(value: dict[str, object]) -> bytes:
     text = orjson.dumps(value)
     return b"%08x %b\n" % (zlib.crc32(text), text)
 

@@ -5,7 +5,7 @@ Templates are evaluated whenever the configuration is read. Their modules are im
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from rostra.agent.definitions import values
@@ -44,13 +44,13 @@ def expand_address(text: str, *, only_one: bool = False) -> str:
 
 
 def _templated(kind: Kind, *, only_one: bool = False) -> Kind:
-    def read(value: Any) -> Any:
+    def read(value: object) -> object:
         return kind.read(expand_address(value, only_one=only_one) if isinstance(value, str) else value)
 
     return kind._replace(read=read, parse=read)
 
 
-def _with_fallback(kind: Kind, replacement: Any, consequence: str) -> Kind:
+def _with_fallback(kind: Kind, replacement: object, consequence: str) -> Kind:
     """Replace a template that fails, because earlier releases started with any template in these settings."""
 
     def read(value: Any) -> Any:
@@ -67,7 +67,7 @@ def _with_fallback(kind: Kind, replacement: Any, consequence: str) -> Kind:
 def advertised(version: int = 0) -> Kind:
     """Make a parser for an address that others can connect to, optionally of one IP version."""
 
-    def read(value: Any) -> str:
+    def read(value: object) -> str:
         address: str = ADDRESS.read(value)
         if address in values.ANY_ADDRESS:
             raise ValueError("cannot be 0.0.0.0, :: or [::]")
@@ -78,10 +78,10 @@ def advertised(version: int = 0) -> Kind:
     return ADDRESS._replace(read=read, parse=read)
 
 
-def list_of(read_one: Callable[[str], list[Any]]) -> Kind:
+def list_of(read_one: Callable[[str], Iterable[object]]) -> Kind:
     """Make a parser for a list of strings, each of which `read_one` expands to any number of items."""
 
-    def read(value: Any) -> tuple[Any, ...]:
+    def read(value: object) -> tuple[object, ...]:
         return tuple(item for text in TEXTS.read(value) for item in read_one(text))
 
     return TEXTS._replace(read=read, parse=lambda text: read([text]))

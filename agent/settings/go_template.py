@@ -10,7 +10,7 @@ import inspect
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 CHARS_MAX, NESTING_MAX, STEPS_MAX, OUTPUT_CHARS_MAX = 4096, 16, 100_000, 65_536
 
@@ -18,7 +18,7 @@ _STRING = r'"(?:[^"\\]|\\.)*"|`[^`]*`'
 _ACTION = re.compile(rf'(?:\s*\{{\{{-\s|\{{\{{)(/\*.*?\*/|(?:{_STRING}|[^"`])*?)(?:\s-\}}\}}\s*|\}}\}})', re.DOTALL)
 _TOKEN = re.compile(rf"{_STRING}|:=|[-+]?\d+|[$.\w]+|\S")
 
-Functions = Mapping[str, Callable[..., Any]]
+Functions = Mapping[str, Callable[..., object]]
 
 
 class _Action(NamedTuple):
@@ -30,7 +30,7 @@ class _Action(NamedTuple):
     otherwise: list[str | _Action]
 
 
-def render(text: str, functions: Functions, dot: Any) -> str:
+def render(text: str, functions: Functions, dot: object) -> str:
     """Return the output of a template. Raises ValueError.
 
     The annotations `str`, `int` and `list[...]` of a function's parameters are checked. A value has fields if it has a
@@ -88,10 +88,10 @@ class _Evaluation:
     def __init__(self, functions: Functions) -> None:
         self._functions, self._steps = functions, 0
 
-    def run(self, nodes: list[str | _Action], dot: Any, variables: dict[str, Any]) -> str:
+    def run(self, nodes: list[str | _Action], dot: object, variables: dict[str, object]) -> str:
         return _limited("".join(n if isinstance(n, str) else self._act(n, dot, variables) for n in nodes))
 
-    def _act(self, action: _Action, dot: Any, variables: dict[str, Any]) -> str:
+    def _act(self, action: _Action, dot: object, variables: dict[str, object]) -> str:
         tokens, names = action.tokens, []
         if action.keyword:
             variables = dict(variables)
@@ -120,17 +120,17 @@ class _Evaluation:
         if self._steps > STEPS_MAX:
             raise ValueError(f"it takes more than {STEPS_MAX} steps")
 
-    def _pipeline(self, tokens: list[str], dot: Any, variables: dict[str, Any], depth: int) -> Any:
+    def _pipeline(self, tokens: list[str], dot: object, variables: dict[str, object], depth: int) -> object:
         if depth > NESTING_MAX:
             raise ValueError(f"it is nested more than {NESTING_MAX} deep")
 
-        def operand(word: str | list[str]) -> Any:
+        def operand(word: str | list[str]) -> object:
             self._step()
             if isinstance(word, list):
                 return self._pipeline(word, dot, variables, depth + 1)
             return self._call(word, []) if word in self._functions else _value(word, dot, variables)
 
-        piped: list[Any] = []
+        piped: list[object] = []
         for first, *rest in _commands(tokens):
             if isinstance(first, str) and first in self._functions:
                 piped = [self._call(first, [*map(operand, rest), *piped])]
@@ -141,7 +141,7 @@ class _Evaluation:
                 piped = [value]
         return piped[0]
 
-    def _call(self, name: str, arguments: list[Any]) -> Any:
+    def _call(self, name: str, arguments: list[object]) -> object:
         self._step()
         function = self._functions[name]
         signature = inspect.signature(function)
@@ -176,7 +176,7 @@ def _commands(tokens: list[str]) -> list[list[str | list[str]]]:
     return commands
 
 
-def _value(word: str, dot: Any, variables: dict[str, Any]) -> Any:
+def _value(word: str, dot: object, variables: dict[str, object]) -> object:
     if word[0] == "`":
         return word[1:-1]
     if word[0] == '"':
@@ -199,7 +199,7 @@ def _value(word: str, dot: Any, variables: dict[str, Any]) -> Any:
     return value
 
 
-def _printed(value: Any) -> str:
+def _printed(value: object) -> str:
     if not isinstance(value, str | int):
         raise ValueError('it gives interfaces and not text: end the pipeline with | attr "address"')
     return str(value).lower() if isinstance(value, bool) else str(value)
@@ -211,20 +211,20 @@ def _limited(text: str) -> str:
     return text
 
 
-def _printf(form: str, *values: Any) -> str:
+def _printf(form: str, *values: object) -> str:
     first, *rest = re.split(r"%[svd]", form)
     if len(rest) != len(values) or "%" in "".join([first, *rest]):
         raise ValueError("printf needs one argument for each %s, %v or %d, and knows no other verbs")
     return _limited(first + "".join(_printed(value) + text for value, text in zip(values, rest)))
 
 
-def _index(items: list[Any], at: int) -> Any:
+def _index(items: list[object], at: int) -> object:
     if not 0 <= at < len(items):
         raise ValueError(f"index {at} is out of range")
     return items[at]
 
 
-def _length(value: Any) -> int:
+def _length(value: object) -> int:
     if not isinstance(value, str | list):
         raise ValueError("len needs a string or a list")
     return len(value)

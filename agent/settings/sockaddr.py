@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable
 from functools import partial
 from ipaddress import IPv4Interface, IPv6Interface, ip_interface, ip_network
-from typing import Any
+from typing import Any, TypeVar
 
 from rostra.agent.settings.go_template import render
 from rostra.agent.settings.interfaces import FLAGS, InterfaceAddress
@@ -73,6 +73,7 @@ class _Address(InterfaceAddress):
         return _attr("string" if name == "SockAddr" else name, self)
 
 
+_T = TypeVar("_T")
 _Test = Callable[[_Address], bool]
 
 
@@ -92,7 +93,7 @@ def expand(template: str, interfaces: list[InterfaceAddress]) -> str:
     def all_of(addresses: list[_Address]) -> str:
         return _join("address", " ", _sort("type,size", addresses))
 
-    functions: dict[str, Callable[..., Any]] = {
+    functions: dict[str, Callable[..., object]] = {
         "GetAllInterfaces": lambda: every,
         "GetDefaultInterfaces": lambda: [one for one in every if one.is_default],
         "GetPrivateInterfaces": lambda: private,
@@ -212,7 +213,7 @@ def _unique(name: str, addresses: list[_Address]) -> list[_Address]:
 
 # -- order
 
-_SORT_KEYS: dict[str, Callable[[_Address], Any]] = {
+_SORT_KEYS: dict[str, Callable[[_Address], object]] = {
     "address": lambda one: int(one.address.ip),
     "default": lambda one: not one.is_default,
     "name": lambda one: one.name,
@@ -227,7 +228,7 @@ def _sort(clauses: str, addresses: list[_Address]) -> list[_Address]:
     """Sort by insertion, as Go does with short lists: `address` and `size` do not order IPv4 against IPv6."""
     names = [clause.strip().lower() for clause in clauses.split(",")]
     keys = [_one_of(_SORT_KEYS, name.lstrip("+-"), "sort order") for name in names]
-    ordered: list[tuple[_Address, list[Any]]] = []
+    ordered: list[tuple[_Address, list[object]]] = []
 
     def precedes(one: _Address, values: list[Any], other: _Address, others: list[Any]) -> bool:
         is_comparable = one.address.version == other.address.version
@@ -274,7 +275,7 @@ _ATTRIBUTES: dict[str, Callable[[_Address], object]] = {
 def _attr(name: str, value: Any) -> str:
     """Return an attribute of an address or of the first one in a list; "" for an empty list."""
     read = _one_of(_ATTRIBUTES, name.lower(), "attribute")
-    if not isinstance(value, list | InterfaceAddress):
+    if not isinstance(value, list | _Address):
         raise ValueError("argument 2 of attr must be an interface or a list of interfaces")
     return str(read(value[0] if isinstance(value, list) else value)) if value else ""
 
@@ -300,7 +301,7 @@ def _math(operation: str, value: str, addresses: list[_Address]) -> list[_Addres
     return [one._replace(address=changed(one.address, int(value))) for one in addresses]
 
 
-def _one_of(known: dict[str, Any], name: str, what: str) -> Any:
+def _one_of(known: dict[str, _T], name: str, what: str) -> _T:
     if name not in known:
         raise ValueError(f'unknown {what} "{name}": one of {", ".join(known)}')
     return known[name]

@@ -95,7 +95,7 @@ class Setting(NamedTuple):
 
 
 def setting(
-    default: Any,
+    default: object,
     kind: Kind,
     keys: str = "",
     flag: str = "",

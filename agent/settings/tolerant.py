@@ -35,7 +35,7 @@ IGNORED_IF_MALFORMED = frozenset(
 class Unusable(Exception):
     """`str(e)` says what is wrong with a value, and what applies instead: `replacement`."""
 
-    def __init__(self, message: str, replacement: Any) -> None:
+    def __init__(self, message: str, replacement: object) -> None:
         super().__init__(message)
         self.replacement = replacement
 
@@ -59,7 +59,7 @@ def tolerant_texts(pattern: str, example: str) -> Kind:
     """Drop the strings of a list that do not match."""
     one = shaped(TEXT, pattern, example)
 
-    def read(value: Any) -> tuple[str, ...]:
+    def read(value: object) -> tuple[str, ...]:
         kept, wrong = [], []
         for text in TEXTS.read(value):
             try:
@@ -76,7 +76,7 @@ def tolerant_texts(pattern: str, example: str) -> Kind:
 def _maybe_quoted(kind: Kind) -> Kind:
     """Read a quoted number or boolean as if it had no quotes."""
 
-    def read(value: Any) -> Any:
+    def read(value: object) -> object:
         if not isinstance(value, str):
             return kind.read(value)
         raise Unusable("should be written without quotes; it applies all the same", kind.parse(value))
@@ -84,23 +84,23 @@ def _maybe_quoted(kind: Kind) -> Kind:
     return kind._replace(read=read)
 
 
-def _switch(value: Any) -> bool:
+def _switch(value: object) -> bool:
     if type(value) is int and value in (0, 1):
         raise Unusable(f"should be written as {str(bool(value)).lower()}; it applies all the same", bool(value))
     return bool(SWITCH.read(value))
 
 
-def _one_or_more(value: Any) -> tuple[str, ...]:
+def _one_or_more(value: object) -> tuple[str, ...]:
     if isinstance(value, str):
         raise Unusable("should be written as a list; it applies all the same", (value,) if value else ())
     return tuple(TEXTS.read(value))
 
 
-def _comma_separated(value: Any) -> str:
+def _comma_separated(value: object) -> str:
     return ",".join(TEXTS.read(value)) if isinstance(value, list) else str(TEXT.read(value))
 
 
-def _optional_port(value: Any) -> int:
+def _optional_port(value: object) -> int:
     return int(PORT.read(max(-1, WHOLE.read(value))))
 
 
@@ -130,7 +130,7 @@ def empty_as(default: str, kind: Kind) -> Kind:
 def whole_up_to(most: int, least: int = 0) -> Kind:
     """Make a parser that clamps an integer to the range from `least` to `most`, with a warning."""
 
-    def read(value: Any) -> int:
+    def read(value: object) -> int:
         number: int = WHOLE.read(value)
         if (nearest := min(max(least, number), most)) != number:
             raise Unusable(f"must be between {least} and {most}; {nearest} applies", nearest)
@@ -142,7 +142,7 @@ def whole_up_to(most: int, least: int = 0) -> Kind:
 def duration_up_to(most_s: float, default_s: float, *, may_be_zero: bool = False) -> Kind:
     """Make a parser that replaces too long a duration with `most_s`, and too short a one with the default."""
 
-    def read(value: Any) -> float:
+    def read(value: object) -> float:
         if isinstance(value, str) and value.startswith("-"):
             seconds = -DURATION.read(value[1:])
         else:

@@ -54,7 +54,7 @@ def open_connections(ms: int) -> str:
 
 
 class _OpenConnections(Text):
-    def read(self, given: Any, at: Cursor) -> Any:
+    def read(self, given: object, at: Cursor) -> Any:
         try:
             return open_connections(drain_ms(super().read(given, at) or ""))
         except ValueError:

@@ -20,6 +20,7 @@ from rostra.mesh.fields import (
     Switch,
     Table,
     Text,
+    Type,
     repeated,
 )
 from rostra.wire.durations import SECOND, format_duration
@@ -31,7 +32,7 @@ METHODS = "GET HEAD POST PUT PATCH DELETE CONNECT OPTIONS TRACE"
 class _Name(Text):
     """A name. It must be printable, because names end up in logs, certificates and terminals."""
 
-    def read(self, given: Any, at: Cursor) -> Any:
+    def read(self, given: object, at: Cursor) -> Any:
         name = super().read(given, at)
         return at.wrong_type("a printable name", name) if name and not name.isprintable() else name
 
@@ -39,7 +40,7 @@ class _Name(Text):
 class _Default(Text):
     """A namespace or partition. It accepts only "default", which clients send when the field is unset."""
 
-    def read(self, given: Any, at: Cursor) -> Any:
+    def read(self, given: object, at: Cursor) -> Any:
         if given not in ("", "default"):
             at.wrong_type(f'"default" ({str(at.path[-1]).lower()}s are a consul enterprise feature)', given)
         return ""
@@ -69,7 +70,7 @@ def can_be_service(name: str) -> bool:
         return False
 
 
-def needed(name: str, type: Any, help: str) -> Field:
+def needed(name: str, type: Type, help: str) -> Field:
     """Make a required field."""
     return Field(name, type, help, required=f"{name} is required")
 
