@@ -200,14 +200,14 @@ def test_settings_that_contradict_each_other_are_one_line(argv: list[str], messa
     assert problems(*argv) == [message]
 
 
-def test_during_a_change_the_new_and_the_old_secret_are_accepted_and_a_third_is_not() -> None:
+def test_encrypt_accepts_two_keys_but_not_three() -> None:
     assert load([*BASE, f"-encrypt={KEY},{KEY}"]).encrypt.reveal() == f"{KEY},{KEY}"
     (line,) = problems(*BASE, f"-encrypt={KEY},{KEY},{KEY}")
     assert line == "-encrypt: more than two keys: during a rotation, give the new key and the old key as NEW,OLD"
     assert KEY not in line
 
 
-def test_an_encrypt_key_that_is_none_is_refused_without_printing_it() -> None:
+def test_invalid_encrypt_key_is_refused_and_not_printed() -> None:
     for bad in ("correct horse battery staple", "YWJj", "c2VjcmV0LXZhbHVl!"):
         lines = problems(*BASE, f"-encrypt={bad}")
         assert lines == [
@@ -215,7 +215,7 @@ def test_an_encrypt_key_that_is_none_is_refused_without_printing_it() -> None:
         ]
 
 
-def test_a_file_that_everybody_may_change_is_refused(tmp_path: Path) -> None:
+def test_world_writable_file_is_refused(tmp_path: Path) -> None:
     file = tmp_path / "a.hcl"
     file.write_text('datacenter = "dc9"')
     file.chmod(0o666)
@@ -240,7 +240,7 @@ def test_ports_may_be_switched_off() -> None:
     assert (c.http_port, c.dns_port) == (-1, -1)
 
 
-def test_one_private_address_is_advertised_and_several_are_asked_about() -> None:
+def test_single_private_address_is_advertised_and_several_are_an_error() -> None:
     assert pick_address(["127.0.0.1", "10.1.2.3", "198.51.100.7"], ipv6=False) == "10.1.2.3"
     assert pick_address(["127.0.0.1", "198.51.100.7", "fd00::1"], ipv6=False) == "198.51.100.7"
     assert pick_address(["10.1.2.3", "fd00::1"], ipv6=True) == "fd00::1"
@@ -278,7 +278,7 @@ def test_blocks_of_one_name_are_merged() -> None:
     assert (c.dns_port, c.http_port, c.node_meta) == (53, 80, {"a": "1", "b": "2"})
 
 
-def test_all_problems_are_told_at_once_with_file_line_column_and_key(write: Any) -> None:
+def test_all_problems_are_reported_with_position_and_key(write: Any) -> None:
     write("a.hcl", 'bogus = 1\nports {\n  htp = 80\n}\nretry_interval = "5x"\n')
     write("b.json", '{\n "server": "yes",\n "node_name": 5,\n "retry_join": "x",\n "ports": 3 }')
     assert problems(*BASE, "-config-file=a.hcl", "-config-file=b.json", "-dns-port=x") == [
@@ -336,7 +336,7 @@ def test_harmless_keys_give_one_warning_that_names_them_all() -> None:
     )
 
 
-def test_what_acls_deny_by_default_intentions_do_too() -> None:
+def test_intentions_follow_acl_default_policy() -> None:
     c = from_hcl('acl { enabled = true default_policy = "deny" }')
     assert not c.intentions_default_allow
     assert from_hcl('acl { default_policy = "deny" }').intentions_default_allow
@@ -358,18 +358,18 @@ def test_even_numbers_of_servers_are_warned_about() -> None:
 
 
 @pytest.mark.parametrize("flags", ["-bootstrap-expect=1", "-bootstrap", "-server", "-bootstrap -bootstrap-expect=1"])
-def test_a_development_agent_may_be_told_that_it_founds_a_cluster_of_one(flags: str) -> None:
+def test_dev_accepts_single_server_bootstrap(flags: str) -> None:
     config = load(["-dev", *flags.split()])
     assert config.bootstrap
     warnings = ["bootstrap_expect = 1: the same as bootstrap = true, which -dev implies"]
     assert list(config.warnings) == (warnings if "expect" in flags else [])
 
 
-def test_bootstrap_and_an_expectation_of_one_server_say_the_same() -> None:
+def test_bootstrap_with_bootstrap_expect_one_is_accepted() -> None:
     assert load([*BASE, "-server", "-bootstrap", "-bootstrap-expect=1"]).bootstrap
 
 
-def test_a_server_can_be_one_that_never_votes_under_both_of_its_names(write: Any) -> None:
+def test_read_replica_has_two_key_names(write: Any) -> None:
     argv = [*BASE, "-server"]
     assert not load(argv).non_voting_server
     for flag in ("-non-voting-server", "-read-replica"):
@@ -385,7 +385,7 @@ def test_a_server_can_be_one_that_never_votes_under_both_of_its_names(write: Any
 # ── definitions ──
 
 
-def test_service_and_check_definitions_are_collected_with_their_places(write: Any) -> None:
+def test_definitions_are_collected_with_positions(write: Any) -> None:
     write(
         "web.hcl",
         'service {\n  Name = "web" Port = 80\n  checks = [{ HTTP = "http://x" interval = "10s" }]\n'
@@ -442,7 +442,7 @@ def test_maps_of_the_user_inside_definitions_stay_as_written() -> None:
          '-hcl:1:50: service.connect.sidecar_service.prot: unknown configuration key; did you mean "port"?'),
     ],
 )  # fmt: skip
-def test_a_wrong_definition_is_one_line_with_its_place(text: str, message: str) -> None:
+def test_invalid_definition_is_one_line_with_position(text: str, message: str) -> None:
     assert hcl_problems(text) == [message.replace('such as "30s"', 'such as "10s"')]
 
 
@@ -502,7 +502,7 @@ def test_reading_flags_imports_nothing_heavy() -> None:
         (["-dev", "-server-port=-1"], "-server-port"),
     ],
 )
-def test_a_port_that_others_have_to_know_is_a_fixed_one(argv: list[str], flag: str) -> None:
+def test_cluster_ports_must_be_fixed(argv: list[str], flag: str) -> None:
     with pytest.raises(ConfigErrors) as e:
         load([*argv, "-bind=127.0.0.1"])
     [problem] = e.value.problems
@@ -510,7 +510,7 @@ def test_a_port_that_others_have_to_know_is_a_fixed_one(argv: list[str], flag: s
     assert "other nodes have to know it" in str(problem)
 
 
-def test_ports_that_only_this_host_asks_for_may_be_any() -> None:
+def test_local_ports_may_be_ephemeral() -> None:
     config = load(["-dev", "-server-port=0", "-http-port=0", "-dns-port=0"])
     assert (config.server_port, config.http_port, config.dns_port) == (0, 0, 0)
 
@@ -605,7 +605,7 @@ def test_an_empty_file_sets_nothing_whatever_its_name(write: Any) -> None:
     assert load([*BASE, "-config-dir=d", "-config-file=d/empty.json"]).datacenter == "dc7"
 
 
-def test_bootstrap_and_a_cluster_of_one_say_the_same() -> None:
+def test_bootstrap_expect_one_equals_bootstrap() -> None:
     assert from_hcl("server = true bootstrap = true bootstrap_expect = 1").bootstrap
     assert "mutually exclusive" in hcl_problems("server = true bootstrap = true bootstrap_expect = 2")[0]
 
@@ -638,7 +638,7 @@ def test_bootstrap_and_a_cluster_of_one_say_the_same() -> None:
         ('check { name = "c" service_id = "nope" ttl = "10s" }', 'ServiceID "nope" does not exist'),
     ],
 )
-def test_a_definition_is_refused_with_its_place_before_anything_starts(text: str, said: str) -> None:
+def test_invalid_definition_is_refused_before_start(text: str, said: str) -> None:
     (problem,) = hcl_problems(text)
     assert problem.startswith("-hcl:1:1: ")
     assert said in problem
@@ -659,7 +659,7 @@ def test_a_definition_is_refused_with_its_place_before_anything_starts(text: str
         ('node_meta { "consul-x" = "y" }', "reserved for internal use"),
     ],
 )
-def test_a_setting_that_nothing_could_work_with_is_refused(text: str, said: str) -> None:
+def test_unusable_setting_is_refused(text: str, said: str) -> None:
     (problem,) = hcl_problems(text)
     assert said in problem
 
@@ -713,7 +713,7 @@ def test_watches_are_read_with_one_value_where_there_may_be_several(write: Any) 
         ('watches { type = "nodes" args = [1] }', "-hcl:1:26: watches.args: must be a string or a list of strings"),
     ],
 )
-def test_a_wrong_watch_is_one_line_with_its_place(text: str, said: str) -> None:
+def test_invalid_watch_is_one_line_with_position(text: str, said: str) -> None:
     (problem,) = hcl_problems(text)
     assert said in problem
 
@@ -750,7 +750,7 @@ def test_the_page_on_configuration_has_every_key_and_flag_and_no_other() -> None
     assert set(flags) == {s.flag for s in config.SETTINGS.values() if s.flag} | {"read-replica"}
 
 
-def test_the_page_on_configuration_says_the_defaults() -> None:
+def test_docs_state_the_defaults() -> None:
     of_key = {key: name for name, s in config.SETTINGS.items() for key in s.keys}
     wrong = []
     for keys, flags, defaults in rows_of_the_page():
@@ -765,7 +765,7 @@ def test_the_page_on_configuration_says_the_defaults() -> None:
     assert wrong == []
 
 
-def test_the_page_on_configuration_names_what_a_reload_takes_over() -> None:
+def test_docs_list_reloadable_settings() -> None:
     told = DOCS.read_text().split("applies these settings:\n")[1].split("\n\nAll other settings")[0]
     assert re.findall(r"`([^`]+)`", told) == [s.name for s in config.SETTINGS.values() if s.reloadable]
 
@@ -779,7 +779,7 @@ def test_the_page_on_configuration_has_every_field_of_a_definition_with_its_mean
         assert all(help for _, help in rows)
 
 
-def test_the_first_ca_and_entries_of_a_server_are_judged_with_its_files_and_never_shown():
+def test_bootstrap_ca_and_entries_are_validated_and_not_shown():
     hcl = '-hcl=connect { ca_config { leaf_cert_ttl = "1m" } } config_entries { bootstrap = [{ kind = "mesj" }] }'
     with pytest.raises(ConfigErrors, match=r"connect.ca_config: leaf cert TTL.*\n.*bootstrap: entry 1: .*mesh"):
         load(["-dev", hcl])

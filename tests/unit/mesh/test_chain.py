@@ -38,7 +38,7 @@ def _followed(nodes: Any, name: str) -> dict[str, float]:
     return dict(shares)
 
 
-def test_requests_go_where_the_naive_model_sends_them_and_a_chain_needs_only_what_it_has_read() -> None:
+def test_chain_routes_like_naive_model_and_depends_only_on_entries_read() -> None:
     chance, entries = Random(1), by_key(all_http())
     for _ in range(400):
         if contradictions_among(tried := entries | by_key(some_routing(chance))):
@@ -56,7 +56,7 @@ def test_requests_go_where_the_naive_model_sends_them_and_a_chain_needs_only_wha
     assert len(entries) > 12
 
 
-def test_http_and_grpc_may_meet_and_each_node_says_which_entry_made_it_so() -> None:
+def test_http_and_grpc_mix_and_nodes_have_reasons() -> None:
     entries = by_key(
         all_http(),
         entry("service-defaults", "new", Protocol="grpc"),
@@ -82,7 +82,7 @@ def test_of_nested_splitters_the_inner_one_wins_for_requests_and_the_outer_one_f
     assert [changes["Set"]["by"] for changes in split["Definition"].values()] == ["inner", "outer"]
 
 
-def test_splitters_that_double_at_each_level_are_refused_and_not_followed() -> None:
+def test_exponential_splitters_are_refused() -> None:
     splitters = [
         entry("service-splitter", f"{side}{n}", Splits=[{"Weight": 50, "Service": f"{to}{n + 1}"} for to in "ab"])
         for n in range(15)
@@ -99,7 +99,7 @@ def test_a_subset_is_not_mixed_up_with_a_service_that_has_a_dot_in_its_name() ->
     assert "two targets are called v1.db" in contradictions_among(by_key(resolver))[0]
 
 
-def test_a_registration_wins_over_overrides_those_over_defaults_and_those_over_proxy_defaults() -> None:
+def test_proxy_settings_merge_by_precedence() -> None:
     upstreams = {
         "Defaults": {"ConnectTimeoutMs": 1, "PassiveHealthCheck": {"EnforcingConsecutive5xx": 0}},
         "Overrides": [{"Name": name, "ConnectTimeoutMs": 2} for name in "BC"],

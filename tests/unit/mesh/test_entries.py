@@ -45,7 +45,7 @@ def test_hcl_with_blocks_snake_case_and_weak_types_means_the_same_as_json() -> N
     assert decode(parse_hcl(text).value) == (meant, [])
 
 
-def test_all_faults_are_named_at_once_each_with_its_path_and_the_nearest_name() -> None:
+def test_all_errors_are_reported_with_path_and_suggestion() -> None:
     routes = [
         {"Match": {"HTTP": {"PathRegex": "(?=a)", "Methods": ["FETCH"]}}},
         {"Destination": {"num_retrys": 1, "RequestTimeout": "soon"}},
@@ -90,11 +90,11 @@ BY_PATH = {"Name": "a", "Permissions": [{"Action": "allow", "HTTP": {"PathExact"
         ("rate-limit", {"Sources": [{"Name": "a"}]}, "RequestsPerSecond or Routes"),
     ],
 )
-def test_what_cannot_work_is_refused(kind: str, given: Any, said: str) -> None:
+def test_invalid_entry_is_refused(kind: str, given: Any, said: str) -> None:
     assert said in faults(kind, **given)[0]
 
 
-def test_a_zero_that_means_something_is_kept() -> None:
+def test_meaningful_zero_is_kept() -> None:
     checked = {"Defaults": {"PassiveHealthCheck": {"EnforcingConsecutive5xx": 0}}}
     assert entry("service-defaults", "web", UpstreamConfig=checked)["UpstreamConfig"] == checked
 
@@ -119,7 +119,7 @@ def _something(of: fields.Type, chance: Random, odd: float) -> Any:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_anything_is_refused_or_comes_back_as_it_was_decoded_and_fits_the_schema(kind: str) -> None:
+def test_random_entry_is_refused_or_round_trips_and_fits_schema(kind: str) -> None:
     chance, valid, validator = Random(kind), 0, jsonschema.Draft202012Validator(schema(KINDS[kind]))
     for _ in range(300):
         given = _something(KINDS[kind].table, chance, chance.choice((0, 0, 0.1)))
@@ -134,11 +134,11 @@ def test_anything_is_refused_or_comes_back_as_it_was_decoded_and_fits_the_schema
     assert valid
 
 
-def test_the_page_has_the_tables_as_they_are() -> None:
+def test_docs_match_entry_tables() -> None:
     assert entries_page.PAGE.read_text().partition(entries_page.BEGIN)[2] == entries_page.tables(), "run `make docs`"
 
 
-def test_an_inline_certificate_needs_its_own_key_and_that_only_where_it_is_hidden() -> None:
+def test_inline_certificate_needs_matching_key_in_private_key_field() -> None:
     own, other = MeshCA().leaf("shop"), MeshCA().leaf("shop")
 
     def said(certificate: str, key: str) -> str:

@@ -35,7 +35,7 @@ def test_a_denied_request_counts_once_however_often_it_was_tried(by: str, denied
     assert row["DeniedBy"] == ["default"]
 
 
-def test_a_caller_that_was_never_allowed_has_no_success_although_its_ends_report_at_different_times() -> None:
+def test_always_denied_caller_has_no_success_despite_report_skew() -> None:
     (row,) = rows((SENT._replace(protocol="tcp"), 41, 41), (REFUSED._replace(protocol="tcp"), 40, 40))
     assert counts(row) == (41, 41, 0, None, True)
 
@@ -64,6 +64,6 @@ def test_an_edge_is_blocked_by_its_latest_decision_and_not_by_a_denied_path() ->
 
 
 @pytest.mark.parametrize("served", [1, 1000])
-def test_denials_of_callers_that_count_nothing_are_not_hidden(served: int) -> None:
+def test_denials_of_unreporting_callers_are_shown(served: int) -> None:
     (row,) = rows((SENT._replace(outcome="2xx"), served, served), (SERVED, served, served), (REFUSED, 500, 500))
     assert (row["Requests"], row["Denied"], row["Success"]) == (served + 500, 500, 1)

@@ -32,7 +32,7 @@ def test_a_permission_is_unreachable_only_behind_one_that_takes_all_its_requests
     assert rules(all_http(), db) == ([] if is_reached else ["unreachable"])
 
 
-def test_an_allow_for_all_is_named_with_the_bans_that_it_lifts() -> None:
+def test_wildcard_allow_reports_overruled_denies() -> None:
     assert rules(intentions("db", any="allow"), intentions("*", thief="deny")) == ["widening", "shadowed"]
 
 
@@ -40,7 +40,7 @@ def test_permissions_of_a_service_that_speaks_tcp_deny_all() -> None:
     assert rules(intentions("db", web=[permission("allow", PathPrefix="/")])) == ["not-http"]
 
 
-def test_retries_that_outlast_their_request_and_a_route_to_nowhere_are_named() -> None:
+def test_excessive_retries_and_unknown_target_are_reported() -> None:
     to = {"Service": "typo", "NumRetries": 9, "RetryOn": ["5xx"], "RequestTimeout": "1s"}
     assert rules(all_http(), entry("service-router", "web", Routes={"Destination": to})) == ["retries", "nowhere"]
 
@@ -62,7 +62,7 @@ def test_retries_that_outlast_their_request_and_a_route_to_nowhere_are_named() -
         ),
     ],
 )
-def test_what_can_never_match_is_named(destination: str, source: Any, said: str) -> None:
+def test_unmatchable_rules_are_reported(destination: str, source: Any, said: str) -> None:
     given = entry("service-intentions", destination, Sources={"Name": "web"} | source)
     assert [(one.rule, str(one)) for _, one in remarks_among(by_key(all_http(), given))] == [("never-matches", said)]
 

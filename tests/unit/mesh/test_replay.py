@@ -29,7 +29,7 @@ SEGMENTS = ("a", "ab", "b", "1", "12", "a-1", "v2")
         *((path, ODD) for path in ("/a/../b", "/a%2Fb", "/%61dmin", "/a;b", "*", "/" + "a" * 255)),
     ],
 )
-def test_a_class_has_words_and_no_values(path: str, route: str) -> None:
+def test_path_class_keeps_words_and_drops_values(path: str, route: str) -> None:
     assert class_of(path) == route
 
 
@@ -43,7 +43,7 @@ def some_permission(chance: Random) -> Json:
     return permission(chance.choice(("allow", "deny")), **match, Methods=["GET"] * chance.randrange(2))
 
 
-def test_what_is_said_of_a_class_holds_for_each_of_its_requests() -> None:
+def test_path_class_verdict_holds_for_each_request() -> None:
     chance, said = Random(16), Counter[str]()
     for _ in range(150):
         own = intentions("api", web=[some_permission(chance) for _ in range(chance.randint(1, 4))])
@@ -59,7 +59,7 @@ def test_what_is_said_of_a_class_holds_for_each_of_its_requests() -> None:
     assert min(said["allowed"], said["denied"], said[UNSURE]) > 1000
 
 
-def test_a_suggestion_allows_what_its_destination_saw_and_nothing_that_is_denied_today() -> None:
+def test_suggestion_allows_observed_calls_and_nothing_denied() -> None:
     def row(source: str, decision: str = "allowed", route: str = "/a/*/b", n: int = 50) -> Json:
         named = {"Source": source, "Destination": "api", "Decision": decision, "Method": "GET", "Route": route}
         return named | {"Requests": n, "Last": "2030-01-31T00:00:00Z"}

@@ -15,14 +15,14 @@ def weights(percent: float, **before: float) -> dict[str, float]:
     return {one["ServiceSubset"]: one["Weight"] for one in shifted(splits, "api", "new", percent)}
 
 
-def test_the_other_legs_keep_their_proportions_and_all_add_up() -> None:
+def test_shift_keeps_proportions_of_other_splits() -> None:
     assert weights(0.01, a=75, b=25) == {"a": 75, "b": 24.99, "new": 0.01}
     assert weights(10, a=0, new=100) == {"a": 90, "new": 10}
     with pytest.raises(BadRequest, match="-from"):
         weights(10, a=0, b=0, new=100)
 
 
-def test_a_window_bears_envoys_that_come_go_and_begin_anew() -> None:
+def test_window_tolerates_envoy_restarts() -> None:
     def rows(**requests: int) -> list[Any]:
         same = {"Envoy": "", "Subset": "v2", "Failures": 0, "Within": [0] * len(BOUNDS_MS)}
         return [same | {"Node": node, "Requests": count} for node, count in requests.items()]
@@ -40,5 +40,5 @@ def test_a_window_bears_envoys_that_come_go_and_begin_anew() -> None:
         (Window(100, 0, tuple(100 if bound >= 500 else 90 for bound in BOUNDS_MS)), False, True),
     ],
 )
-def test_a_canary_goes_for_errors_or_latency_and_not_by_chance(window: Window, early: bool, late: bool) -> None:
+def test_canary_rolls_back_on_errors_or_latency_but_not_by_chance(window: Window, early: bool, late: bool) -> None:
     assert [bool(Bounds(1, 300, 100).broken_by(window, is_over=is_over)) for is_over in (False, True)] == [early, late]

@@ -34,7 +34,7 @@ def policy(*entries: Any) -> Policy:
         {"AccessLogs": {"RotateFiles": 1}},
     ],
 )
-def test_the_owner_of_a_service_names_no_address_file_or_format(fields: Any) -> None:
+def test_service_entry_cannot_set_destination_or_format(fields: Any) -> None:
     assert "can only be set in the entry telemetry/global" in faults("web", **fields)
     assert not faults("global", **{"Backend": BACKEND} | fields)
 
@@ -54,7 +54,7 @@ def test_an_entry_that_cannot_work_is_refused(fields: Any, said: str) -> None:
 
 
 @pytest.mark.parametrize("operator", ["ENVIRONMENT(HOME)", "FILE_CONTENT(/a)", "CEL(request)", "REQ(a?Authorization)"])
-def test_envoy_is_never_asked_for_what_may_be_secret(operator: str) -> None:
+def test_secret_operators_are_never_requested_from_envoy(operator: str) -> None:
     logs = {"TextFormat": f"a %{operator}% %REQ(x-shop)%"}
     assert "in column 3 cannot be logged" in faults("global", AccessLogs=logs)
     assert log_format.extras(logs) == ["REQ(X-SHOP)"]
@@ -67,7 +67,7 @@ def test_formats_keep_types_and_escape_what_callers_send() -> None:
     assert log_format.as_text('"%REQ(USER-AGENT)%"\n', line) == r'"a\"\nb"'
 
 
-def test_a_service_changes_single_fields_of_what_the_operator_has_set_up() -> None:
+def test_service_entry_overrides_single_global_fields() -> None:
     general = entry("telemetry", "global", Backend=BACKEND, Tracing={"Enabled": True, "Tags": {"env": "prod"}})
     tracing = {"Enabled": True, "Sampling": 0, "Tags": {"env": "x", "team": "a"}}
     own = entry("telemetry", "web", Tracing=tracing, AccessLogs={"Enabled": True})

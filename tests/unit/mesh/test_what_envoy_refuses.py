@@ -34,6 +34,6 @@ RING = {"Policy": "ring_hash", "RingHashConfig": {"MinimumRingSize": 9, "Maximum
         ({"Kind": "jwt-provider", "JSONWebKeySet": {"Remote": {"URI": "https://a:99999/"}}}, "no valid port"),
     ],
 )
-def test_it_is_refused_with_its_reason(given: Any, told: str) -> None:
+def test_entry_that_envoy_rejects_is_refused(given: Any, told: str) -> None:
     (fault,) = read_entry(given | {"Name": "api"}).errors
     assert told in fault.message

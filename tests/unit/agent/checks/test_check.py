@@ -9,7 +9,7 @@ def row(check_id: str, status: str, service_id: str = "", output: str = "") -> C
     return CheckRow("n", check_id, check_id, status, output=output, service_id=service_id)
 
 
-def test_without_thresholds_each_result_counts() -> None:
+def test_every_result_applies_without_thresholds() -> None:
     counted = Thresholds()
     assert [counted.observe(s) for s in ("passing", "critical", "warning")] == ["passing", "critical", "warning"]
 
@@ -25,18 +25,18 @@ def test_failures_are_a_warning_first_and_critical_later() -> None:
     assert [counted.observe("critical") for _ in range(4)] == [None, "warning", "critical", "critical"]
 
 
-def test_an_expired_ttl_shows_what_was_said_last() -> None:
+def test_expired_ttl_keeps_last_output() -> None:
     assert expired_output("good") == "TTL expired (last output before timeout follows): good"
     assert expired_output("") == "TTL expired"
 
 
-def test_long_output_is_cut_and_says_so() -> None:
+def test_long_output_is_truncated_with_note() -> None:
     assert cap_reported("ab", 4096) == "ab"
     assert cap_reported("a" * 10, 4) == "aaaa ... (captured 4 of 10 bytes)"
     assert cap_captured(b"tail", 10) == "Captured 4 of 10 bytes\n...\ntail"
 
 
-def test_the_worst_check_is_the_status_and_maintenance_is_above_all() -> None:
+def test_aggregate_status_is_worst_and_maintenance_ranks_last() -> None:
     assert aggregate([]) == "passing"
     assert aggregate([row("a", "passing"), row("b", "warning")]) == "warning"
     assert aggregate([row("a", "critical"), row("b", "warning")]) == "critical"
@@ -53,6 +53,6 @@ def test_an_alias_is_the_worst_of_its_service_and_the_node() -> None:
     assert alias_result("n", "s", checks, service_exists=True) == ("critical", 'Aliased check "c" failing: down')
 
 
-def test_an_alias_of_a_service_that_is_not_there_is_critical() -> None:
+def test_alias_of_missing_service_is_critical() -> None:
     assert alias_result("n", "s", [], service_exists=True) == ("passing", "No checks found.")
     assert alias_result("n", "s", [], service_exists=False) == ("critical", "Service s could not be found on node n")

@@ -20,7 +20,7 @@ def fail(flaps: Flaps, times: int, now: float = 0.0, status: str = "critical") -
     return [flaps.observe(each, now) for each in (status, "passing") * times][-1]
 
 
-def test_five_failures_are_free_and_the_sixth_is_held_for_two_minutes() -> None:
+def test_sixth_failure_starts_two_minute_hold() -> None:
     flaps = Flaps("passing")
     assert fail(flaps, 5) == "passing"
     assert fail(flaps, 100) == "critical"
@@ -29,7 +29,7 @@ def test_five_failures_are_free_and_the_sixth_is_held_for_two_minutes() -> None:
     assert flaps.score(120.0) == 3.0
 
 
-def test_a_score_that_would_begin_no_hold_keeps_one() -> None:
+def test_hold_continues_below_start_score() -> None:
     flaps = Flaps("passing")
     fail(flaps, 6)
     assert fail(flaps, 1, now=110.0) == "critical"
@@ -43,7 +43,7 @@ def test_a_check_that_only_warns_is_held_as_a_warning_until_it_gets_worse() -> N
     assert fail(flaps, 1) == "critical"
 
 
-def test_one_failure_does_not_keep_a_check_critical_that_goes_on_to_warn() -> None:
+def test_hold_drops_old_critical_status_while_check_warns() -> None:
     flaps = Flaps("passing")
     fail(flaps, 6, status="warning")
     assert fail(flaps, 1) == "critical"
@@ -62,7 +62,7 @@ results = st.tuples(st.sampled_from(STATUSES), st.sampled_from((0.0, 0.0, 1.0, 1
 @given(st.lists(results, min_size=1, max_size=8), st.lists(results, max_size=40))
 @example([("critical", 35.0), ("warning", 0.0), ("passing", 0.0)], [])
 @example([("passing", 121.0), *3 * [("critical", 0.0), ("warning", 0.0), ("passing", 0.0)]], [])
-def test_whatever_a_check_finds_it_writes_little_and_never_looks_better_than_it_is(pattern, more) -> None:
+def test_damping_limits_writes_and_never_hides_failures(pattern, more) -> None:
     check = LocalCheck(CheckRow("n", "c", status="passing"), CheckSpec("c", "c", "ttl"), flaps=Flaps("passing"))
     now, fell_at, last, written = 0.0, -1000.0, "passing", []
     for number, (status, pause_s) in enumerate(pattern * 20 + more):

@@ -26,13 +26,13 @@ ASKING: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("name", ASKING)
-def test_a_definition_has_the_kind_that_its_fields_ask_for(name: str) -> None:
+def test_fields_select_check_type(name: str) -> None:
     spec = parse_check({"Name": "c", **ASKING[name]})
     assert spec.type == kinds.of(spec).name == name
     assert (kinds.of(spec).probe is None) == (name in ("ttl", "alias"))
 
 
-def test_every_kind_that_is_available_is_asked_for_here() -> None:
+def test_every_check_type_is_covered() -> None:
     assert set(ASKING) == {kind.name for kind in kinds.KINDS}
 
 
@@ -45,18 +45,18 @@ def test_every_kind_that_is_available_is_asked_for_here() -> None:
         ({"TCP": "h:1", "TTL": "1s"}, "Interval must be > 0 for Script, HTTP, or TCP checks"),
     ],
 )
-def test_what_no_kind_can_do_is_refused(fields: dict[str, Any], problem: str) -> None:
+def test_conflicting_check_fields_are_refused(fields: dict[str, Any], problem: str) -> None:
     with pytest.raises(BadRequest) as caught:
         parse_check({"Name": "c", **fields})
     assert caught.value.message == f"Invalid check: {problem}"
 
 
-def test_of_several_probes_the_first_in_the_table_counts() -> None:
+def test_first_matching_check_type_wins() -> None:
     assert parse_check({"Name": "c", **ASKING["tcp"], **ASKING["script"], **ASKING["http"]}).type == "http"
 
 
 @pytest.mark.parametrize("name", ["", "sctp"])
-async def test_a_kind_that_is_not_available_is_never_run(name: str) -> None:
+async def test_unknown_check_type_is_never_run(name: str) -> None:
     spec = CheckSpec("c", "c", name, args=("true",))
     probe = kinds.of(spec).probe
     assert probe is not None
@@ -73,7 +73,7 @@ def test_a_catalog_registration_is_shown_as_the_first_kind_that_is_complete() ->
     assert shown({"args": ["a"]}) == "script"
 
 
-def test_only_kinds_that_run_programs_need_leave() -> None:
+def test_only_types_that_run_programs_must_be_enabled() -> None:
     for name, fields in ASKING.items():
         spec = parse_check({"Name": "c", **fields})
         if name in ("script", "docker"):

@@ -48,14 +48,12 @@ def health() -> Iterator[str]:
         ("/none", "critical", "code = 5"),
     ],
 )
-async def test_a_grpc_service_passes_while_it_says_that_it_serves(
-    health: str, service: str, status: str, said: str
-) -> None:
+async def test_grpc_check_passes_while_serving(health: str, service: str, status: str, said: str) -> None:
     result = await http2.grpc(spec(grpc=health + service))
     assert (result.status, said in result.output) == (status, True), result
 
 
-async def test_a_ping_over_http2_is_answered_by_who_speaks_it(health: str) -> None:
+async def test_h2ping_passes_with_http2_server(health: str) -> None:
     assert (await http2.ping(spec(h2ping=health, h2ping_use_tls=False))).status == "passing"
     over_tls = await http2.ping(spec(h2ping=health))
     assert (over_tls.status, "tls" in over_tls.output) == ("critical", True), over_tls
@@ -64,7 +62,7 @@ async def test_a_ping_over_http2_is_answered_by_who_speaks_it(health: str) -> No
 @pytest.mark.parametrize(
     "answer", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"", b"\0" * 100_000], ids=["http", "end", "flood"]
 )
-async def test_who_speaks_something_else_is_critical_with_a_reason(answer: bytes) -> None:
+async def test_other_protocol_is_critical_with_reason(answer: bytes) -> None:
     listener = socket.create_server(("127.0.0.1", 0))
 
     def serve() -> None:
@@ -84,7 +82,7 @@ async def test_who_speaks_something_else_is_critical_with_a_reason(answer: bytes
     listener.close()
 
 
-async def test_what_is_closed_or_forbidden_is_critical() -> None:
+async def test_closed_or_forbidden_target_is_critical() -> None:
     closed = f"127.0.0.1:{kept_port()}"
     assert "connection refused" in (await http2.grpc(spec(grpc=closed))).output
     assert "connection refused" in (await udp.run(spec(udp=closed))).output
@@ -94,14 +92,14 @@ async def test_what_is_closed_or_forbidden_is_critical() -> None:
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])  # which may be ::1 first, where nobody listens
-async def test_who_does_not_refuse_a_datagram_passes_also_without_an_answer(host: str) -> None:
+async def test_udp_check_passes_without_response(host: str) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as line:
         line.bind(("127.0.0.1", 0))
         result = await udp.run(spec(udp=f"{host}:{line.getsockname()[1]}", timeout_s=0.1))
         assert (result.status, line.recv(100)) == ("passing", b"rostra")
 
 
-async def test_a_unit_passes_while_systemd_calls_it_active(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_os_service_passes_while_unit_is_active(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """This host may have no systemd: a program says what `systemctl` does, see its manual."""
     program = tmp_path / "systemctl"
     program.write_text(

@@ -16,7 +16,7 @@ UNIT_S = 1000.0
 @pytest.mark.parametrize(
     ("name", "expected"), [(SIDECAR_LISTENING, [0, 1, 41, 42, 44, 84]), ("web", [0, 1, 41, 81, 121, 161])]
 )
-async def test_only_a_sidecars_port_is_soon_tried_again_after_it_has_been_open(
+async def test_only_sidecar_port_is_retried_quickly_after_success(
     name: str, expected: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     results, runs = [CRITICAL, PASSING, CRITICAL, CRITICAL, PASSING], []

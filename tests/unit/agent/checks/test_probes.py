@@ -79,7 +79,7 @@ async def test_the_status_code_decides_an_http_check(line: str, status: str) -> 
         assert await http.run(spec(http=url)) == (status, f"HTTP GET {url}: {line} Output: ")
 
 
-async def test_an_http_check_sends_method_headers_and_body_and_says_who_it_is() -> None:
+async def test_http_check_sends_method_headers_body_and_user_agent() -> None:
     async with server(b"HTTP/1.1 200 OK\r\n\r\n") as (port, asked):
         header = {"X-One": ("a", "b"), "host": ("other",)}
         await http.run(spec(http=f"http://127.0.0.1:{port}/x?y=1", method="post", header=header, body="hello"))
@@ -119,7 +119,7 @@ async def test_a_redirect_is_followed() -> None:
     assert len(asked) == 2
 
 
-async def test_redirects_in_a_circle_are_critical() -> None:
+async def test_redirect_loop_is_critical() -> None:
     async with server(b"HTTP/1.1 302 Found\r\nLocation: /\r\nContent-Length: 0\r\n\r\n") as (port, asked):
         result = await http.run(spec(http=f"http://127.0.0.1:{port}/"))
     assert result.status == "critical"
@@ -135,7 +135,7 @@ async def test_an_http_server_that_never_answers_is_critical_after_the_timeout()
 
 
 @pytest.mark.parametrize("answer", [b"", b"SSH-2.0-x\r\n\r\n", b"HTTP/1.1 200 OK\r\nX: y"])
-async def test_what_is_not_http_is_critical_and_not_an_error(answer: bytes) -> None:
+async def test_non_http_response_is_critical(answer: bytes) -> None:
     async with server(answer) as (port, _):
         assert (await http.run(spec(http=f"http://127.0.0.1:{port}/"))).status == "critical"
 
@@ -188,7 +188,7 @@ async def test_the_status_line_decides_whatever_the_body_is(answer: bytes, statu
     assert result.output.endswith(end)
 
 
-async def test_a_target_that_has_sent_its_head_and_waits_has_answered() -> None:
+async def test_response_head_without_body_decides_check() -> None:
     head = b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\n12345"
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -208,7 +208,7 @@ async def test_a_target_that_has_sent_its_head_and_waits_has_answered() -> None:
 
 
 @pytest.mark.parametrize("data", [b"1\r\nx\r\n" * 1000, b"400\r\n" + b"x" * 1024 + b"\r\n"])
-async def test_an_answer_may_come_in_any_pieces_and_never_grows(data: bytes) -> None:
+async def test_fragmented_response_is_parsed_in_bounded_memory(data: bytes) -> None:
     stream = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n" + data * 20 + b"0\r\n\r\n"
     for size in (1, 7, 5000, len(stream)):
         response = Response(100)
@@ -251,7 +251,7 @@ def test_no_more_than_a_mebibyte_is_read_or_unpacked_of_a_body(kind: str) -> Non
         ("http:///x", 'Get "http:///x": http: no Host in request URL'),
     ],
 )
-async def test_a_url_that_cannot_be_asked_is_critical_and_shown_without_its_password(url: str, shown: str) -> None:
+async def test_invalid_url_is_critical_and_password_is_masked(url: str, shown: str) -> None:
     result = await http.run(spec(http=url))
     assert result.status == "critical"
     assert result.output.startswith(shown)
@@ -265,13 +265,13 @@ async def test_a_password_is_sent_and_never_shown() -> None:
     assert result == ("passing", f"HTTP GET http://bob:***@127.0.0.1:{port}/: 200 OK Output: hi")
 
 
-async def test_brackets_around_an_ipv4_address_are_taken() -> None:
+async def test_bracketed_ipv4_address_is_accepted() -> None:
     async with server(b"HTTP/1.1 200 OK\r\n\r\n") as (port, asked):
         assert (await http.run(spec(http=f"http://[127.0.0.1]:{port}/x"))).status == "passing"
     assert f"Host: [127.0.0.1]:{port}\r\n".encode() in asked[0]
 
 
-async def test_who_is_redirected_to_does_not_get_the_secrets_of_the_check() -> None:
+async def test_cross_host_redirect_drops_secret_headers() -> None:
     async with server(b"HTTP/1.1 200 OK\r\n\r\n") as (port, there):
         elsewhere = f"HTTP/1.1 307 Go\r\nLocation: http://localhost:{port}/\r\n\r\n".encode()
         async with server(elsewhere) as (first, here):
@@ -287,7 +287,7 @@ async def test_who_is_redirected_to_does_not_get_the_secrets_of_the_check() -> N
     ("location", "target"),
     [("?q=1", b"/a/b?q=1"), ("c", b"/a/c"), ("../d", b"/d"), ("/e f", b"/e%20f"), ("//127.0.0.1:{port}/g", b"/g")],
 )
-async def test_a_relative_location_is_of_the_place_that_sent_it(location: str, target: bytes) -> None:
+async def test_relative_redirect_resolves_against_current_url(location: str, target: bytes) -> None:
     def answer(head: bytes) -> bytes:
         if head.startswith(b"GET /a/b "):
             return f"HTTP/1.1 302 Found\r\nLocation: {location}\r\n\r\n".replace("{port}", str(port)).encode()
@@ -298,7 +298,7 @@ async def test_a_relative_location_is_of_the_place_that_sent_it(location: str, t
     assert asked[1].split()[1] == target
 
 
-async def test_a_refused_connection_is_told_in_consuls_words() -> None:
+async def test_refused_connection_has_consul_message() -> None:
     port = kept_port()
     dial = f"dial tcp 127.0.0.1:{port}: connect: connection refused"
     assert await http.run(spec(http=f"http://127.0.0.1:{port}/")) == (
@@ -327,7 +327,7 @@ async def test_a_tcp_check_without_a_port_is_critical() -> None:
         ("127.0.0.1:", "dial tcp 127.0.0.1:0: connect: connection refused"),
     ],
 )
-async def test_a_port_that_is_none_is_critical_and_said(address: str, says: str) -> None:
+async def test_invalid_port_is_critical_with_reason(address: str, says: str) -> None:
     assert await tcp.run(spec(tcp=address)) == ("critical", says)
 
 
@@ -361,7 +361,7 @@ async def test_a_script_that_does_not_exist_is_critical_and_says_so() -> None:
     assert not_found == ("critical", 'exec: "no-such-program-here": executable file not found in $PATH')
 
 
-async def test_a_program_that_every_user_can_change_is_not_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_world_writable_program_is_not_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     program = tmp_path / "probe"
     program.write_text(f"#!/bin/sh\n: > {tmp_path}/ran\n")
     program.chmod(0o757)
@@ -389,7 +389,7 @@ async def test_a_script_that_takes_too_long_is_killed_with_its_children(tmp_path
     await eventually(lambda: not any(map(alive, pids.read_text().split())))
 
 
-async def test_what_a_script_leaves_behind_is_killed(tmp_path: Path) -> None:
+async def test_leftover_script_processes_are_killed(tmp_path: Path) -> None:
     pids = tmp_path / "pids"
     assert (await script.run(shell(f"sleep 100 & echo $! > {pids}"))).status == "passing"
     await eventually(lambda: not any(map(alive, pids.read_text().split())))
@@ -478,7 +478,7 @@ async def _forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, p
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "[::ffff:127.0.0.1]", "2130706433"])
-async def test_no_check_asks_a_clouds_metadata_service(host: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_checks_never_reach_cloud_metadata(host: str, monkeypatch: pytest.MonkeyPatch) -> None:
     # Loopback stands in for the metadata networks, so that a broken guard reaches only this test's socket.
     monkeypatch.setattr("rostra.wire.targets.METADATA", (ip_network("127.0.0.0/8"),))
     with socket.create_server(("127.0.0.1", 0)) as listener:

@@ -97,7 +97,7 @@ def test_json_in_any_case_and_hcl_name_the_same_fields() -> None:
         ),
     ],
 )
-def test_a_bad_definition_is_refused_with_the_words_of_consul(definition: Any, message: str) -> None:
+def test_bad_definition_has_consul_message(definition: Any, message: str) -> None:
     assert refusal(definition) == message
 
 
@@ -120,7 +120,7 @@ def test_a_bad_definition_is_refused_with_the_words_of_consul(definition: Any, m
         ),
     ],
 )
-def test_bad_upstreams_are_refused_with_the_words_of_consul(upstreams: Any, message: str) -> None:
+def test_bad_upstream_has_consul_message(upstreams: Any, message: str) -> None:
     proxy = {"DestinationServiceName": "a", "Upstreams": upstreams}
     assert refusal(service(Kind="connect-proxy", Port=1, Proxy=proxy)) == f"1 error occurred:\n\t* {message}\n\n"
 
@@ -136,13 +136,13 @@ def test_bad_upstreams_are_refused_with_the_words_of_consul(upstreams: Any, mess
         ([], "a definition must be an object"),
     ],
 )
-def test_a_definition_that_cannot_be_read_says_which_field(definition: Any, message: str) -> None:
+def test_decode_error_names_field(definition: Any, message: str) -> None:
     with pytest.raises(DecodeError) as caught:
         parse_service(definition, node="n")
     assert caught.value.message == message
 
 
-def test_an_empty_check_object_is_no_check_and_one_of_no_time_is_a_wrong_one() -> None:
+def test_empty_check_is_ignored_but_zero_duration_is_refused() -> None:
     for empty in ({}, {"TTL": ""}, {"TTL": 0, "Name": None}, {"TLSSkipVerify": False, "ScriptArgs": []}):
         assert parse_service(service(Check=empty), node="n").checks == ()
     assert refusal(service(Check={"TTL": "0s"})) == "Invalid check: TTL must be > 0 for TTL checks"
@@ -180,14 +180,14 @@ def test_a_sidecar_takes_name_tags_and_destination_from_its_service() -> None:
     assert parsed.sidecar.default_sidecar_checks
 
 
-def test_a_sidecar_may_have_a_connect_of_its_own_that_asks_for_nothing() -> None:
+def test_sidecar_may_have_empty_connect_block() -> None:
     for connect in ({}, {"Native": True}, {"SidecarService": None}):
         parsed = parse_service(service(Connect={"SidecarService": {"Connect": connect}}), node="n")
         assert parsed.sidecar is not None
         assert not parsed.sidecar.row.native
 
 
-def test_an_id_counts_for_a_check_that_has_a_check_id_too() -> None:
+def test_check_with_both_id_and_check_id() -> None:
     assert parse_check({"Name": "c", "ID": "a", "CheckID": "b", "TTL": "1s"}).id == "a"
 
 
@@ -226,7 +226,7 @@ def test_users_own_maps_keep_their_keys_and_lists_become_tuples() -> None:
         ({"Name": "a", "TTL": "1s", "Status": "zz"}, "Bad check status"),
     ],
 )
-def test_a_bad_check_is_refused_with_the_words_of_consul(definition: Any, message: str) -> None:
+def test_bad_check_has_consul_message(definition: Any, message: str) -> None:
     with pytest.raises(BadRequest) as caught:
         parse_check(definition)
     assert caught.value.message == message
@@ -237,7 +237,7 @@ def test_failures_before_warning_is_failures_before_critical_unless_given() -> N
     assert (spec.failures_before_warning, spec.failures_before_critical) == (3, 3)
 
 
-def test_no_field_of_a_check_is_lost_on_its_way_to_the_running_check() -> None:
+def test_every_check_field_reaches_spec() -> None:
     settled = {"check_id", "script_args", "output_max_size", "deregister_critical_service_after"}  # under other names
     without_effect = {"partition", "namespace", "output", "proxy_http", "proxy_grpc", "shell"}
     kept = set(CheckSpec.__slots__)

@@ -16,12 +16,12 @@ from rostra.mesh.fields import Table
     ["ID", "CheckID", "HTTP", "TLSSkipVerify", "TLSServerName", "GRPCUseTLS", "DockerContainerID", "TTL", "TCP",
      "DeregisterCriticalServiceAfter", "OutputMaxSize", "AliasNode", "DestinationServiceID", "EnableTagOverride"],
 )  # fmt: skip
-def test_the_api_s_spelling_follows_from_that_of_files(api: str) -> None:
+def test_api_name_follows_from_file_name(api: str) -> None:
     snake = re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "_", api).lower()
     assert api_name(snake) == api
 
 
-def test_every_field_that_asks_for_a_kind_is_one_of_a_check() -> None:
+def test_check_types_use_only_known_fields() -> None:
     for kind in kinds.KINDS:
         assert {*kind.asked_by, *kind.needs} <= set(CHECK.by_name), kind.name
 
@@ -31,7 +31,7 @@ def test_every_check_field_of_a_file_is_accepted_over_http() -> None:
 
 
 @pytest.mark.parametrize("table", [SERVICE, CHECK, PROXY])
-def test_every_spelling_names_the_field_and_null_and_nothing_are_the_same(table: Table) -> None:
+def test_all_spellings_match_and_null_equals_absent(table: Table) -> None:
     for name, field in table.by_name.items():
         for spelling in (name, field.api, field.api.lower(), field.api.upper()):
             assert table.find(spelling) is field

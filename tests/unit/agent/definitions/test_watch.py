@@ -27,12 +27,12 @@ ASKED: list[tuple[dict[str, Any], str, dict[str, Any]]] = [
 
 
 @pytest.mark.parametrize(("given", "path", "query"), ASKED)
-def test_each_type_asks_its_question(given: dict[str, Any], path: str, query: dict[str, Any]) -> None:
+def test_each_watch_type_builds_its_query(given: dict[str, Any], path: str, query: dict[str, Any]) -> None:
     watch = read_watch(given)
     assert (" ".join(watch.parts), watch.query) == (path, query)
 
 
-def test_every_type_is_asked_and_documented() -> None:
+def test_every_watch_type_is_tested_and_documented() -> None:
     assert {given["type"] for given, _, _ in ASKED} == set(TYPES)
     assert all(f"`{name}`" in WATCH.in_files["type"].help for name in TYPES)
 
@@ -51,7 +51,7 @@ def test_every_type_is_asked_and_documented() -> None:
         ({"type": "checks", "service": "a", "state": "passing"}, "Cannot specify service and state"),
     ],
 )
-def test_parameters_that_make_no_sense_are_refused(given: dict[str, Any], problem: str) -> None:
+def test_invalid_watch_parameters_are_refused(given: dict[str, Any], problem: str) -> None:
     with pytest.raises(ValueError, match=problem):
         read_watch(given)
 

@@ -12,7 +12,7 @@ from rostra.server.state.catalog import Register
 from tests.support.local_servers import LocalServers
 
 
-async def test_an_alias_has_the_status_of_its_service_before_anything_changes_there() -> None:
+async def test_remote_alias_gets_initial_status() -> None:
     servers = LocalServers()
     results = Results(servers)
     servers.apply(Register("n1", address="10.0.0.1", service={"name": "db"}))

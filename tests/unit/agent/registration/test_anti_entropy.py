@@ -41,12 +41,12 @@ WEB = ServiceRow("n", "w1", "web", port=80, proxy={"upstreams": ({"destination_n
 CHECK = CheckRow("n", "c1", "c", "passing", service_id="w1", service_name="web")
 
 
-def test_equal_pictures_need_nothing() -> None:
+def test_equal_views_need_no_writes() -> None:
     there = WEB._replace(create_index=7, modify_index=9, proxy={"upstreams": [{"destination_name": "b"}]})
     assert commands([WEB], [CHECK], picture(services=(there,), checks=(CHECK._replace(modify_index=9),))) == []
 
 
-def test_a_node_that_is_not_there_comes_first() -> None:
+def test_missing_node_is_registered_first() -> None:
     first, second = commands([WEB], [CHECK], picture(node=None))
     assert (first.node, first.address, first.node_id, first.skip_node_update) == ("n", "127.0.0.1", NODE_ID, False)
     assert first.service is None
@@ -55,12 +55,12 @@ def test_a_node_that_is_not_there_comes_first() -> None:
     assert [c["id"] for c in second.checks] == ["c1"]
 
 
-def test_a_changed_address_or_meta_registers_the_node_anew() -> None:
+def test_changed_address_or_meta_reregisters_node() -> None:
     assert [c.service for c in commands(catalog=picture(KNOWN._replace(address="9.9.9.9")))] == [None]
     assert [c.service for c in commands(catalog=picture(KNOWN._replace(meta={})))] == [None]
 
 
-def test_of_ids_that_differ_by_case_only_one_is_written_and_then_nothing() -> None:
+def test_ids_differing_by_case_are_written_once() -> None:
     first, last = ServiceRow("n", "App-1", "app", port=1), ServiceRow("n", "app-1", "app", port=2)
     checks = [CHECK._replace(id="C1", service_id="App-1"), CHECK._replace(id="c2", service_id="app-1")]
     (command,) = commands([first, last], checks, picture(services=(first,)))
@@ -72,14 +72,14 @@ def test_of_ids_that_differ_by_case_only_one_is_written_and_then_nothing() -> No
     assert commands([first, last], checks, picture(services=(last,), checks=there)) == []
 
 
-def test_a_changed_check_goes_without_its_service() -> None:
+def test_changed_check_is_written_without_service() -> None:
     there = picture(services=(WEB,), checks=(CHECK._replace(status="critical"),))
     (command,) = commands([WEB], [CHECK], there)
     assert command.service is None
     assert [c["status"] for c in command.checks] == ["passing"]
 
 
-def test_an_output_alone_waits_where_it_is_deferred_and_a_status_does_not() -> None:
+def test_deferred_output_waits_but_status_does_not() -> None:
     there = picture(services=(WEB,), checks=(CHECK,))
     changed = CHECK._replace(output="new")
     assert commands([WEB], [changed], there, deferred=frozenset({"c1"})) == []
@@ -87,7 +87,7 @@ def test_an_output_alone_waits_where_it_is_deferred_and_a_status_does_not() -> N
     assert len(commands([WEB], [changed._replace(status="warning")], there, deferred=frozenset({"c1"}))) == 1
 
 
-def test_what_the_agent_does_not_know_is_removed_except_serf_health() -> None:
+def test_unknown_rows_are_removed_except_serf_health() -> None:
     serf = CheckRow("n", "serfHealth", status="passing")
     stray = CheckRow("n", "stray")
     there = picture(services=(WEB,), checks=(CHECK, serf, stray))
@@ -196,7 +196,7 @@ async def test_a_new_registration_brings_its_own_tags_where_others_may_change_th
             assert w.services()["free"].tags == w.local.services["free"].row.tags == tuple(tags)
 
 
-async def test_the_node_is_left_alone_while_somebody_holds_the_writing() -> None:
+async def test_no_writes_while_writing_lock_is_held() -> None:
     async with world() as w:
         await w.local.register_service({"Name": "web"})
         assert await w.sync.settled() == ""
@@ -221,7 +221,7 @@ async def test_tags_written_by_others_stay_where_the_service_allows_it() -> None
         assert w.services()["free"].tags == ("theirs",)
 
 
-async def test_what_changed_while_the_servers_were_away_is_written_when_they_are_back() -> None:
+async def test_changes_are_synced_after_reconnect() -> None:
     async with world() as w:
         await eventually(lambda: ("",) in w.servers.rows(NodeServices("n")))
         w.servers.cut()
@@ -259,7 +259,7 @@ async def test_a_refused_registration_does_not_hold_up_the_others_and_is_tried_a
         await eventually(lambda: set(w.services()) == {"new"})
 
 
-async def test_while_there_is_no_leader_it_is_told_once_and_not_at_every_attempt(
+async def test_missing_leader_is_logged_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     told, attempts = io.StringIO(), []
@@ -306,7 +306,7 @@ async def test_an_agent_whose_token_is_refused_waits_before_it_tries_again(monke
         await eventually(lambda: "web" in w.services())
 
 
-async def test_what_was_settled_is_in_the_catalog_whatever_came_just_before() -> None:
+async def test_settled_waits_for_latest_change() -> None:
     async with world() as w:
         for _ in range(20):
             await w.local.register_service({"Name": "web", "Check": {"TTL": "1h"}})
@@ -322,9 +322,7 @@ async def test_what_was_settled_is_in_the_catalog_whatever_came_just_before() ->
 
 
 @pytest.mark.parametrize("expected_lag_s", [0.0, 60.0])
-async def test_a_watch_that_shows_the_past_brings_nothing_of_it_back(
-    monkeypatch: pytest.MonkeyPatch, expected_lag_s: float
-) -> None:
+async def test_lagging_watch_does_not_revert_writes(monkeypatch: pytest.MonkeyPatch, expected_lag_s: float) -> None:
     monkeypatch.setattr("rostra.agent.registration.anti_entropy.WATCH_LAG_S", expected_lag_s)
     async with world() as w:
         assert await w.sync.settled() == ""
@@ -339,7 +337,7 @@ async def test_a_watch_that_shows_the_past_brings_nothing_of_it_back(
             assert not w.services()
 
 
-async def test_a_service_that_the_agent_may_not_read_is_not_written_again_and_again_and_is_removed_in_the_end(
+async def test_unreadable_service_is_not_rewritten_and_is_eventually_removed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("rostra.agent.registration.anti_entropy.WATCH_LAG_S", 0.0)
@@ -363,7 +361,7 @@ async def test_a_service_that_the_agent_may_not_read_is_not_written_again_and_ag
         await eventually(lambda: not w.services() and not w.checks())
 
 
-async def test_changes_that_come_while_a_round_is_under_way_share_the_next_one() -> None:
+async def test_concurrent_changes_share_next_round() -> None:
     async with world() as w:
         assert await w.sync.settled() == ""
         rounds = 0
@@ -385,7 +383,7 @@ async def test_changes_that_come_while_a_round_is_under_way_share_the_next_one()
         assert rounds <= 8
 
 
-async def test_a_refusal_is_told_to_those_whom_it_concerns() -> None:
+async def test_refusal_is_returned_to_affected_callers() -> None:
     async with world() as w:
         await w.local.register_service({"Name": "old"})
         assert await w.sync.settled("old") == ""
@@ -397,7 +395,7 @@ async def test_a_refusal_is_told_to_those_whom_it_concerns() -> None:
         assert "new" in w.services()
 
 
-async def test_a_refusal_says_whose_token_it_was() -> None:
+async def test_refusal_names_the_token() -> None:
     async with world() as w:
         await w.sync.tokens.give("default", "a")
         assert await w.sync.settled(within_s=60) == ""
@@ -408,7 +406,7 @@ async def test_a_refusal_says_whose_token_it_was() -> None:
         assert "no (the token of the registration of db decided)" in await w.sync.settled("db", within_s=60)
 
 
-async def test_without_servers_the_first_waits_and_the_others_are_told_at_once() -> None:
+async def test_without_servers_only_first_caller_waits() -> None:
     async with world() as w:
         assert await w.sync.settled() == ""
         w.servers.cut()
@@ -424,7 +422,7 @@ async def test_without_servers_the_first_waits_and_the_others_are_told_at_once()
         assert await w.sync.settled("web") == ""
 
 
-async def test_who_no_longer_waits_leaves_nothing_behind() -> None:
+async def test_cancelled_waiter_is_cleaned_up() -> None:
     async with world() as w:
         assert await w.sync.settled() == ""
         w.servers.cut()

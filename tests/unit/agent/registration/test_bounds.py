@@ -74,7 +74,7 @@ TOO_LARGE = [
 
 
 @pytest.mark.parametrize("definition", LARGEST, ids=lambda d: str(d["Name"])[:8])
-def test_whatever_is_accepted_goes_to_the_servers_in_commands_that_they_take(definition: dict[str, Any]) -> None:
+def test_accepted_registration_fits_into_commands(definition: dict[str, Any]) -> None:
     sent = steps(definition, output="o" * 4096)
     for step in sent:
         kind, arguments = encode_value(step.command)
@@ -85,12 +85,12 @@ def test_whatever_is_accepted_goes_to_the_servers_in_commands_that_they_take(def
 
 
 @pytest.mark.parametrize(("definition", "bound"), TOO_LARGE)
-def test_what_they_would_refuse_for_ever_is_refused_with_the_bound(definition: dict[str, Any], bound: str) -> None:
+def test_oversized_registration_is_refused_with_limit(definition: dict[str, Any], bound: str) -> None:
     with pytest.raises(BadRequest, match=bound):
         steps(definition)
 
 
-def test_checks_that_do_not_go_with_their_service_come_after_it() -> None:
+def test_overflowing_checks_follow_their_service() -> None:
     sent = steps({"Name": "a", "Checks": checks(200)})
     first = next(step for step in sent if step.what == "service a")
     rest = [step for step in sent if step.what == "checks of a"]
@@ -98,14 +98,14 @@ def test_checks_that_do_not_go_with_their_service_come_after_it() -> None:
     assert {step.stage for step in rest} == {first.stage + 1}
 
 
-def test_the_checks_of_a_node_are_bounded_as_those_of_a_service_are() -> None:
+def test_node_checks_have_same_size_limit() -> None:
     specs = [parse_check({"Name": f"c{i}", "TTL": "1h"}) for i in range(2_000)]
     refuse_too_large("n", None, specs[:500])
     with pytest.raises(BadRequest, match="the checks of the node take"):
         refuse_too_large("n", None, specs)
 
 
-def test_no_check_is_lost_or_sent_twice_by_the_cutting() -> None:
+def test_batching_keeps_each_check_once() -> None:
     rows = [CheckRow("n", f"c{i}", output="o" * (i * 97 % 5000)) for i in range(500)]
     cut = list(in_commands(rows))
     assert [row for some in cut for row in some] == rows
@@ -114,7 +114,7 @@ def test_no_check_is_lost_or_sent_twice_by_the_cutting() -> None:
     assert ITEMS_MAX > bounds._SERVICE_ITEMS_MAX > ITEMS_MAX // 2
 
 
-def test_what_the_servers_say_of_a_node_is_not_its_agents_to_replace() -> None:
+def test_reserved_server_ids_are_refused() -> None:
     (serf,) = parse_service({"Name": "x", "Check": {"CheckID": "SerfHealth", "TTL": "1h"}}, node="n").checks
     for is_server in (True, False):
         with pytest.raises(BadRequest, match="check ID 'SerfHealth' is taken"):

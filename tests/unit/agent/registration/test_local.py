@@ -83,7 +83,7 @@ async def test_a_service_that_listens_only_after_its_registration_is_seen_soon()
             await eventually(lambda: statuses(local) == {"service:web": "passing"}, within_s=3.0)
 
 
-async def test_a_check_that_turns_is_announced() -> None:
+async def test_status_change_is_announced() -> None:
     async with agent() as local, listening() as address:
         seen: list[dict[str, str]] = []
         local.on_change(lambda: seen.append(statuses(local)))
@@ -91,7 +91,7 @@ async def test_a_check_that_turns_is_announced() -> None:
         await eventually(lambda: seen and seen[-1] == {"service:web": "passing"})
 
 
-async def test_a_ttl_check_expires_and_tells_what_was_said_last() -> None:
+async def test_ttl_check_expires_with_last_output() -> None:
     async with agent() as local:
         await local.register_check({"Name": "alive", "TTL": "50ms"})
         await local.set_ttl_status("alive", "passing", "good")
@@ -100,21 +100,21 @@ async def test_a_ttl_check_expires_and_tells_what_was_said_last() -> None:
         assert output(local, "alive") == "TTL expired (last output before timeout follows): good"
 
 
-async def test_a_long_output_is_cut_once_and_says_how_long_it_was() -> None:
+async def test_long_output_is_truncated_once() -> None:
     async with agent() as local:
         await local.register_check({"Name": "alive", "TTL": "1h"})
         await local.set_ttl_status("alive", "passing", 5000 * "x")
         assert output(local, "alive") == 4096 * "x" + " ... (captured 4096 of 5000 bytes)"
 
 
-async def test_only_a_ttl_check_can_be_told_its_status() -> None:
+async def test_only_ttl_check_accepts_status_update() -> None:
     async with agent() as local:
         await local.register_check({"Name": "port", "TCP": "127.0.0.1:1", "Interval": "1h"})
         with pytest.raises(NotFound, match='CheckID "port" does not have associated TTL'):
             await local.set_ttl_status("port", "passing")
 
 
-async def test_registering_again_keeps_the_status_and_does_not_run_an_equal_check_anew() -> None:
+async def test_reregistration_keeps_status_and_running_check() -> None:
     async with agent() as local:
         definition = {"Name": "web", "Check": {"TTL": "1h"}}
         await local.register_service(definition)
@@ -128,7 +128,7 @@ async def test_registering_again_keeps_the_status_and_does_not_run_an_equal_chec
         assert (check.row.status, check.row.output, check.row.service_tags) == ("passing", "fine", ("new",))
 
 
-async def test_checks_that_are_not_named_again_stay_unless_they_are_to_be_replaced() -> None:
+async def test_omitted_checks_stay_unless_replaced() -> None:
     async with agent() as local:
         await local.register_service({"Name": "web", "Checks": [{"CheckID": "a", "TTL": "1h"}]})
         await local.service_maintenance("web", True)
@@ -179,7 +179,7 @@ async def test_scripts_run_only_where_they_are_allowed() -> None:
         await eventually(lambda: statuses(local) == {"s": "passing"})
 
 
-async def test_who_may_write_a_service_may_not_run_programs_on_its_host() -> None:
+async def test_service_write_does_not_allow_script_checks() -> None:
     web = PolicyAuthorizer(frozenset({Grant("service", "web", False, "write")}))
     operator = PolicyAuthorizer(web.grants | {Grant("agent", "", True, "write")})
     program = {"Args": ["true"], "Interval": "1h"}
@@ -223,7 +223,7 @@ async def test_output_alone_is_announced_at_once_and_then_not_before_the_interva
         assert not local.deferred_outputs()
 
 
-async def test_a_new_status_is_announced_although_an_output_waits() -> None:
+async def test_status_change_is_announced_despite_deferred_output() -> None:
     async with agent() as local:
         await local.register_check({"Name": "a", "TTL": "1h", "Status": "passing"})
         await local.set_ttl_status("a", "passing", "one")
@@ -247,7 +247,7 @@ async def test_an_alias_follows_its_service() -> None:
         assert statuses(local)["mirror"] == "critical"
 
 
-async def test_two_aliases_of_each_other_come_to_rest() -> None:
+async def test_mutual_aliases_converge() -> None:
     async with agent() as local:
         await local.register_service({"Name": "a", "Check": {"AliasService": "b"}})
         await local.register_service({"Name": "b", "Check": {"AliasService": "a"}})
@@ -338,7 +338,7 @@ async def test_everything_registered_survives_a_restart(tmp_path: Path) -> None:
         assert local.services["web-sidecar-proxy"].sidecar_of == "web"
 
 
-async def test_a_kept_check_of_a_type_that_is_unknown_here_is_critical_and_is_never_run_as_a_script(
+async def test_stored_check_of_unknown_type_is_critical_and_not_run(
     tmp_path: Path,
 ) -> None:
     ran = tmp_path / "ran"
@@ -378,7 +378,7 @@ async def test_a_sidecar_that_passed_has_time_to_listen_again_after_a_restart(
         assert time.monotonic() - began >= 1.0
 
 
-async def test_what_was_deregistered_stays_away(tmp_path: Path) -> None:
+async def test_deregistration_survives_restart(tmp_path: Path) -> None:
     async with agent(tmp_path) as local:
         await local.register_service({**with_sidecar("web"), "Checks": [{"TTL": "1h"}, {"CheckID": "x", "TTL": "1h"}]})
         await local.register_service({"Name": "gone"})
@@ -395,7 +395,7 @@ async def test_what_was_deregistered_stays_away(tmp_path: Path) -> None:
         }
 
 
-async def test_a_ttl_that_ran_out_while_the_agent_was_away_is_critical(tmp_path: Path) -> None:
+async def test_ttl_that_expired_during_downtime_is_critical(tmp_path: Path) -> None:
     now = 1000.0
     async with agent(tmp_path, wall=lambda: now) as local:
         await local.register_check({"Name": "alive", "TTL": "60s"})
@@ -447,7 +447,7 @@ async def test_a_bad_definition_changes_nothing(tmp_path: Path) -> None:
     assert not list(tmp_path.rglob("*.json"))
 
 
-async def test_a_check_that_changes_its_status_is_one_line_without_its_output() -> None:
+async def test_status_change_is_logged_without_output() -> None:
     told = io.StringIO()
     log.configure("info", stream=told)
     try:
@@ -464,7 +464,7 @@ async def test_a_check_that_changes_its_status_is_one_line_without_its_output() 
     ]
 
 
-async def test_a_registration_is_made_whole_though_its_client_goes_away(tmp_path: Path) -> None:
+async def test_registration_completes_when_caller_is_cancelled(tmp_path: Path) -> None:
     async with agent(tmp_path) as local:
         for i in range(5):
             registering = asyncio.ensure_future(local.register_service({"Name": f"s{i}", "Check": {"TTL": "1h"}}))
@@ -520,7 +520,7 @@ async def flap(local: LocalAgent, check_id: str, times: int = 50) -> None:
             await local.set_ttl_status(check_id, status, f"{status} {n}")
 
 
-async def test_a_check_that_flaps_is_held_with_its_alias_unless_that_is_switched_off() -> None:
+async def test_flapping_check_and_alias_are_held_unless_disabled() -> None:
     async with agent(check_update_interval_s=0.0) as local:
         check = {"ID": "c", "Name": "c", "ServiceID": "web", "TTL": "1h", "DeregisterCriticalServiceAfter": "1m"}
         await local.register_service({"Name": "web"})
@@ -541,7 +541,7 @@ async def test_a_check_that_flaps_is_held_with_its_alias_unless_that_is_switched
         assert statuses(local) == {"c": "passing", "alias": "passing"}
 
 
-async def test_the_agents_own_switch_ends_a_hold_with_the_next_result() -> None:
+async def test_disabling_flap_damping_ends_hold() -> None:
     async with agent() as local:
         await local.register_check({"Name": "c", "TTL": "1h"})
         await flap(local, "c")

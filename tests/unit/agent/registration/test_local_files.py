@@ -34,7 +34,7 @@ async def test_what_is_saved_while_the_disk_is_busy_is_synced_together(
     await files.close()
 
 
-async def test_the_last_of_several_values_of_one_file_counts(tmp_path: Path) -> None:
+async def test_last_saved_value_wins(tmp_path: Path) -> None:
     files = Files(tmp_path)
     await asyncio.gather(*(files.save("services", "one", {"n": i}) for i in range(20)))
     assert await files.load("services") == [{"n": 19}]
@@ -81,7 +81,7 @@ async def test_after_a_reboot_the_state_of_a_check_is_the_last_one(
     await again.close()
 
 
-async def test_a_disk_that_hangs_keeps_no_agent_from_its_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_hung_disk_does_not_block_shutdown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     files, goes_on = Files(tmp_path), threading.Event()
     await files.save("services", "one", {})
     monkeypatch.setattr(os, "fsync", lambda fd: goes_on.wait(60))
@@ -92,7 +92,7 @@ async def test_a_disk_that_hangs_keeps_no_agent_from_its_end(tmp_path: Path, mon
         goes_on.set()
 
 
-async def test_a_state_that_comes_just_as_the_one_before_is_written_is_kept(tmp_path: Path) -> None:
+async def test_state_saved_during_write_is_kept(tmp_path: Path) -> None:
     files, goes_on = Files(tmp_path), threading.Event()
     assert files._thread is not None
     thread = files._thread

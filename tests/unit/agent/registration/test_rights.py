@@ -42,7 +42,7 @@ def sidecar(**fields: Any) -> dict[str, Any]:
         {"Name": "mine", "connect": {"sidecar_service": {"Checks": [{**CHECK, "ID": "of-db"}]}}},
     ],
 )
-async def test_a_service_is_refused_that_would_be_or_replace_what_is_not_the_callers(
+async def test_service_registration_needs_write_on_all_affected_names(
     local: LocalAgent, definition: dict[str, Any]
 ) -> None:
     with pytest.raises(Denied):
@@ -62,7 +62,7 @@ async def test_a_service_is_refused_that_would_be_or_replace_what_is_not_the_cal
         {**CHECK, "ServiceID": "mine", "check_id": "of-db"},
     ],
 )
-async def test_a_check_is_refused_that_would_be_or_replace_what_is_not_the_callers(
+async def test_check_registration_needs_write_on_all_affected_names(
     local: LocalAgent, definition: dict[str, Any]
 ) -> None:
     await local.register_service({"Name": "mine"}, can=MINE)
@@ -71,7 +71,7 @@ async def test_a_check_is_refused_that_would_be_or_replace_what_is_not_the_calle
     assert list(local.checks) == ["of-db"]
 
 
-async def test_a_caller_registers_its_own_with_sidecar_and_checks(local: LocalAgent) -> None:
+async def test_caller_can_register_own_service_with_sidecar_and_checks(local: LocalAgent) -> None:
     await local.register_service(sidecar() | {"Check": CHECK}, can=MINE)
     await local.register_check({**CHECK, "ServiceID": "mine"}, can=MINE)
     assert list(local.services) == ["db", "mine", "mine-sidecar-proxy"]

@@ -28,9 +28,7 @@ def kept(directory: Path) -> dict[str, int]:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_what_was_noted_is_there_after_the_machine_lost_any_of_its_files(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
-) -> None:
+def test_replay_restores_files_after_machine_crash(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(wal, "BYTES_MAX", 600)  # it begins anew every few changes
     chance = random.Random(seed)
     expected: dict[str, int | None] = {}
@@ -57,7 +55,7 @@ def test_what_was_noted_is_there_after_the_machine_lost_any_of_its_files(
             file.write(b'0123abcd {"file":"services/s1.json","da'[: chance.randrange(40)])
 
 
-def test_what_another_version_changed_since_in_the_same_boot_stays(tmp_path: Path) -> None:
+def test_replay_is_skipped_within_same_boot(tmp_path: Path) -> None:
     log = WriteAheadLog(tmp_path, boot_id="one")
     change(tmp_path, log, a=1, b=2)
     log.close()
@@ -72,7 +70,7 @@ def test_what_another_version_changed_since_in_the_same_boot_stays(tmp_path: Pat
     assert kept(tmp_path) == {"a": 3, "c": 4}
 
 
-def test_after_an_orderly_stop_nobody_needs_it_and_what_others_change_stays(tmp_path: Path) -> None:
+def test_clean_shutdown_removes_log(tmp_path: Path) -> None:
     log = WriteAheadLog(tmp_path, boot_id="one")
     log.replay()
     change(tmp_path, log, a=1, b=2)
@@ -83,9 +81,7 @@ def test_after_an_orderly_stop_nobody_needs_it_and_what_others_change_stays(tmp_
     assert kept(tmp_path) == {"a": 3}
 
 
-def test_a_replay_waits_for_no_disk_and_counts_again_until_the_next_change(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_replay_needs_no_fsync_and_is_repeatable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     log = WriteAheadLog(tmp_path, boot_id="one")
     change(tmp_path, log, a=1, b=2)
     log.close()
@@ -97,7 +93,7 @@ def test_a_replay_waits_for_no_disk_and_counts_again_until_the_next_change(
             assert kept(tmp_path) == {"a": 1, "b": 2}
 
 
-def test_a_folder_that_somebody_has_removed_stands_in_nobodys_way(tmp_path: Path) -> None:
+def test_removed_directory_is_tolerated(tmp_path: Path) -> None:
     log = WriteAheadLog(tmp_path, boot_id="one")
     change(tmp_path, log, a=1)
     log.close()
@@ -111,7 +107,7 @@ def test_a_folder_that_somebody_has_removed_stands_in_nobodys_way(tmp_path: Path
     again.close()
 
 
-def test_it_stays_small_however_often_files_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_log_size_stays_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wal, "BYTES_MAX", 1000)
     log = WriteAheadLog(tmp_path)
     for i in range(300):
