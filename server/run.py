@@ -43,7 +43,9 @@ from rostra.server.ca.seal_keys import SealKeys
 from rostra.server.ca.vault_tokens import keep_tokens
 from rostra.server.leader.duties import LeaderDuties
 from rostra.server.leader.health_guard import keep_guard
+from rostra.server.leader.node_health import NodeHealth
 from rostra.server.leader.probing import Probing
+from rostra.server.leader.session_expiry import SessionExpiry
 from rostra.server.members.autopilot import Autopilot
 from rostra.server.members.bootstrap import Bootstrap
 from rostra.server.members.bootstrap_file import FILE_NAME, Membership, ServerInfo, load
@@ -75,11 +77,13 @@ from rostra.server.raft.configuration import LEARNER, REPLICA, Members, voters
 from rostra.server.raft.journal import Position, has_journal
 from rostra.server.raft.log import RaftLog, Timing
 from rostra.server.recovery.disk import peers_files
+from rostra.server.rpc.agent_sessions import Agents
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.endpoint import Endpoint
 from rostra.server.rpc.listeners import listen, socket_path
 from rostra.server.rpc.method import MethodHandler
 from rostra.server.settings import ServerSettings
+from rostra.server.state.store import Store
 from rostra.server.state.watch_keys import hide_watch_keys
 from rostra.wire.errors import Conflict, NoLeader, RostraError
 from rostra.wire.methods.status import ListedServer
@@ -169,10 +173,9 @@ class Server:
         return {"socket": str(path), "node_id": self._identity.node_id, "rpc_port": self.rpc_port, "pid": os.getpid()}
 
     def _make_parts(self) -> None:
-        s = self.settings
-        rights = TokenAuthorizers(
-            lambda: self.node.store, AclSettings(s.acl_default_allow, s.acl_lists_keys), s.datacenter
-        )
+        s, store = self.settings, Store()
+        self._agents, self._wake_duties = Agents(asyncio.get_running_loop().time), asyncio.Event()
+        rights = TokenAuthorizers(lambda: store, AclSettings(s.acl_default_allow, s.acl_lists_keys), s.datacenter)
         self._resolving = rights.resolving
         node = self.node = ServerNode(
             node_id=self._identity.node_id,
@@ -183,10 +186,12 @@ class Server:
             who=rights.who,
             accessor=rights.accessor,
             acl_reset=lambda: reset_index(self._directory),
-            seal_secret=lambda accessor, secret: self._token_secrets.seal(accessor, secret),
+            store=store,
+            on_outdated=lambda: self._exit(EXIT_DAMAGED),
         )
         cluster_ca, self._seal_keys = ClusterCa(node), SealKeys(node, self._directory)
         self._token_secrets = TokenSecrets(node, self._seal_keys, s.acl_seals_secrets)
+        node.seal_secrets_with(self._token_secrets.seal)
         acls, logins = Acls(node, rights, self._token_secrets, s.acl_management), Logins(node, rights, self._spawn)
         self._peers = Peers(
             me=self._identity.node_id,
@@ -195,7 +200,7 @@ class Server:
             spawn=self._spawn,
             refusal=node.level.refusal,
         )
-        node.peer = self._peers.client
+        node.reach_servers_with(self._peers.client)
         self._roster = Roster(
             node,
             serf_port=s.serf_port,
@@ -206,41 +211,45 @@ class Server:
             introduce=self._introduce,
         )
         self._autopilot = Autopilot(node, self._roster, heartbeat_s=s.heartbeat_s)
-        self._probing = Probing(node, self._identity.client_context, lambda peer: self._endpoint.agents.is_heard(peer))
-        self._leader = LeaderDuties(
+        self._mesh_ca = MeshCa(
+            node, self._seal_keys, partial(bound_member, node), s.ca_config, s.trust_domain, s.token_dirs
+        )
+        self._probing = Probing(node, self._identity.client_context, self._agents.is_heard)
+        health = NodeHealth(
             node,
-            sessions=lambda: self._endpoint.agents.ages(),
+            self._wake_duties.set,
+            sessions=self._agents.ages,
             has_agent=(self._directory / "agent.lock").exists,
             start_round=lambda *round_: self._spawn(self._probing.carry_out(*round_)),
-            peer=self._peers.client,
             probe=self._probing.answers,
+            remove_server=lambda node_id: self._roster.remove(node_id=node_id),
+            is_leaving=self._roster.leaving.__contains__,
+        )
+        self._leader = LeaderDuties(
+            node,
+            self._wake_duties,
+            health,
+            SessionExpiry(node, self._wake_duties.set),
             ensure_roots=lambda: found(
                 node, self._roster, self._members, self._mesh_ca, s.first_entries, s.first_autopilot
             ),
-            remove_server=lambda node_id: self._roster.remove(node_id=node_id),
-            is_leaving=self._roster.leaving.__contains__,
             duties=(cluster_ca.care, *((acls.care,) if s.acl_enabled else ())),
         )
         self._enrolment = Enrolment(
             node,
             s,
             server_id=self._server_ids.get,
-            holds=lambda *node: self._endpoint.agents.holds(*node),
+            holds=self._agents.holds,
             others=self._peers.clients,
             probe=self._probing.answers,
-            on_enrolled=self._leader.kick,
+            on_enrolled=self._wake_duties.set,
         )
-        self._member_methods = MemberMethods(
-            node, self._leader, learn_candidates=self.learn, holds=lambda *node: self._endpoint.agents.holds(*node)
-        )
+        self._member_methods = MemberMethods(node, self._leader, learn_candidates=self.learn, holds=self._agents.holds)
         self._certificates = NodeCertificates(node)
-        bound = partial(bound_member, node)
-        self._mesh_ca = MeshCa(node, self._seal_keys, bound, s.ca_config, s.trust_domain, s.token_dirs)
-        node.on_effects = self._note_names
-        node.on_outdated = lambda: self._exit(EXIT_DAMAGED)
         self._own_certificate = OwnCertificate(self._identity, node, self._certificates, s.node_name)
         of_acls = {**acls.table, **logins.table, **self._token_secrets.table} if s.acl_enabled else {}
         self._endpoint = self._make_endpoint({**cluster_ca.table, **self._probing.table, **of_acls})
+        node.subscribe(self._note_names)
 
     def _make_endpoint(self, more_handlers: dict[str, MethodHandler]) -> Endpoint:
         node, s = self.node, self.settings
@@ -256,6 +265,7 @@ class Server:
         return Endpoint(
             node,
             spawn=self._spawn,
+            agents=self._agents,
             server_key=self._server_ids.get,
             stranger_key=self._stranger_ids.get,
             enrol=self._enrolment.enrol,
@@ -277,8 +287,8 @@ class Server:
                 **self._seal_keys.table,
                 **LeafSigner(node, self._seal_keys, signs_agents=s.allow_auto_encrypt and s.mesh_enabled).table,
                 **Streams(node, self._seal_keys, () if s.secrets_are_local else parse_secrets(s.secrets)).table,
-                **Flows(node, self._peers.clients, lambda peer: self._endpoint.agents.is_heard(peer)).table,
-                **Connections(node, self._peers.clients, lambda peer: self._endpoint.agents.is_heard(peer)).table,
+                **Flows(node, self._peers.clients, self._agents.is_heard).table,
+                **Connections(node, self._peers.clients, self._agents.is_heard).table,
                 **more_handlers,
             },
             about=self._about,
@@ -533,7 +543,7 @@ class Server:
         for effect in effects:
             if effect[0] == "name-bound":
                 self._enrolment.bound(*effect[1:])
-                self._endpoint.agents.end_former(*effect[1:3])
+                self._agents.end_former(*effect[1:3])
             elif effect[0] == "key-revoked":
                 self._endpoint.cut_off(effect[1])
             elif effect[0] == "trust-changed":
@@ -543,7 +553,7 @@ class Server:
             elif effect[0] == "adopted":
                 self._own_certificate.trust_changed()
                 self._follow_join_tokens()
-                self._endpoint.agents.end_all_former(self.node.store.tables.members.rows)
+                self._agents.end_all_former(self.node.store.tables.members.rows)
 
     def _follow_join_tokens(self) -> None:
         """Nodes with these may knock; with one that has ended, to be told so."""
@@ -574,7 +584,7 @@ class Server:
         name = next((m.name for m in heard if m.id == leader_id), "")
         log.info("leadership", leader=name or "none", term=term, mine=is_leader)
         self.node.role_changed(is_leader, leader_id, term)
-        self._leader.kick()
+        self._wake_duties.set()
 
     def _accept_raft(self, server_id: str, connection: Any) -> None:
         if self._raft is None:

@@ -1,6 +1,6 @@
 """`GET /v1/kv/KEY?why`: who holds the lock on a key, since when and for how long yet, and what ended the hold before.
 
-The leader answers, whose clocks decide about sessions and lock-delays; see `about_lock` in `server/leader/duties.py`.
+The leader answers, whose clocks decide about sessions and lock-delays; see `server/leader/session_expiry.py`.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ import asyncio
 
 from rostra.runtime.log import get
 from rostra.server.ca.issue import create_cluster_ca
-from rostra.server.leader.duties import in_slices
+from rostra.server.leader.slices import in_slices
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import handle, method_table, operator_read, operator_write

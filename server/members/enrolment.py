@@ -19,8 +19,8 @@ from typing import Any
 
 from rostra.runtime.log import get
 from rostra.runtime.wall_clock import show_time
-from rostra.server.leader.duties import UNUSED_S, is_unused, serf_health
 from rostra.server.leader.failure_detector import SILENT_S
+from rostra.server.leader.node_health import UNUSED_S, is_unused, serf_health
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import About, Peer, about_node
 from rostra.server.settings import ServerSettings

@@ -84,8 +84,10 @@ class MemberMethods:
         if len(keys) != len(names):
             raise BadRequest("each name needs a key")
         ages_s = [max(0, age_ms) / 1000 for age_ms in args.get("ages_ms", (0,) * len(names))]
-        self._leader.reported(peer.node_id, has_agent=args.get("has_agent") is True, has_witnesses="ages_ms" in args)
-        self._leader.heard_ago(zip(zip(names, keys, strict=True), ages_s, strict=True), peer.node_id)
+        self._leader.health.reported(
+            peer.node_id, has_agent=args.get("has_agent") is True, has_witnesses="ages_ms" in args
+        )
+        self._leader.health.heard_ago(zip(zip(names, keys, strict=True), ages_s, strict=True), peer.node_id)
         return ()
 
     async def is_agent_connected(self, peer: Peer, args: AgentKey, caller: Caller | None) -> bool:
@@ -102,7 +104,7 @@ class MemberMethods:
         request = ForceLeave(name=text_in(args, "name", 128), prune=args["prune"] is True)
 
         async def leave() -> Done:
-            await self._leader.force_leave(request["name"], prune=request["prune"])
+            await self._leader.health.force_leave(request["name"], prune=request["prune"])
             return ()
 
         return await self._node.forwarder.call(MEMBER_FORCE_LEAVE, request, caller, leave, timeout_s=6.0)
@@ -111,7 +113,7 @@ class MemberMethods:
         name = text_in(args, "name", 128)
 
         async def revoke() -> Done:
-            await self._leader.revoke(name)
+            await self._leader.health.revoke(name)
             return ()
 
         return await self._node.forwarder.call(MEMBER_REVOKE, {"name": name}, caller, revoke, timeout_s=6.0)
@@ -120,14 +122,14 @@ class MemberMethods:
         member = calling_node(self._node, peer, args)
 
         async def leave() -> Done:
-            await self._leader.leave(**member)
+            await self._leader.health.leave(**member)
             return ()
 
         return await self._node.forwarder.call(MEMBER_LEAVE, member, caller, leave, timeout_s=14.0)
 
     async def restart(self, peer: Peer, args: CallingNode, caller: Caller | None) -> None:
         member = calling_node(self._node, peer, args)
-        expect = partial(self._leader.expect_restart, member["key_hash"])
+        expect = partial(self._leader.health.expect_restart, member["key_hash"])
         await self._node.forwarder.call(MEMBER_RESTART, member, caller, expect, timeout_s=2.0)
 
     async def join_found(self, peer: Peer, args: JoinAddresses, caller: Caller | None) -> bool:

@@ -56,14 +56,14 @@ class SessionMethods:
         session_id = text_in(args, "id", 255)
 
         def renew() -> RowFields | None:
-            row = self._leader.renew(session_id)
+            row = self._leader.sessions.renew(session_id)
             return None if row is None else tuple(row)
 
         return await self._node.forwarder.call(SESSION_RENEW, {"id": session_id}, caller, renew, timeout_s=2.0)
 
     async def lock_state(self, peer: Peer, args: LockKey, caller: Caller | None) -> LockState:
         key = text_in(args, "key", NAME_CHARS_MAX)
-        describe = partial(self._leader.about_lock, key)
+        describe = partial(self._leader.sessions.about_lock, key)
         return await self._node.forwarder.call(LOCK_STATE, {"key": key}, caller, describe, timeout_s=2.0)
 
     async def txn_read(self, peer: Peer, args: TxnRead, caller: Caller | None) -> TxnResult:

@@ -23,7 +23,7 @@ from rostra.acl.refusal import refusal
 from rostra.runtime.log import get
 from rostra.server.node.authorizers import secret_hash
 from rostra.server.node.feature_gate import ClusterLevel
-from rostra.server.node.forwarding import HOLD_S, AwaitedWrite, Forwarder, Origin
+from rostra.server.node.forwarding import HOLD_S, AwaitedWrite, Forwarder, Origin, Spawn
 from rostra.server.node.lockout import CAN_LOCK_OUT, check_lockout
 from rostra.server.node.spans import Spans
 from rostra.server.node.timers import TIMED, TimedOutcome, timers
@@ -44,6 +44,7 @@ from rostra.wire.codec import encode_value
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError, Timeout
 from rostra.wire.feature_level import LEVEL
 from rostra.wire.outcome import Outcome
+from rostra.wire.rpc import RpcClient
 from rostra.wire.scheduler import get_scheduler
 from rostra.wire.single_flight import SingleFlight
 
@@ -57,6 +58,8 @@ FREED_AFTER_S, FREED_AT_ONCE = 60.0, 1000
 
 #: The AccessorID of who has asked for what this task does: the log names it beside the server that writes.
 _acting_for: ContextVar[str] = ContextVar("acting for", default="")
+#: What applied commands report to the server: each is a name followed by its arguments.
+Effects = Sequence[tuple[Any, ...]]
 
 
 class ServerNode:
@@ -68,7 +71,7 @@ class ServerNode:
         node_id: str,
         name: str,
         datacenter: str,
-        spawn: Callable[..., asyncio.Task[Any]],
+        spawn: Spawn,
         clock: Callable[[], float] = time.monotonic,
         wall: Callable[[], float] = time.time,
         client_id: str = "",
@@ -76,7 +79,8 @@ class ServerNode:
         who: Callable[[Caller], str] = lambda caller: "provided token",
         accessor: Callable[[Caller], str] = lambda caller: "",
         acl_reset: Callable[[], int] = lambda: 0,
-        seal_secret: Callable[[str, str], str] = lambda accessor, secret: "",
+        store: Store | None = None,
+        on_outdated: Callable[[], object] = lambda: None,
     ) -> None:
         """`clock` gives monotonic seconds, `wall` what an entry shows as its time; `client_id` names this process.
 
@@ -84,19 +88,20 @@ class ServerNode:
         the log does. `acl_reset`, `seal_secret`: see `Leader`.
         """
         self._authorize, self._who, self._accessor, self._spawn = authorize, who, accessor, spawn
-        self.acl_reset, self.seal_secret = acl_reset, seal_secret
+        self.acl_reset = acl_reset
+        self.seal_secret: Callable[[str, str], str] = lambda accessor, secret: ""
         self.node_id, self.name, self.datacenter = node_id, name, datacenter
         self.clock, self._wall = clock, wall
-        self.store = Store()
+        self.store = Store() if store is None else store
         #: What entries are proposed under: from the bootstrap on disk, before the state knows it.
         self.cluster_id = ""
         self.watches = Watches(self.store, spawn, self.check_query)
         self.raft: RaftLog | None = None
-        #: (server id) -> caller to that server, or None while it is down. Set by the composition root.
-        self.peer: Callable[[str], Any] = lambda server_id: None
-        self.on_effects: Callable[[Sequence[tuple[Any, ...]]], None] = lambda effects: None
-        #: Called where this version cannot apply what the log has, once a line has said so: the process has to end.
-        self.on_outdated: Callable[[], None] = lambda: None
+        #: Returns the client to the server with an id, or None while that server is down.
+        self.peer: Callable[[str], RpcClient | None] = lambda server_id: None
+        self._subscribers: list[Callable[[Effects], None]] = []
+        #: Must end the process. Called, after logging why, if this version cannot apply an entry of the Raft log.
+        self.on_outdated = on_outdated
         self.forwarder = Forwarder(self, spawn)
         self.spans = Spans()
         self.level = ClusterLevel(self)
@@ -125,6 +130,22 @@ class ServerNode:
             "probe_rounds_answered": 0,
             "nodes_failed": 0,
         }
+
+    # -- parts that need this node, and so are built after it -------------------------------------------------
+
+    def reach_servers_with(self, client: Callable[[str], RpcClient | None]) -> None:
+        self.peer = client
+
+    def seal_secrets_with(self, seal: Callable[[str, str], str]) -> None:
+        self.seal_secret = seal
+
+    def subscribe(self, subscriber: Callable[[Effects], None]) -> None:
+        """Call `subscriber` with the effects of every applied batch of commands."""
+        self._subscribers.append(subscriber)
+
+    def _publish(self, effects: Effects) -> None:
+        for subscriber in self._subscribers:
+            subscriber(effects)
 
     # -- the log calls ----------------------------------------------------------------------------------------
 
@@ -172,7 +193,7 @@ class ServerNode:
         self.store.adopt(loaded)
         self._begin_anew(before)
         self._reached()
-        self.on_effects([("adopted",)])
+        self._publish([("adopted",)])
 
     def _begin_anew(self, before: Tables) -> None:
         """Another state is in the place of `before`. Clocks of sessions start again, which is late perhaps and early
@@ -190,7 +211,7 @@ class ServerNode:
         with suppress(RostraError):  # this server is stopping
             self._spawn(_free(before))
 
-    def _note(self, effects: Sequence[tuple[Any, ...]]) -> None:
+    def _note(self, effects: Effects) -> None:
         now = self.clock()
         for effect in effects:
             what = effect[0]
@@ -216,7 +237,7 @@ class ServerNode:
                     leader=f"{effect[2]:016x}",
                     here=f"{effect[3]:016x}",
                 )
-        self.on_effects(effects)
+        self._publish(effects)
 
     def role_changed(self, is_leader: bool, leader_id: str | None, term: int) -> None:
         self.forwarder.leader_changed()

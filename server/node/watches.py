@@ -18,6 +18,7 @@ from typing import Any
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.runtime.log import RateLimited, get
+from rostra.server.node.forwarding import Spawn
 from rostra.server.node.watch_queue import SLICE_ROWS, Answer, Answers, Offer
 from rostra.server.state.acl import PERMISSIONS_KEY
 from rostra.server.state.store import Invalidations, Store
@@ -64,7 +65,7 @@ class _Subscriber:
         offer: Offer | None,
     ) -> None:
         self.watch, self.stream, self.can, self.once, self.caller, self.offer = watch, stream, can, once, caller, offer
-        self.answering: asyncio.Task[None] | None = None  # while its first answer goes out
+        self.answering: asyncio.Task[object] | None = None  # while its first answer goes out
         self.started = False  # its first answer has been taken
         #: keys that changed while the first answer went out, or while it took nothing; None: it gets every change
         self.missed: set[Any] | None = set()
@@ -449,15 +450,13 @@ def bytes_of(row: Any) -> int:
 class Watches:
     """All shared watches of a server, found by query and by granule."""
 
-    def __init__(
-        self, store: Store, spawn: Callable[[Any], asyncio.Task[None]], may_see: MaySee = lambda *_: EVERYTHING
-    ) -> None:
+    def __init__(self, store: Store, spawn: Spawn, may_see: MaySee = lambda *_: EVERYTHING) -> None:
         self.store, self.spawn, self.may_see = store, spawn, may_see
         self.turns = get_scheduler()
         self.defects = RateLimited(get("watches"), 60.0)
         self._by_query: dict[Any, SharedWatch] = {}
         self._by_watch_key: dict[str, set[SharedWatch]] = {}
-        self._asking: asyncio.Task[None] | None = None  # who may see something else now
+        self._asking: asyncio.Task[object] | None = None  # who may see something else now
         self._is_to_ask = False
         self._until_whole: list[asyncio.Future[None]] = []
         self._of_keys = 0  # how many of these granules are of the KV table

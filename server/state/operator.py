@@ -12,7 +12,7 @@ from rostra.acl.authorizer import Authorizer
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.rows import AutopilotRow
 from rostra.server.state.transaction import Tables, Tx, Undivided, View
-from rostra.wire.errors import BadRequest
+from rostra.wire.errors import BadRequest, Denied
 
 #: The upper limit of times and counts: a day, or more servers or entries than there will be.
 MILLISECONDS_MAX, COUNT_MAX = 86_400_000, 1 << 31
@@ -100,3 +100,10 @@ class OperatorResource(Resource, commands=(SetAutopilot,), queries=(Autopilot,))
 
     def declare(self) -> None:
         self.autopilot: Table[str, AutopilotRow] = Table("autopilot", AutopilotRow, key=lambda _: "", part="operator")
+
+
+def check_remote_autopilot(fields: dict[str, object]) -> None:
+    """Raise Denied if the fields of a `SetAutopilot` may only be set from a server's own host."""
+    if fields.get("auto_admit_servers"):
+        # A server gets every secret of the cluster, so a client node must not be able to make itself one.
+        raise Denied("AutoAdmitServers can only be set from a server's host: run the command there")

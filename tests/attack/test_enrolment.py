@@ -17,7 +17,7 @@ from rostra.agent.cluster.token_join import join
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.join_token import parse_join_token
 from rostra.runtime.tls.secret import parse_secrets
-from rostra.server.leader import duties, failure_detector
+from rostra.server.leader import failure_detector, node_health
 from rostra.server.members import enrolment
 from rostra.server.members.enrolment import BURST, Pace
 from rostra.server.node.server_pool import dial
@@ -84,7 +84,7 @@ async def fails(cluster: Cluster, name: str) -> None:
     def is_silent() -> bool:
         server = cluster.leader()
         assert server is not None
-        return server._leader._liveness.silence_s(
+        return server._leader.health._liveness.silence_s(
             row(server, name), server.node.clock()
         ) > failure_detector.BACK_S and not any(
             name in dict(c._endpoint.agents.heard()) for c in cluster.servers.values()
@@ -180,12 +180,12 @@ async def test_heartbeat_with_another_key_is_ignored(tmp_path: Path) -> None:
         server = cluster.servers["s1"]
         await enter(server, identity_of(cluster, "c2", "c2"))
         await eventually(lambda: row(server, "c2") is not None)
-        server._leader._liveness.heard_at.clear()
-        server._leader.heard([("c2", "f" * 64), ("nobody", "")])
-        assert server._leader._liveness.heard_at == {}
-        server._leader.heard([("c2", row(server, "c2").key_hash)])
-        server._leader.heard([("c2", "")])  # as a follower of an older version says it
-        assert list(server._leader._liveness.heard_at) == [("c2", row(server, "c2").key_hash)]
+        server._leader.health._liveness.heard_at.clear()
+        server._leader.health.heard([("c2", "f" * 64), ("nobody", "")])
+        assert server._leader.health._liveness.heard_at == {}
+        server._leader.health.heard([("c2", row(server, "c2").key_hash)])
+        server._leader.health.heard([("c2", "")])  # as a follower of an older version says it
+        assert list(server._leader.health._liveness.heard_at) == [("c2", row(server, "c2").key_hash)]
 
 
 async def test_follower_reports_have_keys_and_are_validated(tmp_path: Path) -> None:
@@ -199,8 +199,8 @@ async def test_follower_reports_have_keys_and_are_validated(tmp_path: Path) -> N
         async with pinging(session):
             await eventually(lambda: row(first, "c3") is not None)
             key = "c3", row(first, "c3").key_hash
-            first._leader._liveness.heard_at.pop(key, None)
-            await eventually(lambda: key in first._leader._liveness.heard_at)
+            first._leader.health._liveness.heard_at.pop(key, None)
+            await eventually(lambda: key in first._leader.health._liveness.heard_at)
 
 
 # -- how many ---------------------------------------------------------------------------------------------------------
@@ -227,7 +227,7 @@ def test_ipv6_network_is_one_source_and_sources_are_limited() -> None:
 async def test_abandoned_names_are_limited_and_expire(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(enrolment, "BURST", 6)
     monkeypatch.setattr(enrolment, "EACH_SECOND", 0.001)
-    monkeypatch.setattr(duties, "UNUSED_S", 0.2)
+    monkeypatch.setattr(node_health, "UNUSED_S", 0.2)
     async with Cluster(tmp_path, 1) as cluster:
         server = cluster.servers["s1"]
         for n in range(6):

@@ -40,7 +40,7 @@ COUNTED = (
     "/acl/",
 )
 #: The leader's periodic duties. What they call is not counted: a slower request would see more of their runs.
-DUTIES = ("/server/leader/duties.py", "/server/ca/")
+DUTIES = ("/server/leader/", "/server/ca/")
 
 
 class Client:

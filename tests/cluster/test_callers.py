@@ -109,7 +109,7 @@ async def test_who_may_do_nothing_gets_nothing_by_any_verb(tmp_path: Path) -> No
         assert (position, "Permission denied" in message, "secret" in message) == (0, True, False)
         handlers = {
             kind: handler
-            for kind, handler in server._endpoint._handlers.items()
+            for kind, handler in server._endpoint._dispatcher._handlers.items()
             if kind not in FILTERED_METHODS | NODE_METHODS
         }
         for kind in [kind for kind, handler in handlers.items() if handler.streams]:
@@ -139,7 +139,9 @@ async def test_every_rpc_method_is_authorized(tmp_path: Path) -> None:
         server = await cluster.leading()
         tables = server.node.store.tables
         granted = {
-            kind for kind, handler in server._endpoint._handlers.items() if handler.may(Nothing(), tables, ARGUMENTS)
+            kind
+            for kind, handler in server._endpoint._dispatcher._handlers.items()
+            if handler.may(Nothing(), tables, ARGUMENTS)
         }
         assert granted == OPEN_METHODS | NODE_METHODS | FILTERED_METHODS | {"session.renew"}
 

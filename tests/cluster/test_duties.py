@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from rostra.server.leader import duties, failure_detector
+from rostra.server.leader import duties, failure_detector, node_health
 from rostra.server.run import Server
 from rostra.server.state.catalog import Register
 from rostra.server.state.cluster import BindNode
@@ -87,7 +87,7 @@ async def test_a_node_that_is_heard_while_others_are_probed_is_not_declared_fail
         failed = []
 
         def start_round(*_: Any) -> None:
-            leader.heard([("a1", "")])  # its session is back
+            leader.health.heard([("a1", "")])  # its session is back
 
         real = node.own_write
 
@@ -97,7 +97,7 @@ async def test_a_node_that_is_heard_while_others_are_probed_is_not_declared_fail
             return await real(command, **how)
 
         monkeypatch.setattr(node, "own_write", own_write)
-        monkeypatch.setattr(leader, "_start_round", start_round)
+        monkeypatch.setattr(leader.health, "_start_round", start_round)
         monkeypatch.setattr(failure_detector, "GRACE_S", 0.0)
         await eventually(lambda: "a2" in failed)
         assert failed == ["a2"]
@@ -119,7 +119,7 @@ async def test_a_session_renewed_while_another_is_expired_lives_on(
                 expired.append(command.id)
                 for session_id in ids:
                     if session_id not in expired:
-                        assert leader.renew(session_id) is not None
+                        assert leader.sessions.renew(session_id) is not None
             return await real(command, **how)
 
         monkeypatch.setattr(node, "own_write", own_write)
@@ -177,7 +177,7 @@ async def test_a_node_made_to_leave_is_left_and_out_of_the_catalog_until_it_come
         assert "c1" not in tables.nodes.rows
         assert ("c1", "web") not in tables.services.rows
         await session.call("member.force-leave", {"name": "c1", "prune": False})
-        server._leader.heard([("c1", "")])
+        server._leader.health.heard([("c1", "")])
         await eventually(lambda: status(server, "c1") == ("alive", "passing"))
 
 
@@ -188,10 +188,10 @@ async def test_what_was_decided_about_a_server_is_not_written_once_it_is_made_to
         await eventually(lambda: status(server, "c1") == ("alive", "passing"))
         member = node.store.tables.members.rows["c1"]
         server._roster.leaving.add("c1")
-        await leader._change_all([(member, leader._mark, "failed")])
+        await leader.health._change_all([(member, lambda: leader.health._mark(member, "failed"))])
         assert status(server, "c1") == ("alive", "passing")
         server._roster.leaving.discard("c1")
-        await leader._change_all([(member, leader._mark, "failed")])
+        await leader.health._change_all([(member, lambda: leader.health._mark(member, "failed"))])
         assert status(server, "c1") == ("failed", "critical")
 
 
@@ -210,7 +210,7 @@ async def test_who_is_alive_a_server_or_unknown_is_not_made_to_leave(tmp_path: P
         server, node, leader = server_of(cluster)
         session = cluster.session(server)
         await enrol(server, "c1")
-        leader.heard([("c1", "")])
+        leader.health.heard([("c1", "")])
         with pytest.raises(Conflict, match=r"'c1' .* is alive: stop its agent first"):
             await session.call("member.force-leave", {"name": "c1", "prune": False})
         with pytest.raises(Conflict, match=r"'s1' .* is alive: stop its agent first, or .*remove-peer"):
@@ -223,7 +223,7 @@ async def test_who_is_alive_a_server_or_unknown_is_not_made_to_leave(tmp_path: P
 async def test_a_node_that_leaves_is_not_taken_for_alive_while_it_stops(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(duties, "PARTING_S", 3600.0)
+    monkeypatch.setattr(node_health, "PARTING_S", 3600.0)
     async with Cluster(tmp_path, 1) as cluster:
         server, _, leader = server_of(cluster)
         session = cluster.session(server, "c1")
@@ -239,7 +239,7 @@ async def test_a_node_that_leaves_is_not_taken_for_alive_while_it_stops(
         await eventually(lambda: len(seen) > 10)
         assert set(seen) == {("left", "")}
         # Its time is over, and it has not stopped after all.
-        leader._parting = {key: until - 3600.0 for key, until in leader._parting.items()}
+        leader.health._parting = {key: until - 3600.0 for key, until in leader.health._parting.items()}
         await eventually(lambda: status(server, "c1") == ("alive", "passing"))
 
 
@@ -252,7 +252,7 @@ async def test_a_node_that_does_not_come_back_from_its_restart_fails_later(
     async with Cluster(tmp_path, 1) as cluster:
         server, _, leader = server_of(cluster)
         announced = time.monotonic()
-        leader.expect_restart("c1")
+        leader.health.expect_restart("c1")
         await enrol(server, "c1")
         await eventually(lambda: status(server, "c1") == ("failed", "critical"))
         assert time.monotonic() - announced >= 1.0
@@ -265,9 +265,9 @@ async def test_a_node_that_is_back_from_its_restart_fails_as_soon_as_any_other(
         monkeypatch.setattr(failure_detector, name, seconds)
     async with Cluster(tmp_path, 1) as cluster:
         server, _, leader = server_of(cluster)
-        leader.expect_restart("c1")
+        leader.health.expect_restart("c1")
         await enrol(server, "c1")
-        leader.heard([("c1", "c1")])
+        leader.health.heard([("c1", "c1")])
         await eventually(lambda: status(server, "c1") == ("failed", "critical"))
 
 
@@ -294,10 +294,10 @@ async def test_a_node_that_answers_a_probe_is_alive_although_nobody_heard_it(
         async def probe(member: Any) -> bool:
             return True
 
-        monkeypatch.setattr(leader, "_probe", probe)
+        monkeypatch.setattr(leader.health, "_probe", probe)
         await enrol(server, "c1")
         with pytest.raises(Conflict, match="is alive"):
-            await leader.force_leave("c1", prune=False)
+            await leader.health.force_leave("c1", prune=False)
 
 
 async def test_a_catalog_entry_of_another_node_stays_when_a_member_of_its_name_is_made_to_leave(
@@ -308,7 +308,7 @@ async def test_a_catalog_entry_of_another_node_stays_when_a_member_of_its_name_i
         check = {"id": "serfHealth", "name": "x", "status": "passing"}
         await node.own_write(Register(node="c1", address="10.9.9.9", node_id=str(uuid.uuid4()), checks=(check,)))
         await node.own_write(BindNode(name="c1", key_hash="c1", role="client", address="x", node_id=str(uuid.uuid4())))
-        await leader.force_leave("c1", prune=False)
+        await leader.health.force_leave("c1", prune=False)
         assert node.store.tables.nodes.rows["c1"].address == "10.9.9.9"
 
 

@@ -18,7 +18,7 @@ from rostra.agent.cluster.token_join import join
 from rostra.runtime.tasks import Tasks
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.join_token import parse_join_token
-from rostra.server.leader import duties, failure_detector
+from rostra.server.leader import duties, failure_detector, node_health, slices
 from rostra.server.leader.failure_detector import Round
 from rostra.server.rpc.arguments import Peer
 from rostra.server.run import Server
@@ -82,7 +82,7 @@ async def test_the_agent_of_another_server_brings_the_proof_of_a_node_that_the_l
             server = await cluster.leading()
             await server.node.own_write(BindNode(*(getattr(member, field) for field in BindNode.__match_args__)))
             await asyncio.sleep(duties.TICK_S)  # where it has failed before the witness came, it is alive again now
-            return server._leader._liveness.silence_s(member, server.node.clock()) < float("inf")
+            return server._leader.health._liveness.silence_s(member, server.node.clock()) < float("inf")
 
         try:
             await eventually(is_heard, 20)
@@ -157,7 +157,7 @@ async def test_the_node_of_a_server_fails_with_its_agent_and_stays_a_voter(
         async def is_refused() -> bool:
             leader = await cluster.leading()
             with pytest.raises(Conflict, match="its server process is running"):
-                await leader._leader.force_leave(leader.node.name, prune=False)
+                await leader._leader.health.force_leave(leader.node.name, prune=False)
             return True
 
         await eventually(is_refused)
@@ -214,8 +214,10 @@ async def test_members_of_many_slices_are_all_registered_and_mended_in_their_tur
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(failure_detector, "GRACE_S", 3600.0)
-    for name, value in {"SLICE": 4, "COMPARED_SLICES": 2, "CHANGED_IN_A_ROUND": 8, "TICK_S": 0.02}.items():
-        monkeypatch.setattr(duties, name, value)
+    monkeypatch.setattr(slices, "SLICE", 4)
+    for name, value in {"SLICE": 4, "COMPARED_SLICES": 2, "WRITES_PER_ROUND": 8}.items():
+        monkeypatch.setattr(node_health, name, value)
+    monkeypatch.setattr(duties, "TICK_S", 0.02)
     async with Cluster(tmp_path, 1) as cluster:
         server, names = cluster.servers["s1"], [f"n{n}" for n in range(39)]
         await eventually(lambda: status(server, "s1"))

@@ -702,7 +702,7 @@ async def test_a_dead_server_keeps_its_place_until_another_makes_up_for_it_and_c
         dead = cluster.followers()[0].settings.node_name
         await cluster.stop(dead)
         rows = (await cluster.leading()).node.store.tables.members.rows
-        (await cluster.leading())._leader._liveness.since = 0.0  # its grace for agents is over
+        (await cluster.leading())._leader.health._liveness.since = 0.0  # its grace for agents is over
         await eventually(lambda: rows[dead].status == "failed", 20)
         await looked_at(cluster)
         assert dead in cluster.suffrages()  # of two servers both would be needed, of three two
@@ -736,7 +736,7 @@ async def test_where_all_are_let_in_a_wiped_server_is_replaced_without_an_operat
         await cluster.stop(name)
         shutil.rmtree(tmp_path / name)
         new = await cluster.add(name)
-        (await cluster.leading())._leader._liveness.since = 0.0  # its grace for agents is over
+        (await cluster.leading())._leader.health._liveness.since = 0.0  # its grace for agents is over
         await eventually(
             lambda: name in members(leader(cluster)) and members(leader(cluster))[name].id == new._identity.node_id, 20
         )

@@ -15,7 +15,7 @@ from rostra.agent.cluster.cache import Results
 from rostra.agent.cluster.server_link import ServerLink
 from rostra.runtime import log as logging
 from rostra.server.backup.dump import DumpReader
-from rostra.server.leader import duties
+from rostra.server.leader import duties, node_health
 from rostra.server.node import server_node
 from rostra.server.raft.snapshotting import Limits
 from rostra.server.state import snapshot
@@ -170,11 +170,11 @@ async def test_nodes_of_another_state_that_are_no_members_any_more_go(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nobody hears them, so nobody would notice that they are dead."""
-    monkeypatch.setattr(duties, "GRACE_S", 0.1)
+    monkeypatch.setattr(node_health, "GRACE_S", 0.1)
     async with servers(tmp_path, 1) as cluster:
         (server,) = cluster.servers.values()
         session = cluster.session(server)
-        web, heard = {"name": "web"}, {"id": duties.SERF_HEALTH, "status": "passing"}
+        web, heard = {"name": "web"}, {"id": node_health.SERF_HEALTH, "status": "passing"}
         await session.write(Register("gone", "10.0.0.1", service=web, checks=(heard,)))
         await session.write(Register("outside", "10.0.0.2", service=web))
         await replace(session, await dump(session))

@@ -519,7 +519,7 @@ async def test_requests_that_make_no_sense_are_answered_and_the_server_lives_on(
         junk: list[Any] = [{}, None, 7, {"id": []}, {"names": 1}]
         no_maps: list[Any] = [None, 7, "text", []]
         requests: list[tuple[Any, ...]] = [
-            *(("act", kind, args, "") for kind in server._endpoint._handlers for args in junk),
+            *(("act", kind, args, "") for kind in server._endpoint._dispatcher._handlers for args in junk),
             ("act", "node.report", {"anchors": ("x",)}, ""),
             ("act", "node.report", {"anchors": ("a" * 64,) * 99}, ""),
             ("act", ["x"], {}, ""),

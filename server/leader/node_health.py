@@ -1,0 +1,442 @@
+"""Keeps each node's member status and serfHealth check current, and removes nodes that leave or are revoked.
+
+Followers report which agents they hear. The leader feeds those reports to `failure_detector.py` and writes its
+verdicts to the Raft log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from functools import partial
+
+from rostra import CONSUL_API_VERSION
+from rostra.runtime.log import RateLimited, get
+from rostra.server.leader.failure_detector import BACK_S, GRACE_S, PARTING_S, Liveness, Node, Round
+from rostra.server.leader.slices import SLICE, WRITES_PER_ROUND, in_slices
+from rostra.server.node.server_node import ServerNode
+from rostra.server.raft.configuration import REPLICA, voters
+from rostra.server.state.acl import DeleteTokens
+from rostra.server.state.catalog import SERF_HEALTH, Deregister, Register
+from rostra.server.state.cluster import ForgetNode, SetMemberStatus
+from rostra.server.state.join_token import RevokeJoinToken, of_agent
+from rostra.server.state.revoked import RevokeKey
+from rostra.server.state.rows import MemberRow
+from rostra.wire.errors import Conflict, NoLeader, NotFound, RostraError, Timeout
+from rostra.wire.methods.members import REPORT_AGENTS, ConnectedAgents
+
+log = get("leader")
+
+REPORT_EVERY_S = 0.5
+#: So many slices of the members are compared with the catalog in one round, beside the members that have changed.
+COMPARED_SLICES = 1
+#: The number of members whose changes are written concurrently.
+CHANGED_AT_ONCE = 16
+#: A write for a node that the state machine refused is tried again after this long.
+REFUSED_S = 10.0
+#: A name that was enrolled, and whose node never said what it trusts, is forgotten when it has been gone for this long.
+UNUSED_S = 60.0
+FORGOTTEN_AT_ONCE = 16
+
+#: A planned write about a member, and the member's row when it was planned.
+_Change = tuple[MemberRow, Callable[[], Awaitable[None]]]
+
+
+def serf_health(alive: bool) -> dict[str, str]:
+    return {
+        "id": SERF_HEALTH,
+        "name": "Serf Health Status",
+        "status": "passing" if alive else "critical",
+        "output": "Agent alive and reachable" if alive else "Agent not live or unreachable",
+    }
+
+
+def is_unused(member: MemberRow) -> bool:
+    """Whether a node of that name has enrolled and no more. An agent would at once ask for a certificate, and report
+    the anchors that it trusts."""
+    return member.role == "client" and not member.voter and not member.anchors
+
+
+class NodeHealth:
+    """The health of all nodes, as this server reports it to the leader or, as the leader, decides it."""
+
+    def __init__(
+        self,
+        node: ServerNode,
+        wake: Callable[[], None],
+        *,
+        sessions: Callable[[], Iterable[tuple[Node, float]]],
+        has_agent: Callable[[], bool],
+        start_round: Callable[[Round, Callable[[], None], Callable[[], None]], object],
+        probe: Callable[[MemberRow], Awaitable[bool]],
+        remove_server: Callable[[str], Awaitable[object]],
+        is_leaving: Callable[[str], bool],
+    ) -> None:
+        """Take `wake`, which asks the duty loop for another round, and the sources of evidence.
+
+        `sessions` is `Agents.ages`, `start_round` starts `Probing.carry_out`, and `has_agent` tells whether an agent
+        has ever run on this host.
+        """
+        self._node, self._wake, self._sessions, self._probe = node, wake, sessions, probe
+        self._remove_server, self._is_leaving = remove_server, is_leaving
+        self._has_agent, self._start_round = has_agent, start_round
+        self._liveness = Liveness()
+        self._followers: dict[str, tuple[bool, bool]] = {}  # by id: what each has said in `reported`
+        self._compared = self._looked_at = 0  # whose turn it is among the slices, and the index of the last round
+        self._doubted = RateLimited(log, 60.0)
+        self._parting: dict[str, float] = {}  # key of a node that says that it leaves -> until when it is not heard
+        self._replaced = (0, math.inf)  # where the state was replaced, and when its nodes have to be members
+        self._last_report = 0.0
+        self._changing = asyncio.Lock()  # of what is known of a member: a duty's write must not follow its leaving
+        self._unused_since: dict[str, float] = {}  # by the hash of the key
+        self._refused, self._forgotten = RateLimited(log, 60.0), RateLimited(log, 60.0)
+        self._refused_until: dict[str, float] = {}  # of members
+
+    def became_leader(self, now: float) -> None:
+        """Discard what was learned in an earlier term, and start the grace period."""
+        self._looked_at = 0
+        self._liveness.begin(now)
+        self._followers.clear()
+        self._refused_until.clear()
+
+    @property
+    def suspects(self) -> int:
+        return self._liveness.suspects
+
+    def heard(self, nodes: Iterable[Node]) -> None:
+        """These nodes live now."""
+        self.heard_ago((node, 0.0) for node in nodes)
+
+    def heard_ago(self, ages: Iterable[tuple[Node, float]], server_id: str = "") -> None:
+        """A server (this one, or that follower) heard the agents of these nodes so many seconds ago. No key: an agent
+        of a server's own host, or a server of an older version reports it. An agent with a key to which the name does
+        not belong is not that node."""
+        now = self._node.clock()
+        members = self._node.store.tables.members.rows
+        for (name, key_hash), age_s in ages:
+            member = members.get(name)
+            if member is not None and key_hash in ("", member.key_hash) and member.key_hash not in self._parting:
+                via = "" if member.role == "server" else server_id
+                self._liveness.heard((member.name, member.key_hash), now - age_s, via)
+
+    def reported(self, server_id: str, *, has_agent: bool, has_witnesses: bool) -> None:
+        """That follower tells whom it hears, and this of itself."""
+        self._liveness.reported(server_id, self._node.clock())
+        self._followers[server_id] = has_agent, has_witnesses
+
+    async def force_leave(self, name: str, *, prune: bool) -> None:
+        """Mark a node that is gone as left and take it out of the catalog; with `prune`, free its name.
+
+        A server is taken out of the list of servers as well. Raises NotFound, and Conflict for what is not gone.
+        Repeating it is harmless. A node that comes back is alive again.
+        """
+        node = self._node
+        tables = node.store.tables
+        member = tables.members.get(name)
+        if member is None:
+            raise NotFound(f"no member is called {name!r}")
+        is_up = member.role == "server" and self._is_up(member.node_id)  # also where its agent has failed
+        is_heard = is_up or not self._liveness.is_silent(member, node.clock())
+        if (is_up and member.voter) or (member.status == "alive" and (is_heard or await self._probe(member))):
+            how = (
+                "stop its agent first" if member.status == "alive" else "its server process is running; stop that first"
+            )
+            if member.voter:
+                how += f", or take the server out with `rostra operator raft remove-peer -id={member.node_id}`"
+            raise Conflict(f"node {name!r} ({member.address}) is alive: {how}")
+        await self._take_out(member, prune=prune)
+        log.info("node force-left", node=name, pruned=prune)
+
+    async def revoke(self, name: str) -> None:
+        """Cut a node off for good, alive or not, with the token that its join has made. Raises NotFound, Conflict."""
+        node = self._node
+        member = node.store.tables.members.get(name)
+        if member is None:
+            raise NotFound(f"no member is called {name!r}")
+        await node.own_write(RevokeKey(name, member.key_hash), hold_s=2)
+        tables = node.store.tables
+        names = [one for one in tables.members.rows.values() if one.key_hash == member.key_hash]
+        begins = tuple(of_agent(one.name) for one in names)
+        tokens = [row.accessor for row in tables.tokens.rows.values() if row.description.startswith(begins)]
+        if tokens:
+            await node.own_write(DeleteTokens(tuple(tokens)), hold_s=2)
+        for one in names:
+            await self._take_out(one, prune=True)
+        log.warn("node revoked permanently", node=name, key=member.key_hash)
+
+    async def leave(self, name: str, key_hash: str) -> None:
+        """The node itself says that it leaves, and then stops. Raises Conflict for a server that the others need.
+
+        The last voting server only stops: the cluster is what it has on its disk. Repeating it is harmless.
+        """
+        node = self._node
+        member = node.store.tables.members.get(name)
+        if member is None or member.key_hash != key_hash:
+            raise NotFound(f"no member is called {name!r}")
+        if member.voter and node.raft is not None and voters(node.raft.members) == {member.node_id}:
+            return
+        self._parting[key_hash] = node.clock() + PARTING_S
+        await self._take_out(member, prune=False)
+        log.info("node has left", node=name)
+
+    def expect_restart(self, key_hash: str) -> None:
+        """The node says that its agent stops and starts again: on a busy host that takes longer than a trial."""
+        self._liveness.expect_restart(key_hash, self._node.clock())
+
+    async def _take_out(self, member: MemberRow, *, prune: bool) -> None:
+        """Of the list of servers, of those that are heard, and of the catalog."""
+        if member.voter:
+            await self._remove_server(member.node_id)
+        self._liveness.forget((member.name, member.key_hash))
+        async with self._changing:
+            left = SetMemberStatus(name=member.name, status="left", key_hash=member.key_hash)
+            await self._node.own_write(left, hold_s=2)
+            await self._node.deregister(member.name, member.node_id)
+            if prune:
+                for token_id, row in list(self._node.store.tables.join_tokens.rows.items()):
+                    if row.role == "server" and any(key == member.key_hash for key, _, _ in row.keys):
+                        await self._node.own_write(RevokeJoinToken(token_id), hold_s=2)  # it would be let in again
+                await self._node.own_write(ForgetNode(name=member.name), hold_s=2)
+
+    async def report(self, now: float) -> None:
+        if now - self._last_report < REPORT_EVERY_S:
+            return
+        self._last_report = now
+        peer = self._node.forwarder.route()
+        if peer is None or not peer.open:
+            return
+        sent = []
+        with contextlib.suppress(TimeoutError, RostraError):
+            async for part in in_slices(self._sessions()):
+                report: ConnectedAgents = {  # separate lists, because an older leader reads only the first ones
+                    "names": [name for (name, _), _ in part],
+                    "keys": [key for (_, key), _ in part],
+                    "ages_ms": [int(age_s * 1000) for _, age_s in part],
+                    "has_agent": self._has_agent(),
+                }
+                sent.append(REPORT_AGENTS.call(peer, report))  # none waits for another: the leader may be far away
+                sent[-1].add_done_callback(lambda call: call.cancelled() or call.exception())
+            async with asyncio.timeout(1.0):
+                await sent.pop()
+
+    # -- on the leader ----------------------------------------------------------------------------------------
+
+    async def check(self) -> None:
+        node, liveness, now = self._node, self._liveness, self._node.clock()
+        self._parting = {key: until for key, until in self._parting.items() if now < until}
+        async for ages in in_slices(self._sessions()):
+            self.heard_ago(ages)
+        self._hear_servers()
+        members = list(node.store.tables.members.rows.values())
+        changes: list[_Change] = []
+        unused: list[MemberRow] = []
+        alive, slices = 0, len(members) // SLICE + 1
+        turn = self._compared = (self._compared + COMPARED_SLICES) % slices
+        index, self._looked_at = self._looked_at, node.store.index
+        async for part in in_slices(members):
+            now, turn = node.clock(), turn + 1
+            alive += liveness.look(part, len(members), now)
+            if turn % slices >= COMPARED_SLICES:
+                part = [m for m in part if m.modify_index > index or m.status != "alive"]
+            unused += [m for m in part if m.status == "failed" and is_unused(m)]
+            if len(changes) < WRITES_PER_ROUND:
+                changes += filter(None, (self._correction(member, now) for member in part))
+        await self._judge(alive)
+        if len(changes) >= WRITES_PER_ROUND:
+            self._looked_at = index  # the others are looked at in the next round
+            self._wake()
+        await self._change_all(changes[:WRITES_PER_ROUND])
+        await self._forget_unused(unused, now)
+        liveness.keep_only(members)
+
+    def _is_up(self, server_id: str) -> bool:
+        return server_id == self._node.node_id or ((peer := self._node.peer(server_id)) is not None and peer.open)
+
+    def _hear_servers(self) -> None:
+        """The node of a server lives by its agent. Only where no agent has ever run does the core stand for it."""
+        node = self._node
+        for server in node.raft.members if node.raft is not None else ():
+            member = node.store.tables.members.get(server.name)
+            if member is None or member.node_id != server.id or not self._is_up(server.id):
+                continue
+            if server.id == node.node_id:
+                has_agent = self._has_agent()
+            else:  # until it has reported, its node stays as it is
+                has_agent, _ = self._followers.get(server.id, (member.status != "alive", False))
+            if has_agent:
+                self._liveness.host_is_up((member.name, member.key_hash))
+            else:
+                self.heard([(member.name, member.key_hash)])
+
+    def _correction(self, member: MemberRow, now: float) -> _Change | None:
+        """What the state says of a member and should not."""
+        if now < self._refused_until.get(member.name, 0.0) or self._is_leaving(member.name):
+            return None
+        if member.status == "alive":
+            return None if self._is_registered(member) else (member, partial(self._register, member, True))
+        was_server = member.role == "server" and not member.voter  # heard or not, it has left
+        if self._liveness.silence_s(member, now) < BACK_S and not was_server:
+            return member, partial(self._mark, member, "alive")
+        if member.status == "failed" and self._passes(member):  # leadership was lost between the writes of `_mark`
+            return member, partial(self._register, member, False)
+        return None
+
+    @contextlib.contextmanager
+    def _refusals_of(self, member: MemberRow) -> Iterator[None]:
+        """A refusal for one node (its name is taken in the catalog, say) stops no other duty."""
+        try:
+            yield
+        except (NoLeader, Timeout):
+            raise
+        except RostraError as e:
+            self._refused_until[member.name] = self._node.clock() + REFUSED_S  # each attempt is an entry of the log
+            self._refused.err("cannot record a node in the catalog", key=member.name, error=e.message)
+
+    def _is_registered(self, member: MemberRow) -> bool:
+        tables = self._node.store.tables
+        name = tables.node_name(member.name)
+        row = tables.nodes.get(name)
+        return (
+            row is not None
+            and row.address == member.address
+            and self._passes(member)
+            and (member.role != "server" or self._is_listed(name, member))
+        )
+
+    def _is_listed(self, name: str, member: MemberRow) -> bool:
+        """Whether the service `consul` of a server says what it should; an older version said less."""
+        service = self._node.store.tables.services.get((name, "consul"))
+        return service is not None and (service.port, dict(service.meta)) == (member.rpc_port, self._meta(member))
+
+    def _meta(self, member: MemberRow) -> dict[str, str]:
+        """What Consul's clients look for, as Consul writes it."""
+        raft = self._node.raft
+        never_votes = raft is not None and any(m.id == member.node_id and m.suffrage == REPLICA for m in raft.members)
+        return {
+            "non_voter": str(never_votes).lower(),
+            "raft_version": "3",
+            "serf_protocol_current": "2",
+            "serf_protocol_max": "5",
+            "serf_protocol_min": "1",
+            "version": CONSUL_API_VERSION,
+        }
+
+    def _passes(self, member: MemberRow) -> bool:
+        tables = self._node.store.tables
+        check = tables.checks.get((tables.node_name(member.name), SERF_HEALTH))
+        return check is not None and check.status == "passing"
+
+    async def _judge(self, alive: int) -> None:
+        """Have suspects probed, which no duty waits for, and fail those whose trial is over."""
+        node = self._node
+        servers = [one for one, (_, has_witnesses) in self._followers.items() if has_witnesses and self._is_up(one)]
+        plan = self._liveness.plan(alive, [node.node_id, *servers], node.clock())
+        if plan.too_many:
+            self._doubted.warn("many nodes are unreachable at once: probing each twice", nodes=plan.too_many, of=alive)
+        for round_ in plan.rounds:
+            suspect = round_.member.name, round_.member.key_hash
+            self._start_round(round_, partial(self._answered, suspect), partial(self._liveness.host_is_up, suspect))
+            await asyncio.sleep(0)
+        await self._change_all([(member, partial(self._fail, member)) for member in plan.failed])
+
+    def _answered(self, suspect: Node) -> None:
+        if suspect[1] not in self._parting:
+            self._liveness.answered(suspect, self._node.clock())
+
+    async def _fail(self, member: MemberRow) -> None:
+        if self._liveness.is_silent(member, self._node.clock()):  # else it came back while others failed
+            log.warn("node failed: it is connected to no server and does not respond to a probe", node=member.name)
+            await self._mark(member, "failed")
+            self._node.counts["nodes_failed"] += 1
+
+    async def _change_all(self, changes: list[_Change]) -> None:
+        """Carry out decisions about members as they were; none about one that has been made to leave meanwhile."""
+
+        async def change(member: MemberRow, write: Callable[[], Awaitable[None]]) -> None:
+            if not self._is_leaving(member.name) and self._node.store.tables.members.get(member.name) == member:
+                with self._refusals_of(member):
+                    await write()
+
+        for at in range(0, len(changes), CHANGED_AT_ONCE):
+            async with self._changing:
+                some = (change(*one) for one in changes[at : at + CHANGED_AT_ONCE])
+                errors = [error for error in await asyncio.gather(*some, return_exceptions=True) if error]
+            if errors:
+                raise errors.pop()
+
+    async def _mark(self, member: MemberRow, status: str) -> None:
+        await self._node.own_write(SetMemberStatus(name=member.name, status=status, key_hash=member.key_hash), hold_s=2)
+        if not self._is_leaving(member.name):
+            await self._register(member, status == "alive")
+
+    async def _register(self, member: MemberRow, alive: bool) -> None:
+        tables, service = self._node.store.tables, None
+        if member.role == "server":
+            service = {
+                "id": "consul",
+                "name": "consul",
+                "port": member.rpc_port,
+                "meta": self._meta(member),
+            }
+        # The row is the agent's, whose write may be in the log already. A missing one is made all the same.
+        row = tables.nodes.get(tables.node_name(member.name))
+        is_outdated = row is not None and (row.id, row.address) != (member.node_id.lower(), member.address)
+        await self._node.own_write(
+            Register(
+                node=member.name,
+                address=member.address,
+                node_id=member.node_id,
+                datacenter=self._node.datacenter,
+                tagged_addresses={k: member.address for k in ("lan", "lan_ipv4", "wan", "wan_ipv4")},
+                node_meta={"consul-network-segment": ""},
+                skip_node_update=not (alive and is_outdated),
+                service=service,
+                checks=(serf_health(alive),),
+            ),
+            hold_s=2,
+        )
+
+    async def _forget_unused(self, failed: list[MemberRow], now: float) -> None:
+        """Names that were enrolled and never used go: nobody has to find them out and force them to leave."""
+        unused = {m.key_hash: m for m in failed}
+        self._unused_since = {key: self._unused_since.get(key, now) for key in unused}
+        due = [unused[key] for key, since in self._unused_since.items() if now - since > UNUSED_S]
+        await self._change_all([(member, partial(self._forget, member)) for member in due[:FORGOTTEN_AT_ONCE]])
+        if due:
+            self._forgotten.info(
+                "removed node names that were enrolled but never used", nodes=len(due), for_s=int(UNUSED_S)
+            )
+
+    async def _forget(self, member: MemberRow) -> None:
+        await self._node.deregister(member.name, member.node_id)
+        await self._node.own_write(ForgetNode(name=member.name), hold_s=2)
+
+    async def remove_restored_nodes(self, now: float) -> None:
+        """A state that was put back has nodes that are no members any more: nobody hears whether they live, and their
+        services would pass for ever. Nodes without serfHealth are somebody else's business."""
+        tables = self._node.store.tables
+        replaced = tables.replaced.rows.get("", 0)
+        if replaced != self._replaced[0]:
+            self._replaced = replaced, now + GRACE_S
+        if now < self._replaced[1]:
+            return
+        members: set[str] = set()
+        orphans: list[str] = []
+        async for rows in in_slices(list(tables.members.rows.values())):
+            members.update(m.name.lower() for m in rows if m.status != "left")
+        async for names in in_slices(list(tables.nodes.rows)):
+            orphans += [
+                name
+                for name in names
+                if name.lower() not in members
+                and (check := tables.checks.get((name, SERF_HEALTH))) is not None
+                and check.modify_index < replaced
+            ]
+        for name in orphans[:FORGOTTEN_AT_ONCE]:
+            await self._node.own_write(Deregister(node=name), hold_s=2)
+        if orphans:
+            self._forgotten.info("removing restored nodes that are not members", nodes=len(orphans))
+        else:
+            self._replaced = replaced, math.inf

@@ -1,0 +1,82 @@
+"""Expires sessions whose TTL has run out on the leader's clock, and replicates their renewals."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import cast
+
+from rostra.runtime.log import get
+from rostra.server.leader.slices import WRITES_PER_ROUND, in_slices
+from rostra.server.node.server_node import ServerNode
+from rostra.server.state.lock import about_lock
+from rostra.server.state.rows import SessionRow
+from rostra.server.state.session import ExpireSession, RenewSessions
+from rostra.wire.errors import NoLeader
+from rostra.wire.methods.sessions import LockState
+
+log = get("leader")
+
+#: A session is never expired before its TTL; Consul's servers wait twice as long, and clients divide by two.
+TTL_FACTOR = 2.0
+
+
+def plan_expired(sessions: Iterable[SessionRow], seen: Mapping[str, float], now: float) -> list[SessionRow]:
+    """Sessions whose time is up, by the clock of this server alone."""
+    return [s for s in sessions if s.ttl_ms and now - seen.get(s.id, now) > s.ttl_ms / 1000 * TTL_FACTOR]
+
+
+class SessionExpiry:
+    """The leader's session timers. `wake` asks the duty loop for another round."""
+
+    def __init__(self, node: ServerNode, wake: Callable[[], None]) -> None:
+        self._node, self._wake = node, wake
+        self._renewed: dict[str, None] = {}
+
+    def renew(self, session_id: str) -> SessionRow | None:
+        """Under the lease: the session's clock starts again now; the other servers learn of it with the next tick."""
+        if not self._node.is_leader:
+            raise NoLeader
+        row = self._node.store.tables.sessions.get(session_id)
+        if row is None:
+            return None
+        self._node.session_seen[session_id] = self._node.clock()
+        self._renewed[session_id] = None
+        return row
+
+    def about_lock(self, key: str) -> LockState:
+        """All that is known of the lock on `key`, see `state/lock.py`, with what only this leader's clock knows.
+
+        `ends_in_ms`: when its holder's session ends unless it is renewed, None: never by time. `closed_ms`: for how
+        long nobody can take the lock.
+        """
+        node = self._node
+        about, now = about_lock(node.store.tables, key), node.clock()
+        session, ends_in_ms = about["session"], None
+        if session is not None and session.ttl_ms:
+            unseen_ms = (now - node.session_seen.get(session.id, now)) * 1000
+            ends_in_ms = max(0, round(session.ttl_ms * TTL_FACTOR - unseen_ms))
+        closed_ms = round((node.lock_delays[key] - now) * 1000) if node.is_lock_delayed(key) else 0
+        return cast(LockState, {**about, "ends_in_ms": ends_in_ms, "closed_ms": closed_ms})
+
+    async def log_renewals(self) -> None:
+        """Write the renewals since the last round to the Raft log."""
+        if self._renewed:
+            ids, self._renewed = tuple(self._renewed), {}
+            await self._node.own_write(RenewSessions(ids=ids), hold_s=2)
+
+    async def expire(self, now: float) -> None:
+        node, expired = self._node, list[SessionRow]()
+        async for rows in in_slices(list(node.store.tables.sessions.rows.values())):
+            for row in rows:
+                if row.id not in node.session_seen and row.id in node.store.tables.sessions.rows:
+                    node.session_seen[row.id] = now
+            expired += plan_expired(rows, node.session_seen, now)
+        if len(expired) > WRITES_PER_ROUND:
+            self._wake()
+        for row in expired[:WRITES_PER_ROUND]:
+            if not plan_expired((row,), node.session_seen, node.clock()):
+                continue  # renewed while another was ended
+            log.info("session expired", session=row.id, node=row.node)
+            index = self._node.store.session_seen(row.id)
+            if index is not None:
+                await self._node.own_write(ExpireSession(id=row.id, seen_index=index), hold_s=2)

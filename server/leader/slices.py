@@ -1,0 +1,24 @@
+"""Limits that keep each step of a leader duty short, however large the cluster is."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable
+from itertools import islice
+from typing import TypeVar
+
+T = TypeVar("T")
+
+#: The number of members or sessions that are examined or reported in one event loop step.
+SLICE = 256
+#: The most members or sessions that a duty writes about per round, so that a cold start does not delay other duties.
+WRITES_PER_ROUND = 256
+
+
+async def in_slices(items: Iterable[T]) -> AsyncIterator[list[T]]:
+    """The loop does other things between two. The last one may be empty."""
+    rest = iter(items)
+    while len(part := list(islice(rest, SLICE))) == SLICE:
+        yield part
+        await asyncio.sleep(0)
+    yield part

@@ -1,0 +1,354 @@
+"""Dispatches the requests of authenticated peers by verb: writes, reads, watches, barriers and RPC methods.
+
+`endpoint.py` authenticates a connection and picks the `handle_*` method for its protocol.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Any
+
+from rostra.acl.authorizer import EVERYTHING, Authorizer
+from rostra.runtime.log import RateLimited, get
+from rostra.server.node.forwarding import Spawn
+from rostra.server.node.server_node import ServerNode
+from rostra.server.node.watches import bytes_of, hashes_of
+from rostra.server.rpc.arguments import Peer, caller_of_peer, index_in, origin_in
+from rostra.server.rpc.method import MethodHandler
+from rostra.server.rpc.outcomes import AgentWrite, Proposed
+from rostra.server.state.acl import PERMISSIONS_KEY, last_expiry_ms
+from rostra.server.state.commands import COMMAND_VOCABULARY, EDGE_VOCABULARY, QUERY_VOCABULARY
+from rostra.server.state.operator import SetAutopilot, check_remote_autopilot
+from rostra.server.state.txn import Transact
+from rostra.server.state.watch_keys import watch_key_hash
+from rostra.wire.bounds import NAME_CHARS_MAX, check_arguments
+from rostra.wire.caller import Caller, read_caller
+from rostra.wire.codec import Unknown
+from rostra.wire.errors import MESH_DISABLED, BadRequest, Denied, Internal, NoLeader, RostraError, TooLarge
+from rostra.wire.feature_level import LEVEL
+from rostra.wire.methods.members import NODE_JOIN
+from rostra.wire.rpc import (
+    CHUNK_BYTES,
+    DONE,
+    END,
+    FULL,
+    HIDES,
+    Served,
+    ServedBytes,
+    ServedStream,
+    pack_rows,
+)
+
+log = get("rpc")
+
+#: The role of a connection whose server has been removed from the Raft configuration.
+REMOVED = "former server"
+#: Streams (watches and large reads) of one connection. An agent has one for each distinct query of its host.
+STREAMS_MAX = 8192
+#: Of these a connection has few: an agent opens one for a person who waits for it.
+BYTE_STREAMS_MAX = 16
+#: An agent is one client of the log. Each remembered client costs every server memory, and the oldest is forgotten.
+CLIENTS_OF_A_CONNECTION_MAX = 8
+#: Answers up to this many rows are evaluated in one go; larger ones in slices, by `node/watches.py`.
+SMALL_ANSWER_ROWS = 32
+
+_Answer = Callable[[Any, ServedStream, Authorizer], None]
+#: The queries and RPC methods that a server refuses while `connect.enabled` is false.
+_OF_MESH_CA = frozenset(
+    ("ca.roots", "ca.config", "ca.status", "ca.configure", "ca.rotate", "ca.request", "ca.import", "connect.sign")
+)
+
+
+class Dispatcher:
+    """The verbs of each connection protocol."""
+
+    def __init__(
+        self,
+        node: ServerNode,
+        spawn: Spawn,
+        handlers: dict[str, MethodHandler],
+        bootstrap: Callable[[str, dict[str, object], Peer], object],
+        mesh_enabled: bool,
+    ) -> None:
+        self._node, self._spawn, self._handlers, self._bootstrap = node, spawn, handlers, bootstrap
+        self._disabled = frozenset() if mesh_enabled else _OF_MESH_CA
+        self._rejects = RateLimited(log, 10.0)
+
+    def handle_rpc(self, served: Served, request_id: int, verb: str, arguments: Sequence[Any]) -> None:
+        if verb == "write":
+            self._write(served, request_id, arguments)
+        elif self._disabled and verb in ("read", "watch", "act") and str(arguments[0]) in self._disabled:
+            raise RostraError(MESH_DISABLED)
+        elif verb in ("read", "watch") and self._node.raft is None:
+            raise NoLeader("No cluster leader: this server has not read its log yet")
+        elif verb == "read":
+            kind, args, min_index, caller = arguments
+            query, min_index = _query(served, kind, args), index_in(min_index)
+            may_see = partial(self._node.check_query, query, read_caller(caller))
+            can = may_see() if self._node.store.index >= min_index else None
+            self._node.counts["reads"] += 1
+            self._once_at(min_index, self._read_now, query, served.open_stream(request_id), can, may_see)
+        elif verb == "barrier":
+            mode, since = arguments
+            served.count_question()
+            self._barrier(served, request_id, mode, index_in(since))
+        elif verb == "watch":
+            kind, args, caller, *seen = arguments
+            query, min_index = _query(served, kind, args), index_in(seen[0]) if seen else 0
+            caller = read_caller(caller)
+            may_see = partial(self._node.check_query, query, caller)
+            can = may_see() if self._node.store.index >= min_index else None
+            self._node.counts["watches_opened"] += 1
+            offer = self._node.watches.answers.offered(seen[1] if len(seen) > 1 else None, served.peer.key_hash)
+            subscribe = partial(self._node.watches.subscribe, caller=caller, offer=offer)
+            self._once_at(min_index, subscribe, query, served.open_stream(request_id), can, may_see)
+        elif verb == "act":
+            kind, args, caller = arguments
+            self._call_method(served, request_id, kind, args, read_caller(caller))
+        elif verb == "stream":
+            kind, args, caller = arguments
+            self._stream(served, request_id, kind, args, read_caller(caller))
+        elif verb == "ping":
+            served.count_question()
+            known, contact_ms = self._node.contact()
+            served.reply(request_id, (known, contact_ms))
+        else:
+            raise Unknown(f"unknown verb {verb[:64]!r}")
+
+    def handle_peer(self, served: Served, request_id: int, verb: str, arguments: Sequence[Any]) -> None:
+        """Verbs between servers."""
+        if served.peer.role == REMOVED and tuple(arguments[:1]) != ("ping",):
+            if verb in ("propose", "index"):  # it speaks for its clients, to whom another server is a leader
+                raise NoLeader(f"No cluster leader: {not_a_server(self._node, served.peer)}")
+            raise Denied(not_a_server(self._node, served.peer))
+        if verb == "propose":
+            origin, kind, args, actor, source, *caller = arguments
+            proposed = Proposed(served, request_id)
+            self._node.append(proposed, origin_in(origin), kind, args, actor, source, caller_of_peer(caller))
+        elif verb == "index":
+            (mode,) = arguments
+            self._spawn(self._settle(*_answers(served, request_id), partial(self._node.leader_index, mode)))
+        elif verb == "act":
+            kind, args, *caller = arguments
+            self._call_method(served, request_id, kind, args, caller_of_peer(caller))
+        else:
+            raise Unknown(f"unknown verb {verb[:64]!r} between servers")
+
+    def handle_join(self, served: Served, request_id: int, verb: str, arguments: Sequence[Any]) -> None:
+        if verb != "join":
+            raise Denied("a join token can only be used to join")
+        self._call_method(served, request_id, NODE_JOIN, {}, None)
+
+    def handle_bootstrap(self, served: Served, request_id: int, verb: str, arguments: Sequence[Any]) -> None:
+        (args,) = arguments
+        if not isinstance(args, dict):
+            raise BadRequest("the arguments of a greeting are a map")
+        served.reply(request_id, self._bootstrap(verb, args, served.peer))
+
+    def _write(self, served: Served, request_id: int, arguments: Sequence[Any]) -> None:
+        origin, kind, args, caller = arguments
+        peer, origin, caller = served.peer, origin_in(origin), read_caller(caller)
+        if kind not in _EDGE_KINDS:
+            if kind not in COMMAND_VOCABULARY:
+                raise Unknown(f"unknown command {str(kind)[:64]!r}")
+            raise Denied(f"{kind} is not a command for agents")
+        if kind == Transact.kind:
+            for _, fields in COMMAND_VOCABULARY.decode(kind, args).parts:
+                check_arguments(fields)
+        elif served.request_bytes > NAME_CHARS_MAX or kind not in _FLAT_KINDS:
+            check_arguments(args)
+            if kind == SetAutopilot.kind and not peer.local:
+                check_remote_autopilot(args)
+        clients = peer.clients
+        if origin[0] not in clients:
+            if len(clients) >= CLIENTS_OF_A_CONNECTION_MAX:
+                raise Denied(f"more than {CLIENTS_OF_A_CONNECTION_MAX} clients write on one connection")
+            clients.add(origin[0])
+        source = peer.address if not caller.address else f"{caller.address} via {peer.address or peer.name}"
+        AgentWrite(self._node, origin, kind, args, peer.name, source, caller).answer(served, request_id)
+
+    def _once_at(
+        self,
+        min_index: int,
+        answer: _Answer,
+        query: Any,
+        stream: ServedStream,
+        can: Authorizer | None,
+        may_see: Callable[[], Authorizer],
+    ) -> None:
+        """`answer` when this server has caught up with what its asker has seen elsewhere. Until then `can` is None, for
+        it may not know the token yet."""
+        store = self._node.store
+        if can is None or store.is_partly:
+            self._spawn(self._later(max(min_index, store.index + store.is_partly), answer, query, stream, may_see))
+        else:
+            answer(query, stream, can)
+
+    async def _later(
+        self, min_index: int, answer: _Answer, query: Any, stream: ServedStream, may_see: Callable[[], Authorizer]
+    ) -> None:
+        if stream.cancelled:
+            return
+        stream.on_cancel = asyncio.current_task().cancel  # type: ignore[union-attr]
+        try:
+            await self._node.at_least(min_index)
+            if not stream.cancelled:
+                answer(query, stream, may_see())
+        except RostraError as e:
+            stream.fail(e)
+        except Exception as e:
+            stream.fail(self.unforeseen("read", e))
+
+    def _read_now(self, query: Any, stream: ServedStream, can: Authorizer) -> None:
+        try:
+            evaluation = self._node.store.evaluate(query, can)
+            if len(evaluation.keys) > SMALL_ANSWER_ROWS:
+                self._node.watches.subscribe(query, stream, can, once=True)
+                return
+            rows = evaluation.step(SMALL_ANSWER_ROWS)
+            if sum(bytes_of(row) for _, row in rows) > CHUNK_BYTES:
+                self._node.watches.subscribe(query, stream, can, once=True)
+                return
+        except RostraError as e:
+            stream.fail(e)
+            return
+        flags = FULL | DONE | END | (HIDES if evaluation.hides else 0)
+        stream.send(pack_rows(flags, evaluation.index, hashes_of(evaluation.watch_keys), rows, ()), end=True)
+
+    def _barrier(self, served: Served, request_id: int, mode: str, since: int) -> None:
+        node = self._node
+        raft = node.raft
+        if raft is not None and (
+            mode == "stale" or (mode == "default" and raft.is_leader and raft.lease_valid() and raft.applied_all)
+        ):
+            node.counts["barriers"] += 1
+            self._reply_barrier(served, request_id, since)
+        elif mode == "consistent" and raft is not None and raft.is_leader:
+            # Without a task: each would be one more turn of the loop for somebody who waits for the others already.
+            raft.read_index().add_done_callback(partial(self._after_round, served, request_id, since))
+        else:
+            self._barrier_later(served, request_id, mode, since)
+
+    def _after_round(self, served: Served, request_id: int, since: int, round_: asyncio.Future[int]) -> None:
+        if round_.cancelled() or round_.exception() is not None:  # another server leads now
+            self._barrier_later(served, request_id, "consistent", since)
+        else:
+            self._node.counts["barriers"] += 1
+            self._reply_barrier(served, request_id, since)
+
+    def _barrier_later(self, served: Served, request_id: int, mode: str, since: int) -> None:
+        fail, work = partial(served.fail, request_id), partial(self._node.barrier, mode)
+        self._spawn(self._settle(lambda _: self._reply_barrier(served, request_id, since), fail, work))
+
+    def _reply_barrier(self, served: Served, request_id: int, since: int) -> None:
+        store = self._node.store
+        touched = store.invalidated_since(since) if since else None
+        if store.tables.ends:
+            # A token stops working when it expires, a moment before the leader's command removes it.
+            expiry_ms = last_expiry_ms(store.tables, self._node.wall_ms())
+            if touched is not None and expiry_ms > served.peer.reported_expiry_ms:
+                served.peer.reported_expiry_ms = expiry_ms
+                touched |= {watch_key_hash(PERMISSIONS_KEY)}
+        known, contact_ms = self._node.contact()
+        packed = None if touched is None else b"".join(h.to_bytes(8, "big") for h in touched)
+        served.reply(request_id, (store.index, packed, known, contact_ms))
+
+    def _call_method(
+        self, served: Served, request_id: int, kind: str, args: dict[str, Any], caller: Caller | None
+    ) -> None:
+        work = partial(self._run, self._named("act", kind, args), kind, args, caller, served.peer)
+        self._spawn(self._settle(*_answers(served, request_id), work))
+
+    def _stream(self, served: Served, request_id: int, kind: str, args: dict[str, Any], caller: Caller) -> None:
+        handler = self._named("stream", kind, args)
+        if served.byte_streams >= BYTE_STREAMS_MAX:
+            raise TooLarge(f"more than {BYTE_STREAMS_MAX} streams of bytes on one connection")
+        stream = served.open_bytes(request_id)
+
+        async def work() -> Any:
+            stream.on_cancel = asyncio.current_task().cancel  # type: ignore[union-attr]
+            return None if stream.cancelled else await self._run(handler, kind, args, caller, served.peer, stream)
+
+        self._spawn(self._settle(stream.end, stream.fail, work))
+
+    def _named(self, what: str, kind: str, args: dict[str, Any]) -> MethodHandler:
+        handler = self._handlers.get(kind)
+        if handler is None or handler.streams is not (what == "stream"):
+            raise Unknown(f"unknown {what} {str(kind)[:64]!r}")
+        if not isinstance(args, dict):
+            raise BadRequest(f"{kind}: the arguments are a map")
+        return handler
+
+    async def _run(
+        self,
+        handler: MethodHandler,
+        kind: str,
+        args: dict[str, Any],
+        caller: Caller | None,
+        peer: Peer,
+        *stream: ServedBytes,
+    ) -> Any:
+        can, tables = self._node.can(caller), self._node.store.tables
+        if can is not EVERYTHING and not handler.may(can, tables, args):
+            raise self._node.refused(caller, can, lambda can: handler.may(can, tables, args), repr(args))
+        self._node.set_audit_caller(caller)
+        return await handler.run(peer, args, caller, *stream)
+
+    async def _settle(
+        self, reply: Callable[[Any], None], fail: Callable[[RostraError], None], work: Callable[[], Awaitable[Any]]
+    ) -> None:
+        """Reply with what becomes of `work`, which is begun only here: at a stop this may never run."""
+        try:
+            reply(await work())
+        except RostraError as e:
+            fail(e)
+        except (TypeError, ValueError, LookupError) as e:
+            # Arguments of the wrong kind or missing ones: the peer's mistake, told to the peer.
+            fail(BadRequest(f"malformed arguments: {type(e).__name__}: {e}"))
+        except Exception as e:
+            fail(self.unforeseen("request", e))
+
+    def log_unknown(self, peer: Peer, error: Unknown) -> None:
+        self._rejects.warn(
+            "a node sent a request that this version does not support",
+            key=peer.name,
+            node=peer.name,
+            its_version=peer.version,
+            its_level=peer.level,
+            our_level=LEVEL,
+            reason=error.message,
+        )
+
+    def unforeseen(self, what: str, error: Exception) -> Internal:
+        self._rejects.err("unexpected error in a request", verb=what, error=repr(error))
+        return Internal(f"{what}: unforeseen error")
+
+
+def not_a_server(node: ServerNode, peer: Peer) -> str:
+    """What is told to one that speaks as a server of this cluster and is none."""
+    row = node.store.tables.members.get(peer.name)
+    if row is not None and row.role == "server" and row.key_hash == peer.key_hash and row.status == "left":
+        return (
+            f"{peer.name} was removed from this cluster: stop it, or admit it again with"
+            f" `rostra operator raft add-peer {peer.name}` on one of its servers"
+        )
+    return f"{peer.name} is not a server of this cluster"
+
+
+def _answers(served: Served, request_id: int) -> tuple[Callable[[Any], None], Callable[[RostraError], None]]:
+    return partial(served.reply, request_id), partial(served.fail, request_id)
+
+
+_EDGE_KINDS = frozenset(EDGE_VOCABULARY)
+#: Commands with nothing inside of their fields: what decodes and came in a small frame needs no other check.
+_FLAT_KINDS = frozenset(kind for kind in EDGE_VOCABULARY if EDGE_VOCABULARY.is_flat(kind)) - {SetAutopilot.kind}
+
+
+def _query(served: Served, kind: Any, args: Any) -> Any:
+    if len(served.streams) >= STREAMS_MAX:
+        raise TooLarge(f"more than {STREAMS_MAX} watches on one connection")
+    query = QUERY_VOCABULARY.decode(kind, args)
+    check_arguments(args)
+    return query
