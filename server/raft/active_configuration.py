@@ -20,7 +20,7 @@ class Membership:
     def __init__(self, index: int, members: Members) -> None:
         """The list that counts before anything in the log says otherwise; `index` of the entry or snapshot it is of."""
         self._lists: list[tuple[int, Members]] = [(index, members)]
-        self._strangers: Members = ()
+        self._introduced: Members = ()
         self.on_change: Callable[[], None] = lambda: None
 
     @property
@@ -39,11 +39,11 @@ class Membership:
         and then only they can say so. The servers that were introduced are heard, too.
         """
         before = () if is_settled else self._lists[-2:][0][1]  # the same once more where there is no list before
-        return _latest((*self._strangers, *before, *self.members))
+        return _latest((*self._introduced, *before, *self.members))
 
-    def introduce(self, strangers: Members) -> None:
+    def introduce(self, introduced: Members) -> None:
         """Hear these as well, besides those that were introduced before. Empty: hear none of them any more."""
-        self._strangers = _latest((*self._strangers, *strangers))[-MEMBERS_MAX:] if strangers else ()
+        self._introduced = _latest((*self._introduced, *introduced))[-MEMBERS_MAX:] if introduced else ()
 
     def appended(self, entries: Iterable[Entry]) -> None:
         found = [(index, decode_members(command)) for command, index, _ in entries if command[:1] == MEMBERSHIP]

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 
 from rostra.runtime import log as logging
 from rostra.server.raft.messages import Message
-from rostra.server.raft.peer_history import Witness
+from rostra.server.raft.peer_history import PeerHistory
 from rostra.server.raft.pysyncobj_adapter import SyncObjAdapter, server
 from rostra.server.raft.replication import Replication
 from rostra.server.raft.transport import Links
@@ -18,19 +18,19 @@ from rostra.server.raft.transport import Links
 log = logging.get("raft")
 
 
-class Lives:
+class AmnesiaDetector:
     """`outlived(reason)`: a member says that this server has lost what it promised."""
 
     def __init__(
         self,
-        core: SyncObjAdapter,
+        syncobj: SyncObjAdapter,
         links: Links,
         replication: Replication,
-        witness: Witness,
-        outlived: Callable[[str], None],
+        history: PeerHistory,
+        on_log_lost: Callable[[str], None],
     ) -> None:
-        self._core, self._links, self._replication = core, links, replication
-        self._witness, self._outlived = witness, outlived
+        self._syncobj, self._links, self._replication = syncobj, links, replication
+        self._history, self._on_log_lost = history, on_log_lost
         self.lost: set[str] = set()  # the others that have lost their log: they are not heard
 
     def on_message(self, peer_id: str, message: Message) -> None:
@@ -38,11 +38,11 @@ class Lives:
         member = self._links.links[peer_id].member
         if message["type"] == "outlived":
             if peer_id in self._replication.followers:  # a stranger's word is not enough to end a server
-                self._outlived(f"{member.name} says: {message['reason']}")
+                self._on_log_lost(f"{member.name} says: {message['reason']}")
             return
-        if self._core.is_leader():
+        if self._syncobj.is_leader():
             self.note_acknowledged([peer_id])
-        problem = self._witness.problem(member.key_hash, message)
+        problem = self._history.problem(member.key_hash, message)
         if problem:
             log.err(
                 "a server lost acknowledged entries: ignoring it and telling it to stop",
@@ -53,11 +53,11 @@ class Lives:
             self._links.post(peer_id, {"type": "outlived", "reason": problem})
             self._links.flush()
             self.lost.add(peer_id)
-            self._core.forget_match(server(peer_id))
+            self._syncobj.forget_match(server(peer_id))
 
     def link_down(self, peer_id: str) -> None:
         self.lost.discard(peer_id)
-        if self._core.is_leader():
+        if self._syncobj.is_leader():
             self.note_acknowledged([peer_id])
 
     def note_acknowledged(self, peer_ids: Iterable[str]) -> None:
@@ -65,5 +65,5 @@ class Lives:
         for peer_id in peer_ids:
             link = self._links.links.get(peer_id)
             if link is not None and peer_id in self._replication.followers:
-                index = min(self._core.match_index(link.node), self._core.commit_index())
-                self._witness.acknowledged(link.member.key_hash, index)
+                index = min(self._syncobj.match_index(link.node), self._syncobj.commit_index())
+                self._history.acknowledged(link.member.key_hash, index)

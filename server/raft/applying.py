@@ -24,7 +24,7 @@ from rostra.wire.errors import Internal, NoLeader, Timeout
 APPLY_TURN_S, APPLY_SLICE = 0.001, 4
 
 
-class Applying:
+class Applier:
     """`apply(proposals)` returns a result for each, or for the first of them where the next has to be handed over again
     because it is half done; `members_committed(index)` is told of each list of members.
 
@@ -33,7 +33,7 @@ class Applying:
 
     def __init__(
         self,
-        core: SyncObjAdapter,
+        syncobj: SyncObjAdapter,
         journal: Journal,
         proposals: Proposals,
         snapshots: Snapshots,
@@ -43,7 +43,7 @@ class Applying:
         perf: Callable[[], float],
         schedule: Callable[[], None],
     ) -> None:
-        self._core, self._journal, self._proposals, self._snapshots = core, journal, proposals, snapshots
+        self._syncobj, self._journal, self._proposals, self._snapshots = syncobj, journal, proposals, snapshots
         self._apply, self._members_committed, self._perf, self._schedule = apply, members_committed, perf, schedule
         self._partly: tuple[int, list[bytes], int, list[Any]] | None = None  # (index, proposals, done, results)
         self._waiters: list[tuple[int, int, asyncio.Future[None]]] = []
@@ -55,18 +55,18 @@ class Applying:
 
     def run(self) -> None:
         """Apply committed entries for about APPLY_TURN_S; the next turn of the loop takes the rest."""
-        core = self._core
+        syncobj = self._syncobj
         if self._snapshots.holds_apply:  # its end schedules another turn
             return
         until = self._perf() + APPLY_TURN_S
-        while core.applied_index() < core.commit_index():
-            index = core.applied_index() + 1
+        while syncobj.applied_index() < syncobj.commit_index():
+            index = syncobj.applied_index() + 1
             if self._apply_some(index, until):
-                core.set_applied_index(index)
+                syncobj.set_applied_index(index)
                 self._snapshots.note_applied(self._journal.cost(index))
             if self._perf() >= until:
                 break
-        if core.applied_index() < core.commit_index():
+        if syncobj.applied_index() < syncobj.commit_index():
             self._schedule()
         self.wake()
 
@@ -112,13 +112,12 @@ class Applying:
             async with asyncio.timeout(timeout_s):
                 await self.reached(index)
         except TimeoutError:
-            raise Timeout(
-                f"this server has applied {self._core.applied_index()} of the log, not {index}, after {timeout_s:g} s"
-            ) from None
+            applied = self._syncobj.applied_index()
+            raise Timeout(f"this server has applied {applied} of the log, not {index}, after {timeout_s:g} s") from None
 
     def wake(self) -> None:
         """Tell those whose entry has been applied, or is part of a snapshot that was installed."""
-        applied = self._core.applied_index()
+        applied = self._syncobj.applied_index()
         while self._waiters and self._waiters[0][0] <= applied:
             waiter = heapq.heappop(self._waiters)[2]
             if not waiter.done():

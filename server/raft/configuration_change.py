@@ -17,23 +17,23 @@ from rostra.server.raft.pysyncobj_adapter import SyncObjAdapter
 from rostra.wire.errors import Conflict, NoLeader, Timeout
 
 
-class Changes:
+class ConfigurationChanges:
     """At most one is on its way."""
 
-    def __init__(self, core: SyncObjAdapter, journal: Journal, membership: Membership, node_id: str) -> None:
-        self._core, self._journal, self._membership, self._node_id = core, journal, membership, node_id
+    def __init__(self, syncobj: SyncObjAdapter, journal: Journal, membership: Membership, node_id: str) -> None:
+        self._syncobj, self._journal, self._membership, self._node_id = syncobj, journal, membership, node_id
         self._waiting: dict[int, asyncio.Future[None]] = {}  # by index
 
     def check(self, new: Members) -> None:
         """Raises NoLeader, BadRequest or Conflict where the leader may not put `new` into the log now."""
-        core, membership = self._core, self._membership
+        syncobj, membership = self._syncobj, self._membership
         check_change(membership.members, new)
         if new == membership.members:
             raise Conflict("the list of servers is unchanged")
         # Raft §4.1 and the erratum to it: one change at a time, and none before an entry of this term is committed.
-        if not core.is_established() or self._journal.durable_index < (core.noop_index() or 0):
+        if not syncobj.is_established() or self._journal.durable_index < (syncobj.noop_index() or 0):
             raise NoLeader("the leader has only just been elected")
-        if membership.index > core.commit_index():
+        if membership.index > syncobj.commit_index():
             raise Conflict("another change of the servers is in progress: try again when it is done")
         if self._node_id not in voters(new):
             raise Conflict("the leader cannot remove its own vote: transfer leadership first")
@@ -41,7 +41,7 @@ class Changes:
     def write(self, new: Members, outcome: asyncio.Future[None]) -> None:
         """`new` into the log, where it is in force at once."""
         index = self._journal.last_index + 1
-        entry = (encode_members(new), index, self._core.term())
+        entry = (encode_members(new), index, self._syncobj.term())
         self._waiting[index] = outcome
         self._journal.add(*entry)
         self._membership.appended([entry])

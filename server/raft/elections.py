@@ -16,7 +16,7 @@ from rostra.server.raft.journal import Journal
 from rostra.server.raft.messages import Message
 from rostra.server.raft.pysyncobj_adapter import SyncObjAdapter, Timing
 
-LOYALTY, LEASE = 0.9, 0.8
+STICKINESS, LEASE = 0.9, 0.8
 
 #: A server that lets another one try waits this long before it asks for itself: two elections at once split the votes,
 #: and a split costs a whole election timeout.
@@ -36,7 +36,7 @@ class Elections:
 
     def __init__(
         self,
-        core: SyncObjAdapter,
+        syncobj: SyncObjAdapter,
         journal: Journal,
         *,
         node_id: str,
@@ -46,12 +46,12 @@ class Elections:
         send: Callable[[str, Message], None],
         lease_valid: Callable[[], bool],
     ) -> None:
-        self._core, self._journal = core, journal
+        self._syncobj, self._journal = syncobj, journal
         self._node_id = node_id
         self._timing, self._clock, self._send, self._lease_valid = timing, clock, send, lease_valid
         self._chance = chance
         self._voters: list[str] = []
-        self._loyal_ns = int(timing.election_min_s * LOYALTY * 1e9)
+        self._sticky_ns = int(timing.election_min_s * STICKINESS * 1e9)
         self._heard_ns = clock()
         self._asked_term = 0
         self._grants: set[str] = set()
@@ -82,31 +82,31 @@ class Elections:
     def heard_age_s(self) -> float:
         return (self._clock() - self._heard_ns) / 1e9
 
-    def is_loyal(self) -> bool:
-        return self._clock() - self._heard_ns < self._loyal_ns
+    def is_sticky(self) -> bool:
+        return self._clock() - self._heard_ns < self._sticky_ns
 
     def leader_link_lost(self) -> None:
         """Its process has probably ended: campaign as soon as loyalty allows, one server a little before the other."""
-        loyal_s = max(0.0, self._timing.election_min_s * LOYALTY - self.heard_age_s())
-        wait_s = loyal_s + 0.002 + self._rank(self._node_id) * RANK_S + self._chance.random() * RANK_S / 2
-        if wait_s < self._core.campaigns_in():
-            self._core.campaign_in(wait_s)
+        sticky_s = max(0.0, self._timing.election_min_s * STICKINESS - self.heard_age_s())
+        wait_s = sticky_s + 0.002 + self._rank(self._node_id) * RANK_S + self._chance.random() * RANK_S / 2
+        if wait_s < self._syncobj.campaigns_in():
+            self._syncobj.campaign_in(wait_s)
 
     # -- pre-vote
 
     def may_campaign(self) -> bool:
         """Asked by the core whenever the election deadline is past. True starts an election with a new term."""
         if not self._votes_itself or self.disk_hangs:  # H21: a learner, a replica, or removed
-            if not self.is_loyal():
-                self._core.forget_leader()  # so that it is seen to have none, and asks around
+            if not self.is_sticky():
+                self._syncobj.forget_leader()  # so that it is seen to have none, and asks around
             return False
         if len(self._voters) == 1:
             return True
-        if self._transfer_term == self._core.term():
+        if self._transfer_term == self._syncobj.term():
             return True  # its leader has given up its lease
-        if self.is_loyal():
+        if self.is_sticky():
             return False
-        term = self._core.term() + 1
+        term = self._syncobj.term() + 1
         if self._asked_term == term and 2 * (len(self._grants) + 1) > len(self._voters):
             self._grants.clear()
             self._asked_term = 0
@@ -116,7 +116,7 @@ class Elections:
             self._ask_again_ns = now + int(self._timing.election_min_s * self._chance.uniform(0.15, 0.3) * 1e9)
             self._asked_term = term
             self._grants.clear()
-            self._core.forget_leader()
+            self._syncobj.forget_leader()
             self.pre_votes += 1
             for peer_id in self._voters:
                 if peer_id != self._node_id:
@@ -130,10 +130,10 @@ class Elections:
     def on_pre_vote(self, peer_id: str, message: Message) -> None:
         last = self._journal[-1]
         granted = (
-            message["term"] > self._core.term()
+            message["term"] > self._syncobj.term()
             and (message["last_log_term"], message["last_log_index"]) >= (last[2], last[1])
-            and not self._core.is_leader()
-            and not self.is_loyal()
+            and not self._syncobj.is_leader()
+            and not self.is_sticky()
         )
         if granted:
             now = self._clock()
@@ -145,12 +145,12 @@ class Elections:
                 self._asked_term = 0
                 self._grants.clear()
                 self._ask_again_ns = now + int(YIELD_S * (1 + self._chance.random() / 2) * 1e9)
-        reply = {"type": "pre_vote_reply", "term": message["term"], "current": self._core.term(), "granted": granted}
+        reply = {"type": "pre_vote_reply", "term": message["term"], "current": self._syncobj.term(), "granted": granted}
         self._send(peer_id, reply)
 
     def on_pre_vote_reply(self, peer_id: str, message: Message) -> None:
-        if message["current"] > self._core.term():
-            self._core.adopt_term(message["current"])
+        if message["current"] > self._syncobj.term():
+            self._syncobj.adopt_term(message["current"])
         elif message["granted"] and message["term"] == self._asked_term and peer_id in self._voters:
             self._grants.add(peer_id)
 
@@ -158,12 +158,12 @@ class Elections:
 
     def on_timeout_now(self, peer_id: str, message: Message) -> None:
         """The leader asks this server to take over: stand for election now, whatever was heard lately."""
-        core = self._core
-        if message["term"] == core.term() and core.leader_id() == peer_id and self._votes_itself:
+        syncobj = self._syncobj
+        if message["term"] == syncobj.term() and syncobj.leader_id() == peer_id and self._votes_itself:
             # Now or never: the leader takes an answer to what it sent later for a sign that this offer has passed.
-            self._transfer_term = core.term()
-            core.campaign_in(-1.0)
-            core.doTick(0)
+            self._transfer_term = syncobj.term()
+            syncobj.campaign_in(-1.0)
+            syncobj.doTick(0)
             self._transfer_term = -1
 
     def about_request_vote(self, message: Message) -> Message:
@@ -172,18 +172,18 @@ class Elections:
 
     # -- votes
 
-    def takes_request_vote(self, message: Message) -> bool:
+    def accepts_request_vote(self, message: Message) -> bool:
         """Whether the core may see this request for a vote. The asker need not vote in our list: ours may be old."""
         if message["transfer"]:  # the leader that we may have heard just now has given up its lease for this
             return True
-        if self._core.is_leader():
+        if self._syncobj.is_leader():
             return not self._lease_valid()
-        return not self.is_loyal()
+        return not self.is_sticky()
 
-    def takes_vote(self, peer_id: str, message: Message) -> bool:
+    def accepts_vote(self, peer_id: str, message: Message) -> bool:
         """Whether this vote counts: of this term, of a voter, and its first (H18: the core only counts)."""
         vote = (message["term"], peer_id)
-        if message["term"] != self._core.term() or peer_id not in self._voters or vote in self._votes:
+        if message["term"] != self._syncobj.term() or peer_id not in self._voters or vote in self._votes:
             return False
         self._votes = {old for old in self._votes if old[0] == message["term"]} | {vote}
         return True

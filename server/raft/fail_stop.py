@@ -1,27 +1,53 @@
-"""H8: whatever goes wrong inside the log leaves core, journal and memory half-changed, so the process ends with it."""
+"""Fail-stop (H8): an exception may leave pysyncobj, the journal and the state half changed, so it ends the process."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import wraps
-from typing import Any
+from typing import Concatenate, ParamSpec, Protocol, TypeVar
 
+from rostra.runtime import log as logging
 from rostra.server.raft.messages import BadMessage
 
+log = logging.get("raft")
 
-def or_stop(method: Callable[..., None]) -> Callable[..., None]:
-    """A method whose exceptions go to `_fail_with` of its object.
 
-    BadMessage is the peer's fault and costs the peer its link.
-    """
+class RunState:
+    """Records whether the Raft layer is running, and stops it on a failure. `exit_process(reason)` must not return."""
+
+    def __init__(self, exit_process: Callable[[str], object]) -> None:
+        self.is_running = self._has_failed = False
+        self._exit_process = exit_process
+
+    def fail_with(self, error: Exception) -> None:
+        log.err("raft failed and cannot continue", exc_info=error)
+        self.fail(f"{type(error).__name__}: {error}")
+
+    def fail(self, reason: str) -> None:
+        """Stop the process. Memory and disk may differ now, so this server must send and apply nothing more."""
+        if not self._has_failed:
+            self._has_failed, self.is_running = True, False
+            self._exit_process(reason)
+
+
+class _HasRunState(Protocol):
+    run_state: RunState
+
+
+Part = TypeVar("Part", bound=_HasRunState)
+P = ParamSpec("P")
+
+
+def or_stop(method: Callable[Concatenate[Part, P], None]) -> Callable[Concatenate[Part, P], None]:
+    """Make an exception in the method stop the process. BadMessage passes through: it only closes the peer's link."""
 
     @wraps(method)
-    def run(self: Any, *args: Any) -> None:
+    def run(self: Part, /, *args: P.args, **kwargs: P.kwargs) -> None:
         try:
-            method(self, *args)
+            method(self, *args, **kwargs)
         except BadMessage:
             raise
         except Exception as e:
-            self._fail_with(e)
+            self.run_state.fail_with(e)
 
     return run

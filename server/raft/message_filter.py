@@ -30,10 +30,10 @@ class BrokenInvariant(Exception):
     """Something that Raft rules out has happened: the process must stop before it spreads."""
 
 
-class Guard:
+class MessageFilter:
     def __init__(
         self,
-        core: SyncObjAdapter,
+        syncobj: SyncObjAdapter,
         journal: Journal,
         elections: Elections,
         replication: Replication,
@@ -45,7 +45,7 @@ class Guard:
         send: Callable[[str, Message], None],
         deliver: Callable[[Node, Message], None],
     ) -> None:
-        self._core, self._journal = core, journal
+        self._syncobj, self._journal = syncobj, journal
         self._elections, self._replication, self._membership = elections, replication, membership
         self._has_room, self._send, self._deliver = has_room, send, deliver
         self._handlers: dict[str, Callable[[str, Message], None]] = {
@@ -57,8 +57,8 @@ class Guard:
             "pre_vote_reply": elections.on_pre_vote_reply,
             "stale": self._on_stale,
             "timeout_now": elections.on_timeout_now,
-            "snapshot": partial(self._on_piece, snapshot),
-            "snapshot_answer": partial(self._on_piece_answer, snapshot_answer),
+            "snapshot": partial(self._on_chunk, snapshot),
+            "snapshot_answer": partial(self._on_chunk_response, snapshot_answer),
         }
         # About the append that is being handled: its round, and what the answer must say instead of the core's opinion.
         self._round = 0
@@ -72,7 +72,7 @@ class Guard:
 
     def inbound(self, peer_id: str, message: Message) -> None:
         """One checked message of a member. Raises BadMessage (close the link) or BrokenInvariant (stop)."""
-        if max(message.get("term", 0), message.get("current", 0)) > self._core.term() + TERMS_AHEAD_MAX:
+        if max(message.get("term", 0), message.get("current", 0)) > self._syncobj.term() + TERMS_AHEAD_MAX:
             raise BadMessage("a term from the far future")  # it would be on disk for ever, and use terms up
         handle = self._handlers.get(message["type"])
         if handle is None:  # H17 H20: apply_command, utility lists and the like are not in this house
@@ -81,15 +81,15 @@ class Guard:
         handle(peer_id, message)
 
     def _on_append(self, peer_id: str, message: Message) -> None:
-        core = self._core
-        if message["term"] < core.term():  # H13: the core would ignore it without a word
+        syncobj = self._syncobj
+        if message["term"] < syncobj.term():  # H13: the core would ignore it without a word
             self._reply_stale(peer_id)
             return
-        if message["term"] == core.term() and (core.is_leader() or core.leader_id() not in (None, peer_id)):
+        if message["term"] == syncobj.term() and (syncobj.is_leader() or syncobj.leader_id() not in (None, peer_id)):
             if not self._may_lead(peer_id):
                 raise BadMessage("a server that cannot lead speaks as a leader")
             raise BrokenInvariant(
-                f"two leaders in term {core.term()}: {peer_id} and {core.leader_id()}. "
+                f"two leaders in term {syncobj.term()}: {peer_id} and {syncobj.leader_id()}. "
                 "Is the data directory of a server in use twice?"
             )
         self._elections.heard_leader()
@@ -100,7 +100,7 @@ class Guard:
             fits = self._journal.term_at(message["prevLogIdx"]) == message["prevLogTerm"]
             message = self._only_conflicts(message)
         else:  # H1: nothing in it says that our log is the leader's, so it proves no commit
-            message = {**message, "commit_index": min(message["commit_index"], core.commit_index())}
+            message = {**message, "commit_index": min(message["commit_index"], syncobj.commit_index())}
         entries = message.get("entries")
         self._is_news = bool(entries)
         self._deliver(server(peer_id), message)
@@ -119,7 +119,7 @@ class Guard:
         first, last = journal.first_index, journal.last_index
         prev, entries = message["prevLogIdx"], message["entries"]
         if journal.term_at(prev) != message["prevLogTerm"]:
-            if first <= prev <= self._core.commit_index():
+            if first <= prev <= self._syncobj.commit_index():
                 raise BrokenInvariant(f"committed entry {prev} differs from the leader's")
             return message  # the core asks for an earlier one
         known = 0
@@ -140,7 +140,7 @@ class Guard:
                 "commit_index": min(message["commit_index"], end),
             }
         start = entries[known][1]
-        if start <= self._core.commit_index():
+        if start <= self._syncobj.commit_index():
             raise BrokenInvariant(f"committed entry {start} differs from the leader's")
         return {
             **message,
@@ -150,7 +150,7 @@ class Guard:
         }
 
     def _on_answer(self, peer_id: str, message: Message) -> None:
-        if message["term"] != self._core.term() or not self._core.is_leader():  # H10: the core would count it
+        if message["term"] != self._syncobj.term() or not self._syncobj.is_leader():  # H10: the core would count it
             self.dropped += 1
             return
         if not 1 <= message["next_node_idx"] <= self._journal.last_index + 1 or message["r"] > self._replication.round:
@@ -158,43 +158,43 @@ class Guard:
         self._replication.on_answer(peer_id, message)
 
     def _on_request_vote(self, peer_id: str, message: Message) -> None:
-        if message["term"] < self._core.term():
+        if message["term"] < self._syncobj.term():
             self._reply_stale(peer_id)
-        elif self._elections.takes_request_vote(message):
+        elif self._elections.accepts_request_vote(message):
             self._deliver(server(peer_id), message)
         else:
             self.dropped += 1
 
-    def _on_piece(self, take: Callable[[str, Message], None], peer_id: str, message: Message) -> None:
+    def _on_chunk(self, take: Callable[[str, Message], None], peer_id: str, message: Message) -> None:
         """A piece of a snapshot. Heartbeats tell who leads; this only tells that it lives."""
-        if message["term"] < self._core.term():
+        if message["term"] < self._syncobj.term():
             self._reply_stale(peer_id)
-        elif message["term"] == self._core.term() and self._core.leader_id() == peer_id:
+        elif message["term"] == self._syncobj.term() and self._syncobj.leader_id() == peer_id:
             self._elections.heard_leader()
             take(peer_id, message)
         else:
             self.dropped += 1
 
-    def _on_piece_answer(self, take: Callable[[str, Message], None], peer_id: str, message: Message) -> None:
-        if message["term"] != self._core.term() or not self._core.is_leader():  # H10
+    def _on_chunk_response(self, take: Callable[[str, Message], None], peer_id: str, message: Message) -> None:
+        if message["term"] != self._syncobj.term() or not self._syncobj.is_leader():  # H10
             self.dropped += 1
             return
-        if message["r"] > self._replication.round or message["index"] > self._core.commit_index():
+        if message["r"] > self._replication.round or message["index"] > self._syncobj.commit_index():
             raise BadMessage("an answer to something that was never sent")
         self._replication.heard(peer_id, message["r"])
         take(peer_id, message)
 
     def _on_vote(self, peer_id: str, message: Message) -> None:
-        if self._elections.takes_vote(peer_id, message):  # the core counts votes, not voters
+        if self._elections.accepts_vote(peer_id, message):  # the core counts votes, not voters
             self._deliver(server(peer_id), message)
 
     def _on_stale(self, peer_id: str, message: Message) -> None:
-        if message["term"] > self._core.term():
-            self._core.adopt_term(message["term"])
+        if message["term"] > self._syncobj.term():
+            self._syncobj.adopt_term(message["term"])
 
     def _reply_stale(self, peer_id: str) -> None:
         """The core would say nothing, and the sender never learn of the newer term."""
-        self._send(peer_id, {"type": "stale", "term": self._core.term()})
+        self._send(peer_id, {"type": "stale", "term": self._syncobj.term()})
 
     # -- out
 
@@ -221,5 +221,5 @@ class Guard:
         elif message["reset"]:
             self._asked_full += self._is_beyond and not self._has_room()
             # H11: what is committed here is the leader's for certain: one round trip instead of a search.
-            next_index = min(next_index, self._core.commit_index() + 1)
-        return {**message, "next_node_idx": next_index, "term": self._core.term(), "r": self._round}
+            next_index = min(next_index, self._syncobj.commit_index() + 1)
+        return {**message, "next_node_idx": next_index, "term": self._syncobj.term(), "r": self._round}

@@ -107,7 +107,7 @@ def decode(cluster_id: str, payload: bytes) -> Message | None:
     if kind == "append_entries":
         _check_entries(message)
     elif kind == "snapshot":
-        _check_piece(message)
+        _check_chunk(message)
     elif kind == "lived":
         _check_lineage(message["lineage"])
     elif kind == "outlived" and len(message["reason"]) > TEXT_CHARS_MAX:
@@ -134,7 +134,7 @@ def _check_lineage(lineage: tuple[Any, ...]) -> None:
         raise BadMessage("lived with a bad lineage")
 
 
-def _check_piece(message: Message) -> None:
+def _check_chunk(message: Message) -> None:
     if not 0 < len(message["id"]) <= SNAPSHOT_ID_CHARS_MAX:
         raise BadMessage("snapshot with a bad id")
     if message["offset"] + len(message["data"]) > message["size"]:

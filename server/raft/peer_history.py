@@ -23,7 +23,7 @@ FILE_NAME = "witness.json"
 FORMAT = 1
 
 
-class Witness:
+class PeerHistory:
     """Servers are known by the hash of their key."""
 
     def __init__(self, disk: Disk | None) -> None:
@@ -39,19 +39,19 @@ class Witness:
         if index > self._acknowledged.get(key_hash, 0):
             self._acknowledged[key_hash] = index
 
-    def problem(self, key_hash: str, said: Message) -> str:
+    def problem(self, key_hash: str, message: Message) -> str:
         """What is wrong with a server that says this of itself ("lived"), or ""; then it is remembered."""
-        starts, lineage = said["starts"], said["lineage"]
+        starts, lineage = message["starts"], message["lineage"]
         seen_starts, seen_process = self._seen.get(key_hash, (0, ""))
         # This server may have been away for long, and have seen a process that is not named any more.
         if seen_process not in lineage and seen_starts > starts - len(lineage):
             return f"its data records {starts} starts, but not the one seen here as number {seen_starts}"
         acknowledged = self._acknowledged.get(key_hash, 0)
-        if said["last_index"] < acknowledged:
-            return f"its log ends with entry {said['last_index']}, and it has acknowledged entry {acknowledged}"
+        if message["last_index"] < acknowledged:
+            return f"its log ends with entry {message['last_index']}, and it has acknowledged entry {acknowledged}"
         if lineage[-1] != seen_process:
             self._seen[key_hash] = (starts, lineage[-1])
-            self._keep()
+            self._save()
         return ""
 
     def forget_all_but(self, key_hashes: Collection[str]) -> None:
@@ -61,7 +61,7 @@ class Witness:
             self._seen.pop(key, None)
             self._acknowledged.pop(key, None)
         if gone:
-            self._keep()
+            self._save()
 
     # -- the file
 
@@ -79,18 +79,18 @@ class Witness:
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as e:
             log.warn("cannot read the record of other servers' restarts; starting a new one", error=str(e))
 
-    def _keep(self) -> None:
+    def _save(self) -> None:
         if self._disk is None:
             return
         self._is_due = self._is_writing
         if not self._is_writing:
             self._is_writing = True
             disk, data = self._disk, json.dumps({"format": FORMAT, "seen": self._seen}).encode()
-            disk.submit(SNAPSHOT, lambda: disk.create(FILE_NAME, data).close(), self._kept)
+            disk.submit(SNAPSHOT, lambda: disk.create(FILE_NAME, data).close(), self._saved)
 
-    def _kept(self, _result: Any, error: Exception | None) -> None:
+    def _saved(self, _result: Any, error: Exception | None) -> None:
         self._is_writing = False
         if error is not None:
             log.warn("cannot write the record of other servers' restarts", error=str(error))
         elif self._is_due:
-            self._keep()
+            self._save()

@@ -116,9 +116,8 @@ class SyncObjAdapter(library.SyncObj):  # type: ignore[misc]
         journal: SyncObjJournal,
         transport: Transport,
         timing: Timing,
-        owner: Owner,
     ) -> None:
-        self._owner = owner
+        self.owner: Owner  # set before the first tick
         conf = SyncObjConf(
             autoTick=False,
             appendEntriesUseBatch=True,  # so the core makes no pipe and sends nothing by itself but heartbeats
@@ -132,22 +131,25 @@ class SyncObjAdapter(library.SyncObj):  # type: ignore[misc]
             journalFile=journal,
             fullDumpFile=None,
             pollerType="poll",  # until it is replaced below: epoll would have a descriptor
-            onStateChanged=owner.state_changed,
+            onStateChanged=self._state_changed,
         )
         super().__init__(server(node_id), [server(peer) for peer in peer_ids], conf, transport=transport)
         self._poller = _NoPoller()
 
     # -- what the core would do, and we do instead (the names are the library's, mangled)
 
+    def _state_changed(self, old: int, new: int) -> None:
+        self.owner.state_changed(old, new)
+
     def _SyncObj__connectedToAnyone(self) -> bool:
-        return self._owner.may_campaign()
+        return self.owner.may_campaign()
 
     def _SyncObj__sendAppendEntries(self) -> None:
         self._SyncObj__newAppendEntriesTime = library.monotonicTime() + self.conf.appendEntriesPeriod
-        self._owner.send_appends()
+        self.owner.send_appends()
 
     def _SyncObj__applyLogEntries(self) -> bool:
-        self._owner.apply_committed()
+        self.owner.apply_committed()
         return False
 
     def _checkCommandsToApply(self) -> None:

@@ -15,11 +15,11 @@ from rostra.server.raft.replication import Replication
 from rostra.wire.errors import NoLeader
 
 
-class Reads:
+class ReadIndex:
     """Those who wait for a round, on the leader."""
 
-    def __init__(self, core: SyncObjAdapter, replication: Replication) -> None:
-        self._core, self._replication = core, replication
+    def __init__(self, syncobj: SyncObjAdapter, replication: Replication) -> None:
+        self._syncobj, self._replication = syncobj, replication
         self.waiting: list[asyncio.Future[int]] = []  # for the next round
         self.rounds: deque[tuple[int, int, list[asyncio.Future[int]]]] = deque()  # (round, index, waiters)
         self.begun = 0
@@ -31,8 +31,8 @@ class Reads:
 
     def begin_round(self) -> None:
         waiters, self.waiting = self.waiting, []
-        index = max(self._core.commit_index(), self._core.noop_index() or 0)
-        self._core.send_heartbeat()
+        index = max(self._syncobj.commit_index(), self._syncobj.noop_index() or 0)
+        self._syncobj.send_heartbeat()
         self.begun += 1
         self.rounds.append((self._replication.round, index, waiters))
 
@@ -40,7 +40,7 @@ class Reads:
         """Answer the reads whose round a majority has answered."""
         if not self.rounds:
             return
-        answered, applied = self._replication.quorum_round(), self._core.applied_index()
+        answered, applied = self._replication.quorum_round(), self._syncobj.applied_index()
         while self.rounds and self.rounds[0][0] <= answered and self.rounds[0][1] <= applied:
             _, index, waiters = self.rounds.popleft()
             for waiter in waiters:

@@ -65,7 +65,7 @@ class Replication:
 
     def __init__(
         self,
-        core: SyncObjAdapter,
+        syncobj: SyncObjAdapter,
         journal: Journal,
         *,
         clock: Callable[[], int],
@@ -73,7 +73,7 @@ class Replication:
         deliver: Callable[[Node, Message], None],
         needs_snapshot: Callable[[str], None],
     ) -> None:
-        self._core, self._journal, self._clock, self._send, self._deliver = core, journal, clock, send, deliver
+        self._syncobj, self._journal, self._clock, self._send, self._deliver = syncobj, journal, clock, send, deliver
         self._needs_snapshot = needs_snapshot
         self.followers: dict[str, Follower] = {}
         self._other_voters = 0
@@ -115,10 +115,10 @@ class Replication:
         follower.up = True
         follower.told_commit, follower.streaming = 0, ""
         follower.forget_flight()
-        if self._core.is_leader():
-            matched = self._core.match_index(follower.node)
+        if self._syncobj.is_leader():
+            matched = self._syncobj.match_index(follower.node)
             if matched:  # what was on its way is lost; what was answered stays true
-                self._core.set_next_index(follower.node, matched + 1)
+                self._syncobj.set_next_index(follower.node, matched + 1)
             self.is_due = True
 
     def link_down(self, peer_id: str) -> None:
@@ -150,9 +150,9 @@ class Replication:
         return current
 
     def _send_to(self, peer_id: str, follower: Follower, current: int) -> None:
-        core, journal = self._core, self._journal
+        syncobj, journal = self._syncobj, self._journal
         last = journal.last_index
-        next_index = core.next_index(follower.node)
+        next_index = syncobj.next_index(follower.node)
         if 1 < journal.first_index >= next_index and not follower.streaming:
             self._needs_snapshot(peer_id)  # what it lacks is below the log's beginning
         # H12: whatever a follower lacks, it gets one message for each call, not as many as fit into a heartbeat.
@@ -168,8 +168,8 @@ class Replication:
                 peer_id,
                 {
                     "type": "append_entries",
-                    "term": core.term(),
-                    "commit_index": core.commit_index(),
+                    "term": syncobj.term(),
+                    "commit_index": syncobj.commit_index(),
                     "prevLogIdx": next_index - 1,
                     "prevLogTerm": journal.term_at(next_index - 1),
                     "r": current,
@@ -183,12 +183,12 @@ class Replication:
             size = sum(len(entry[0]) for entry in entries)
             follower.flight.append((next_index - 1, size))
             follower.flight_bytes += size
-        core.set_next_index(follower.node, next_index)
-        follower.told_commit = core.commit_index()
+        syncobj.set_next_index(follower.node, next_index)
+        follower.told_commit = syncobj.commit_index()
 
-    def is_news(self) -> bool:
+    def has_unannounced_commit(self) -> bool:
         """Whether some reachable follower has not been told the commit index."""
-        commit = self._core.commit_index()
+        commit = self._syncobj.commit_index()
         return any(follower.up and follower.told_commit < commit for follower in self.followers.values())
 
     # -- answers
@@ -215,25 +215,25 @@ class Replication:
 
     def release_held(self) -> None:
         """Own disk has caught up, perhaps: count the answers that waited for it."""
-        if not self._core.is_leader():
+        if not self._syncobj.is_leader():
             return
         durable = self._journal.durable_index
         for follower in self.followers.values():
             while follower.held and follower.held[0]["next_node_idx"] - 1 <= durable:
                 message = follower.held.popleft()
-                if message["term"] == self._core.term():
+                if message["term"] == self._syncobj.term():
                     self._accept(follower, message)
 
     def _accept(self, follower: Follower, message: Message) -> None:
-        before = self._core.next_index(follower.node)
+        before = self._syncobj.next_index(follower.node)
         self._deliver(follower.node, message)
-        if not message["success"] or not self._core.is_leader():
+        if not message["success"] or not self._syncobj.is_leader():
             return
         # The core moves `next` back to what was answered, and would send again what is on its way.
-        self._core.set_next_index(follower.node, max(before, self._core.next_index(follower.node)))
+        self._syncobj.set_next_index(follower.node, max(before, self._syncobj.next_index(follower.node)))
         while follower.flight and follower.flight[0][0] < message["next_node_idx"]:
             follower.flight_bytes -= follower.flight.popleft()[1]
-        if self._core.next_index(follower.node) <= self._journal.last_index:
+        if self._syncobj.next_index(follower.node) <= self._journal.last_index:
             self.is_due = True
 
     def heard(self, peer_id: str, round_: int) -> None:
@@ -246,8 +246,8 @@ class Replication:
         follower = self.followers[peer_id]
         follower.streaming = ""
         follower.forget_flight()
-        self._core.set_match_index(follower.node, index)
-        self._core.set_next_index(follower.node, index + 1)
+        self._syncobj.set_match_index(follower.node, index)
+        self._syncobj.set_next_index(follower.node, index + 1)
         self.is_due = True
 
     # -- what a majority has answered
@@ -263,13 +263,13 @@ class Replication:
     def status(self, member: Member, snapshot_progress: float | None) -> PeerStatus:
         """On the leader: how this follower is. Elsewhere: who it is."""
         follower = self.followers[member.id]
-        match = self._core.match_index(follower.node)
+        match = self._syncobj.match_index(follower.node)
         return PeerStatus(
             id=member.id,
             suffrage=member.suffrage,
             is_up=follower.up,
             match_index=match,
             lag_entries=max(0, self._journal.last_index - match),
-            last_contact_s=self._core.last_response_age_s(follower.node) if self._core.is_leader() else 0.0,
+            last_contact_s=self._syncobj.last_response_age_s(follower.node) if self._syncobj.is_leader() else 0.0,
             snapshot_progress=snapshot_progress,
         )

@@ -19,7 +19,8 @@ from typing import Any, Protocol, TypeVar
 from rostra.runtime import log as logging
 from rostra.server.raft.active_configuration import Membership
 from rostra.server.raft.disk import SNAPSHOT, Disk, Done, File
-from rostra.server.raft.journal import DamagedJournal, Journal
+from rostra.server.raft.journal import Journal
+from rostra.server.raft.journal_format import DamagedJournal
 from rostra.server.raft.message_filter import BrokenInvariant
 from rostra.server.raft.messages import Message
 from rostra.server.raft.pysyncobj_adapter import SyncObjAdapter
@@ -111,15 +112,14 @@ class Snapshots:
         limits: Limits,
         send: Callable[[str, Message], None],
         schedule: Callable[[], None],
-        is_idle: Callable[[], bool],
-        installed: Callable[[int], None],
         failed: Callable[[Exception], None],
     ) -> None:
         self._disk, self._journal, self._membership, self._state = disk, journal, membership, state
         self._cluster_id, self._node_id, self._limits = cluster_id, node_id, limits
-        self._send, self._schedule, self._is_idle = send, schedule, is_idle
-        self._installed, self._failed = installed, failed
-        self._core: SyncObjAdapter
+        self._send, self._schedule, self._failed = send, schedule, failed
+        self.is_idle: Callable[[], bool]
+        self.on_installed: Callable[[], None]
+        self._syncobj: SyncObjAdapter
         self._replication: Replication
         self._loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -175,12 +175,12 @@ class Snapshots:
             journal.setCurrentTerm(found.term, None)
         self._adopt(found)
 
-    def attach(self, core: SyncObjAdapter, replication: Replication) -> None:
-        self._core, self._replication = core, replication
+    def attach(self, syncobj: SyncObjAdapter, replication: Replication) -> None:
+        self._syncobj, self._replication = syncobj, replication
         if self.newest is not None:
-            core.set_applied_index(self.newest.index)
-            if core.commit_index() < self.newest.index:
-                core.set_commit_index(self.newest.index)
+            syncobj.set_applied_index(self.newest.index)
+            if syncobj.commit_index() < self.newest.index:
+                syncobj.set_commit_index(self.newest.index)
             self._start(self._trim())  # the process may have ended between a snapshot and that
 
     def _adopt(self, snapshot: Snapshot) -> None:
@@ -253,7 +253,7 @@ class Snapshots:
         await self._trim()
 
     async def _begin_taking(self) -> None:
-        while not self._is_idle() or self._installing or self._is_taking:
+        while not self.is_idle() or self._installing or self._is_taking:
             await asyncio.sleep(0.001)
         self._is_taking = True
 
@@ -283,8 +283,8 @@ class Snapshots:
 
     async def _take_file(self) -> Snapshot:
         assert self._disk is not None
-        core, journal = self._core, self._journal
-        index = core.applied_index()
+        syncobj, journal = self._syncobj, self._journal
+        index = syncobj.applied_index()
         term = journal.term_at(index)
         members_index, members = self._membership.at(index)
         if term is None:
@@ -324,10 +324,10 @@ class Snapshots:
 
     async def _trim(self) -> None:
         """Drop what the log in memory need not hold: all but a trailing part for followers that lag a little."""
-        journal, core = self._journal, self._core
+        journal, syncobj = self._journal, self._syncobj
         kept = self._limits.log_bytes_max // 3
         while journal.log_bytes > kept:
-            floor = core.applied_index() if self._disk is None else self.newest.index if self.newest else 0
+            floor = syncobj.applied_index() if self._disk is None else self.newest.index if self.newest else 0
             if journal.log_bytes < self._limits.log_bytes_max:
                 for sending in self._sending.values():  # they go on from there
                     floor = min(floor, sending.snapshot.index)
@@ -363,27 +363,27 @@ class Snapshots:
             self._stop_waiting(peer_id, snapshot.id)
             return
         follower = self._replication.followers.get(peer_id)
-        is_wanted = follower is not None and follower.streaming == snapshot.id and self._core.is_leader()
+        is_wanted = follower is not None and follower.streaming == snapshot.id and self._syncobj.is_leader()
         if not is_wanted or peer_id in self._sending:
             self._close(file)
             return
         self._sending[peer_id] = _Sending(snapshot, file, self._loop.time())
         log.info("sending a snapshot", to=peer_id, index=snapshot.index, bytes=snapshot.size)
-        self._say(peer_id, self._sending[peer_id], 0, b"")
+        self._send_chunk(peer_id, self._sending[peer_id], 0, b"")
 
     def _stop_waiting(self, peer_id: str, snapshot_id: str) -> None:
         follower = self._replication.followers.get(peer_id)
         if follower is not None and follower.streaming == snapshot_id:
             follower.streaming = ""
 
-    def _say(self, peer_id: str, sending: _Sending, offset: int, data: bytes) -> None:
+    def _send_chunk(self, peer_id: str, sending: _Sending, offset: int, data: bytes) -> None:
         snapshot = sending.snapshot
         sending.spoke_s = self._loop.time()
         self._send(
             peer_id,
             {
                 "type": "snapshot",
-                "term": self._core.term(),
+                "term": self._syncobj.term(),
                 "r": self._replication.round,
                 "id": snapshot.id,
                 "index": snapshot.index,
@@ -426,8 +426,8 @@ class Snapshots:
                 log.warn("a snapshot cannot be read, trying another", to=peer_id, error=str(error))
                 self._drop_sending(peer_id)
                 self._stop_waiting(peer_id, sending.snapshot.id)
-            elif self._core.is_leader():
-                self._say(peer_id, sending, offset, data)
+            elif self._syncobj.is_leader():
+                self._send_chunk(peer_id, sending, offset, data)
 
         assert self._disk is not None
         self._disk.submit(SNAPSHOT, lambda: sending.file.read(offset, count), self._or_fail(read))
@@ -453,7 +453,7 @@ class Snapshots:
         self._watch_room(now)
         for peer_id, sending in self._sending.items():
             if now - sending.spoke_s > ASK_AGAIN_S and not sending.is_reading:
-                self._say(peer_id, sending, 0, b"")
+                self._send_chunk(peer_id, sending, 0, b"")
 
     def _watch_room(self, now: float) -> None:
         if self.has_room:
@@ -463,7 +463,7 @@ class Snapshots:
         elif now - self._had_room_s > FULL_NOTICE_S and not self._told_full:
             self._told_full = self._full.err(
                 "the Raft log is full: it accepts no entries until a snapshot has compacted it",
-                applied=self._core.applied_index(),
+                applied=self._syncobj.applied_index(),
                 last=self._journal.last_index,
                 log_bytes=self._journal.log_bytes,
                 bound=self._limits.log_bytes_max,
@@ -476,10 +476,10 @@ class Snapshots:
 
     # -- receiving
 
-    def on_piece(self, peer_id: str, message: Message) -> None:
+    def on_chunk(self, peer_id: str, message: Message) -> None:
         """Follower: a piece of the leader's snapshot, or its question how far we are."""
         assert self._disk is not None
-        if message["index"] <= self._core.commit_index():  # we have all of that, by the log or from before
+        if message["index"] <= self._syncobj.commit_index():  # we have all of that, by the log or from before
             self._answer(message, message["size"], done=True)
             return
         if self._installing or self._is_writing:
@@ -542,8 +542,8 @@ class Snapshots:
         try:
             while self._is_taking:
                 await asyncio.sleep(0.001)
-            core, journal = self._core, self._journal
-            if snapshot.index > core.commit_index():
+            syncobj, journal = self._syncobj, self._journal
+            if snapshot.index > syncobj.commit_index():
                 try:
                     loader = self._state.loader()
                     await self._load(snapshot, loader)
@@ -554,18 +554,18 @@ class Snapshots:
                     assert self._disk is not None
                     await self._in_lane(partial(self._disk.remove, snapshot.name))
                     return
-                while not self._is_idle():
+                while not self.is_idle():
                     await asyncio.sleep(0)
-                if snapshot.index > core.commit_index():
+                if snapshot.index > syncobj.commit_index():
                     if journal.term_at(snapshot.index) != snapshot.term:
                         journal.reset_to(snapshot.index, snapshot.term)
                     swap()
-                    core.set_commit_index(snapshot.index)
-                    core.set_applied_index(snapshot.index)
+                    syncobj.set_commit_index(snapshot.index)
+                    syncobj.set_applied_index(snapshot.index)
                     self._adopt(snapshot)
                     self._received += 1
                     log.info("installed a snapshot of the leader", index=snapshot.index, bytes=snapshot.size)
-                    self._installed(snapshot.index)
+                    self.on_installed()
             if self.newest is None or self.newest.index < snapshot.index:
                 self.newest = snapshot
             disk, keep = self._disk, self.newest
@@ -587,15 +587,15 @@ class Snapshots:
 
     def _answer(self, message: Message, offset: int, *, done: bool = False) -> None:
         """To whoever leads now: it knows the snapshot by its id, or has no use for the answer."""
-        leader_id = self._core.leader_id()
-        if leader_id is None or self._core.is_leader():
+        leader_id = self._syncobj.leader_id()
+        if leader_id is None or self._syncobj.is_leader():
             return
         self._send(
             leader_id,
             {
                 "type": "snapshot_answer",
-                "term": self._core.term(),
-                "r": message["r"] if message["term"] == self._core.term() else 0,
+                "term": self._syncobj.term(),
+                "r": message["r"] if message["term"] == self._syncobj.term() else 0,
                 "id": message["id"],
                 "index": message["index"],
                 "offset": offset,

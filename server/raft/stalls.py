@@ -18,7 +18,7 @@ log = logging.get("raft")
 HUNG_DISK_S = 3.0
 
 
-class Stalls:
+class StallDetector:
     """A process whose turns are `pause_s` apart stood still; `on_pause()` is told of it first."""
 
     def __init__(self, journal: Journal, pause_s: float, on_pause: Callable[[], None]) -> None:

@@ -9,12 +9,13 @@ from pathlib import Path
 
 from rostra.runtime import log as logging
 from rostra.server.raft.disk import DirectoryDisk, Disk, delete
-from rostra.server.raft.journal import Journal, Position
+from rostra.server.raft.journal import Journal
+from rostra.server.raft.journal_format import Position
 
 log = logging.get("raft")
 
 #: How often it is told how far the journal is on the disk.
-PLACE_EVERY_S = 5.0
+POSITION_EVERY_S = 5.0
 
 
 class Storage:
@@ -62,11 +63,11 @@ class Storage:
             )
         return self._journal
 
-    def note_place(self) -> None:
+    def report_position(self) -> None:
         """Called on a timer."""
         now = asyncio.get_running_loop().time()
         if now >= self._next_s and self._journal.position != self._reached:
-            self._reached, self._next_s = self._journal.position, now + PLACE_EVERY_S
+            self._reached, self._next_s = self._journal.position, now + POSITION_EVERY_S
             self._on_reached(self._reached)
 
     async def close(self) -> None:

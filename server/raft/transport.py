@@ -31,7 +31,9 @@ log = logging.get("raft")
 #: Said in the heat of the moment: they promise nothing that a crash could break.
 #: A piece of a snapshot is of a file that is whole on this server's disk; timeout_now gives up a lease, no promise.
 #: lived says what is on the disk already.
-_UNBOUND = frozenset({"append_entries", "pre_vote", "ready", "lived", "outlived", "ping", "snapshot", "timeout_now"})
+_NEED_NO_SYNC = frozenset(
+    {"append_entries", "pre_vote", "ready", "lived", "outlived", "ping", "snapshot", "timeout_now"}
+)
 
 DIAL_AGAIN_MIN_S, DIAL_AGAIN_MAX_S = 0.02, 0.5
 
@@ -67,13 +69,12 @@ class Links(Transport):  # type: ignore[misc]
         timing: Timing,
         dial: Dial,
         chance: random.Random,
-        on_message: Callable[[str, Message], None],
-        on_link: Callable[[str, bool], None],
-        rewrite: Callable[[Message], tuple[Message, bool]],
     ) -> None:
         super().__init__(None, None, [])
         self._node_id, self._cluster_id, self._journal, self._dial = node_id, cluster_id, journal, dial
-        self._on_message, self._on_link, self._rewrite = on_message, on_link, rewrite
+        self.on_message: Callable[[str, Message], None]
+        self.on_link: Callable[[str, bool], None]
+        self.rewrite: Callable[[Message], tuple[Message, bool]]
         self.links: dict[str, Link] = {}
         self._chance = chance
         self._waiting: deque[tuple[int, FrameConnection, bytes]] = deque()  # (lsn, …): spoken when that is durable
@@ -174,7 +175,7 @@ class Links(Transport):  # type: ignore[misc]
         self._link_ups += 1
         log.debug("raft link up", peer=link.member.name)
         self._onNodeConnected(link.node)
-        self._on_link(link.member.id, True)
+        self.on_link(link.member.id, True)
 
     def _detach(self, link: Link, connection: FrameConnection, reason: str) -> None:
         """`connection` is of no use any more. Its queue goes with it."""
@@ -188,7 +189,7 @@ class Links(Transport):  # type: ignore[misc]
             link.is_up = False
             log.debug("raft link down", peer=link.member.name, reason=reason)
             self._onNodeDisconnected(link.node)
-            self._on_link(link.member.id, False)
+            self.on_link(link.member.id, False)
 
     def check(self) -> None:
         """Called on a timer: drop silent links, keep quiet ones alive."""
@@ -222,7 +223,7 @@ class Links(Transport):  # type: ignore[misc]
             if not link.is_up:  # the dialling side says "ready" first, whatever it says
                 self._up(link)
             if message["type"] not in ("ready", "ping"):
-                self._on_message(link.member.id, message)
+                self.on_message(link.member.id, message)
         except BadMessage as e:
             log.warn("raft link closed for a bad message", peer=link.member.name, error=str(e))
             self._detach(link, connection, "bad message")
@@ -230,7 +231,7 @@ class Links(Transport):  # type: ignore[misc]
 
     def send(self, node: Any, message: Message) -> bool:
         """The core's way out."""
-        message, is_urgent = self._rewrite(message)
+        message, is_urgent = self.rewrite(message)
         self.post(node.id, message)
         if is_urgent and self._waiting:
             # The disk is at work. That this server lives and follows needs no disk; the answer itself follows later.
@@ -244,7 +245,7 @@ class Links(Transport):  # type: ignore[misc]
         link = self.links.get(peer_id)
         if link is None or link.connection is None or not link.is_up:
             return
-        if message["type"] in _UNBOUND or (self._journal.is_durable and not self._waiting):
+        if message["type"] in _NEED_NO_SYNC or (self._journal.is_durable and not self._waiting):
             self._send_now(link, message)
         else:
             self._waiting.append((self._journal.lsn, link.connection, encode(self._cluster_id, message)))

@@ -157,7 +157,7 @@ async def test_a_server_that_was_away_gets_the_replaced_state_by_log_or_snapshot
             assert server.node.raft is not None
             limits = Limits(snapshot_log_bytes=1, log_bytes_max=1, segment_bytes=1 << 20)
             server.node.raft._snapshots._limits = limits
-            await server.node.raft.take_snapshot()
+            await server.node.raft._snapshots.take()
         index = await replace(session, data)
         back = await cluster.start(away)
         await eventually(lambda: back.node.store.index >= index)

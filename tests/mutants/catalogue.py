@@ -63,26 +63,29 @@ def _mutant(id: str, what: str, file: str, *changes: tuple[str, str], by: str, s
     return Mutant(id, what, file, changes, tuple(tests), range(seeds))
 
 
-GUARD, CORE, LOG = "server/raft/message_filter.py", "server/raft/pysyncobj_adapter.py", "server/raft/log.py"
+FILTER, ADAPTER, LOG = "server/raft/message_filter.py", "server/raft/pysyncobj_adapter.py", "server/raft/log.py"
 REPLICATION, ELECTIONS = "server/raft/replication.py", "server/raft/elections.py"
 TRANSPORT, MESSAGES = "server/raft/transport.py", "server/raft/messages.py"
 JOURNAL, SNAPSHOTS, SNAPSHOTTING = "server/raft/journal.py", "server/raft/snapshots.py", "server/raft/snapshotting.py"
 DISK, MEMBERS, MEMBERSHIP = "server/raft/disk.py", "server/raft/configuration.py", "server/raft/active_configuration.py"
 PROPOSALS, APPLYING, READS = "server/raft/proposals.py", "server/raft/applying.py", "server/raft/read_index.py"
-CHANGES, HANDOVER, LIVES = (
+CHANGES, TRANSFER, AMNESIA = (
     "server/raft/configuration_change.py",
     "server/raft/leadership_transfer.py",
     "server/raft/amnesia.py",
 )
 STALLS, STORAGE = "server/raft/stalls.py", "server/raft/storage.py"
+JOURNAL_FORMAT, JOURNAL_REPLAY = "server/raft/journal_format.py", "server/raft/journal_replay.py"
+JOURNAL_WRITER = "server/raft/journal_writer.py"
+DRIVER, PEER_EVENTS = "server/raft/driver.py", "server/raft/peer_events.py"
 
 MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "H1.1",
         "an append without a place in the log may commit what is here",
-        GUARD,
+        FILTER,
         (
-            'message = {**message, "commit_index": min(message["commit_index"], core.commit_index())}',
+            'message = {**message, "commit_index": min(message["commit_index"], syncobj.commit_index())}',
             "pass",
         ),
         by="test_message_filter.py test_h1_an_append_without_a_place_in_the_log_commits_nothing",
@@ -90,7 +93,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "H2.1",
         "appends reach the core as they are: it truncates after prevLogIdx",
-        GUARD,
+        FILTER,
         ("message = self._only_conflicts(message)", "pass"),
         by="""test_message_filter.py test_h2_a_late_heartbeat_truncates_nothing
         test_message_filter.py test_h2_entries_sent_twice_in_other_batches_truncate_nothing""",
@@ -99,28 +102,28 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "H2.2",
         "a known prefix commits what is behind it",
-        GUARD,
+        FILTER,
         ('"commit_index": min(message["commit_index"], end),', '"commit_index": message["commit_index"],'),
         by="test_message_filter.py test_h2_a_known_prefix_proves_no_more_than_itself",
     ),
     _mutant(
         "H2.3",
         "a known prefix acknowledges what is behind it",
-        GUARD,
+        FILTER,
         ("self._answer_next = end + 1", "self._answer_next = None"),
         by="test_message_filter.py test_h2_a_known_prefix_proves_no_more_than_itself",
     ),
     _mutant(
         "H2.4",
         "a committed entry may be replaced",
-        GUARD,
-        ("if start <= self._core.commit_index():", "if False:"),
+        FILTER,
+        ("if start <= self._syncobj.commit_index():", "if False:"),
         by="test_message_filter.py test_a_leader_that_contradicts_a_committed_entry_stops_the_process",
     ),
     _mutant(
         "H2.5",
         "entries that come again commit more than the leader says",
-        GUARD,
+        FILTER,
         ('"commit_index": min(message["commit_index"], end),', '"commit_index": end,'),
         by="test_message_filter.py test_h2_entries_that_come_again_commit_no_more_than_the_leader_says",
         seeds=SEEDS,
@@ -150,7 +153,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "H3.4",
         "the core compacts the log for a snapshot of its own",
-        CORE,
+        ADAPTER,
         ("def _SyncObj__tryLogCompaction(self)", "def _no_compaction(self)"),
         by="test_message_filter.py test_h3_h4_h22_the_core_never_drops_entries_for_a_snapshot_of_its_own",
     ),
@@ -187,7 +190,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "H5.3",
         "what is written to the journal is not synced",
-        JOURNAL,
+        JOURNAL_WRITER,
         (
             "            self._allocated = start + step\n        file.sync()",
             "            self._allocated = start + step",
@@ -199,7 +202,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "H5.4",
         "term and vote are not written down",
         JOURNAL,
-        ('self._record(_META.pack(META, term) + (votedForNodeId or "").encode())', "pass"),
+        ('self._record(META_STRUCT.pack(META, term) + (votedForNodeId or "").encode())', "pass"),
         by="test_journal.py test_a_reopened_journal_has_its_entries_term_vote_and_commit_index",
         seeds=SEEDS,
     ),
@@ -208,8 +211,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "a new segment begins without the vote",
         JOURNAL,
         (
-            "_beginning(header, self._term, self._vote, self._commit, base)",
-            "_beginning(header, self._term, None, self._commit, base)",
+            "opening_records(header, self._term, self._vote, self._commit, base)",
+            "opening_records(header, self._term, None, self._commit, base)",
         ),
         by="test_journal.py test_segments_go_when_nothing_in_them_is_needed_and_term_and_vote_stay",
     ),
@@ -217,7 +220,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "H5.6",
         "what a killed process had written counts before it is synced",
         JOURNAL,
-        ("            if found.unvouched:\n", "            if False:\n"),
+        ("            if found.unconfirmed:\n", "            if False:\n"),
         by="test_journal.py test_what_a_killed_process_had_written_is_on_the_disk_before_it_counts",
     ),
     _mutant(
@@ -231,23 +234,21 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "H6.2",
         "checksums do not depend on the place",
-        JOURNAL,
-        ("zlib.crc32(body, salt ^ (offset & 0xFFFFFFFF))", "zlib.crc32(body)"),
-        ("zlib.crc32(body, salt ^ (at & 0xFFFFFFFF)) == crc", "zlib.crc32(body) == crc"),
-        ("zlib.crc32(head, self._salt ^ (self._tail & 0xFFFFFFFF))", "zlib.crc32(head)"),
+        JOURNAL_FORMAT,
+        ("return salt ^ (offset & 0xFFFFFFFF)", "return 0"),
         by="test_journal.py test_a_checksum_is_good_in_its_place_only",
     ),
     _mutant(
         "H6.3",
         "damage in the middle is taken for a torn tail",
-        JOURNAL,
-        ("if witness is not None or (header.format > 1 and frame_count < len(_BEGINNING)):", "if False:"),
+        JOURNAL_REPLAY,
+        ("if witness is not None or (header.format > 1 and frame_count < len(OPENING_RECORDS)):", "if False:"),
         by="test_journal.py test_a_flipped_bit_in_the_middle_is_refused_and_nothing_is_touched",
     ),
     _mutant(
         "H7.1",
         "no zeros are written ahead of the journal",
-        JOURNAL,
+        JOURNAL_WRITER,
         ("            file.write(start, bytes(step))\n", "            file.truncate(start + step)\n"),
         by="test_journal.py test_nothing_is_written_on_the_loop_and_space_is_zeroed_before_it_is_used",
     ),
@@ -277,7 +278,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "what goes wrong inside is logged, and the server goes on",
         "server/raft/fail_stop.py",
         (
-            "        except BadMessage:\n            raise\n        except Exception as e:\n            self._fail_with(e)",
+            "        except BadMessage:\n            raise\n        except Exception as e:\n            self.run_state.fail_with(e)",
             "        except BadMessage:\n            raise\n        except Exception:\n            pass",
         ),
         by="""test_promises.py test_h8_a_contradiction_in_the_log_stops_the_process
@@ -287,14 +288,14 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "H8.2",
         "what goes wrong when a link comes or goes costs that link only",
-        LOG,
-        ("    @or_stop\n    def _on_link(", "    def _on_link("),
+        PEER_EVENTS,
+        ("    @or_stop\n    def on_link(", "    def on_link("),
         by="test_promises.py test_h8_so_does_what_is_raised_anywhere_else",
     ),
     _mutant(
         "H9.1",
         "the core may load a snapshot of its own, and swallow its failure",
-        CORE,
+        ADAPTER,
         ('raise Internal("the core tried to load a snapshot of its own")', "return None"),
         by="test_message_filter.py test_h9_the_core_never_loads_a_snapshot_of_its_own",
     ),
@@ -303,9 +304,9 @@ MUTANTS: tuple[Mutant, ...] = (
         "a snapshot that the state refuses is acknowledged",
         SNAPSHOTTING,
         (
-            "                    return\n                while not self._is_idle():",
+            "                    return\n                while not self.is_idle():",
             "                    self._answer(message, snapshot.size, done=True)\n"
-            "                    return\n                while not self._is_idle():",
+            "                    return\n                while not self.is_idle():",
         ),
         by="test_snapshotting.py test_h9_a_snapshot_that_the_state_refuses_is_not_acknowledged_and_changes_nothing",
     ),
@@ -329,28 +330,28 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "H10.1",
         "an answer counts whatever its term",
-        GUARD,
+        FILTER,
         (
-            'if message["term"] != self._core.term() or not self._core.is_leader():  # H10: the core would count it',
-            "if not self._core.is_leader():",
+            'if message["term"] != self._syncobj.term() or not self._syncobj.is_leader():  # H10: the core would count it',
+            "if not self._syncobj.is_leader():",
         ),
         by="test_message_filter.py test_h10_an_answer_of_an_earlier_term_counts_for_nothing",
     ),
     _mutant(
         "H10.2",
         "an answer about a snapshot counts whatever its term",
-        GUARD,
+        FILTER,
         (
-            'if message["term"] != self._core.term() or not self._core.is_leader():  # H10\n',
-            "if not self._core.is_leader():\n",
+            'if message["term"] != self._syncobj.term() or not self._syncobj.is_leader():  # H10\n',
+            "if not self._syncobj.is_leader():\n",
         ),
         by="test_message_filter.py test_h10_an_answer_about_a_snapshot_of_an_earlier_term_counts_for_nothing",
     ),
     _mutant(
         "H10.3",
         "a piece of a snapshot may be answered for more than is committed",
-        GUARD,
-        (' or message["index"] > self._core.commit_index():', ":"),
+        FILTER,
+        (' or message["index"] > self._syncobj.commit_index():', ":"),
         by="test_message_filter.py test_h10_a_follower_cannot_have_a_snapshot_beyond_what_is_committed",
     ),
     _mutant(
@@ -363,8 +364,8 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "H11.2",
         "a follower that lacks entries looks for its place one by one",
-        GUARD,
-        ("next_index = min(next_index, self._core.commit_index() + 1)", "pass"),
+        FILTER,
+        ("next_index = min(next_index, self._syncobj.commit_index() + 1)", "pass"),
         by="test_message_filter.py test_h11_a_follower_that_misses_entries_asks_for_what_follows_its_commit_index",
     ),
     _mutant(
@@ -392,7 +393,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "H12.4",
         "each answer causes another message",
         REPLICATION,
-        ("        if self._core.next_index(follower.node) <= self._journal.last_index:\n", "        if True:\n"),
+        ("        if self._syncobj.next_index(follower.node) <= self._journal.last_index:\n", "        if True:\n"),
         by="test_message_filter.py test_h12_an_answer_to_a_heartbeat_causes_no_message",
     ),
     _mutant(
@@ -400,8 +401,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "no pre-vote: a server that hears nobody raises its term",
         ELECTIONS,
         (
-            "        if self.is_loyal():\n            return False\n        term = self._core.term() + 1",
-            "        return True\n        term = self._core.term() + 1",
+            "        if self.is_sticky():\n            return False\n        term = self._syncobj.term() + 1",
+            "        return True\n        term = self._syncobj.term() + 1",
         ),
         by="test_message_filter.py test_an_isolated_server_asks_but_never_raises_its_term",
     ),
@@ -409,28 +410,28 @@ MUTANTS: tuple[Mutant, ...] = (
         "H13.2",
         "votes are given although the leader was heard just now",
         ELECTIONS,
-        ("        return not self.is_loyal()\n", "        return True\n"),
+        ("        return not self.is_sticky()\n", "        return True\n"),
         by="test_message_filter.py test_who_heard_the_leader_lately_grants_nothing_and_does_not_campaign",
     ),
     _mutant(
         "H13.3",
         "pre-votes are granted although the leader was heard just now",
         ELECTIONS,
-        ("            and not self.is_loyal()\n        )", "        )"),
+        ("            and not self.is_sticky()\n        )", "        )"),
         by="test_message_filter.py test_who_heard_the_leader_lately_grants_nothing_and_does_not_campaign",
     ),
     _mutant(
         "H13.4",
         "nobody is told of a newer term",
-        GUARD,
-        ('self._send(peer_id, {"type": "stale", "term": self._core.term()})', "pass"),
+        FILTER,
+        ('self._send(peer_id, {"type": "stale", "term": self._syncobj.term()})', "pass"),
         by="test_message_filter.py test_h13_a_leader_of_the_past_is_told_the_term",
     ),
     _mutant(
         "H13.5",
         "a leader that is told of a newer term stays",
-        GUARD,
-        ('self._core.adopt_term(message["term"])', "pass"),
+        FILTER,
+        ('self._syncobj.adopt_term(message["term"])', "pass"),
         by="test_message_filter.py test_h13_a_leader_follows_a_higher_term_so_that_the_other_can_rejoin",
     ),
     _mutant(
@@ -443,10 +444,10 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "H13.7",
         "a term may fall",
-        GUARD,
+        FILTER,
         (
-            '        if message["term"] > self._core.term():\n            self._core.adopt_term',
-            "        if True:\n            self._core.adopt_term",
+            '        if message["term"] > self._syncobj.term():\n            self._syncobj.adopt_term',
+            "        if True:\n            self._syncobj.adopt_term",
         ),
         by="test_message_filter.py test_h13_terms_never_fall",
     ),
@@ -461,13 +462,13 @@ MUTANTS: tuple[Mutant, ...] = (
         "H13.9",
         "a leader grants pre-votes",
         ELECTIONS,
-        ("            and not self._core.is_leader()\n", ""),
+        ("            and not self._syncobj.is_leader()\n", ""),
         by="test_message_filter.py test_a_leader_grants_nobody_a_pre_vote",
     ),
     _mutant(
         "H14.1",
         "a leader that hears nobody stays leader for 30 s",
-        CORE,
+        ADAPTER,
         ("leaderFallbackTimeout=timing.election_min_s,", ""),
         by="test_log.py test_a_leader_that_hears_nobody_steps_down",
     ),
@@ -485,10 +486,10 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "H16.1",
         "an exception in apply is logged, and the entry tried again",
-        LOG,
+        DRIVER,
         (
             "        self._turn()\n",
-            "        try:\n            self._turn()\n        except Exception:\n            self._schedule()\n",
+            "        try:\n            self._turn()\n        except Exception:\n            self.turns.schedule()\n",
         ),
         by="test_log.py test_an_exception_in_apply_stops_the_process",
     ),
@@ -546,7 +547,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "H19.2",
         "a server alone commits before its disk has the entry",
-        LOG,
+        DRIVER,
         ("        if replication.has_other_voters or journal.is_durable:\n", "        if True:\n"),
         by="test_log.py test_a_result_is_given_only_when_the_disk_has_the_entry",
     ),
@@ -567,7 +568,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "H20.1",
         "messages that we do not speak reach the core",
-        GUARD,
+        FILTER,
         (
             "            self.dropped += 1\n            return\n        handle(peer_id, message)",
             "            self._deliver(Node(peer_id), message)\n            return\n        handle(peer_id, message)",
@@ -577,7 +578,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "H20.2",
         "the core unpickles changes of the membership in the log",
-        CORE,
+        ADAPTER,
         ("dynamicMembershipChange=False", "dynamicMembershipChange=True"),
         ("def _SyncObj__parseChangeClusterRequest(self", "def _no_change(self"),
         by="test_message_filter.py test_h20_a_pickle_in_the_log_is_never_loaded",
@@ -650,9 +651,9 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "H20.11",
         "a term from the far future is taken for the present one",
-        GUARD,
+        FILTER,
         (
-            'if max(message.get("term", 0), message.get("current", 0)) > self._core.term() + TERMS_AHEAD_MAX:',
+            'if max(message.get("term", 0), message.get("current", 0)) > self._syncobj.term() + TERMS_AHEAD_MAX:',
             "if False:",
         ),
         by="test_message_filter.py test_h20_a_term_from_the_far_future_is_not_written_down",
@@ -660,7 +661,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "H21.1",
         "a list of members counts only once it was committed and restarted with",
-        GUARD,
+        FILTER,
         ("            self._membership.appended(entries)", "            pass"),
         by="tests/cluster/test_raft_cluster.py test_a_learner_gets_everything_counts_for_nothing_and_is_promoted",
         seeds=SEEDS,
@@ -692,7 +693,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "H21.5",
         "learners and replicas count as voters",
-        CORE,
+        ADAPTER,
         (
             "self._SyncObj__otherNodes: set[Node] = deciding\n",
             "self._SyncObj__otherNodes: set[Node] = deciding | told\n",
@@ -709,7 +710,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "H21.7",
         "a list of members counts although its entry was not taken",
-        GUARD,
+        FILTER,
         ("        if entries and fits:", "        if entries:"),
         by="test_message_filter.py test_h21_entries_that_do_not_fit_change_no_members",
     ),
@@ -894,8 +895,8 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "H23.1",
         "new entries leave with the next heartbeat",
-        LOG,
-        ("elif journal.last_index != last or replication.is_due:", "elif core.heartbeat_is_due():"),
+        DRIVER,
+        ("elif journal.last_index != last or replication.is_due:", "elif syncobj.heartbeat_is_due():"),
         by="test_promises.py test_h23_a_write_leaves_at_once_and_not_with_the_next_heartbeat",
     ),
     _mutant(
@@ -903,7 +904,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a commit index beyond the log is believed",
         JOURNAL,
         ("return min(self._commit, self._entries[-1][1])  # H24", "return self._commit"),
-        ("self.commit_index = min(self.commit_index, self.entries[-1][1])", "pass"),
+        ("self._commit = min(found.commit_index, self.last_index)", "pass"),
         by="test_promises.py test_h24_a_commit_index_beyond_the_log_is_not_believed",
     ),
     _mutant(
@@ -911,7 +912,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "votes and answers leave before the disk has what they promise",
         TRANSPORT,
         (
-            'if message["type"] in _UNBOUND or (self._journal.is_durable and not self._waiting):',
+            'if message["type"] in _NEED_NO_SYNC or (self._journal.is_durable and not self._waiting):',
             "if True:",
         ),
         by="""test_log.py test_a_vote_is_asked_and_given_only_when_the_disk_knows
@@ -922,21 +923,21 @@ MUTANTS: tuple[Mutant, ...] = (
         "ACK.2",
         "a follower says that it has a snapshot before its disk knows",
         TRANSPORT,
-        ('"snapshot", "timeout_now"})', '"snapshot", "timeout_now", "snapshot_answer"})'),
+        ('"snapshot", "timeout_now"}', '"snapshot", "timeout_now", "snapshot_answer"}'),
         by="test_snapshotting.py test_a_snapshot_is_acknowledged_only_when_the_disk_knows_of_it",
     ),
     _mutant(
         "LEASE.1",
         "the lease is longer than the followers' loyalty",
         ELECTIONS,
-        ("LOYALTY, LEASE = 0.9, 0.8", "LOYALTY, LEASE = 0.9, 1.2"),
+        ("STICKINESS, LEASE = 0.9, 0.8", "STICKINESS, LEASE = 0.9, 1.2"),
         by="test_message_filter.py test_the_lease_ends_before_its_followers_may_elect_another",
     ),
     _mutant(
         "LEASE.2",
         "the lease goes on after leadership was offered to another",
-        LOG,
-        ("        if self._handover.offers and not self._handover.are_declined():\n", "        if False:\n"),
+        "server/raft/lease.py",
+        ("        if self.transfer.offers and not self.transfer.are_declined():\n", "        if False:\n"),
         by="test_promises.py test_from_the_offer_of_leadership_on_the_lease_is_void_until_the_heir_lets_it_pass",
     ),
     _mutant(
@@ -968,23 +969,23 @@ MUTANTS: tuple[Mutant, ...] = (
         "LEASE.6",
         "the number of another leader's clock counts for the lease",
         SNAPSHOTTING,
-        ('"r": message["r"] if message["term"] == self._core.term() else 0,', '"r": message["r"],'),
+        ('"r": message["r"] if message["term"] == self._syncobj.term() else 0,', '"r": message["r"],'),
         by="test_snapshotting.py test_what_another_leaders_clock_said_is_not_told_to_the_next_one",
     ),
     _mutant(
         "LEASE.7",
         "an offer of leadership has passed although the heir may not have read it yet",
-        HANDOVER,
+        TRANSFER,
         (" or (follower is not None and follower.echoed > round_):", " or follower is not None:"),
         by="test_promises.py test_from_the_offer_of_leadership_on_the_lease_is_void_until_the_heir_lets_it_pass",
     ),
     _mutant(
         "LEASE.9",
         "only the last offer of leadership is remembered",
-        HANDOVER,
+        TRANSFER,
         (
-            "                    self.offers[heir] = ",
-            "                    self.offers.clear()\n                    self.offers[heir] = ",
+            "                    self.offers[transferee] = ",
+            "                    self.offers.clear()\n                    self.offers[transferee] = ",
         ),
         by="test_promises.py test_an_offer_that_was_made_before_the_last_one_voids_the_lease_too",
     ),
@@ -992,7 +993,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "LEASE.8",
         "who is offered leadership may take it later as well",
         ELECTIONS,
-        ("            core.doTick(0)\n            self._transfer_term = -1\n", ""),
+        ("            syncobj.doTick(0)\n            self._transfer_term = -1\n", ""),
         by="test_message_filter.py test_an_offer_of_leadership_is_taken_at_once_or_never",
     ),
     _mutant(
@@ -1041,14 +1042,17 @@ MUTANTS: tuple[Mutant, ...] = (
         "NOOP.1",
         "a new leader reads before the no-op of its term is committed",
         READS,
-        ("index = max(self._core.commit_index(), self._core.noop_index() or 0)", "index = self._core.commit_index()"),
+        (
+            "index = max(self._syncobj.commit_index(), self._syncobj.noop_index() or 0)",
+            "index = self._syncobj.commit_index()",
+        ),
         by="test_log.py test_a_new_leader_reads_nothing_before_its_first_entry_is_committed",
         seeds=SEEDS,
     ),
     _mutant(
         "NOOP.2",
         "a new leader has a lease before the no-op of its term is committed",
-        CORE,
+        ADAPTER,
         (
             "return self.is_leader() and noop is not None and self._SyncObj__raftLastApplied >= noop",
             "return self.is_leader()",
@@ -1062,7 +1066,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "two changes of the members at once",
         CHANGES,
         (
-            "        if membership.index > core.commit_index():\n            raise Conflict(",
+            "        if membership.index > syncobj.commit_index():\n            raise Conflict(",
             "        if False:\n            raise Conflict(",
         ),
         by="tests/cluster/test_raft_cluster.py test_members_change_one_at_a_time_and_never_the_leader_itself",
@@ -1080,7 +1084,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "members change before an entry of the leader's term is committed",
         CHANGES,
         (
-            "if not core.is_established() or self._journal.durable_index < (core.noop_index() or 0):",
+            "if not syncobj.is_established() or self._journal.durable_index < (syncobj.noop_index() or 0):",
             "if False:",
         ),
         by="test_promises.py test_a_new_leader_changes_no_members_before_its_first_entry_is_committed",
@@ -1102,9 +1106,9 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "TRANSFER.1",
         "leadership is offered to who lacks entries",
-        HANDOVER,
+        TRANSFER,
         (
-            "                if is_level and loop.time() >= offer_at:",
+            "                if is_caught_up and loop.time() >= offer_at:",
             "                if loop.time() >= offer_at:",
         ),
         by="test_promises.py test_leadership_is_offered_only_to_who_has_everything_and_nothing_new_is_begun",
@@ -1112,15 +1116,15 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "TRANSFER.2",
         "new entries are begun while leadership is handed over",
-        LOG,
-        ("\n            and not self._handover.is_on\n", "\n"),
+        DRIVER,
+        ("\n            and not self.transfer.in_progress\n", "\n"),
         by="test_promises.py test_leadership_is_offered_only_to_who_has_everything_and_nothing_new_is_begun",
     ),
     _mutant(
         "TRANSFER.3",
         "anyone may tell a server to stand for election",
         ELECTIONS,
-        (" and core.leader_id() == peer_id and self._votes_itself:", " and self._votes_itself:"),
+        (" and syncobj.leader_id() == peer_id and self._votes_itself:", " and self._votes_itself:"),
         by="test_promises.py test_who_is_offered_leadership_stands_at_once_and_its_voters_are_told_why",
     ),
     _mutant(
@@ -1134,8 +1138,8 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "SNAP.2",
         "a piece of a snapshot of an earlier leader is taken",
-        GUARD,
-        ('elif message["term"] == self._core.term() and self._core.leader_id() == peer_id:', "elif True:"),
+        FILTER,
+        ('elif message["term"] == self._syncobj.term() and self._syncobj.leader_id() == peer_id:', "elif True:"),
         by="test_message_filter.py test_a_piece_of_a_snapshot_counts_from_the_leader_of_this_term_only",
     ),
     _mutant(
@@ -1172,7 +1176,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "SNAP.6",
         "a snapshot is taken in the middle of an entry",
         SNAPSHOTTING,
-        ("while not self._is_idle() or self._installing", "while self._installing"),
+        ("while not self.is_idle() or self._installing", "while self._installing"),
         by="test_snapshotting.py test_a_snapshot_is_never_taken_in_the_middle_of_an_entry",
     ),
     _mutant(
@@ -1180,7 +1184,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a snapshot that the log has overtaken takes the state back",
         SNAPSHOTTING,
         (
-            "                if snapshot.index > core.commit_index():\n                    if journal",
+            "                if snapshot.index > syncobj.commit_index():\n                    if journal",
             "                if True:\n                    if journal",
         ),
         by="test_snapshotting.py test_a_snapshot_that_the_log_has_overtaken_meanwhile_takes_nothing_back",
@@ -1188,8 +1192,8 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "CRC.1",
         "checksums of the journal are not looked at",
-        JOURNAL,
-        ("return body if zlib.crc32(body, salt ^ (at & 0xFFFFFFFF)) == crc else None", "return body"),
+        JOURNAL_FORMAT,
+        ("return body if zlib.crc32(body, crc_seed(salt, at)) == crc else None", "return body"),
         by="""test_journal.py test_a_flipped_bit_in_the_middle_is_refused_and_nothing_is_touched
         test_journal.py test_wherever_the_power_goes_all_that_was_synced_is_there_and_nothing_that_never_was""",
         seeds=SEEDS,
@@ -1197,7 +1201,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "CRC.2",
         "the checksum of a journal's header is not looked at",
-        JOURNAL,
+        JOURNAL_FORMAT,
         ("if zlib.crc32(head) != _U32.unpack_from(data, HEADER_BYTES - _U32.size)[0]:", "if False:"),
         by="test_journal.py test_a_flipped_bit_in_the_beginning_is_refused_since_it_was_made_whole",
     ),
@@ -1311,14 +1315,14 @@ MUTANTS: tuple[Mutant, ...] = (
         "LIVED.7",
         "a server whose log ends before what it has acknowledged is heard",
         "server/raft/peer_history.py",
-        ('        if said["last_index"] < acknowledged:\n', "        if False:\n"),
+        ('        if message["last_index"] < acknowledged:\n', "        if False:\n"),
         by="""test_peer_history.py test_a_log_never_ends_before_what_it_has_acknowledged
         test_peer_history.py test_a_follower_that_comes_back_with_less_than_it_acknowledged_is_told_so""",
     ),
     _mutant(
         "LIVED.8",
         "what a server says counts although it has lost its log",
-        LIVES,
+        AMNESIA,
         ("            self.lost.add(peer_id)\n", ""),
         by="test_peer_history.py test_the_vote_of_who_has_lost_its_log_counts_for_nothing",
     ),
@@ -1356,8 +1360,8 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "HANG.1",
         "a leader whose disk hangs leads on, and nobody can write",
-        LOG,
-        ("            self._core.step_down()\n", "            pass\n"),
+        DRIVER,
+        ("            self.syncobj.step_down()\n", "            pass\n"),
         by="test_log.py test_a_leader_whose_disk_hangs_lets_another_one_lead",
     ),
     _mutant(
@@ -1388,15 +1392,15 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "ROOM.1",
         "the log of a follower that applies slowly grows without end",
-        GUARD,
+        FILTER,
         ("new[0][0][:1] == BATCH and not self._has_room()", "False"),
         by="test_snapshotting.py test_a_followers_log_is_bounded_too_and_goes_on_when_there_is_room",
     ),
     _mutant(
         "ROOM.2",
         "the leader's log grows without end while no snapshot can be written",
-        LOG,
-        ("            and self._snapshots.has_room\n", ""),
+        DRIVER,
+        ("            and self.snapshots.has_room\n", ""),
         by="test_snapshotting.py test_at_its_bound_the_log_takes_nothing_more_until_a_snapshot_has_made_room",
     ),
     _mutant(
@@ -1409,7 +1413,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "ROOM.4",
         "a follower whose log is full has all that it lacks sent again and again",
-        GUARD,
+        FILTER,
         (" and self._asked_full % FULL_ASKS_EVERY:", " and False:"),
         by="test_snapshotting.py test_a_followers_log_is_bounded_too_and_goes_on_when_there_is_room",
     ),
@@ -1423,7 +1427,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "LIBRARY.1",
         "any version of pysyncobj will do",
-        CORE,
+        ADAPTER,
         ("    if found != LIBRARY_SHA256:\n", "    if False:\n"),
         by="test_log.py test_another_version_of_the_library_is_refused",
     ),

@@ -59,7 +59,7 @@ class Operator:
         """Whether a majority has answered it just now. (Its lease may be void: leadership may be on offer.)"""
         raft = leader.raft
         assert raft is not None
-        return raft._clock() < raft._replication.quorum_round() + raft._lease_ns
+        return raft._clock() < raft._replication.quorum_round() + raft._lease.duration_ns
 
     def describe(self) -> str:
         return self._name if self._job is not None else "idle"

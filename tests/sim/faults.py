@@ -12,7 +12,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from rostra.server.raft.journal import Position, inspect_journal
+from rostra.server.raft.journal_format import Position
+from rostra.server.raft.journal_replay import inspect_journal
 from rostra.server.raft.peer_history import FILE_NAME as WITNESS
 from rostra.wire.errors import RostraError
 from tests.sim.disk import OpenDisk
@@ -610,5 +611,5 @@ class Faults:
             return False
         raft = machine.server.raft
         self.world.note(machine.name, "is told to take a snapshot")
-        machine.server.loop.run_now(raft.take_snapshot)
+        machine.server.loop.run_now(raft._snapshots.take)
         return True

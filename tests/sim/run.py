@@ -25,7 +25,15 @@ import pysyncobj.syncobj as library
 
 from rostra.runtime import log as logging
 from rostra.server.node import server_pool as peers
-from rostra.server.raft import journal, proposals, pysyncobj_adapter, replication, snapshots, snapshotting, storage
+from rostra.server.raft import (
+    journal_writer,
+    proposals,
+    pysyncobj_adapter,
+    replication,
+    snapshots,
+    snapshotting,
+    storage,
+)
 from rostra.server.raft import log as raft_log
 from rostra.server.rpc import endpoint
 from tests.sim.cluster import (
@@ -277,14 +285,14 @@ def _virtual(world: World) -> Iterator[None]:
         (endpoint, "time", _Time),
         # As small as everything else here, so that all of them matter.
         (proposals, "BATCH_BYTES_MAX", 4 << 10),
-        (storage, "PLACE_EVERY_S", 0.3),
+        (storage, "POSITION_EVERY_S", 0.3),
         (replication, "MESSAGE_BYTES", 8 << 10),
         (replication, "WINDOW_BYTES", 24 << 10),
         (snapshotting, "RETRY_S", 0.5),
         (snapshotting, "ASK_AGAIN_S", 0.5),
         (snapshots, "BLOCK_BYTES", 512),
         (snapshots, "SYNC_BYTES", 2048),
-        (journal, "time", _Time),
+        (journal_writer, "time", _Time),
         (peers, "peer_key_hash", lambda end: end.other.key_hash),
         (logging, "_threshold", logging.LEVELS["debug"] if world.trace is not None else 1000),
         (logging.Log, "write", _writer(world)),

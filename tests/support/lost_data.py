@@ -107,7 +107,7 @@ async def prepare(directory: Path) -> Servers:
     await eventually(lambda: (w2 / "tls" / "issued.pem").exists(), what="w2 has a certificate of the cluster CA")
     raft = live.running["w2"].node.raft
     assert raft is not None
-    await raft.take_snapshot()
+    await raft._snapshots.take()
     shutil.copytree(w2, directory / FORMER_LIFE, ignore=_passing)
     await live.stop()
     await asyncio.gather(*(live.start(name) for name in NAMES))

@@ -10,7 +10,6 @@ import pytest
 
 from rostra.acl.authorizer import EVERYTHING
 from rostra.server.node.server_node import ServerNode
-from rostra.server.raft.log import Outcome
 from rostra.server.state.catalog import Register
 from rostra.server.state.cluster import Bootstrap, RaiseLevel
 from rostra.server.state.entry import UnknownEntry
@@ -23,6 +22,7 @@ from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError, Timeout, TooLarge
 from rostra.wire.feature_level import LEVEL
 from rostra.wire.frames import pack, unpack
+from rostra.wire.outcome import Outcome
 from rostra.wire.rpc import DONE, END, FULL, RpcClient, ServedStream
 from tests.support.authorizers import Only
 from tests.support.entries import encode_entry

@@ -17,18 +17,17 @@ import pytest
 
 from rostra.server.raft.configuration import Member, encode_members
 from rostra.server.raft.disk import DirectoryDisk, DirectoryInUse
-from rostra.server.raft.journal import (
-    ENTRY_OVERHEAD_BYTES,
+from rostra.server.raft.journal import ENTRY_OVERHEAD_BYTES, Journal
+from rostra.server.raft.journal_format import (
     HEADER_BYTES,
     DamagedJournal,
     Entry,
-    Journal,
     NewerFormat,
     WrongJournal,
     has_journal,
-    inspect_journal,
     segment_salt,
 )
+from rostra.server.raft.journal_replay import inspect_journal
 from rostra.wire.errors import Internal
 from tests.support.recorded_disk import RecordedDisk
 

@@ -12,8 +12,7 @@ from typing import Any
 
 import pytest
 
-from rostra.server.raft import RaftLog, Timing, pysyncobj_adapter, stalls
-from rostra.server.raft import log as log_module
+from rostra.server.raft import RaftLog, Timing, driver, pysyncobj_adapter, stalls
 from rostra.wire.errors import Internal, NoLeader, RostraError, Timeout, TooLarge
 from tests.support.raft_peers import STEADY, TIMING, Machine, Peer
 from tests.support.raft_state import Applying
@@ -281,7 +280,7 @@ async def test_a_follower_whose_disk_is_slow_applies_without_it(machine: Machine
     about = {"type": "append_entries", "term": 3}
     peer.say(**about, r=1, prevLogIdx=1, prevLogTerm=0, entries=[(b"\0\x91\xc4\x01x", 2, 3)], commit_index=1)
     await peer.hears("next_node_idx", success=True)
-    await eventually(lambda: not raft._disk_first and not raft._pump_scheduled)  # the next turn writes
+    await eventually(lambda: not raft._driver._disk_first and not raft._turns.is_scheduled)  # the next turn writes
     hang(raft, release)
     try:
         peer.say(**about, r=2, prevLogIdx=2, prevLogTerm=3, entries=[(b"\0\x91\xc4\x01y", 3, 3)], commit_index=2)
@@ -294,7 +293,7 @@ async def test_a_follower_whose_disk_is_slow_applies_without_it(machine: Machine
 async def test_who_asks_what_is_committed_is_not_kept_waiting_for_the_next_notice(
     machine: Machine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(log_module, "COMMIT_NOTICE_S", 30.0)
+    monkeypatch.setattr(driver, "COMMIT_NOTICE_S", 30.0)
     raft = await machine.start(tmp_path, ["b", "c"], timing=STEADY)
     peer = Peer(raft, "b")
     await peer.votes()
@@ -357,7 +356,7 @@ async def test_a_leader_whose_disk_hangs_lets_another_one_lead(
         assert (raft.is_leader, raft.term) == (False, 1)
         following.cancel()
         peer.heard.clear()
-        await eventually(lambda: raft._core.campaigns_in() < -STEADY.election_min_s / 2)  # its turn is long past
+        await eventually(lambda: raft._syncobj.campaigns_in() < -STEADY.election_min_s / 2)  # its turn is long past
         assert not [message for message in peer.heard if message["type"] in ("pre_vote", "request_vote")]
     finally:
         release.set()
@@ -422,7 +421,7 @@ async def test_a_disk_that_is_at_its_first_write_does_not_hang(
     try:
         for _ in range(5):
             await asyncio.sleep(0.01)
-            raft._watch_disk()
+            raft._driver._watch_disk()
             assert not raft._elections.disk_hangs
     finally:
         release.set()
@@ -444,7 +443,7 @@ async def test_a_server_each_of_whose_turns_is_long_works_all_the_same(machine: 
             return getattr(self.loop, name)
 
     raft = await machine.start(tmp_path)
-    raft._stalls._loop = Dragging(raft._loop)  # type: ignore[assignment]
+    raft._stalls._loop = Dragging(raft._driver._loop)  # type: ignore[assignment]
     async with asyncio.timeout(30):
         assert await raft.propose(b"x") == 1
 

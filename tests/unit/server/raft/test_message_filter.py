@@ -18,7 +18,7 @@ from rostra.server.raft.configuration import Member, encode_members
 from rostra.server.raft.disk import DirectoryDisk, Done
 from rostra.server.raft.elections import LEASE, Elections
 from rostra.server.raft.journal import Journal
-from rostra.server.raft.message_filter import BrokenInvariant, Guard
+from rostra.server.raft.message_filter import BrokenInvariant, MessageFilter
 from rostra.server.raft.messages import BadMessage, Message
 from rostra.server.raft.pysyncobj_adapter import CANDIDATE, FOLLOWER, LEADER, SyncObjAdapter, Timing
 from rostra.server.raft.replication import Replication
@@ -62,7 +62,8 @@ class Server(Transport):  # type: ignore[misc]
         self.needing: list[str] = []  # followers that only a snapshot can help
         self.journal = Journal.memory() if journal is None else journal
         peers = list(others)
-        self.core = SyncObjAdapter(node_id, [], journal=self.journal, transport=self, timing=TIMING, owner=self)
+        self.core = SyncObjAdapter(node_id, [], journal=self.journal, transport=self, timing=TIMING)
+        self.core.owner = self
         self.replication = Replication(
             self.core,
             self.journal,
@@ -82,7 +83,7 @@ class Server(Transport):  # type: ignore[misc]
             lease_valid=self.lease_valid,
         )
         self.membership = Membership(0, tuple(Member(each, "127.0.0.1", 0, each, each) for each in (node_id, *peers)))
-        self.guard = Guard(
+        self.guard = MessageFilter(
             self.core,
             self.journal,
             self.elections,

@@ -10,9 +10,9 @@ import pytest
 
 from rostra.server.raft import Member
 from rostra.server.raft.disk import DirectoryDisk
-from rostra.server.raft.journal import DamagedJournal
+from rostra.server.raft.journal_format import DamagedJournal
 from rostra.server.raft.log import RaftLog
-from rostra.server.raft.peer_history import FILE_NAME, Witness
+from rostra.server.raft.peer_history import FILE_NAME, PeerHistory
 from tests.support.raft_peers import Machine, Peer
 from tests.support.waiting import eventually
 
@@ -37,7 +37,7 @@ async def start(machine: Machine, directory: Path | None, **more: Any) -> RaftLo
 
 
 def test_a_server_knows_its_former_processes_however_often_it_was_started_since() -> None:
-    witness = Witness(None)
+    witness = PeerHistory(None)
     assert witness.problem("key", lived("abc")) == ""
     assert witness.problem("key", lived("abc")) == ""  # another connection
     assert "as number 3" in witness.problem("key", lived("ab"))
@@ -48,14 +48,14 @@ def test_a_server_knows_its_former_processes_however_often_it_was_started_since(
 
 
 def test_who_was_away_for_long_believes_a_server_that_names_only_its_latest_processes() -> None:
-    witness = Witness(None)
+    witness = PeerHistory(None)
     witness.problem("key", lived("abc"))
     assert "as number 3" in witness.problem("key", lived("xyz", starts=5))
     assert witness.problem("key", lived("xyz", starts=6)) == ""
 
 
 def test_a_log_never_ends_before_what_it_has_acknowledged() -> None:
-    witness = Witness(None)
+    witness = PeerHistory(None)
     witness.acknowledged("key", 20)
     witness.acknowledged("key", 15)
     assert "acknowledged entry 20" in witness.problem("key", lived("a", 19))
@@ -63,7 +63,7 @@ def test_a_log_never_ends_before_what_it_has_acknowledged() -> None:
 
 
 def test_who_was_removed_is_forgotten_and_may_be_let_in_again() -> None:
-    witness = Witness(None)
+    witness = PeerHistory(None)
     witness.problem("key", lived("abc"))
     witness.acknowledged("key", 20)
     witness.forget_all_but({"other"})
@@ -72,16 +72,16 @@ def test_who_was_removed_is_forgotten_and_may_be_let_in_again() -> None:
 
 def test_what_was_seen_is_remembered_by_the_next_process(tmp_path: Path) -> None:
     disk = DirectoryDisk(tmp_path, inline=True)
-    witness = Witness(disk)
+    witness = PeerHistory(disk)
     witness.problem("key", lived("a"))
     witness.problem("key", lived("ab"))
     disk.close()
     disk = DirectoryDisk(tmp_path, inline=True)
-    assert Witness(disk).problem("key", lived("ax")) == (
+    assert PeerHistory(disk).problem("key", lived("ax")) == (
         "its data records 2 starts, but not the one seen here as number 2"
     )
     (tmp_path / FILE_NAME).write_text("{")
-    assert Witness(disk).problem("key", lived("x")) == ""
+    assert PeerHistory(disk).problem("key", lived("x")) == ""
     disk.close()
 
 

@@ -60,8 +60,8 @@ async def leading(
     raft = await machine.start(directory, ["b", "c"], timing=timing, clock=clock, **more)
     peer = Peer(raft, "b")
     clock.put_forward(timing.election_min_s)  # it has been loyal for long enough
-    raft._core.campaign_in(-1.0)
-    raft._schedule()
+    raft._syncobj.campaign_in(-1.0)
+    raft._turns.schedule()
     await peer.votes()
     peer.answers(await peer.hears("append_entries"))
     await until(lambda: raft.commit_index == 2)
@@ -123,14 +123,14 @@ async def test_h8_so_does_what_is_raised_anywhere_else(machine: Machine, tmp_pat
         peer.hang_up()
     elif where == "the disk is done":
         raft._links.release = broken  # type: ignore[method-assign]
-        raft._on_durable(0.0)
+        raft._driver.on_durable(0.0)
     elif where == "the timer":
         raft._links.check = broken  # type: ignore[method-assign]
     else:
         raft.propose(b"x")  # nobody waits for it: who tells of a commit may be stopped before this one
         peer.answers(await peer.hears_entries())
-        raft._replication.is_news = lambda: True  # type: ignore[method-assign]  # whatever a heartbeat has told meanwhile
-        raft._core.send_heartbeat = broken  # type: ignore[method-assign]
+        raft._replication.has_unannounced_commit = lambda: True  # type: ignore[method-assign]  # whatever a heartbeat has told meanwhile
+        raft._syncobj.send_heartbeat = broken  # type: ignore[method-assign]
     await until(lambda: machine.stops)
     assert machine.stops == ["ZeroDivisionError: "]
 
@@ -330,7 +330,7 @@ async def test_who_is_offered_leadership_stands_at_once_and_its_voters_are_told_
 async def test_a_leader_that_stood_still_reads_before_it_judges_who_is_silent(machine: Machine, tmp_path: Path) -> None:
     raft, peer = await leading(machine, tmp_path, timing=BRISK)
     append = await peer.hears("append_entries")
-    raft._schedule()
+    raft._turns.schedule()
     time.sleep(0.4)  # longer than a leader goes on that hears nobody
     await asyncio.sleep(0)  # the turn that was asked for comes first, then what has arrived
     peer.answers(append)

@@ -13,7 +13,7 @@ import pytest
 
 from rostra.server.raft.configuration import LEARNER, Member
 from rostra.server.raft.disk import DirectoryDisk
-from rostra.server.raft.journal import NewerFormat
+from rostra.server.raft.journal_format import NewerFormat
 from rostra.server.raft.snapshots import (
     BLOCK_BYTES,
     CHUNK,

@@ -95,7 +95,7 @@ class Leader:
 async def test_h3_a_restart_goes_on_with_the_entries_behind_the_snapshot(machine: Machine, tmp_path: Path) -> None:
     raft = await machine.start(tmp_path)
     await asyncio.gather(*(raft.propose(b"%d" % number) for number in range(50)))
-    snapshot = await raft.take_snapshot()
+    snapshot = await raft._snapshots.take()
     assert snapshot is not None
     await asyncio.gather(*(raft.propose(b"%d" % number) for number in range(50, 80)))
     last = raft._journal.last_index
@@ -131,7 +131,7 @@ async def test_h9_a_log_whose_snapshot_is_damaged_is_not_started_from_an_empty_s
     raft = await machine.start(tmp_path, limits=SMALL)
     for number in range(40):
         await raft.propose(b"%02d" % number * 500)
-    snapshot = await raft.take_snapshot()
+    snapshot = await raft._snapshots.take()
     assert snapshot is not None
     await eventually(lambda: raft._journal.first_index > 1)
     await raft.stop()
@@ -152,7 +152,7 @@ async def test_h9_a_snapshot_from_before_the_log_does_not_stand_in_for_a_lost_on
     raft = await machine.start(tmp_path, limits=SMALL)
     for number in range(40):
         await raft.propose(b"%02d" % number * 500)
-    snapshot = await raft.take_snapshot()
+    snapshot = await raft._snapshots.take()
     assert snapshot is not None
     await eventually(lambda: raft._journal.first_index > 5)
     await raft.stop()
@@ -178,7 +178,7 @@ async def test_nothing_is_applied_while_the_tables_are_copied(machine: Machine, 
     state = SlowCapture()
     raft = await machine.start(tmp_path, state=state, sync_inline=True)
     await raft.propose(b"before")
-    taking = raft.take_snapshot()
+    taking = raft._snapshots.take()
     async with asyncio.timeout(30):
         while not raft._snapshots.holds_apply:
             await asyncio.sleep(0)
@@ -205,7 +205,7 @@ async def test_a_snapshot_is_never_taken_in_the_middle_of_an_entry(machine: Mach
     async with asyncio.timeout(30):
         while raft._applying.is_between_entries:
             await asyncio.sleep(0)
-    snapshot = await raft.take_snapshot()
+    snapshot = await raft._snapshots.take()
     await writes
     assert snapshot is not None
     await raft.stop()
@@ -280,7 +280,7 @@ async def test_a_process_that_ended_between_a_snapshot_and_the_shortening_of_the
         return None
 
     monkeypatch.setattr(raft._snapshots, "_trim", cut_off)
-    assert await raft.take_snapshot() is not None
+    assert await raft._snapshots.take() is not None
     await raft.stop()
     again = Machine()
     raft = await again.start(tmp_path, ["b", "c"], limits=SMALL)
@@ -291,7 +291,7 @@ async def test_a_process_that_ended_between_a_snapshot_and_the_shortening_of_the
 async def until_taken(raft: RaftLog) -> None:
     """A snapshot; one that was begun when there was no room may still fail."""
     async with asyncio.timeout(30):
-        while await raft.take_snapshot() is None:
+        while await raft._snapshots.take() is None:
             await asyncio.sleep(0)
 
 
@@ -326,12 +326,12 @@ async def test_what_no_snapshot_holds_stays_in_the_log(machine: Machine, tmp_pat
     raft = await machine.start(tmp_path, limits=SMALL)
     for number in range(5):
         await raft.propose(b"%02d" % number)
-    snapshot = await raft.take_snapshot()
+    snapshot = await raft._snapshots.take()
     assert snapshot is not None
     for number in range(5, 40):
         await raft.propose(b"%02d" % number * 200)
     full_for_snapshots(raft)
-    assert await raft.take_snapshot() is None
+    assert await raft._snapshots.take() is None
     await asyncio.sleep(0.02)
     assert raft._journal.log_bytes > SMALL.log_bytes_max // 3
     assert raft._journal.first_index <= snapshot.index
@@ -348,7 +348,7 @@ async def test_a_snapshot_that_cannot_be_written_is_given_up_and_the_log_goes_on
     raft = await machine.start(tmp_path)
     await raft.propose(b"x")
     make_room = full_for_snapshots(raft)
-    assert await raft.take_snapshot() is None
+    assert await raft._snapshots.take() is None
     assert await raft.propose(b"y") == 2
     make_room()
     await until_taken(raft)
@@ -363,7 +363,7 @@ async def test_h22_a_snapshot_leaves_a_part_of_the_log_for_followers_that_lag_a_
         await raft.propose(b"%02d" % number * 100)
     before = raft._journal.log_bytes
     assert before > SMALL.log_bytes_max // 2
-    snapshot = await raft.take_snapshot()
+    snapshot = await raft._snapshots.take()
     assert snapshot is not None
     await eventually(lambda: raft._journal.first_index > 1)
     await eventually(lambda: raft._journal.log_bytes <= SMALL.log_bytes_max // 3)
@@ -596,7 +596,7 @@ async def sending(machine: Machine, directory: Path) -> tuple[RaftLog, Peer, Sna
     raft = await machine.start(directory, limits=SMALL)
     for number in range(40):
         await raft.propose(b"%02d" % number * 500)
-    snapshot = await raft.take_snapshot()
+    snapshot = await raft._snapshots.take()
     assert snapshot is not None
     await eventually(lambda: raft._journal.first_index > 1)
     await raft.change_members((*raft.members, Member("b", "127.0.0.1", 0, "b", "b", "learner")))

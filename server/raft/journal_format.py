@@ -1,0 +1,216 @@
+"""The file format of the journal, which stores the Raft log, the term and the vote.
+
+The journal is a series of segments, `journal-00000001`, `journal-00000002`, ... Each is written once, front to back,
+and later deleted whole. After its header come frames: `u32 length, u32 crc32(body, seed = segment salt ^ offset)`,
+little-endian, and a body that is one record.
+
+The format distinguishes a torn tail from damage. A segment is created atomically, after the previous one is durable,
+and records where that one ended. In the last segment, each write ends with a COMMIT record that holds the offset up to
+which the file was durable. A bad frame below such an offset is damage, and the journal refuses to open. Any other bad
+frame was being written when the power failed: it was never acknowledged, and is erased.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+import zlib
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from rostra.server.raft.disk import Disk
+from rostra.wire.errors import Conflict, Internal
+
+#: A log entry as the core wants it: (command, index, term). Always a tuple: the core compares with `!=`.
+Entry = tuple[bytes, int, int]
+
+#: (number of a segment, offset in it): how far the records of a server go. It only ever grows, whatever they say.
+Position = tuple[int, int]
+#: Of a server that has no journal yet.
+START_POSITION: Position = (0, 0)
+
+FORMAT = 2
+MAGIC = b"ROSTRA-J"
+HEADER_BYTES = 512
+RECORD_BYTES_MAX = 8 << 20
+
+# Record types. On disk for ever: never renumbered, never reused. BASE, RESET: what the log begins with from now on.
+ENTRY, TRUNC_FROM, META, COMMIT, BASE, RESET = 1, 2, 3, 4, 5, 6
+
+HEADER_STRUCT = struct.Struct("<8sIHH")  # magic, format, length of the cluster id, length of the node id
+_POSITION = struct.Struct(
+    "<QQ"
+)  # from format 2 on: number of the segment, where the one before ended (0: there was none)
+FRAME_STRUCT = struct.Struct("<II")  # length of the body, crc32 of the body
+ENTRY_STRUCT = struct.Struct("<BQQ")  # type, index, term; the command follows
+META_STRUCT = struct.Struct("<BQ")  # type, term; the id voted for follows, empty if none
+INDEX_STRUCT = struct.Struct("<BQ")  # type, index
+COMMIT_STRUCT = struct.Struct("<BQQ")  # type, commit index, offset up to which all of this segment is on disk
+RESET_STRUCT = struct.Struct("<BQQ")  # type, index, term
+_U32 = struct.Struct("<I")
+
+SEGMENT_NAME = re.compile(r"journal-([0-9]{8,})")
+
+#: What can begin a frame: a length below 16 MiB and a known record type. Only a filter, the checksum decides.
+_FRAME_CANDIDATE = re.compile(rb"(?=.{3}\x00.{4}[\x01-\x06])", re.DOTALL)
+
+#: The records with which each segment since format 2 begins, so that those before it can go.
+OPENING_RECORDS = (META, COMMIT, BASE)
+
+ADVICE = (
+    "Nothing was changed. Restore the file, or replace this server: remove it from the cluster and start it again with "
+    "an empty data directory"
+)
+
+
+class DamagedJournal(Internal):
+    """Bytes that were on the disk for certain are gone. The server must not run on it (exit status 78)."""
+
+
+class NewerFormat(Conflict):
+    """Written by a later release. Nothing was touched."""
+
+
+class WrongJournal(Conflict):
+    """It belongs to another cluster or another node."""
+
+
+def has_journal(directory: Path) -> bool:
+    """Whether this directory has ever held a journal: if so, the cluster must not be bootstrapped again."""
+    return directory.is_dir() and any(SEGMENT_NAME.fullmatch(path.name) for path in directory.iterdir())
+
+
+def segment_name(number: int) -> str:
+    return f"journal-{number:08d}"
+
+
+def segment_numbers(disk: Disk) -> list[int]:
+    return sorted(int(match[1]) for name in disk.names() if (match := SEGMENT_NAME.fullmatch(name)))
+
+
+def segment_salt(number: int) -> int:
+    """What the checksums of segment `number` are seeded with, beside the offset: a frame is valid in its file only."""
+    return zlib.crc32(struct.pack("<Q", number))
+
+
+@dataclass(frozen=True, slots=True)
+class Header:
+    """The first 512 bytes of a segment."""
+
+    cluster_id: str
+    node_id: str
+    number: int
+    previous_end: int
+    format: int = FORMAT
+
+    @property
+    def salt(self) -> int:
+        return segment_salt(self.number) if self.format > 1 else 0
+
+    def encode(self) -> bytes:
+        cluster, node = self.cluster_id.encode(), self.node_id.encode()
+        head = HEADER_STRUCT.pack(MAGIC, self.format, len(cluster), len(node))
+        if self.format > 1:
+            head += _POSITION.pack(self.number, self.previous_end)
+        head += cluster + node
+        if len(head) > HEADER_BYTES - _U32.size:
+            raise Internal(f"cluster id and node id are too long for a journal: {self.cluster_id!r}, {self.node_id!r}")
+        head = head.ljust(HEADER_BYTES - _U32.size, b"\0")
+        return head + _U32.pack(zlib.crc32(head))
+
+
+def decode_header(path: str, data: bytes, number: int) -> Header:
+    """The header of the file that is called segment `number`. Raises DamagedJournal or NewerFormat."""
+    if len(data) < HEADER_BYTES or data[: len(MAGIC)] != MAGIC:
+        raise DamagedJournal(f"{path} is not a journal of this program: it is damaged at byte 0. {ADVICE}")
+    _, version, cluster_bytes, node_bytes = HEADER_STRUCT.unpack_from(data, 0)
+    if version > FORMAT:
+        raise NewerFormat(
+            f"{path} has journal format {version} and this release reads up to {FORMAT}. "
+            "Nothing was changed. Start the release that wrote it, or a later one"
+        )
+    head = data[: HEADER_BYTES - _U32.size]
+    if zlib.crc32(head) != _U32.unpack_from(data, HEADER_BYTES - _U32.size)[0]:
+        raise DamagedJournal(f"{path}: the checksum of the header (byte 0) is wrong. {ADVICE}")
+    at, found, previous_end = HEADER_STRUCT.size, 1, 0
+    if version > 1:
+        found, previous_end = _POSITION.unpack_from(head, at)
+        at += _POSITION.size
+    if found != number:
+        raise DamagedJournal(f"{path} says at byte {HEADER_STRUCT.size} that it is segment {found}. {ADVICE}")
+    cluster, node = head[at : at + cluster_bytes].decode(), head[at + cluster_bytes :][:node_bytes].decode()
+    return Header(cluster, node, found, previous_end, version)
+
+
+def crc_seed(salt: int, offset: int) -> int:
+    return salt ^ (offset & 0xFFFFFFFF)
+
+
+def encode_frame(body: bytes, offset: int, salt: int = 0) -> bytes:
+    """`body` as it stands in the file at `offset`."""
+    return FRAME_STRUCT.pack(len(body), zlib.crc32(body, crc_seed(salt, offset))) + body
+
+
+def body_at(data: bytes, at: int, salt: int) -> bytes | None:
+    """The body of the valid frame at `at`, or None."""
+    size = len(data)
+    if at + FRAME_STRUCT.size > size:
+        return None
+    length, crc = FRAME_STRUCT.unpack_from(data, at)
+    if not 0 < length <= RECORD_BYTES_MAX or at + FRAME_STRUCT.size + length > size:
+        return None
+    body = data[at + FRAME_STRUCT.size : at + FRAME_STRUCT.size + length]
+    return body if zlib.crc32(body, crc_seed(salt, at)) == crc else None
+
+
+def frames(data: bytes, salt: int) -> Iterator[tuple[int, bytes]]:
+    """(offset, body) of the valid frames up to the first bad one."""
+    at = HEADER_BYTES
+    while (body := body_at(data, at, salt)) is not None:
+        yield at, body
+        at += FRAME_STRUCT.size + len(body)
+
+
+def logged(path: str, data: bytes, number: int) -> Iterator[tuple[int, int, bytes]]:
+    """(record type, index, command) of each ENTRY, TRUNC_FROM, RESET and COMMIT in a segment, in order.
+
+    For who reads segments that the log needs no more. Raises DamagedJournal where they end in anything but zeros.
+    """
+    end, salt = HEADER_BYTES, decode_header(path, data, number).salt
+    for at, body in frames(data, salt):
+        end = at + FRAME_STRUCT.size + len(body)
+        if body[0] in (ENTRY, TRUNC_FROM, RESET, COMMIT):
+            yield body[0], INDEX_STRUCT.unpack_from(body)[1], body[ENTRY_STRUCT.size :] if body[0] == ENTRY else b""
+    if data[end:].strip(b"\0"):
+        raise DamagedJournal(f"{path} is damaged at byte {end}")
+
+
+def synced_beyond(data: bytes, bad_at: int, junk_end: int, salt: int) -> int | None:
+    """The offset of a later record which says that `bad_at` was on the disk; None if there is none."""
+    at = bad_at + 1
+    while at < junk_end:
+        match = _FRAME_CANDIDATE.search(data, at, junk_end)
+        if match is None:
+            return None
+        at = match.start()
+        body = body_at(data, at, salt)
+        if body is None:
+            at += 1
+            continue
+        if body[0] == COMMIT and len(body) == COMMIT_STRUCT.size and COMMIT_STRUCT.unpack(body)[2] > bad_at:
+            return at
+        at += FRAME_STRUCT.size + len(body)
+    return None
+
+
+def opening_records(header: Header, term: int, vote: str | None, commit_index: int, base: int) -> bytes:
+    """The first records of a segment."""
+    data = b""
+    for body in (
+        META_STRUCT.pack(META, term) + (vote or "").encode(),
+        COMMIT_STRUCT.pack(COMMIT, commit_index, HEADER_BYTES),
+        INDEX_STRUCT.pack(BASE, base),
+    ):
+        data += encode_frame(body, HEADER_BYTES + len(data), header.salt)
+    return data

@@ -1,0 +1,76 @@
+"""Write and sync journal segments. Runs in the disk's JOURNAL lane, one call at a time.
+
+Space is zeroed before it is used, so that fdatasync has no metadata to write.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+
+from rostra.server.raft.disk import Disk, File
+from rostra.server.raft.journal_format import Header, segment_name
+
+
+class SegmentWriter:
+    """The segment that is being written."""
+
+    def __init__(self, disk: Disk, file: File, number: int, segment_bytes: int, allocate_bytes: int) -> None:
+        self._disk, self._file, self.name = disk, file, segment_name(number)
+        self._segment_bytes, self._allocate_bytes = segment_bytes, min(segment_bytes, allocate_bytes)
+        self._allocated = file.size
+
+    @staticmethod
+    def create(disk: Disk, header: Header, beginning: bytes, segment_bytes: int, allocate_bytes: int) -> SegmentWriter:
+        """A new segment, there whole or not at all."""
+        data = (header.encode() + beginning).ljust(min(segment_bytes, allocate_bytes), b"\0")
+        file = disk.create(segment_name(header.number), data)
+        return SegmentWriter(disk, file, header.number, segment_bytes, allocate_bytes)
+
+    def write(self, offset: int, data: bytes) -> None:
+        """Returns when `data` is on the disk. Raises OSError: then nothing is known, and nothing may be tried again."""
+        file, step = self._file, self._allocate_bytes
+        file.write(offset, data)
+        end = offset + len(data)
+        if end > self._allocated - step // 2 and self._allocated < self._segment_bytes:
+            start = max(end, self._allocated)
+            file.write(start, bytes(step))
+            self._allocated = start + step
+        file.sync()
+
+    def next(self, header: Header, beginning: bytes) -> None:
+        """Go on in a new segment; all of this one is on the disk."""
+        self.name = segment_name(header.number)
+        new = self.create(self._disk, header, beginning, self._segment_bytes, self._allocate_bytes)
+        self._file.close()
+        self._file, self._allocated = new._file, new._allocated
+
+    def close(self) -> None:
+        self._file.close()
+
+
+class DiskJob:
+    """Work for the lane that is done once, by whoever comes first: the lane, or `close`, which waits for nobody."""
+
+    def __init__(self, work: Callable[[], None]) -> None:
+        self._work = work
+        self._lock = threading.Lock()
+        self._is_done = False
+        self._error: Exception | None = None
+        self._seconds = 0.0
+
+    def run(self) -> float:
+        """Seconds that it took. Raises what it raised."""
+        with self._lock:
+            if not self._is_done:
+                started = time.perf_counter()
+                try:
+                    self._work()
+                except Exception as e:  # whatever it was: what is on the disk is unknown now
+                    self._error = e
+                self._is_done = True
+                self._seconds = time.perf_counter() - started
+        if self._error is not None:
+            raise self._error
+        return self._seconds

@@ -1,0 +1,29 @@
+"""The leader lease, which lets the leader answer reads without a heartbeat round. `elections.py` has the timing."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from rostra.server.raft.leadership_transfer import LeadershipTransfer
+from rostra.server.raft.pysyncobj_adapter import SyncObjAdapter
+from rostra.server.raft.replication import Replication
+
+
+@dataclass(eq=False)
+class Lease:
+    """The lease of this server. `clock` and `duration_ns` are in nanoseconds."""
+
+    syncobj: SyncObjAdapter
+    replication: Replication
+    transfer: LeadershipTransfer
+    clock: Callable[[], int]
+    duration_ns: int
+
+    def is_valid(self) -> bool:
+        """Return whether no other server can be the leader now, and all writes of earlier terms are applied here."""
+        if not self.syncobj.is_established():
+            return False
+        if self.transfer.offers and not self.transfer.are_declined():
+            return False
+        return self.clock() < self.replication.quorum_round() + self.duration_ns

@@ -1,0 +1,24 @@
+"""Coalesces requests for a turn of the Raft layer. `driver.py` has what a turn does."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+
+class Turns:
+    """Calls `on_turn` in the next iteration of the event loop, once, however often `schedule` was called."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self.on_turn: Callable[[], None] = lambda: None
+        self.is_scheduled = False
+
+    def schedule(self) -> None:
+        if not self.is_scheduled:
+            self.is_scheduled = True
+            self._loop.call_soon(self._run)
+
+    def _run(self) -> None:
+        self.is_scheduled = False
+        self.on_turn()
