@@ -1,8 +1,8 @@
-"""Which list of members is in force: the newest in this server's log, committed or not (Raft §4.1).
+"""Tracks the member list that applies: the newest in this server's log, committed or not (Raft §4.1).
 
-Entries come and are truncated again. So the lists are kept with the index of their entry: a truncation brings back the
-one before, and a snapshot carries the one of its own index. H21: the core would take its configuration from its
-constructor until entries are applied, two views of what a majority is.
+Each list is stored with the index of its entry, so that a truncation restores the previous list, and a snapshot gets
+the list of its index. H21: pysyncobj would use its constructor's list until entries are applied, which allows two
+different majorities.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ Entry = tuple[bytes, int, int]
 
 
 class Membership:
-    """`on_change()` is called whenever another list is in force."""
+    """The member lists in the log. Calls `on_change()` whenever the current list changes."""
 
     def __init__(self, index: int, members: Members) -> None:
-        """The list that counts before anything in the log says otherwise; `index` of the entry or snapshot it is of."""
+        """Start with the list from the entry or snapshot at `index`."""
         self._lists: list[tuple[int, Members]] = [(index, members)]
         self._introduced: Members = ()
         self.on_change: Callable[[], None] = lambda: None
@@ -29,20 +29,20 @@ class Membership:
 
     @property
     def index(self) -> int:
-        """Of the log entry that put the present list in force."""
+        """The index of the entry that holds the current list."""
         return self._lists[-1][0]
 
     def heard(self, *, is_settled: bool) -> Members:
-        """The members, and the servers that this one listens to besides, whose votes count for nothing.
+        """Return the members, plus the non-members whose messages are accepted but whose votes are ignored.
 
-        These are the members of the list before, until the list in force is committed (`is_settled`): it may never be,
-        and then only they can say so. The servers that were introduced are heard, too.
+        These are the introduced servers, and the members of the previous list until the current one is committed
+        (`is_settled`): it may be rolled back, and then only they can tell this server.
         """
         before = () if is_settled else self._lists[-2:][0][1]  # the same once more where there is no list before
         return _latest((*self._introduced, *before, *self.members))
 
     def introduce(self, introduced: Members) -> None:
-        """Hear these as well, besides those that were introduced before. Empty: hear none of them any more."""
+        """Add to the introduced servers. An empty argument forgets all of them."""
         self._introduced = _latest((*self._introduced, *introduced))[-MEMBERS_MAX:] if introduced else ()
 
     def appended(self, entries: Iterable[Entry]) -> None:
@@ -52,23 +52,23 @@ class Membership:
             self.on_change()
 
     def truncated(self, first: int) -> None:
-        """The entries from `first` on are gone."""
+        """Drop the lists in the entries from `first` on."""
         if self._lists[-1][0] >= first and len(self._lists) > 1:
             while self._lists[-1][0] >= first and len(self._lists) > 1:
                 self._lists.pop()
             self.on_change()
 
     def at(self, index: int) -> tuple[int, Members]:
-        """The list that was in force at `index`, and the index of its entry."""
+        """Return the list that applied at `index`, as (index of its entry, members)."""
         return next((each for each in reversed(self._lists) if each[0] <= index), self._lists[0])
 
     def forget_before(self, index: int) -> None:
-        """A snapshot at `index` is kept: lists older than the one that it carries are not needed any more."""
+        """Drop the lists that are older than the one in the snapshot at `index`."""
         while len(self._lists) > 1 and self._lists[1][0] <= index:
             del self._lists[0]
 
     def replaced(self, index: int, members: Members, tail: Iterable[Entry]) -> None:
-        """A snapshot was installed; `tail` is what is left of the log after it."""
+        """Reset to the list of an installed snapshot, followed by the lists in `tail`, the entries after it."""
         before = self.members
         self._lists = [(index, members)]
         self._lists += [(at, decode_members(command)) for command, at, _ in tail if command[:1] == MEMBERSHIP]
@@ -77,7 +77,7 @@ class Membership:
 
 
 def _latest(members: Iterable[Member]) -> Members:
-    """Each once, as it was named last, and in that order."""
+    """Deduplicate by ID, keeping the last occurrence of each member."""
     found: dict[str, Member] = {}
     for member in members:
         found.pop(member.id, None)

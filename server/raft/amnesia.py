@@ -1,7 +1,7 @@
-"""What becomes of a server that has lost a part of its log: it is told so, which ends it, and not heard any more.
+"""Amnesia detection: a server that has lost acknowledged entries is ignored, and told to stop.
 
-The first word on each connection is of the former processes of the server that speaks; `peer_history.py` judges it.
-Whatever followers acknowledge to this server while it leads is remembered against such a loss.
+The first message on each connection lists the sender's incarnations, and `peer_history.py` checks it. While this server
+is the leader, it records what each follower acknowledges, for the same check.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ log = logging.get("raft")
 
 
 class AmnesiaDetector:
-    """`outlived(reason)`: a member says that this server has lost what it promised."""
+    """Checks peers for lost data. Calls `on_log_lost(reason)` if a member reports that this server has lost some."""
 
     def __init__(
         self,
@@ -31,13 +31,13 @@ class AmnesiaDetector:
     ) -> None:
         self._syncobj, self._links, self._replication = syncobj, links, replication
         self._history, self._on_log_lost = history, on_log_lost
-        self.lost: set[str] = set()  # the others that have lost their log: they are not heard
+        self.lost: set[str] = set()  # peers that have lost data; their messages are ignored
 
     def on_message(self, peer_id: str, message: Message) -> None:
-        """What the other one says of its life ("lived"), or of ours ("outlived")."""
+        """Handle a peer's incarnations ("lived"), or its report that this server has lost data ("outlived")."""
         member = self._links.links[peer_id].member
         if message["type"] == "outlived":
-            if peer_id in self._replication.followers:  # a stranger's word is not enough to end a server
+            if peer_id in self._replication.followers:  # only a member may stop this server
                 self._on_log_lost(f"{member.name} says: {message['reason']}")
             return
         if self._syncobj.is_leader():
@@ -61,7 +61,7 @@ class AmnesiaDetector:
             self.note_acknowledged([peer_id])
 
     def note_acknowledged(self, peer_ids: Iterable[str]) -> None:
-        """What followers have acknowledged to this leader and can never lose rightly, since it is committed."""
+        """Record the committed index that each of these followers has acknowledged, and so must never lose."""
         for peer_id in peer_ids:
             link = self._links.links.get(peer_id)
             if link is not None and peer_id in self._replication.followers:

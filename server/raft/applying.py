@@ -1,7 +1,7 @@
-"""Applies what is committed, in the order of the log, and tells who waits for an entry to be applied.
+"""Applies committed entries in log order, and wakes the tasks that wait for an index.
 
-It is cut into slices, so that no turn of the loop is long. An entry may be applied in part between two turns; a
-snapshot is taken and installed only between entries. Whatever goes wrong here ends the process (H8, H16).
+The work is sliced to keep turns of the loop short, so an entry may be partly applied between two turns. Snapshots are
+taken and installed only between entries. Any exception here ends the process (H8, H16).
 """
 
 from __future__ import annotations
@@ -19,16 +19,17 @@ from rostra.server.raft.pysyncobj_adapter import BATCH, NO_OP, SyncObjAdapter
 from rostra.server.raft.snapshotting import Snapshots
 from rostra.wire.errors import Internal, NoLeader, Timeout
 
-#: A turn of applying ends after this long (looked at after every so many proposals); the rest follows next turn.
-#: A registration takes 0.1 to 0.3 ms.
+#: Time limit for applying in one turn, and the number of proposals between two checks of it. A registration takes 0.1
+#: to 0.3 ms.
 APPLY_TURN_S, APPLY_SLICE = 0.001, 4
 
 
 class Applier:
-    """`apply(proposals)` returns a result for each, or for the first of them where the next has to be handed over again
-    because it is half done; `members_committed(index)` is told of each list of members.
+    """Applies entries to the state machine.
 
-    `perf` is a clock in seconds; `schedule()` asks for another turn of the log.
+    `apply(proposals)` returns one result for each, or fewer if the next proposal is half done and must be passed again.
+    `members_committed(index)` is called for each member list. `perf` is a clock in seconds; `schedule()` requests a
+    turn.
     """
 
     def __init__(
@@ -71,7 +72,7 @@ class Applier:
         self.wake()
 
     def _apply_some(self, index: int, until: float) -> bool:
-        """Apply entry `index` or a part of it. True when it is done."""
+        """Apply entry `index`, or as much of it as time allows. Return whether it is fully applied."""
         if self._partly is None:
             command = self._journal.entry(index)[0]
             kind = command[:1]
@@ -101,13 +102,13 @@ class Applier:
     # -- who waits for an entry
 
     def reached(self, index: int) -> asyncio.Future[None]:
-        """Done when entry `index` has been applied."""
+        """Return a future that completes when entry `index` is applied."""
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         heapq.heappush(self._waiters, (index, next(self._sequence), waiter))
         return waiter
 
     async def wait(self, index: int, timeout_s: float) -> None:
-        """Returns when entry `index` has been applied. Raises Timeout."""
+        """Wait until entry `index` is applied. Raises Timeout."""
         try:
             async with asyncio.timeout(timeout_s):
                 await self.reached(index)
@@ -116,7 +117,7 @@ class Applier:
             raise Timeout(f"this server has applied {applied} of the log, not {index}, after {timeout_s:g} s") from None
 
     def wake(self) -> None:
-        """Tell those whose entry has been applied, or is part of a snapshot that was installed."""
+        """Wake the waiters whose entry is applied, or is covered by an installed snapshot."""
         applied = self._syncobj.applied_index()
         while self._waiters and self._waiters[0][0] <= applied:
             waiter = heapq.heappop(self._waiters)[2]

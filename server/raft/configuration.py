@@ -1,8 +1,8 @@
-"""Who the servers are, as the log has it: members, how a change of them is written, and which changes are allowed.
+"""The member list (Raft's configuration): its encoding in the log, and which changes are allowed.
 
-The whole list stands in a log entry of kind MEMBERSHIP and counts from when it is in a server's log, committed or not
-(Raft §4.1). One change at a time: the entry before must be committed. A change touches at most one voter, so that any
-majority of the old list and any majority of the new one have a server in common.
+A MEMBERSHIP entry holds the whole list, and applies as soon as it is in a server's log, committed or not (Raft §4.1). A
+change needs the previous one to be committed, and affects at most one voter, so that any majorities of the old and the
+new list overlap.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import msgpack
 
 from rostra.wire.errors import BadRequest, Conflict, Internal
 
-#: First byte of the log entry; the list follows. The core's number for it, on disk for ever.
+#: First byte of a membership entry, as pysyncobj defines it. Stored on disk: never change it.
 MEMBERSHIP = b"\x02"
 FORMAT = 1
 MEMBERS_MAX = 31
@@ -42,13 +42,13 @@ Members = tuple[Member, ...]
 
 
 def encode_members(members: Members) -> bytes:
-    """The command of the log entry."""
+    """Encode a member list as the command of a log entry."""
     rows = [[m.id, m.host, m.port, m.key_hash, m.name, m.suffrage] for m in members]
     return MEMBERSHIP + msgpack.packb([FORMAT, rows], use_bin_type=True)  # type: ignore[no-any-return]
 
 
 def decode_members(command: bytes) -> Members:
-    """What `encode_members` wrote. Raises Internal: a list that cannot be read must stop the server."""
+    """Decode a membership entry. Raises Internal, because an unreadable list must stop the server."""
     try:
         version, rows = msgpack.unpackb(memoryview(command)[1:], use_list=False)
         if command[:1] != MEMBERSHIP or version != FORMAT:
@@ -70,7 +70,7 @@ def voters(members: Members) -> frozenset[str]:
 
 
 def check_change(old: Members, new: Members) -> None:
-    """Raises BadRequest for a list that cannot be one, Conflict for a step that could make two majorities."""
+    """Raise BadRequest for an invalid list, and Conflict for a change that could allow two majorities or none."""
     for what in ("id", "key_hash", "name"):
         values = [getattr(m, what) for m in new]
         if len(set(values)) != len(values):

@@ -1,7 +1,6 @@
-"""The leader's changes of the members: when another one may begin, and who waits until one is committed.
+"""Membership changes on the leader: when one may start, and waiting for its commit.
 
-`configuration.py` says which step from one list to the next is allowed, `active_configuration.py` which list is in
-force.
+`configuration.py` says which changes are allowed, and `active_configuration.py` which list applies.
 """
 
 from __future__ import annotations
@@ -18,14 +17,14 @@ from rostra.wire.errors import Conflict, NoLeader, Timeout
 
 
 class ConfigurationChanges:
-    """At most one is on its way."""
+    """The leader's membership changes. At most one is uncommitted at a time."""
 
     def __init__(self, syncobj: SyncObjAdapter, journal: Journal, membership: Membership, node_id: str) -> None:
         self._syncobj, self._journal, self._membership, self._node_id = syncobj, journal, membership, node_id
         self._waiting: dict[int, asyncio.Future[None]] = {}  # by index
 
     def check(self, new: Members) -> None:
-        """Raises NoLeader, BadRequest or Conflict where the leader may not put `new` into the log now."""
+        """Raise NoLeader, BadRequest or Conflict if the leader may not append `new` now."""
         syncobj, membership = self._syncobj, self._membership
         check_change(membership.members, new)
         if new == membership.members:
@@ -39,7 +38,7 @@ class ConfigurationChanges:
             raise Conflict("the leader cannot remove its own vote: transfer leadership first")
 
     def write(self, new: Members, outcome: asyncio.Future[None]) -> None:
-        """`new` into the log, where it is in force at once."""
+        """Append the list `new`, which applies at once. `outcome` completes when it is committed."""
         index = self._journal.last_index + 1
         entry = (encode_members(new), index, self._syncobj.term())
         self._waiting[index] = outcome
@@ -52,6 +51,6 @@ class ConfigurationChanges:
             outcome.set_result(None)
 
     def abandon(self, why: str) -> None:
-        """Leadership is over."""
+        """Fail the pending change with Timeout, because its outcome is unknown."""
         waiting, self._waiting = self._waiting, {}
         fail_all(waiting.values(), partial(Timeout, f"{why}: the servers may or may not have been changed"))

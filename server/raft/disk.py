@@ -1,8 +1,8 @@
-"""One directory on a disk, as the journal and the snapshots need it: the only door from `server/raft/` to files.
+"""All file access of `server/raft/`: one directory, as the journal and the snapshots need it.
 
-`Disk` is what is promised; `DirectoryDisk` is the real one, the simulator has another. Work that may take long (write
-and sync, read a chunk) is handed to a *lane*, a thread of its own, and its outcome comes back on the loop. An error of
-a sync is never retried: what was lost is unknown, so the owner has to stop the process (fsyncgate).
+`Disk` is the interface, `DirectoryDisk` the real implementation, and the simulator has another. Slow work runs in a
+*lane*, a dedicated thread, and its outcome is delivered on the loop. A failed sync is never retried: what was lost is
+unknown, so the owner must stop the process (fsyncgate).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ Done = Callable[[Any, Exception | None], None]
 
 
 class DirectoryInUse(Conflict):
-    """Another process has it open."""
+    """Another process holds the lock of the directory."""
 
 
 class File(Protocol):
@@ -36,11 +36,11 @@ class File(Protocol):
     @property
     def size(self) -> int: ...
     def read(self, offset: int, count: int) -> bytes:
-        """Up to `count` bytes; fewer at the end of the file only."""
+        """Read `count` bytes, or fewer at the end of the file."""
 
     def write(self, offset: int, data: bytes) -> None: ...
     def sync(self) -> None:
-        """Returns when all that was written is on the disk (fdatasync)."""
+        """Make all writes durable (fdatasync)."""
 
     def truncate(self, size: int) -> None: ...
     def close(self) -> None: ...
@@ -49,31 +49,31 @@ class File(Protocol):
 class Disk(Protocol):
     """One directory. Names are plain file names."""
 
-    #: For messages to people.
+    #: The directory's path, for error messages.
     path: str
 
     def names(self) -> list[str]: ...
     def open(self, name: str, *, read_only: bool = False) -> File:
-        """An existing file. Raises FileNotFoundError."""
+        """Open an existing file. Raises FileNotFoundError."""
 
     def create(self, name: str, data: bytes) -> File:
-        """A new file, there whole and durable or not at all: other name, write, sync, rename, sync of the directory."""
+        """Create a file atomically and durably: write under another name, sync, rename, and sync the directory."""
 
     def start(self, name: str) -> File:
-        """An empty file at once, replacing one of that name; durable only after `sync` and `rename`."""
+        """Create or truncate a file. It is durable only after `sync` and `rename`."""
 
     def rename(self, old: str, new: str) -> None:
-        """Replaces `new`; durable when it returns."""
+        """Rename a file durably, replacing `new`."""
 
     def remove(self, name: str) -> None:
-        """Whether it survives a power cut is unknown until something else syncs the directory. Absent is fine."""
+        """Remove a file if it exists. The removal is durable only after the next sync of the directory."""
 
     def sync_directory(self) -> None: ...
     def submit(self, lane: str, work: Callable[[], Any], done: Done) -> None:
         """Run `work` in its lane; `done` is called on the loop (before `submit` returns, where the disk is inline)."""
 
     def close(self) -> None:
-        """Waits for the work in progress and gives the directory back. Blocks."""
+        """Wait for the submitted work, and unlock the directory. Blocks."""
 
 
 class _File:
@@ -114,9 +114,9 @@ def delete(path: Path) -> None:
 
 
 class DirectoryDisk:
-    """A real directory, made with mode 0700 if there is none; files are 0600. `lock`: nobody else may open it.
+    """A real directory, created with mode 0700 if it is missing; files get 0600. `lock` excludes other processes.
 
-    `retire(path)` is given what is removed, and may move it elsewhere.
+    `retire(path)` removes a file, and may move it elsewhere instead.
     """
 
     def __init__(
@@ -199,7 +199,7 @@ class DirectoryDisk:
 
 
 class _Lane(threading.Thread):
-    """An executor's pool and futures would cost as much as a short write: this is on the way of each batch."""
+    """A worker thread. Each batch passes through it, and an executor would cost as much as a short write."""
 
     def __init__(self, name: str) -> None:
         super().__init__(name=f"raft-{name}", daemon=True)

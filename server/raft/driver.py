@@ -25,14 +25,14 @@ from rostra.server.raft.storage import Storage
 from rostra.server.raft.transport import Links
 from rostra.server.raft.turns import Turns
 
-#: A follower that writes first applies after this long, if the write has not ended by then.
+#: A follower writes to disk before it applies, but waits at most this long for the write.
 APPLY_LATE_S = 0.001
 
-#: The leader takes no more into the log while it has this many entries to apply.
+#: The leader appends no more entries while this many committed ones are unapplied.
 UNAPPLIED_MAX = 4
 
-#: Followers hear of a commit at the latest after this long, unless the next batch tells them or one of them asks. Under
-#: load the next batch is there first; a message of its own would cost as much as the write did.
+#: Maximum delay before followers are told the commit index, unless one asks for it. Under load the next batch carries
+#: it sooner; a separate message would cost as much as the write.
 COMMIT_NOTICE_S = 0.004
 
 
@@ -91,8 +91,8 @@ class Driver:
             self._loop.call_later(self.timing.heartbeat_s / 5, self.turns.schedule)
             return
         syncobj, journal, replication = self.syncobj, self.journal, self.replication
-        # A follower writes to its disk before it applies: the leader waits for the disk, nobody for the applying.
-        # It does so in every other turn at most.
+        # A follower syncs before it applies, because the leader waits only for the sync. It does so in at most every
+        # second turn.
         self._disk_first = not self._disk_first and not syncobj.is_leader() and journal.start_sync()
         if self._disk_first:
             self.links.flush()
@@ -105,7 +105,7 @@ class Driver:
             self._late = None
         replication.release_held()
         commit, last = syncobj.commit_index(), journal.last_index
-        # Alone, the core would commit at append: it may look only when the disk has everything.
+        # As the sole voter, pysyncobj would commit on append, so tick it only when the journal is durable.
         if replication.has_other_voters or journal.is_durable:
             syncobj.doTick(0)
         else:
@@ -130,7 +130,9 @@ class Driver:
         self.snapshots.take_if_due()
 
     def _has_room(self) -> bool:
-        """Whether the batch before is committed, and apply is not left behind: what waits meanwhile shares an entry."""
+        """Return whether the next batch may be appended: the last is committed, apply keeps up, and the log has
+        room.
+        """
         commit = self.syncobj.commit_index()
         return (
             commit >= self.journal.last_index
@@ -149,7 +151,7 @@ class Driver:
             self.links.check()
             self.snapshots.check()
             self.storage.report_position()
-            self.turns.schedule()  # at once, each would be one more turn that comes again for as long as there is work
+            self.turns.schedule()  # not a direct call, which would add another self-repeating turn under load
 
     def _watch_disk(self) -> None:
         others_vote = self.replication.has_other_voters
@@ -158,7 +160,7 @@ class Driver:
             self.syncobj.step_down()
 
     def announce_commit(self) -> None:
-        """A follower waits for what is committed: it should hear of it now."""
+        """Send a delayed commit index now, because a follower is waiting for it."""
         if self._notice is not None:
             self._notice.cancel()
             self._send_commit()

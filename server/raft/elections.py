@@ -1,9 +1,9 @@
-"""Who may disturb whom: pre-vote, loyalty to a leader that was heard lately, one vote per voter.
+"""Election rules that pysyncobj lacks: pre-vote, leader stickiness, and one vote per voter.
 
-Rules about time: a server that heard the leader less than LOYALTY × the shortest election timeout ago votes for nobody,
-not even itself. A leader's lease is LEASE × that timeout from when it *sent* what a majority answered. As LEASE <
-LOYALTY and clocks are those that run through a suspend, no other leader exists while a lease is valid. A restarted
-server knows nothing of what it promised, so it counts as having heard the leader when it started.
+Let T be the shortest election timeout. A server that heard from the leader less than STICKINESS × T ago votes for no
+one, not even itself. The leader's lease lasts LEASE × T from when it *sent* a message that a majority acknowledged.
+LEASE < STICKINESS, and the clocks keep running during a suspend, so no other leader exists while a lease is valid. A
+restarted server does not know when it last heard a leader, so it counts from its start.
 """
 
 from __future__ import annotations
@@ -18,21 +18,21 @@ from rostra.server.raft.pysyncobj_adapter import SyncObjAdapter, Timing
 
 STICKINESS, LEASE = 0.9, 0.8
 
-#: A server that lets another one try waits this long before it asks for itself: two elections at once split the votes,
-#: and a split costs a whole election timeout.
+#: After granting a pre-vote, a server waits this long before requesting its own. Simultaneous elections split the
+#: votes, which costs a whole election timeout.
 YIELD_S = 0.08
 
-#: Between two servers that lose their leader at the same moment: which of them asks first.
+#: Delay per rank among the voters, so that servers which lose their leader together do not campaign together.
 RANK_S = 0.015
 
 
 def boottime_ns() -> int:
-    """The clock of leases: monotonic, and it runs on while the machine sleeps."""
+    """Return the clock for leases: monotonic, and running while the machine is suspended."""
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
 
 
 class Elections:
-    """This server's part in elections. `send(peer_id, message)` and `lease_valid()` are the owner's."""
+    """This server's part in elections, as a candidate and as a voter."""
 
     def __init__(
         self,
@@ -57,12 +57,12 @@ class Elections:
         self._grants: set[str] = set()
         self._ask_again_ns = 0
         self._votes: set[tuple[int, str]] = set()
-        self._transfer_term = -1  # the leader of this term asked this server to follow it
-        self.disk_hangs = False  # told by the owner
+        self._transfer_term = -1  # the term in which the leader offered leadership to this server
+        self.disk_hangs = False  # set by the driver
         self.pre_votes = 0
 
     def set_voters(self, voters: Iterable[str]) -> None:
-        """Who decides, this server perhaps among them."""
+        """Set the IDs of all voters, which may include this server."""
         self._voters = sorted(voters)
         self._grants &= set(self._voters)
 
@@ -86,7 +86,9 @@ class Elections:
         return self._clock() - self._heard_ns < self._sticky_ns
 
     def leader_link_lost(self) -> None:
-        """Its process has probably ended: campaign as soon as loyalty allows, one server a little before the other."""
+        """Campaign as soon as stickiness allows, staggered by rank, because the leader's process has probably
+        exited.
+        """
         sticky_s = max(0.0, self._timing.election_min_s * STICKINESS - self.heard_age_s())
         wait_s = sticky_s + 0.002 + self._rank(self._node_id) * RANK_S + self._chance.random() * RANK_S / 2
         if wait_s < self._syncobj.campaigns_in():
@@ -95,10 +97,10 @@ class Elections:
     # -- pre-vote
 
     def may_campaign(self) -> bool:
-        """Asked by the core whenever the election deadline is past. True starts an election with a new term."""
+        """Run the pre-vote, and return whether to start an election. Called when the election deadline has passed."""
         if not self._votes_itself or self.disk_hangs:  # H21: a learner, a replica, or removed
             if not self.is_sticky():
-                self._syncobj.forget_leader()  # so that it is seen to have none, and asks around
+                self._syncobj.forget_leader()  # so that rediscovery looks for one
             return False
         if len(self._voters) == 1:
             return True
@@ -140,7 +142,7 @@ class Elections:
             asking = self._asked_term == message["term"] and now < self._ask_again_ns
             equal = (message["last_log_term"], message["last_log_index"]) == (last[2], last[1])
             if asking and equal and self._rank(self._node_id) < self._rank(peer_id):
-                granted = False  # it asked at the same moment, and will grant ours by the same rule
+                granted = False  # the peer asked at the same moment, and grants ours by the same rule
             else:
                 self._asked_term = 0
                 self._grants.clear()
@@ -157,31 +159,31 @@ class Elections:
     # -- transfer
 
     def on_timeout_now(self, peer_id: str, message: Message) -> None:
-        """The leader asks this server to take over: stand for election now, whatever was heard lately."""
+        """Accept a leadership transfer: start an election now, regardless of stickiness."""
         syncobj = self._syncobj
         if message["term"] == syncobj.term() and syncobj.leader_id() == peer_id and self._votes_itself:
-            # Now or never: the leader takes an answer to what it sent later for a sign that this offer has passed.
+            # Now or never: the leader takes a response to any later message as declining the offer.
             self._transfer_term = syncobj.term()
             syncobj.campaign_in(-1.0)
             syncobj.doTick(0)
             self._transfer_term = -1
 
     def about_request_vote(self, message: Message) -> Message:
-        """The core's request for a vote, with what the voters have to know."""
+        """Return pysyncobj's vote request with the `transfer` flag added."""
         return {**message, "transfer": self._transfer_term == message["term"] - 1}
 
     # -- votes
 
     def accepts_request_vote(self, message: Message) -> bool:
-        """Whether the core may see this request for a vote. The asker need not vote in our list: ours may be old."""
-        if message["transfer"]:  # the leader that we may have heard just now has given up its lease for this
+        """Return whether pysyncobj may see this vote request. The candidate may be missing from our outdated list."""
+        if message["transfer"]:  # the leader has given up its lease for this election
             return True
         if self._syncobj.is_leader():
             return not self._lease_valid()
         return not self.is_sticky()
 
     def accepts_vote(self, peer_id: str, message: Message) -> bool:
-        """Whether this vote counts: of this term, of a voter, and its first (H18: the core only counts)."""
+        """Return whether this is a voter's first vote in this term. H18: pysyncobj counts votes, not voters."""
         vote = (message["term"], peer_id)
         if message["term"] != self._syncobj.term() or peer_id not in self._voters or vote in self._votes:
             return False

@@ -54,7 +54,7 @@ SEGMENT_BYTES = 16 << 20
 #: Space is zeroed in steps of this size, before less than half of it is left.
 ALLOCATE_BYTES = 4 << 20
 
-#: What an entry takes in memory beside its command: the tuple, two numbers, the bytes object and its place in the list.
+#: Memory of an entry in addition to its command: the tuple, two integers, the bytes object and the list slot.
 ENTRY_OVERHEAD_BYTES = 200
 
 
@@ -73,7 +73,7 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
         #: Memory that the entries take.
         self.log_bytes = sum(len(entry[0]) + ENTRY_OVERHEAD_BYTES for entry in found.entries)
 
-        self.lsn = 0  # number of the last record that must be durable before it may be spoken of
+        self.lsn = 0  # sequence number of the last record
         self.durable_lsn = 0
         self._undurable: deque[tuple[int, int]] = deque()  # (lsn, index) of the entries not yet on disk
         self._forget_lsn = 0  # of the last record after which an older segment may not be needed any more
@@ -85,7 +85,7 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
         #: Everything up to there is on disk.
         self.position: Position = (self._segments[-1].number, self._tail)
         self.bytes = sum(segment.end for segment in self._segments)  # on disk, in all segments
-        self._noted: tuple[int, int] | None = None  # (commit index, end) if the last COMMIT record vouches for all
+        self._noted: tuple[int, int] | None = None  # (commit index, end) if the last COMMIT record covers all
         self._jobs: list[DiskJob] = []  # in the lane: a sync, a removal
         self._is_syncing = self._is_removing = False
         self._failed = False
@@ -105,9 +105,9 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
         allocate_bytes: int = ALLOCATE_BYTES,
         reached: Position = START_POSITION,
     ) -> Journal:
-        """The journal on `disk`, made if there is none. Blocks. `reached`: a place that was on this server's disk once.
+        """Open the journal on `disk`, or create it. Blocks. `reached` is a position that is known to have been durable.
 
-        Raises DamagedJournal and the Conflicts above, with nothing changed, and OSError.
+        Raises DamagedJournal, NewerFormat or WrongJournal without changing anything, and OSError.
         """
         found = Replay()
         found.read(disk, cluster_id=cluster_id, node_id=node_id)
@@ -134,8 +134,8 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
             if found.torn_bytes:
                 file.write(last.end, bytes(found.torn_bytes))
             if found.unconfirmed:
-                # A process that was killed has not synced it. After a sync that failed, the kernel has it in its cache
-                # as if it were clean: only another write brings it to the disk.
+                # A killed process may not have synced these bytes. After a failed sync, the kernel treats its cached
+                # pages as clean, so only another write gets them to the disk.
                 file.write(last.end - len(found.unconfirmed), found.unconfirmed)
             file.sync()
             disk.sync_directory()  # the file's name, likewise
@@ -146,7 +146,7 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
 
     @classmethod
     def memory(cls) -> Journal:
-        """A journal that forgets, for `-dev`."""
+        """Return a journal without a disk, for `-dev`."""
         return cls(None, None, Replay(), SEGMENT_BYTES)
 
     # -- reading
@@ -160,25 +160,25 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
         return self._entries[-1][1]
 
     def term_at(self, index: int) -> int | None:
-        """The term of entry `index`, None if it is not in the log."""
+        """Return the term of entry `index`, or None if it is not in the log."""
         if not self._entries:
             return None
         at = index - self._entries[0][1]
         return self._entries[at][2] if 0 <= at < len(self._entries) else None
 
     def entry(self, index: int) -> Entry:
-        """Raises Internal where the log does not have it."""
+        """Return entry `index`. Raises Internal if it is not in the log."""
         at = index - self._entries[0][1]
         if not 0 <= at < len(self._entries):
             raise Internal(f"entry {index} is not in the log, which has {self.first_index} to {self.last_index}")
         return self._entries[at]
 
     def cost(self, index: int) -> int:
-        """What entry `index` adds to `log_bytes`."""
+        """Return the number of bytes that entry `index` adds to `log_bytes`."""
         return len(self.entry(index)[0]) + ENTRY_OVERHEAD_BYTES
 
     def entries_from(self, index: int, bytes_max: int) -> list[Entry]:
-        """The entries from `index` on, at least one, until `bytes_max` is reached; [] after the last."""
+        """Return entries from `index` on until `bytes_max` is reached: at least one, or [] past the end of the log."""
         at, size, taken = index - self._entries[0][1], 0, []
         if at < 0:
             raise Internal(f"entry {index} is not in the log, which begins with {self.first_index}")
@@ -208,7 +208,7 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
     def __getitem__(self, item: int | slice) -> Entry | list[Entry]:
         return self._entries[item]
 
-    # -- writing (the core's interface; the offsets in it are positions in the list, not indexes)
+    # -- writing (pysyncobj's interface; its offsets are positions in the list, not indexes)
 
     def add(self, command: bytes, idx: int, term: int) -> None:
         if not self._entries:
@@ -237,9 +237,9 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
             self.set_base(self._entries[min(entryTo, len(self._entries) - 1)][1])
 
     def set_base(self, index: int) -> None:
-        """Entries below `index` are not needed any more; that one, or the last, stays: the log is never empty.
+        """Drop the entries below `index`. The last entry always stays, because the log is never empty.
 
-        Segments that hold nothing else are deleted once this is on the disk.
+        Segments that hold only dropped entries are deleted once this record is durable.
         """
         at = min(index - self._entries[0][1], len(self._entries) - 1)
         if at <= 0:
@@ -249,7 +249,7 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
         self._forget_lsn = self.lsn
 
     def reset_to(self, index: int, term: int) -> None:
-        """A snapshot has taken the place of the log: forget all, and go on after entry `index` of `term`."""
+        """Discard the whole log for a snapshot, and continue after entry `index` of `term`."""
         self._entries = [(NO_OP, index, term)]
         self.log_bytes = len(NO_OP) + ENTRY_OVERHEAD_BYTES
         self._undurable.clear()
@@ -280,19 +280,19 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
         return self._vote
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
-        """Written with the next records, behind the entries that it covers; nobody waits for it."""
+        """Set the commit index. It is written with the next sync, after the entries that it covers."""
         self._commit = raftCommitIndex
 
     def getRaftCommitIndex(self) -> int:
         return min(self._commit, self._entries[-1][1])  # H24
 
     def onOneSecondTimer(self) -> None:
-        """Put the commit index, and up to where the disk is trusted, on record when nothing else is being written."""
+        """Record the commit index and the durable offset, if nothing else is being written."""
         if not self._buffer and self._noted != (self._commit, self._synced):
             self._sync()
 
     def _begin_log(self, index: int) -> None:
-        """The log begins anew with entry `index`."""
+        """Note in all segments that the log restarts at entry `index`."""
         for segment in self._segments:
             segment.first = index
 
@@ -319,7 +319,7 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
     # -- getting it to the disk
 
     def start_sync(self) -> bool:
-        """Write and sync what is buffered, unless a sync is in flight: then it joins the next one. Whether it began."""
+        """Write and sync the buffered records, unless a sync is in flight. Return whether a sync was started."""
         if not self._buffer or self._is_syncing or self._failed or self._writer is None:
             return False
         self._sync()
@@ -329,7 +329,7 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
         if self._is_syncing or self._failed or self._writer is None:
             return
         writer, parts, offset = self._writer, self._buffer, self._synced
-        # Now, and not when the records were buffered: all that was written before is on the disk.
+        # The COMMIT record is made only now, when all earlier writes are known to be durable.
         note = encode_frame(COMMIT_STRUCT.pack(COMMIT, self._commit, offset), self._tail, self._salt)
         self._tail += len(note)
         self._noted = None if parts else (self._commit, self._tail)
@@ -347,7 +347,7 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
         self._submit(work, partial(self._synced_up_to, self.lsn, end if following is None else self._tail))
 
     def _next_segment(self) -> tuple[Header, bytes]:
-        """From now on records are for a new segment. Its header, and the records that make those before superfluous."""
+        """Switch to a new segment. Return its header and the opening records, which make older segments deletable."""
         assert self._header is not None
         end = self._tail
         header = self._header = Header(self._header.cluster_id, self._header.node_id, self._header.number + 1, end)
@@ -391,7 +391,7 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
         self.bytes = sum(segment.end for segment in self._segments[:-1]) + self._synced
 
     def _remove_segments(self) -> None:
-        """Those whose entries are all dropped or replaced, by records that are on the disk."""
+        """Delete the segments whose entries were all dropped or replaced by durable records."""
         segments = self._segments
         if len(segments) < 2 or self._is_removing or self.durable_lsn < self._forget_lsn:
             return
@@ -433,7 +433,7 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
         )
 
     def close(self) -> None:
-        """Blocks until all is on the disk (unless the disk has failed) and gives the file back. Not on the loop."""
+        """Sync everything, unless the disk has failed, and close the file. Blocks, so do not call it on the loop."""
         writer, self._writer = self._writer, None
         if writer is None:
             return
@@ -452,4 +452,4 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
         writer.close()
 
     def _destroy(self) -> None:
-        """The core's name for it; the owner calls `close`."""
+        """Do nothing. pysyncobj calls this, but the owner calls `close`."""

@@ -22,12 +22,12 @@ from pathlib import Path
 from rostra.server.raft.disk import Disk
 from rostra.wire.errors import Conflict, Internal
 
-#: A log entry as the core wants it: (command, index, term). Always a tuple: the core compares with `!=`.
+#: A log entry: (command, index, term). Always a tuple, because pysyncobj compares entries with `!=`.
 Entry = tuple[bytes, int, int]
 
-#: (number of a segment, offset in it): how far the records of a server go. It only ever grows, whatever they say.
+#: The end of a server's journal: (segment number, offset). It only grows, even when the log is truncated.
 Position = tuple[int, int]
-#: Of a server that has no journal yet.
+#: The position of a server that has no journal yet.
 START_POSITION: Position = (0, 0)
 
 FORMAT = 2
@@ -35,7 +35,7 @@ MAGIC = b"ROSTRA-J"
 HEADER_BYTES = 512
 RECORD_BYTES_MAX = 8 << 20
 
-# Record types. On disk for ever: never renumbered, never reused. BASE, RESET: what the log begins with from now on.
+# Record types. Stored on disk: never renumber or reuse one. BASE and RESET set the first entry of the log.
 ENTRY, TRUNC_FROM, META, COMMIT, BASE, RESET = 1, 2, 3, 4, 5, 6
 
 HEADER_STRUCT = struct.Struct("<8sIHH")  # magic, format, length of the cluster id, length of the node id
@@ -52,10 +52,10 @@ _U32 = struct.Struct("<I")
 
 SEGMENT_NAME = re.compile(r"journal-([0-9]{8,})")
 
-#: What can begin a frame: a length below 16 MiB and a known record type. Only a filter, the checksum decides.
+#: Matches a possible start of a frame: a length below 16 MiB and a known record type. The checksum decides.
 _FRAME_CANDIDATE = re.compile(rb"(?=.{3}\x00.{4}[\x01-\x06])", re.DOTALL)
 
-#: The records with which each segment since format 2 begins, so that those before it can go.
+#: The records that open each segment since format 2, so that older segments can be deleted.
 OPENING_RECORDS = (META, COMMIT, BASE)
 
 ADVICE = (
@@ -65,19 +65,19 @@ ADVICE = (
 
 
 class DamagedJournal(Internal):
-    """Bytes that were on the disk for certain are gone. The server must not run on it (exit status 78)."""
+    """Data that was known to be durable is damaged or missing. The server must not start (exit status 78)."""
 
 
 class NewerFormat(Conflict):
-    """Written by a later release. Nothing was touched."""
+    """A file was written by a later release. Nothing was changed."""
 
 
 class WrongJournal(Conflict):
-    """It belongs to another cluster or another node."""
+    """The journal belongs to another cluster or node."""
 
 
 def has_journal(directory: Path) -> bool:
-    """Whether this directory has ever held a journal: if so, the cluster must not be bootstrapped again."""
+    """Return whether `directory` holds a journal. If so, the cluster must not be bootstrapped again."""
     return directory.is_dir() and any(SEGMENT_NAME.fullmatch(path.name) for path in directory.iterdir())
 
 
@@ -90,7 +90,7 @@ def segment_numbers(disk: Disk) -> list[int]:
 
 
 def segment_salt(number: int) -> int:
-    """What the checksums of segment `number` are seeded with, beside the offset: a frame is valid in its file only."""
+    """Return the checksum salt of segment `number`, which makes a frame valid only in its own file."""
     return zlib.crc32(struct.pack("<Q", number))
 
 
@@ -121,7 +121,7 @@ class Header:
 
 
 def decode_header(path: str, data: bytes, number: int) -> Header:
-    """The header of the file that is called segment `number`. Raises DamagedJournal or NewerFormat."""
+    """Decode the header of segment `number`. Raises DamagedJournal or NewerFormat."""
     if len(data) < HEADER_BYTES or data[: len(MAGIC)] != MAGIC:
         raise DamagedJournal(f"{path} is not a journal of this program: it is damaged at byte 0. {ADVICE}")
     _, version, cluster_bytes, node_bytes = HEADER_STRUCT.unpack_from(data, 0)
@@ -148,12 +148,12 @@ def crc_seed(salt: int, offset: int) -> int:
 
 
 def encode_frame(body: bytes, offset: int, salt: int = 0) -> bytes:
-    """`body` as it stands in the file at `offset`."""
+    """Return the frame for `body` at file offset `offset`."""
     return FRAME_STRUCT.pack(len(body), zlib.crc32(body, crc_seed(salt, offset))) + body
 
 
 def body_at(data: bytes, at: int, salt: int) -> bytes | None:
-    """The body of the valid frame at `at`, or None."""
+    """Return the body of the frame at offset `at`, or None if the frame is invalid."""
     size = len(data)
     if at + FRAME_STRUCT.size > size:
         return None
@@ -165,7 +165,7 @@ def body_at(data: bytes, at: int, salt: int) -> bytes | None:
 
 
 def frames(data: bytes, salt: int) -> Iterator[tuple[int, bytes]]:
-    """(offset, body) of the valid frames up to the first bad one."""
+    """Yield (offset, body) of each frame, up to the first invalid one."""
     at = HEADER_BYTES
     while (body := body_at(data, at, salt)) is not None:
         yield at, body
@@ -173,9 +173,9 @@ def frames(data: bytes, salt: int) -> Iterator[tuple[int, bytes]]:
 
 
 def logged(path: str, data: bytes, number: int) -> Iterator[tuple[int, int, bytes]]:
-    """(record type, index, command) of each ENTRY, TRUNC_FROM, RESET and COMMIT in a segment, in order.
+    """Yield (record type, index, command) of each ENTRY, TRUNC_FROM, RESET and COMMIT record of a segment.
 
-    For who reads segments that the log needs no more. Raises DamagedJournal where they end in anything but zeros.
+    For readers of retired segments. Raises DamagedJournal if anything but zeros follows the last frame.
     """
     end, salt = HEADER_BYTES, decode_header(path, data, number).salt
     for at, body in frames(data, salt):
@@ -187,7 +187,7 @@ def logged(path: str, data: bytes, number: int) -> Iterator[tuple[int, int, byte
 
 
 def synced_beyond(data: bytes, bad_at: int, junk_end: int, salt: int) -> int | None:
-    """The offset of a later record which says that `bad_at` was on the disk; None if there is none."""
+    """Return the offset of a later COMMIT record which proves that `bad_at` was durable, or None."""
     at = bad_at + 1
     while at < junk_end:
         match = _FRAME_CANDIDATE.search(data, at, junk_end)
@@ -205,7 +205,7 @@ def synced_beyond(data: bytes, bad_at: int, junk_end: int, salt: int) -> int | N
 
 
 def opening_records(header: Header, term: int, vote: str | None, commit_index: int, base: int) -> bytes:
-    """The first records of a segment."""
+    """Encode the first records of a segment: term and vote, commit index, and the first index of the log."""
     data = b""
     for body in (
         META_STRUCT.pack(META, term) + (vote or "").encode(),

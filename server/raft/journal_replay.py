@@ -41,7 +41,7 @@ from rostra.wire.errors import Internal
 
 @dataclass(slots=True)
 class Segment:
-    """`first`: the first entry in it that counts, or the first one after it. `end`: bytes in use."""
+    """A segment file. `first` is its first live entry, or the next entry if it has none; `end` is its used size."""
 
     number: int
     first: int
@@ -49,7 +49,7 @@ class Segment:
 
 
 class Replay:
-    """What the segments add up to; as far as they can be read, where they are damaged."""
+    """The state that results from the records of all segments, up to the first damage."""
 
     def __init__(self) -> None:
         self.header: Header | None = None  # of the last segment read
@@ -59,7 +59,7 @@ class Replay:
         self.commit_index = 1
         self.segments: list[Segment] = []
         self.torn_bytes = 0
-        self.unconfirmed = b""  # the end of the last segment, of which nobody says that it was synced
+        self.unconfirmed = b""  # the end of the last segment, which no record proves to be durable
         self.leftovers: list[int] = []  # segments before a gap, which nothing needs
         self._needed: int | None = None  # the log begins with this entry
 
@@ -68,7 +68,7 @@ class Replay:
         return (self.segments[-1].number, self.segments[-1].end) if self.segments else START_POSITION
 
     def read(self, disk: Disk, *, cluster_id: str | None = None, node_id: str | None = None) -> None:
-        """Raises DamagedJournal, NewerFormat, WrongJournal; what was read up to there stays."""
+        """Replay the segments. Raises DamagedJournal, NewerFormat or WrongJournal, and keeps what was read so far."""
         numbers = segment_numbers(disk)
         first = len(numbers) - 1
         while first > 0 and numbers[first - 1] == numbers[first] - 1:
@@ -173,7 +173,7 @@ class Replay:
             )
 
     def _rebase(self, index: int) -> None:
-        """The log begins anew with `index`, which is in the present segment."""
+        """Note that the log restarts at entry `index`, which is in the current segment."""
         for segment in self.segments:
             segment.first = index
 
@@ -183,10 +183,10 @@ class Replay:
 
 @dataclass(slots=True)
 class Inspection:
-    """What the journal of a server that is not running holds, as far as it can be read.
+    """The readable content of a stopped server's journal.
 
-    `damage` and `torn_bytes` are of the files: with damage a server would not start; a torn tail it would wipe.
-    Indexes are 0 where there is no entry. `members`: the last list in the log, None if there is none in it.
+    A server would refuse to start with `damage`, and would erase `torn_bytes`. Indexes are 0 if there is no entry.
+    `members` is the last member list in the log, or None.
     """
 
     cluster_id: str = ""
@@ -218,12 +218,12 @@ class Inspection:
         return (self.segments[-1].number, self.segments[-1].end) if self.segments else START_POSITION
 
     def term_at(self, index: int) -> int | None:
-        """The term of entry `index`, None if it is not in the log."""
+        """Return the term of entry `index`, or None if it is not in the log."""
         return self.entries[index - self.first_index][2] if self.first_index <= index <= self.last_index else None
 
 
 def inspect_journal(disk: Disk) -> Inspection:
-    """Reads all there is and writes nothing. `damage` says what is wrong; nothing is raised for it."""
+    """Read a journal without changing it. Damage is reported in `damage`, not raised."""
     found, damage = Replay(), ""
     try:
         found.read(disk)

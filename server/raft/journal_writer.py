@@ -23,13 +23,13 @@ class SegmentWriter:
 
     @staticmethod
     def create(disk: Disk, header: Header, beginning: bytes, segment_bytes: int, allocate_bytes: int) -> SegmentWriter:
-        """A new segment, there whole or not at all."""
+        """Create a segment atomically, and return its writer."""
         data = (header.encode() + beginning).ljust(min(segment_bytes, allocate_bytes), b"\0")
         file = disk.create(segment_name(header.number), data)
         return SegmentWriter(disk, file, header.number, segment_bytes, allocate_bytes)
 
     def write(self, offset: int, data: bytes) -> None:
-        """Returns when `data` is on the disk. Raises OSError: then nothing is known, and nothing may be tried again."""
+        """Write and sync `data`. After an OSError the content of the file is unknown, and no retry is allowed."""
         file, step = self._file, self._allocate_bytes
         file.write(offset, data)
         end = offset + len(data)
@@ -40,7 +40,7 @@ class SegmentWriter:
         file.sync()
 
     def next(self, header: Header, beginning: bytes) -> None:
-        """Go on in a new segment; all of this one is on the disk."""
+        """Continue in a new segment. The current one must be durable."""
         self.name = segment_name(header.number)
         new = self.create(self._disk, header, beginning, self._segment_bytes, self._allocate_bytes)
         self._file.close()
@@ -51,7 +51,7 @@ class SegmentWriter:
 
 
 class DiskJob:
-    """Work for the lane that is done once, by whoever comes first: the lane, or `close`, which waits for nobody."""
+    """Disk work that runs exactly once: in the lane, or in `Journal.close` if that comes first."""
 
     def __init__(self, work: Callable[[], None]) -> None:
         self._work = work
@@ -61,7 +61,7 @@ class DiskJob:
         self._seconds = 0.0
 
     def run(self) -> float:
-        """Seconds that it took. Raises what it raised."""
+        """Run the work unless it has run, and return its duration in seconds. Raises the work's exception."""
         with self._lock:
             if not self._is_done:
                 started = time.perf_counter()

@@ -1,7 +1,7 @@
-"""Leadership goes to another server, which is told to stand for election at once.
+"""Leadership transfer: the leader tells another voter, the transferee, to start an election at once.
 
-It is offered only to a server that has every entry, and nothing new goes into the log meanwhile. From the offer on
-another leader may be elected at any moment, so the lease is void until the heir has let the offer pass.
+The offer goes only to a server that has every entry, and no entries are appended meanwhile. After an offer, another
+leader may be elected at any moment, so the lease is void until the transferee has declined.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from rostra.wire.errors import Conflict, Timeout
 
 
 class LeadershipTransfer:
-    """One at a time: while `is_on`, nothing new goes into the log, so that the successor can be level."""
+    """One transfer at a time. While it is `in_progress` nothing is appended, so that the transferee can catch up."""
 
     def __init__(
         self, syncobj: SyncObjAdapter, journal: Journal, links: Links, replication: Replication, timing: Timing
@@ -25,11 +25,11 @@ class LeadershipTransfer:
         self._syncobj, self._journal, self._links, self._replication = syncobj, journal, links, replication
         self._timing = timing
         self.in_progress = False
-        self.offers: dict[str, tuple[int, int]] = {}  # to whom -> (in which term, after which round)
+        self.offers: dict[str, tuple[int, int]] = {}  # transferee -> (term, last round before the offer)
         self.begun = 0
 
     async def to(self, transferee: str, leads: Callable[[], bool]) -> None:
-        """Offer leadership to the follower `heir` until this server does not lead any more. Raises Timeout."""
+        """Offer leadership to `transferee` until this server is no longer the leader. Raises Timeout."""
         syncobj, journal, loop, term = self._syncobj, self._journal, asyncio.get_running_loop(), self._syncobj.term()
         deadline = loop.time() + 2 * self._timing.election_max_s
         node = self._replication.followers[transferee].node
@@ -51,10 +51,10 @@ class LeadershipTransfer:
             raise Timeout(f"leadership was offered to {transferee}, which did not take it")
 
     def are_declined(self) -> bool:
-        """Whether no election can come any more of any leadership that was offered.
+        """Return whether all offers were declined, so that none can still cause an election.
 
-        Within a link messages are in order, and an heir that stands for election answers nothing of the old term. So
-        one that answers, in this term, what was sent after the offer has let it pass.
+        Messages on a link are ordered, and a candidate does not respond in the old term. So a transferee has declined
+        once it responds, in this term, to a message that was sent after the offer.
         """
         for transferee, (term, round_) in list(self.offers.items()):
             follower = self._replication.followers.get(transferee)
@@ -64,7 +64,7 @@ class LeadershipTransfer:
 
 
 def choose_transferee(peers: list[PeerStatus], wanted: str) -> str:
-    """The id of `wanted`, or of the voter that is most up to date where none is. Raises Conflict."""
+    """Return the ID of `wanted`, or of the most up-to-date voter if `wanted` is empty. Raises Conflict."""
     able = [peer for peer in peers if peer.suffrage == "voter" and peer.is_up and wanted in ("", peer.id)]
     if not able:
         raise Conflict(f"leadership cannot go to {wanted or 'anyone'}: no such voting server can be reached")

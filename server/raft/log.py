@@ -50,17 +50,19 @@ T = TypeVar("T")
 
 
 class RaftLog:
-    """One server's end of the replicated log.
+    """One server's replica of the Raft log.
 
-    `members` counts where neither log nor snapshot says otherwise. `dial(member)` returns an authenticated connection.
-    `on_role_change(is_leader, leader_id, term)` and `on_members(members)` run on the loop; `on_opened()` when the
-    journal is on the disk, before a word is said to anyone. `starts`: how many-th start of this server this is, from 1
-    on; `lineage`: names of its latest processes, this one last; `reached`: a place of the journal that was on the disk
-    once; `on_position(position)` on the loop, now and then, and last at the end of `stop`. Without a directory or disk
-    (`-dev`, one server only) nothing is kept, a server's own vote included. `fail_stop(reason)` must end the process
-    (exit 70); so must `on_log_lost(reason)`, for good (exit 78): the others know that this server has lost what it
-    promised. `start` raises DamagedJournal or NewerFormat (exit 78). `clock` (ns), `perf` (s) and `chance` are given by
-    the simulator.
+    - `members` applies unless the log or a snapshot has a member list.
+    - `dial(member)` returns an authenticated connection.
+    - `on_role_change(is_leader, leader_id, term)` and `on_members(members)` run on the loop.
+    - `on_opened()` runs when the journal exists on disk, before any message is sent.
+    - `starts` counts this server's starts from 1, and `lineage` names its latest processes, this one last.
+    - `reached` is a journal position that was once durable. `on_position(position)` reports newer ones on the loop,
+      periodically and at the end of `stop`.
+    - Without `directory` and `disk` (`-dev`, a single server), nothing is persisted, not even the vote.
+    - `fail_stop(reason)` must end the process (exit status 70). `on_log_lost(reason)` must end it for good (78):
+      other servers know that this one has lost entries that it acknowledged.
+    - The simulator passes its own `clock` (ns), `perf` (s) and `chance`.
     """
 
     def __init__(
@@ -105,7 +107,10 @@ class RaftLog:
     # -- start and stop
 
     async def start(self) -> None:
-        """Returns when what this server knows to be committed has been applied; alone, also when it leads."""
+        """Open the log, and wait until the entries known to be committed are applied, and a sole voter is leader.
+
+        Raises DamagedJournal or NewerFormat (exit status 78).
+        """
         check_library()
         self._turns = Turns()
         self._journal = await self._storage.open(
@@ -265,7 +270,7 @@ class RaftLog:
         membership.on_change = events.on_members_changed
 
     async def stop(self) -> None:
-        """Blocks new work, says goodbye to the peers, and returns when the journal is closed."""
+        """Refuse new work, close the connections to the peers, and close the journal."""
         if not self._is_started:
             return
         self.run_state.is_running = self._is_started = False
@@ -277,7 +282,7 @@ class RaftLog:
         await self._storage.close()
 
     def accept(self, peer_id: str, connection: FrameConnection) -> None:
-        """An inbound connection, authenticated as `peer_id` by the caller. Its frames are this log's from now on."""
+        """Take over an inbound connection that the caller has authenticated as `peer_id`."""
         if not self.run_state.is_running:
             connection.abort("raft is not running")
             return
@@ -286,13 +291,16 @@ class RaftLog:
     # -- writing
 
     def propose(self, entry: bytes) -> asyncio.Future[Any]:
-        """The result of `entry`'s apply. Fails with NoLeader (not done, never will be), Timeout (unknown), TooLarge."""
+        """Propose `entry`, and return a future of the result of applying it.
+
+        It fails with NoLeader (never applied), Timeout (outcome unknown) or TooLarge.
+        """
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self.propose_for(future, entry)
         return future
 
     def propose_for(self, outcome: Outcome, entry: bytes) -> None:
-        """As `propose`, for someone who is told at once, in the middle of applying: it must be short."""
+        """Propose `entry` like `propose`. `outcome` is called in the middle of applying, so it must be quick."""
         if not self.run_state.is_running or not self._syncobj.is_leader():
             outcome.set_exception(NoLeader())
         else:
@@ -303,12 +311,12 @@ class RaftLog:
 
     @property
     def members(self) -> Members:
-        """The servers of the cluster as this one knows them, committed or not."""
+        """The latest member list that this server knows, committed or not."""
         return self._membership.members
 
     @property
     def accepted_peers(self) -> Members:
-        """The members, and the servers that this one listens to besides, whose votes count for nothing."""
+        """The members, plus the non-members whose messages are accepted but whose votes are ignored."""
         return self._membership.heard(is_settled=self.members_committed)
 
     @property
@@ -317,19 +325,19 @@ class RaftLog:
 
     @property
     def members_committed(self) -> bool:
-        """Whether the list in force is committed."""
+        """True if the current member list is committed."""
         return self.run_state.is_running and self._membership.index <= self._syncobj.commit_index()
 
     @property
     def suffrage(self) -> str:
-        """This server's own; "" where it is not a member (not yet, or not any more)."""
+        """This server's suffrage: voter, learner or replica, or "" if it is not a member."""
         return next((m.suffrage for m in self.members if m.id == self._node_id), "")
 
     def change_members(self, new: Members) -> asyncio.Future[None]:
-        """Another list of members; done when it is committed.
+        """Replace the member list, and return a future that completes when the change is committed.
 
-        Fails with NoLeader (not done), Timeout (unknown), and BadRequest or Conflict for a change that is not allowed:
-        more than one voter at once, the leader itself, or before the change before is committed.
+        It fails with NoLeader (not done) or Timeout (outcome unknown). BadRequest and Conflict refuse a change of
+        several voters, of the leader itself, or before the previous change is committed.
         """
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         try:
@@ -350,20 +358,20 @@ class RaftLog:
 
     def _on_members_committed(self, index: int) -> None:
         if index == self._membership.index:
-            self._events.on_members_changed()  # the list before is not heard any more
+            self._events.on_members_changed()  # stop accepting the members of the previous list
         self._changes.committed(index)
 
     def peers(self) -> list[PeerStatus]:
-        """On the leader: how the others are. Elsewhere: who they are."""
+        """Return the status of the other members. Replication progress is meaningful only on the leader."""
         if not self.run_state.is_running:
             return []
         others = [m for m in self.members if m.id in self._replication.followers]
         return [self._replication.status(m, self._snapshots.progress(m.id)) for m in others]
 
     async def transfer(self, to: str = "") -> str:
-        """Leadership to voter `to`, or to the one that is most up to date: its id, when this server does not lead.
+        """Transfer leadership to voter `to`, or to the most up-to-date voter. Return its ID after stepping down.
 
-        Raises NoLeader, Conflict (no such voter, or it cannot be reached), Timeout (it did not happen).
+        Raises NoLeader, Conflict (no such voter is reachable) or Timeout.
         """
         if not self.is_leader or self._transfer.in_progress:
             raise NoLeader
@@ -375,14 +383,14 @@ class RaftLog:
         return transferee
 
     async def copied(self, capture: Iterator[T | None]) -> Iterator[T | None]:
-        """`capture`, of the state as it is now, when it has copied the tables: nothing is applied until then."""
+        """Advance `capture` until it has copied the tables, and return the rest of it. Apply pauses meanwhile."""
         return await self._snapshots.copied(capture)
 
     def introduce(self, introduced: Members) -> None:
-        """Hear these as well: a server named them, and this one's list may be old. They count for nothing.
+        """Accept messages, but not votes, from more servers, because this server's member list may be outdated.
 
-        A server that was away while the others changed could not hear a leader that came meanwhile without this. It
-        goes on hearing servers that were introduced before. Empty `strangers` end that: it hears the members only.
+        A server that was down during a membership change could otherwise not hear the new leader. Calls add up; an
+        empty argument forgets all introduced servers.
         """
         known = self.accepted_peers
         self._membership.introduce(introduced)
@@ -400,12 +408,12 @@ class RaftLog:
 
     @property
     def is_established(self) -> bool:
-        """Whether this server leads, and has applied all that was acknowledged before it did."""
+        """True if this server is the leader and has applied all entries of earlier terms."""
         return self.run_state.is_running and self._syncobj.is_established()
 
     @property
     def leader_id(self) -> str | None:
-        """The leader as far as this server knows; None while it looks for one."""
+        """The ID of the leader, or None if this server knows of none."""
         return self._syncobj.leader_id() if self.run_state.is_running else None
 
     @property
@@ -421,14 +429,14 @@ class RaftLog:
         return self._syncobj.applied_index() if self.run_state.is_running else 0
 
     def last_heard_age_s(self) -> float:
-        """Seconds since the leader was heard; 0 on the leader. Counts from the start where none has been heard."""
+        """Return the seconds since the last contact with a leader, or else since the start; 0 on the leader."""
         if self.is_leader:
             return 0.0
         return min(self._elections.heard_age_s(), (self._clock() - self._role.led_ns) / 1e9)
 
     @property
     def position(self) -> Position:
-        """How far the journal is on the disk."""
+        """The durable end of the journal."""
         return self._journal.position
 
     def lease_valid(self) -> bool:
@@ -441,23 +449,23 @@ class RaftLog:
 
     @property
     def applied_all(self) -> bool:
-        """Whether everything that this server knows to be committed shows in the state."""
+        """True if all entries that this server knows to be committed are applied."""
         return self.applied_index >= self.commit_index
 
     def read_index(self) -> asyncio.Future[int]:
-        """An index applied here that covers all writes acknowledged before the call. Leader only, else NoLeader."""
+        """Return a future of an applied index that covers all writes acknowledged so far. Raises NoLeader."""
         if not self.is_leader:
             raise NoLeader
         self._turns.schedule()
         return self._reads.add()
 
     async def wait_applied(self, index: int, timeout_s: float) -> None:
-        """Returns when entry `index` has been applied here. Raises Timeout."""
+        """Wait until entry `index` is applied on this server. Raises Timeout."""
         if self.applied_index < index:
             await self._applying.wait(index, timeout_s)
 
     def metrics(self) -> dict[str, Any]:
-        """Numbers for operators; plain values and dicts."""
+        """Return the metrics of the Raft layer as plain values and dicts."""
         return {
             "is_leader": self.is_leader,
             "leader": self.leader_id or "",

@@ -1,8 +1,8 @@
-"""Between the wire and pysyncobj's core: every rule that keeps the core from losing acknowledged writes.
+"""The message filter between the network and pysyncobj, which keeps pysyncobj from losing acknowledged writes.
 
-The core trusts messages to be fresh, in order, unique and of this term. The guard makes it so. It drops what is stale,
-and rewrites an append so that only a real conflict truncates the log. It clamps commit indexes to what was proved
-equal, and adds term and round to answers. Sans-IO: messages are dicts, sending and the core's door are callables.
+pysyncobj assumes that messages are fresh, ordered, unique and of the current term. The filter drops stale messages, and
+rewrites appends so that only a real conflict truncates the log. It clamps commit indexes to the prefix that is known to
+match, and adds the term and round to responses. It does no I/O.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from rostra.server.raft.messages import BadMessage, Message
 from rostra.server.raft.pysyncobj_adapter import BATCH, SyncObjAdapter, server
 from rostra.server.raft.replication import Replication
 
-#: No cluster holds so many elections while one of its servers is away.
+#: Maximum plausible lead of a peer's term. No cluster holds this many elections while a server is down.
 TERMS_AHEAD_MAX = 1 << 32
 
-#: A follower whose log is full asks for the entries that it lacks after so many heartbeats only.
+#: A follower whose log is full requests its missing entries only once per this many heartbeats.
 FULL_ASKS_EVERY = 20
 
 
 class BrokenInvariant(Exception):
-    """Something that Raft rules out has happened: the process must stop before it spreads."""
+    """A Raft invariant is violated. The process must stop before the damage spreads."""
 
 
 class MessageFilter:
@@ -60,7 +60,7 @@ class MessageFilter:
             "snapshot": partial(self._on_chunk, snapshot),
             "snapshot_answer": partial(self._on_chunk_response, snapshot_answer),
         }
-        # About the append that is being handled: its round, and what the answer must say instead of the core's opinion.
+        # State of the append that is being handled: its round, and the next index that overrides pysyncobj's.
         self._round = 0
         self._answer_next: int | None = None
         self._is_news = False
@@ -71,18 +71,18 @@ class MessageFilter:
     # -- in
 
     def inbound(self, peer_id: str, message: Message) -> None:
-        """One checked message of a member. Raises BadMessage (close the link) or BrokenInvariant (stop)."""
+        """Handle a decoded message. Raises BadMessage (close the link) or BrokenInvariant (stop the process)."""
         if max(message.get("term", 0), message.get("current", 0)) > self._syncobj.term() + TERMS_AHEAD_MAX:
-            raise BadMessage("a term from the far future")  # it would be on disk for ever, and use terms up
+            raise BadMessage("a term from the far future")  # it would be persisted, and exhaust the terms
         handle = self._handlers.get(message["type"])
-        if handle is None:  # H17 H20: apply_command, utility lists and the like are not in this house
+        if handle is None:  # H17 H20: pysyncobj's forwarding and utility messages are not supported
             self.dropped += 1
             return
         handle(peer_id, message)
 
     def _on_append(self, peer_id: str, message: Message) -> None:
         syncobj = self._syncobj
-        if message["term"] < syncobj.term():  # H13: the core would ignore it without a word
+        if message["term"] < syncobj.term():  # H13: pysyncobj would not respond
             self._reply_stale(peer_id)
             return
         if message["term"] == syncobj.term() and (syncobj.is_leader() or syncobj.leader_id() not in (None, peer_id)):
@@ -99,34 +99,34 @@ class MessageFilter:
         if "prevLogIdx" in message:
             fits = self._journal.term_at(message["prevLogIdx"]) == message["prevLogTerm"]
             message = self._only_conflicts(message)
-        else:  # H1: nothing in it says that our log is the leader's, so it proves no commit
+        else:  # H1: it does not show that our log matches the leader's, so it commits nothing
             message = {**message, "commit_index": min(message["commit_index"], syncobj.commit_index())}
         entries = message.get("entries")
         self._is_news = bool(entries)
         self._deliver(server(peer_id), message)
         self._answer_next = None
-        if entries and fits:  # else the core has asked for an earlier one
+        if entries and fits:  # else pysyncobj has asked for earlier entries
             self._membership.truncated(entries[0][1])
             self._membership.appended(entries)
 
     def _may_lead(self, peer_id: str) -> bool:
-        """Whether our list, which may be old, has it as a voter."""
+        """Return whether the peer is a voter in our member list, which may be outdated."""
         return any(member.id == peer_id and member.votes for member in self._membership.members)
 
     def _only_conflicts(self, message: Message) -> Message:
-        """The same append without what we have. H2: the core truncates after `prevLogIdx`, whatever comes."""
+        """Remove the entries that we already have from an append. H2: pysyncobj always truncates after `prevLogIdx`."""
         journal = self._journal
         first, last = journal.first_index, journal.last_index
         prev, entries = message["prevLogIdx"], message["entries"]
         if journal.term_at(prev) != message["prevLogTerm"]:
             if first <= prev <= self._syncobj.commit_index():
                 raise BrokenInvariant(f"committed entry {prev} differs from the leader's")
-            return message  # the core asks for an earlier one
+            return message  # pysyncobj asks for earlier entries
         known = 0
         while known < len(entries) and journal.term_at(entries[known][1]) == entries[known][2]:
             known += 1
-        # The log in memory must not grow without end while apply falls behind: the leader will send it again. No-ops
-        # and lists of members always fit: without them nobody could lead.
+        # Limit the log in memory while apply lags; the leader resends the entries. No-ops and member lists are always
+        # accepted, because no leader could be established without them.
         new = entries[known : known + 1]
         is_full = new and prev + known == last and new[0][0][:1] == BATCH and not self._has_room()
         if known == len(entries) or is_full:
@@ -150,7 +150,7 @@ class MessageFilter:
         }
 
     def _on_answer(self, peer_id: str, message: Message) -> None:
-        if message["term"] != self._syncobj.term() or not self._syncobj.is_leader():  # H10: the core would count it
+        if message["term"] != self._syncobj.term() or not self._syncobj.is_leader():  # H10: pysyncobj would count it
             self.dropped += 1
             return
         if not 1 <= message["next_node_idx"] <= self._journal.last_index + 1 or message["r"] > self._replication.round:
@@ -166,7 +166,7 @@ class MessageFilter:
             self.dropped += 1
 
     def _on_chunk(self, take: Callable[[str, Message], None], peer_id: str, message: Message) -> None:
-        """A piece of a snapshot. Heartbeats tell who leads; this only tells that it lives."""
+        """Pass on a snapshot chunk from the known leader. Only heartbeats establish who the leader is."""
         if message["term"] < self._syncobj.term():
             self._reply_stale(peer_id)
         elif message["term"] == self._syncobj.term() and self._syncobj.leader_id() == peer_id:
@@ -185,7 +185,7 @@ class MessageFilter:
         take(peer_id, message)
 
     def _on_vote(self, peer_id: str, message: Message) -> None:
-        if self._elections.accepts_vote(peer_id, message):  # the core counts votes, not voters
+        if self._elections.accepts_vote(peer_id, message):  # pysyncobj counts votes, not voters
             self._deliver(server(peer_id), message)
 
     def _on_stale(self, peer_id: str, message: Message) -> None:
@@ -193,21 +193,21 @@ class MessageFilter:
             self._syncobj.adopt_term(message["term"])
 
     def _reply_stale(self, peer_id: str) -> None:
-        """The core would say nothing, and the sender never learn of the newer term."""
+        """Tell a peer with an outdated term the current one. pysyncobj would not respond."""
         self._send(peer_id, {"type": "stale", "term": self._syncobj.term()})
 
     # -- out
 
     def rewrite(self, message: Message) -> tuple[Message, bool]:
-        """What the core says, fit for the wire; and whether the leader should hear something at once.
+        """Return pysyncobj's message in wire form, and whether the leader needs an immediate sign of life.
 
-        That is so where the append being handled had no entries that were new to this server.
+        It does if the append that is being handled had no new entries.
         """
         message = self.outbound(message)
         return message, message["type"] == "next_node_idx" and not self._is_news
 
     def outbound(self, message: Message) -> Message:
-        """What the core wants to say, made fit for the wire."""
+        """Complete an outgoing message of pysyncobj with the term, the round and the corrected next index."""
         if message["type"] == "request_vote":
             return self._elections.about_request_vote(message)
         if message["type"] != "next_node_idx":
@@ -220,6 +220,6 @@ class MessageFilter:
             message = {**message, "reset": False}  # it would be sent again at once, for nothing
         elif message["reset"]:
             self._asked_full += self._is_beyond and not self._has_room()
-            # H11: what is committed here is the leader's for certain: one round trip instead of a search.
+            # H11: our committed prefix always matches the leader's log, so one round trip replaces a search.
             next_index = min(next_index, self._syncobj.commit_index() + 1)
         return {**message, "next_node_idx": next_index, "term": self._syncobj.term(), "r": self._round}

@@ -1,10 +1,9 @@
-"""The messages between servers: which kinds there are, what is in them, and nothing else gets through. Sans-IO.
+"""The wire format of Raft messages, and their validation. Does no I/O.
 
-    message := [kind: int, cluster id: str, field...]            msgpack; kinds and the order of fields are for ever
+    message := [kind: int, cluster id: str, field...]            msgpack; kinds and field order never change
 
-A message is a dict in pysyncobj's shape inside the process and an array outside. A newer release may append fields
-(they are ignored) and kinds (they are dropped). Anything malformed raises BadMessage: the connection is closed, never
-guessed.
+In the process, a message is a dict in pysyncobj's shape. A newer release may append fields, which are ignored, and add
+kinds, which are dropped. Anything malformed raises BadMessage, which closes the connection.
 """
 
 from __future__ import annotations
@@ -15,18 +14,18 @@ from rostra.wire.frames import pack, unpack
 
 Message = dict[str, Any]
 
-#: Bound on every number: indexes, terms and rounds stay far below.
+#: Limit on every integer. Indexes, terms and rounds stay far below it.
 _INT_MAX = 1 << 62
 
 SNAPSHOT_ID_CHARS_MAX = 200
 TEXT_CHARS_MAX = 300
-#: So many of its processes a server names.
+#: Maximum number of processes in a "lived" message, and maximum length of a name.
 LINEAGE_MAX, PROCESS_CHARS_MAX = 64, 64
 
 _FIELDS: dict[str, tuple[int, dict[str, type]]] = {
     # The dialling side is ready to receive; nothing is sent to it before.
     "ready": (1, {}),
-    # So that a link with nothing to say is not taken for dead.
+    # Keeps an idle link from timing out.
     "ping": (2, {}),
     # Leader → follower. `r`: the round, echoed in the answer; `entries`: [command, index, term] each.
     "append_entries": (
@@ -53,19 +52,19 @@ _FIELDS: dict[str, tuple[int, dict[str, type]]] = {
     ),
     # Follower → leader: the next piece wanted begins at `offset`; `done`: everything up to `index` is here for good.
     "snapshot_answer": (12, {"term": int, "r": int, "id": str, "index": int, "offset": int, "done": bool}),
-    # The first word on each connection, both ways. It says how many-th start of the server this is, how its latest
-    # processes are named (this one last), and which entry is the last on its disk.
+    # The first message on each connection, in both directions: the sender's number of starts, the names of its latest
+    # processes (the current one last), and its last durable entry.
     "lived": (13, {"starts": int, "lineage": tuple, "last_index": int}),
-    # The answer to that: you have been further before, and promised what you do not know any more.
+    # The response to "lived" if its sender has lost data that it acknowledged.
     "outlived": (14, {"reason": str}),
 }
-#: What an older release does not send, and what it means then.
+#: Defaults for trailing fields that older releases do not send.
 _DEFAULTS: dict[str, tuple[Any, ...]] = {"request_vote": (False,)}
 _BY_NUMBER = {number: (kind, fields) for kind, (number, fields) in _FIELDS.items()}
 
 
 class BadMessage(ValueError):
-    """Not a message of this cluster."""
+    """A message is malformed, implausible, or from another cluster."""
 
 
 def encode(cluster_id: str, message: Message) -> bytes:
@@ -80,7 +79,7 @@ def encode(cluster_id: str, message: Message) -> bytes:
 
 
 def decode(cluster_id: str, payload: bytes) -> Message | None:
-    """The message in `payload`; None for a kind of a later release. Raises BadMessage."""
+    """Decode and validate a message. Return None for a kind from a later release. Raises BadMessage."""
     try:
         parts = unpack(payload)
     except ValueError as e:
@@ -116,7 +115,7 @@ def decode(cluster_id: str, payload: bytes) -> Message | None:
 
 
 def _check_entries(message: Message) -> None:
-    """The entries follow one another and `prevLogIdx`; terms never fall and are not of the future."""
+    """Check that indexes are consecutive from `prevLogIdx`, and that terms neither fall nor exceed the message's."""
     index, term = message["prevLogIdx"], message["prevLogTerm"]
     for entry in message["entries"]:
         if type(entry) is not tuple or len(entry) != 3 or type(entry[0]) is not bytes or not entry[0]:

@@ -51,7 +51,7 @@ class PeerEvents:
     def on_message(self, peer_id: str, message: Message) -> None:
         if self.run_state.is_running:
             if message["type"] in _RESPONSES and peer_id not in self.replication.followers:
-                return  # of a stranger, see `RaftLog.introduce`
+                return  # from a non-member, see `RaftLog.introduce`
             if peer_id in self.amnesia.lost:
                 return
             if message["type"] in ("lived", "outlived"):
@@ -80,7 +80,7 @@ class PeerEvents:
         self.turns.schedule()
 
     def on_members_changed(self) -> None:
-        """Another list is in force: everyone who counts or talks follows it at once."""
+        """Pass the new member list to every part that counts votes or has connections."""
         members = self.membership.members
         is_committed = self.run_state.is_running and self.membership.index <= self.syncobj.commit_index()
         accepted = self.membership.heard(is_settled=is_committed)

@@ -1,10 +1,9 @@
-"""What the other servers have shown and acknowledged to this one: one that comes back with less has lost its log.
+"""The incarnations and acknowledgements of the other servers, which reveal a server that has lost data.
 
-A server names its processes (`server/members/incarnation.py`) and says with each connection which they were, and how
-far its log goes on its disk. A server that does not know a process of its own runs on an older copy that was put back,
-however often it has been started since. A server whose log ends before its acknowledgements to a leader has lost a part
-of it. Such a server is told so, which ends it, and nothing that it says counts. Processes are kept on the disk, what
-was acknowledged only in memory. A server that is removed from the cluster is forgotten.
+On each connection, a server lists its latest processes (`server/members/incarnation.py`) and its last durable entry. If
+it omits a process that was seen here, it runs on a restored older copy, however often it has restarted since. If its
+log ends before an entry that it acknowledged, it has lost entries. Processes are stored on disk, acknowledgements only
+in memory. A server that is removed from the cluster is forgotten.
 """
 
 from __future__ import annotations
@@ -24,26 +23,26 @@ FORMAT = 1
 
 
 class PeerHistory:
-    """Servers are known by the hash of their key."""
+    """The history of each peer, by the hash of its key."""
 
     def __init__(self, disk: Disk | None) -> None:
         self._disk = disk
-        self._seen: dict[str, tuple[int, str]] = {}  # the last process, and how many-th it was
+        self._seen: dict[str, tuple[int, str]] = {}  # (number of starts, name of the last process)
         self._acknowledged: dict[str, int] = {}
         self._is_writing = self._is_due = False
         if disk is not None:
             self._load(disk)
 
     def acknowledged(self, key_hash: str, index: int) -> None:
-        """It has told this leader that it has the log up to `index` on its disk, and all of that is committed."""
+        """Record that the peer has acknowledged all entries up to `index`, which are committed."""
         if index > self._acknowledged.get(key_hash, 0):
             self._acknowledged[key_hash] = index
 
     def problem(self, key_hash: str, message: Message) -> str:
-        """What is wrong with a server that says this of itself ("lived"), or ""; then it is remembered."""
+        """Check a "lived" message. Return the evidence of lost data, or record the incarnation and return ""."""
         starts, lineage = message["starts"], message["lineage"]
         seen_starts, seen_process = self._seen.get(key_hash, (0, ""))
-        # This server may have been away for long, and have seen a process that is not named any more.
+        # If this server was down for long, the process that it saw last may be too old to be listed.
         if seen_process not in lineage and seen_starts > starts - len(lineage):
             return f"its data records {starts} starts, but not the one seen here as number {seen_starts}"
         acknowledged = self._acknowledged.get(key_hash, 0)
@@ -55,7 +54,7 @@ class PeerHistory:
         return ""
 
     def forget_all_but(self, key_hashes: Collection[str]) -> None:
-        """Only these are servers of the cluster, or may still be."""
+        """Forget all peers except these."""
         gone = [key for key in (*self._seen, *self._acknowledged) if key not in key_hashes]
         for key in gone:
             self._seen.pop(key, None)

@@ -1,7 +1,7 @@
-"""Writes on their way: those that wait for their turn, and those in the log that are not yet applied.
+"""Pending writes on the leader: those that are queued, and those that are appended but not yet applied.
 
-One Raft entry at a time is on its way; the proposals that arrive meanwhile go into the next one (group commit). A
-proposal fails with NoLeader where it was certainly not done, and with Timeout where only the next leader knows.
+One Raft entry is in flight at a time, and proposals that arrive meanwhile share the next one (group commit). A proposal
+fails with NoLeader if it will never be applied, and with Timeout if its outcome is unknown.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ log = logging.get("raft")
 #: One Raft entry carries up to this many proposals and bytes; a single larger proposal has an entry of its own.
 BATCH_ENTRIES_MAX, BATCH_BYTES_MAX = 1024, 512 << 10
 PROPOSAL_BYTES_MAX = 2 << 20
-#: So much may wait for its turn; beyond that, proposals are refused.
+#: Limit on queued bytes, above which proposals are refused.
 PENDING_BYTES_MAX = 64 << 20
 
 
@@ -54,7 +54,7 @@ class _Counters:
 
 
 class Proposals:
-    """What was proposed to this leader. `perf` is a clock in seconds."""
+    """The leader's queue of proposals and its unapplied batches. `perf` is a clock in seconds."""
 
     def __init__(self, journal: Journal, perf: Callable[[], float]) -> None:
         self._journal, self._perf = journal, perf
@@ -75,7 +75,7 @@ class Proposals:
             self._pending_bytes += len(entry)
 
     def write(self, term: int) -> None:
-        """The next batch into the log."""
+        """Append the next batch of queued proposals to the log."""
         pending, entries, outcomes, size = self.pending, list[bytes](), list[Outcome](), 0
         while pending and len(entries) < BATCH_ENTRIES_MAX:
             entry, outcome = pending[0]
@@ -84,7 +84,7 @@ class Proposals:
                 break
             pending.popleft()
             self._pending_bytes -= len(entry)
-            if not outcome.done():  # else it was given up in time
+            if not outcome.done():  # else the caller has given up
                 entries.append(entry)
                 outcomes.append(outcome)
         if entries:
@@ -95,7 +95,7 @@ class Proposals:
             self._counters.proposals += len(entries)
 
     def unpacked(self, index: int, command: bytes) -> list[bytes]:
-        """The proposals in the log entry `index`."""
+        """Return the proposals in log entry `index`."""
         batch = self._batches.get(index)
         if batch is not None and batch.term == self._journal.term_at(index):
             return batch.entries
@@ -105,7 +105,7 @@ class Proposals:
         return proposals
 
     def answer(self, index: int, results: list[Any]) -> None:
-        """The log entry `index` has been applied: tell those who wait for it here, if anybody does."""
+        """Deliver the results of entry `index` to its proposers, if it was proposed on this server."""
         batch = self._batches.pop(index, None)
         if batch is None:
             return
@@ -116,11 +116,11 @@ class Proposals:
             if not outcome.done():
                 try:
                     outcome.set_result(result)
-                except Exception as e:  # H15: who waits for a result must not disturb the applying of it
+                except Exception as e:  # H15: a failing callback must not disturb apply
                     log.err("cannot deliver the result of a write", exc_info=e)
 
     def abandon(self, why: str) -> None:
-        """Leadership is over: nobody here will learn what becomes of the entries on their way."""
+        """Fail appended proposals with Timeout and queued ones with NoLeader, because leadership has ended."""
         batches, self._batches = self._batches, {}
         pending, self.pending, self._pending_bytes = self.pending, deque(), 0
         for batch in batches.values():

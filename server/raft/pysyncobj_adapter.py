@@ -1,11 +1,11 @@
-"""pysyncobj's consensus core, and the only module that knows its private names.
+"""The adapter for pysyncobj, and the only module that knows its private names.
 
-The core (0.3.17) decides elections and commits. It gets our journal and transport, and loses its own snapshots, pickle,
-thread and sockets. It asks its `Owner` whether it may campaign, how to replicate and how to apply. Because this stands
-on private names, `check_library` compares the library's source with the one that was tested.
+pysyncobj (0.3.17) decides elections and commits. It gets our journal and transport; its own snapshots, pickling, thread
+and sockets are disabled. It asks its `Owner` whether to campaign, and leaves replication and apply to it. Because this
+relies on private names, `check_library` compares the library's source with the tested one.
 
-The callers rely on facts of the library. The log is never empty (entry 1 of term 0 is a no-op on every server). A
-leader counts itself at append, not at durability. `_onTick` does elections, commit, apply and heartbeats in that order.
+Callers rely on these facts of the library. The log is never empty (entry 1 of term 0 is a no-op on every server). A
+leader counts itself on append, not on durability. `_onTick` does elections, commit, apply and heartbeats in that order.
 Its clock is CLOCK_MONOTONIC_RAW.
 """
 
@@ -28,20 +28,20 @@ from pysyncobj.transport import Transport
 
 from rostra.wire.errors import Internal
 
-# The library replaces this by a function for Windows, whatever the platform; others in this process use it.
+# pysyncobj replaces this with a function for Windows on every platform. Restore it for the rest of the process.
 socket.inet_ntop = _socket.inet_ntop
 
 LIBRARY_SHA256 = "e8bdf06797085d734df86e24ab4802fe87893dff77268565ec036f7ad4a1cfe4"
 
-# First byte of a log entry's command, as the core writes them; configuration.py has MEMBERSHIP (2). H16: VERSION (3) is
-# applied twice by the core and never written by us.
+# First byte of an entry's command, as pysyncobj defines it; configuration.py has MEMBERSHIP (2). H16: pysyncobj applies
+# VERSION (3) twice, so it is never written.
 BATCH, NO_OP = b"\x00", b"\x01"
 
 FOLLOWER, CANDIDATE, LEADER = 0, 1, 2
 
 
 def check_library() -> None:
-    """Raises Internal unless the installed pysyncobj is the one that this code was tested with."""
+    """Raise Internal unless the installed pysyncobj is the one that this code was tested with."""
     found = hashlib.sha256(Path(str(library.__file__)).read_bytes()).hexdigest()
     if found != LIBRARY_SHA256:
         raise Internal(
@@ -51,7 +51,7 @@ def check_library() -> None:
 
 
 def _create_journal(journal: Any = None, _original: Any = library.createJournal) -> Any:
-    """The library makes a journal from a file name; ours is made already."""
+    """Pass our journal object through. pysyncobj expects a file name here."""
     return journal if isinstance(journal, SyncObjJournal) else _original(journal)
 
 
@@ -60,7 +60,7 @@ library.createJournal = _create_journal
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """The raft clockwork. The core demands election_min_s > 3 heartbeat_s."""
+    """The heartbeat interval and election timeouts. pysyncobj requires election_min_s > 3 heartbeat_s."""
 
     heartbeat_s: float = 0.1
     election_min_s: float = 0.4
@@ -68,9 +68,9 @@ class Timing:
 
 
 class Server(str, Node):  # type: ignore[misc]
-    """One of the servers, as the core names it.
+    """A server's ID as a pysyncobj node.
 
-    The library's nodes hash and compare their ids in Python, dozens of times for each entry; a text does it in C.
+    pysyncobj's nodes hash and compare their IDs in Python, dozens of times per entry; a `str` does it in C.
     """
 
     def __new__(cls, node_id: str) -> Server:
@@ -83,7 +83,7 @@ def server(node_id: str) -> Server:
 
 
 class _NoPoller:
-    """The core has no sockets; asking about none would cost a system call, and the interpreter's lock, each turn."""
+    """A poller that does nothing. pysyncobj has no sockets, and polling would cost a system call in each turn."""
 
     def subscribe(self, *_: Any) -> None: ...
     def unsubscribe(self, *_: Any) -> None: ...
@@ -91,16 +91,16 @@ class _NoPoller:
 
 
 class Owner(Protocol):
-    """What the core asks of the code around it."""
+    """The callbacks that pysyncobj makes through the adapter."""
 
     def may_campaign(self) -> bool:
-        """The election deadline has passed: is it right to disturb the others?"""
+        """Return whether to start an election. Called when the election deadline has passed."""
 
     def send_appends(self) -> None:
-        """A heartbeat is due, or this server has just become leader."""
+        """Send entries or a heartbeat. Called when a heartbeat is due, and on becoming the leader."""
 
     def apply_committed(self) -> None:
-        """The commit index may have grown."""
+        """Apply committed entries. Called when the commit index may have grown."""
 
     def state_changed(self, old: int, new: int) -> None: ...
 
@@ -120,7 +120,7 @@ class SyncObjAdapter(library.SyncObj):  # type: ignore[misc]
         self.owner: Owner  # set before the first tick
         conf = SyncObjConf(
             autoTick=False,
-            appendEntriesUseBatch=True,  # so the core makes no pipe and sends nothing by itself but heartbeats
+            appendEntriesUseBatch=True,  # so pysyncobj opens no pipe, and sends only heartbeats by itself
             commandsWaitLeader=False,
             dynamicMembershipChange=False,
             raftMinTimeout=timing.election_min_s,
@@ -136,7 +136,7 @@ class SyncObjAdapter(library.SyncObj):  # type: ignore[misc]
         super().__init__(server(node_id), [server(peer) for peer in peer_ids], conf, transport=transport)
         self._poller = _NoPoller()
 
-    # -- what the core would do, and we do instead (the names are the library's, mangled)
+    # -- overrides of private methods, by their mangled names
 
     def _state_changed(self, old: int, new: int) -> None:
         self.owner.state_changed(old, new)
@@ -153,10 +153,10 @@ class SyncObjAdapter(library.SyncObj):  # type: ignore[misc]
         return False
 
     def _checkCommandsToApply(self) -> None:
-        """Entries go straight into the journal; the core's own queue stays empty."""
+        """Do nothing: entries go straight into the journal, and pysyncobj's queue stays empty."""
 
     def _SyncObj__tryLogCompaction(self) -> None:
-        """H3 H4 H22: the core's own snapshots can lose acknowledged entries, so it takes none."""
+        """Do nothing: pysyncobj's own snapshots can lose acknowledged entries (H3 H4 H22)."""
 
     def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:
         raise Internal("the core tried to load a snapshot of its own")  # H9: it would swallow a failure
@@ -165,9 +165,9 @@ class SyncObjAdapter(library.SyncObj):  # type: ignore[misc]
         raise Internal("the core tried to apply an entry by itself")  # H15 H16
 
     def _SyncObj__parseChangeClusterRequest(self, command: bytes) -> None:
-        """H20 H21: would unpickle. active_configuration.py decides who the members are, and tells it by `set_peers`."""
+        """Do nothing: pysyncobj would unpickle (H20 H21). Members are set through `set_peers`."""
 
-    # -- its state, under names that can be spoken
+    # -- accessors for private state
 
     def term(self) -> int:
         return self._SyncObj__raftCurrentTerm  # type: ignore[no-any-return]
@@ -183,16 +183,16 @@ class SyncObjAdapter(library.SyncObj):  # type: ignore[misc]
         return leader.id if leader is not None else None
 
     def forget_leader(self) -> None:
-        """The leader is believed lost: name none until another one speaks."""
+        """Report no leader until one is heard from."""
         self._SyncObj__raftLeader = None
 
     def adopt_term(self, term: int) -> None:
-        """Someone knows a higher term: follow it, without a vote and without a leader."""
+        """Become a follower in a higher term, without a vote or a leader."""
         self._SyncObj__setCurrentTerm(term, None)
         self.step_down()
 
     def step_down(self) -> None:
-        """Lead no more, in the same term; the vote of this term stays given."""
+        """Become a follower in the same term. The vote of this term stays."""
         self._SyncObj__setState(FOLLOWER)
         self._SyncObj__raftLeader = None
 
@@ -206,16 +206,16 @@ class SyncObjAdapter(library.SyncObj):  # type: ignore[misc]
         self._SyncObj__raftLastApplied = index
 
     def set_commit_index(self, index: int) -> None:
-        """Only for what is known to be committed: a snapshot's index."""
+        """Set the commit index. Only for an index that is known to be committed, such as a snapshot's."""
         self._SyncObj__raftCommitIndex = index
         self._SyncObj__raftLog.setRaftCommitIndex(index)
 
     def noop_index(self) -> int | None:
-        """The entry with which this server's last leadership began."""
+        """Return the index of the no-op that began this server's last leadership."""
         return self._SyncObj__noopIDx  # type: ignore[no-any-return]
 
     def is_established(self) -> bool:
-        """Whether this server leads, and the no-op with which its leadership began is committed and applied."""
+        """Return whether this server is the leader and has applied the no-op of its term."""
         noop = self._SyncObj__noopIDx
         return self.is_leader() and noop is not None and self._SyncObj__raftLastApplied >= noop
 
@@ -229,21 +229,21 @@ class SyncObjAdapter(library.SyncObj):  # type: ignore[misc]
         return self._SyncObj__raftMatchIndex.get(node, 0)  # type: ignore[no-any-return]
 
     def set_match_index(self, node: Node, index: int) -> None:
-        """`node` has everything up to `index` on its disk. Never falls."""
+        """Raise the match index of `node`, which has everything up to `index` on its disk."""
         if self._SyncObj__raftMatchIndex[node] < index:
             self._SyncObj__raftMatchIndex[node] = index
 
     def forget_match(self, node: Node) -> None:
-        """`node` has lost what it acknowledged."""
+        """Reset the match index of `node`, which has lost entries that it acknowledged."""
         if node in self._SyncObj__raftMatchIndex:
             self._SyncObj__raftMatchIndex[node] = 0
 
     def campaign_in(self, seconds: float) -> None:
-        """Move the election deadline."""
+        """Set the election deadline to `seconds` from now."""
         self._SyncObj__raftElectionDeadline = library.monotonicTime() + seconds
 
     def campaigns_in(self) -> float:
-        """Seconds to the election deadline."""
+        """Return the seconds until the election deadline."""
         return self._SyncObj__raftElectionDeadline - library.monotonicTime()  # type: ignore[no-any-return]
 
     def heartbeat_is_due(self) -> bool:
@@ -253,7 +253,7 @@ class SyncObjAdapter(library.SyncObj):  # type: ignore[misc]
         self._SyncObj__sendAppendEntries()
 
     def set_peers(self, voters: Iterable[str], others: Iterable[str]) -> None:
-        """Who else decides (`voters`), and who is only told (`others`: learners and replicas)."""
+        """Set the other voters, and the non-voters (`others`: learners and replicas)."""
         deciding, told = {server(each) for each in voters}, {server(each) for each in others}
         now, last = library.monotonicTime(), self._SyncObj__raftLog[-1][1]
         present = self._SyncObj__otherNodes | self._SyncObj__readonlyNodes
@@ -270,5 +270,5 @@ class SyncObjAdapter(library.SyncObj):  # type: ignore[misc]
         self._SyncObj__readonlyNodes: set[Node] = told
 
     def last_response_age_s(self, node: Node) -> float:
-        """Seconds since `node` answered this leader."""
+        """Return the seconds since `node` last responded to this leader."""
         return library.monotonicTime() - self._SyncObj__lastResponseTime.get(node, 0.0)  # type: ignore[no-any-return]

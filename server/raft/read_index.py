@@ -1,7 +1,7 @@
-"""ReadIndex: a read is answered when a majority has followed this leader since the read came.
+"""ReadIndex: a read is served after a majority has confirmed this leader since the read arrived.
 
-Reads that wait share the next round of heartbeats, and none joins a round that is on its way already. The answer is an
-index that covers all writes acknowledged before, and it is given when that index has been applied here.
+Waiting reads share the next heartbeat round, and never join a round in flight. The result is an index that covers all
+writes acknowledged before the read. It is returned when that index is applied on this server.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from rostra.wire.errors import NoLeader
 
 
 class ReadIndex:
-    """Those who wait for a round, on the leader."""
+    """The reads that wait for a heartbeat round on the leader."""
 
     def __init__(self, syncobj: SyncObjAdapter, replication: Replication) -> None:
         self._syncobj, self._replication = syncobj, replication
@@ -37,7 +37,7 @@ class ReadIndex:
         self.rounds.append((self._replication.round, index, waiters))
 
     def settle(self) -> None:
-        """Answer the reads whose round a majority has answered."""
+        """Complete the reads whose round a majority has echoed and whose index is applied."""
         if not self.rounds:
             return
         answered, applied = self._replication.quorum_round(), self._syncobj.applied_index()
@@ -48,7 +48,7 @@ class ReadIndex:
                     waiter.set_result(index)
 
     def abandon(self) -> None:
-        """Leadership is over."""
+        """Fail all waiting reads with NoLeader."""
         fail_all(self.waiting, NoLeader)
         for _, _, waiters in self.rounds:
             fail_all(waiters, NoLeader)

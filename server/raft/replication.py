@@ -1,10 +1,9 @@
-"""The leader's side of replication: rounds, windows, and what the followers' answers are worth.
+"""The leader's side of replication: rounds, flow control, and the followers' responses.
 
-Every append carries a round, which is the leader's clock (CLOCK_BOOTTIME, ns) when it was *sent*, made strictly
-growing; followers echo it. So one number per follower does three things. It gives the lease: a majority's echo plus the
-lease's length. It proves that a read was ordered after it arrived (ReadIndex). And it tells answers to old messages
-from those to new ones. An answer for entries that are not yet on this server's own disk is kept until they are: the
-core counts the leader as having them.
+Every append carries a *round*: the leader's clock (CLOCK_BOOTTIME, ns) when it was sent, made strictly increasing.
+Followers echo it. The round that a majority has echoed starts the lease, and confirms reads that arrived before it
+(ReadIndex). Rounds also distinguish responses to old messages from new ones. A response for entries that are not yet
+durable on the leader is held back, because pysyncobj counts the leader as having them.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from rostra.server.raft.journal import Journal
 from rostra.server.raft.messages import Message
 from rostra.server.raft.pysyncobj_adapter import SyncObjAdapter, server
 
-#: One append carries up to this much (at least one entry), and this much is on its way unanswered per follower.
+#: Size limits for one append (which has at least one entry), and for unacknowledged data per follower.
 MESSAGE_BYTES, WINDOW_BYTES = 128 << 10, 512 << 10
 
 NEVER = -1
@@ -28,15 +27,15 @@ NEVER = -1
 
 @dataclass(slots=True)
 class Follower:
-    """What the leader knows of one of the others, in this term."""
+    """The leader's replication state for one follower, in this term."""
 
     node: Node
     up: bool = False
     echoed: int = NEVER  # the latest round that it has answered
-    reset_floor: int = NEVER  # resets in answer to rounds up to this one are about the past
+    reset_floor: int = NEVER  # resets that respond to rounds up to this one are outdated
     votes: bool = True
     told_commit: int = 0
-    streaming: str = ""  # id of the snapshot that it is being sent; until it has it, entries are of no use to it
+    streaming: str = ""  # ID of the snapshot that is being sent; no entries are sent meanwhile
     flight: deque[tuple[int, int]] = field(default_factory=deque)  # (last index, bytes) of unanswered messages
     flight_bytes: int = 0
     held: deque[Message] = field(default_factory=deque)  # answers that wait for our own disk
@@ -49,7 +48,7 @@ class Follower:
 
 @dataclass(frozen=True, slots=True)
 class PeerStatus:
-    """What the leader knows of another server."""
+    """The replication status of another server, for autopilot and operators."""
 
     id: str
     suffrage: str
@@ -61,7 +60,7 @@ class PeerStatus:
 
 
 class Replication:
-    """`send(peer_id, message)` queues, `deliver(node, message)` is the core's inbound door."""
+    """Replicates the log. `send(peer_id, message)` queues a message; `deliver(node, message)` feeds pysyncobj."""
 
     def __init__(
         self,
@@ -77,14 +76,14 @@ class Replication:
         self._needs_snapshot = needs_snapshot
         self.followers: dict[str, Follower] = {}
         self._other_voters = 0
-        self._begun_lsn: int | None = None  # of the journal, at the first message of this leadership
+        self._begun_lsn: int | None = None  # the journal's lsn at the first message of this leadership
         self._began_alone = False
         self.round = 0
         #: Set when a message should go out without waiting for the next heartbeat.
         self.is_due = False
 
     def set_members(self, others: Iterable[tuple[str, bool]]) -> None:
-        """Replicate to these, (id, whether it votes), and to nobody else."""
+        """Set the followers, as pairs of (ID, whether it votes)."""
         old = self.followers
         self.followers = {}
         for peer_id, votes in others:
@@ -100,7 +99,7 @@ class Replication:
     # -- the life of a leadership and of a link
 
     def lead(self) -> None:
-        """This server has become leader: nothing that was answered before counts."""
+        """Reset all followers on becoming the leader: earlier responses no longer count."""
         self._begun_lsn = None
         self._began_alone = not self._other_voters
         for follower in self.followers.values():
@@ -110,14 +109,14 @@ class Replication:
 
     def link_up(self, peer_id: str) -> None:
         follower = self.followers.get(peer_id)
-        if follower is None:  # a stranger, see `RaftLog.introduce`
+        if follower is None:  # a non-member, see `RaftLog.introduce`
             return
         follower.up = True
         follower.told_commit, follower.streaming = 0, ""
         follower.forget_flight()
         if self._syncobj.is_leader():
             matched = self._syncobj.match_index(follower.node)
-            if matched:  # what was on its way is lost; what was answered stays true
+            if matched:  # messages in flight are lost; acknowledgements stay valid
                 self._syncobj.set_next_index(follower.node, matched + 1)
             self.is_due = True
 
@@ -134,12 +133,12 @@ class Replication:
         return self.round
 
     def send_appends(self) -> int:
-        """One message, or as many as the window admits, to every follower that can be reached. The round."""
+        """Send each connected follower at least one append, and as many as its window allows. Return the round."""
         if self._begun_lsn is None:
             self._begun_lsn = self._journal.lsn  # the term and its no-op are among the records up to here
         if self._began_alone and self._journal.durable_lsn < self._begun_lsn:
-            # No vote was asked for, so nothing has waited for the disk yet. If the power went now, this server would
-            # lead the same term again and fill it with other entries.
+            # A sole voter requests no votes, so nothing has waited for the disk yet. After a power failure now, it
+            # would lead the same term again with different entries.
             self.is_due = True
             return self.round
         self.is_due = False
@@ -154,8 +153,8 @@ class Replication:
         last = journal.last_index
         next_index = syncobj.next_index(follower.node)
         if 1 < journal.first_index >= next_index and not follower.streaming:
-            self._needs_snapshot(peer_id)  # what it lacks is below the log's beginning
-        # H12: whatever a follower lacks, it gets one message for each call, not as many as fit into a heartbeat.
+            self._needs_snapshot(peer_id)  # the entries that it lacks are compacted
+        # H12: send such a follower one message per call, instead of looping for a whole heartbeat interval.
         next_index = min(max(next_index, journal.first_index + 1), last + 1)
         is_first = True
         while True:
@@ -187,14 +186,14 @@ class Replication:
         follower.told_commit = syncobj.commit_index()
 
     def has_unannounced_commit(self) -> bool:
-        """Whether some reachable follower has not been told the commit index."""
+        """Return whether a connected follower has not been sent the current commit index."""
         commit = self._syncobj.commit_index()
         return any(follower.up and follower.told_commit < commit for follower in self.followers.values())
 
     # -- answers
 
     def on_answer(self, peer_id: str, message: Message) -> None:
-        """An answer of this term, and this server leads it."""
+        """Handle a follower's response to an append. The caller has checked the term, and that this server leads."""
         follower = self.followers[peer_id]
         follower.echoed = max(follower.echoed, message["r"])
         if message["reset"]:
@@ -206,15 +205,15 @@ class Replication:
             self.is_due = not follower.streaming
             self._deliver(follower.node, message)
             return
-        # H19: the core counts this server as having its own log; until its disk has it, the answer must not count.
+        # H19: pysyncobj counts the leader as having its whole log, so hold the response until that is durable.
         if message["success"] and message["next_node_idx"] - 1 > self._journal.durable_index:
             follower.held.append(message)
-            # The core still learns that the follower lives, or a slow disk would cost the leadership.
+            # pysyncobj must still see that the follower is alive, or a slow disk would cost the leadership.
             message = {**message, "success": False}
         self._accept(follower, message)
 
     def release_held(self) -> None:
-        """Own disk has caught up, perhaps: count the answers that waited for it."""
+        """Count the held responses whose entries have become durable on the leader."""
         if not self._syncobj.is_leader():
             return
         durable = self._journal.durable_index
@@ -229,7 +228,7 @@ class Replication:
         self._deliver(follower.node, message)
         if not message["success"] or not self._syncobj.is_leader():
             return
-        # The core moves `next` back to what was answered, and would send again what is on its way.
+        # pysyncobj moves the next index back to the acknowledged one, and would resend what is in flight.
         self._syncobj.set_next_index(follower.node, max(before, self._syncobj.next_index(follower.node)))
         while follower.flight and follower.flight[0][0] < message["next_node_idx"]:
             follower.flight_bytes -= follower.flight.popleft()[1]
@@ -237,12 +236,12 @@ class Replication:
             self.is_due = True
 
     def heard(self, peer_id: str, round_: int) -> None:
-        """It has answered something of `round_` in this term, if only a piece of a snapshot."""
+        """Record that the follower has responded to `round_` in this term, here to a snapshot chunk."""
         follower = self.followers[peer_id]
         follower.echoed = max(follower.echoed, round_)
 
     def has_snapshot(self, peer_id: str, index: int) -> None:
-        """Everything up to `index` is on its disk, from a snapshot; entries go on from there."""
+        """Resume replication after `index`, because the follower has installed a snapshot up to there."""
         follower = self.followers[peer_id]
         follower.streaming = ""
         follower.forget_flight()
@@ -253,7 +252,7 @@ class Replication:
     # -- what a majority has answered
 
     def quorum_round(self) -> int:
-        """The latest round that a majority of the voters, this server one of them, has answered. Alone: now."""
+        """Return the latest round that a majority of voters, with this one, has echoed. A sole voter gets the clock."""
         needed = (self._other_voters + 1) // 2
         if needed == 0:
             return self._clock()
@@ -261,7 +260,7 @@ class Replication:
         return echoes[needed - 1]
 
     def status(self, member: Member, snapshot_progress: float | None) -> PeerStatus:
-        """On the leader: how this follower is. Elsewhere: who it is."""
+        """Return the status of a member. Its progress is meaningful only on the leader."""
         follower = self.followers[member.id]
         match = self._syncobj.match_index(follower.node)
         return PeerStatus(

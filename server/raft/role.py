@@ -75,7 +75,7 @@ class Role:
             self.on_role_change(*role)
 
     def abandon(self, why: str) -> None:
-        """Leadership is over: nobody here will learn what becomes of what is on its way."""
+        """Fail all pending writes, membership changes and reads, because leadership has ended."""
         self.proposals.abandon(why)
         self.changes.abandon(why)
         self.reads.abandon()

@@ -1,10 +1,9 @@
-"""Snapshots on disk: the whole state as of one log entry in one file, written once, verified before it is believed.
+"""Snapshot files: the whole state as of one log entry, written once and verified before use.
 
-`snapshot-<index>-<term>` is a row of frames `u32 length, u32 crc32(body, seed = offset)`, little-endian. The first byte
-of a body is its kind. HEADER: a msgpack map. CHUNK: bytes that only the state machine understands. END: how many chunks
-and bytes there were, and the crc32 of all before it. A file gets its name when it is complete and on the disk; until
-then it is called `snapshot-taking.new`, or `incoming-…` while it is received. All work on files is done in the disk's
-SNAPSHOT lane; the callers are on the loop.
+`snapshot-<index>-<term>` is a series of frames `u32 length, u32 crc32(body, seed = offset)`, little-endian. The first
+byte of a body is its kind. HEADER is a msgpack map. CHUNK holds opaque data of the state machine. END holds the number
+of chunks and bytes, and the crc32 of everything before it. Until a file is complete and durable, it is named
+`snapshot-taking.new`, or `incoming-…` if it is received. Callers are on the loop; file work runs in the SNAPSHOT lane.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ CHUNK_BYTES_MAX = 2 << 20
 
 #: Chunks are written in blocks of at least this size.
 BLOCK_BYTES = 256 << 10
-#: The disk is made to keep up: one sync of everything at the end would hold up the journal's.
+#: Sync after this many bytes, because one large sync at the end would delay the journal's syncs.
 SYNC_BYTES = 4 << 20
 
 # Kinds of frames. On disk for ever: never renumbered, never reused.
@@ -44,12 +43,12 @@ _PARTIAL = re.compile(r"incoming-([0-9]+)-([0-9]+)-[0-9a-f]+")
 
 
 class DamagedSnapshot(ValueError):
-    """The file is not what was once written. The message names it and the offset."""
+    """A snapshot file is corrupt. The message names the file and the offset."""
 
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """A complete file. `members` were in force at `index`, by the log entry `members_index`; `size` in bytes."""
+    """A complete snapshot file of `size` bytes. `members` applied at `index`, and come from entry `members_index`."""
 
     name: str
     index: int
@@ -61,7 +60,7 @@ class Snapshot:
 
     @property
     def id(self) -> str:
-        """The same for the same bytes: what was received of one can be completed from another server's copy."""
+        """An ID that is equal for equal files, so that a transfer can resume from another server's copy."""
         return f"{self.index}-{self.term}-{self.size}-{self.digest}"
 
 
@@ -78,7 +77,7 @@ def _frame(kind: bytes, data: bytes, offset: int) -> bytes:
 
 
 def _frames(file: File, path: str) -> Iterator[tuple[int, bytes, bytes]]:
-    """(offset, head, body) of each frame, checked, to the end of the file. Raises DamagedSnapshot."""
+    """Yield (offset, head, body) of each frame, verifying its checksum. Raises DamagedSnapshot."""
     at, size = 0, file.size
     while at < size:
         head = file.read(at, _FRAME.size)
@@ -103,7 +102,7 @@ def _decode(path: str, at: int, body: bytes, expected: type) -> Any:
 
 
 def verify(file: File, path: str, cluster_id: str | None = None) -> Snapshot:
-    """What the file is, read to its end. Raises DamagedSnapshot, NewerFormat."""
+    """Verify a whole snapshot file, and return its description. Raises DamagedSnapshot or NewerFormat."""
     head: dict[str, Any] | None = None
     count = size = crc = 0
     end: list[int] | None = None
@@ -149,9 +148,9 @@ def verify(file: File, path: str, cluster_id: str | None = None) -> Snapshot:
 
 
 def newest(disk: Disk, cluster_id: str | None) -> tuple[Snapshot | None, list[str]]:
-    """The newest snapshot that is whole, and what is wrong with those newer than it. Blocks; changes nothing.
+    """Return the newest intact snapshot, and the problems of any newer ones. Blocks; changes nothing.
 
-    Raises NewerFormat. A snapshot of another cluster than `cluster_id` counts as damaged.
+    Raises NewerFormat. A snapshot of a cluster other than `cluster_id` counts as damaged.
     """
     problems: list[str] = []
     for _, name in sorted(_complete(disk), reverse=True):
@@ -173,7 +172,7 @@ def newest(disk: Disk, cluster_id: str | None) -> tuple[Snapshot | None, list[st
 
 
 def _complete(disk: Disk) -> Iterator[tuple[tuple[int, int], str]]:
-    """((index, term), name)"""
+    """Yield ((index, term), name) of each complete snapshot file."""
     for name in disk.names():
         match = _NAME.fullmatch(name)
         if match:
@@ -181,7 +180,7 @@ def _complete(disk: Disk) -> Iterator[tuple[tuple[int, int], str]]:
 
 
 def chunks(disk: Disk, snapshot: Snapshot) -> Iterator[bytes]:
-    """The chunks in the order in which they were added, checked once more. Blocks. Raises DamagedSnapshot, OSError."""
+    """Yield the chunks in order, verifying them again. Blocks. Raises DamagedSnapshot or OSError."""
     file = open_snapshot(disk, snapshot)
     try:
         for _, _, body in _frames(file, f"{disk.path}/{snapshot.name}"):
@@ -192,9 +191,9 @@ def chunks(disk: Disk, snapshot: Snapshot) -> Iterator[bytes]:
 
 
 def open_snapshot(disk: Disk, snapshot: Snapshot) -> File:
-    """Its bytes, to be sent. It stays readable when the file is replaced or removed. Blocks.
+    """Open a snapshot for sending. It stays readable if the file is later replaced or removed. Blocks.
 
-    Raises OSError where the file is gone, or is another one by now.
+    Raises OSError if the file is already gone or replaced.
     """
     file = disk.open(snapshot.name, read_only=True)
     if file.size != snapshot.size:
@@ -204,7 +203,7 @@ def open_snapshot(disk: Disk, snapshot: Snapshot) -> File:
 
 
 def remove_older(disk: Disk, keep: Snapshot) -> None:
-    """All snapshots older than `keep`, and what was received of others that it makes superfluous. Blocks."""
+    """Remove the snapshots older than `keep`, and the partial transfers that it makes obsolete. Blocks."""
     for (index, term), name in list(_complete(disk)):
         if (index, term) < (keep.index, keep.term):
             disk.remove(name)
@@ -218,7 +217,7 @@ def remove_older(disk: Disk, keep: Snapshot) -> None:
 
 
 class SnapshotWriter:
-    """A snapshot that is being taken. Methods are called on the loop; errors of the disk come out of `finish`."""
+    """Writes a new snapshot file. Call its methods on the loop; `finish` reports disk errors."""
 
     def __init__(
         self,
@@ -244,7 +243,7 @@ class SnapshotWriter:
         }
         self._waiting: list[bytes] = []
         self._waiting_bytes = 0
-        #: Added and not yet written: whoever adds should wait while it is large.
+        #: Bytes that are added but not yet written. The caller should wait while this is large.
         self.backlog_bytes = 0
         # The lines below belong to the lane.
         self._file: File | None = None
@@ -254,7 +253,7 @@ class SnapshotWriter:
         self._head = msgpack.packb(head, use_bin_type=True)
 
     def add(self, chunk: bytes) -> None:
-        """The next chunk, at most CHUNK_BYTES_MAX. Raises OSError once the disk has failed."""
+        """Add a chunk of at most CHUNK_BYTES_MAX. Raises OSError once the disk has failed."""
         if self._error is not None:
             raise self._error
         if len(chunk) > CHUNK_BYTES_MAX:
@@ -267,7 +266,7 @@ class SnapshotWriter:
             self._disk.submit(SNAPSHOT, lambda: self._guarded(lambda: self._write(block)), lambda *_: self._wrote(size))
 
     def finish(self, done: Callable[[Snapshot | None, Exception | None], None]) -> None:
-        """`done(snapshot, None)` when it is on the disk under its name; else `done(None, error)`, and nothing is."""
+        """Complete the file, and call `done(snapshot, None)` when it is durable, or remove it and pass the error."""
         block, size = self._take()
 
         def finished(snapshot: Snapshot | None, error: Exception | None) -> None:
@@ -277,7 +276,7 @@ class SnapshotWriter:
         self._disk.submit(SNAPSHOT, lambda: self._guarded(lambda: self._complete(block)), finished)
 
     def abandon(self) -> None:
-        """Nothing is to be left of it. Harmless after `finish`."""
+        """Remove the unfinished file. Harmless after `finish`."""
         self._waiting.clear()
         if self._error is None:
             self._error = Internal("this snapshot was given up")
@@ -294,7 +293,7 @@ class SnapshotWriter:
     # -- in the lane
 
     def _guarded(self, work: Callable[[], Any]) -> Any:
-        """After an error nothing is tried any more, and nothing is left on the disk."""
+        """Run `work` unless an earlier step failed. On an error, remove the unfinished file."""
         if self._error is not None:
             raise self._error
         try:
@@ -349,26 +348,26 @@ class SnapshotWriter:
 
 
 class Incoming:
-    """A snapshot that is being received: `offset` bytes of `size` are there. Survives a restart; one at a time.
+    """A snapshot that is being received, of which `offset` of `size` bytes are stored. It survives a restart.
 
-    Methods are called on the loop, the next one when the one before is done.
+    Only one exists at a time. Call its methods on the loop, each after the previous one has completed.
     """
 
     def __init__(self, disk: Disk, cluster_id: str, snapshot_id: str, index: int, term: int, size: int) -> None:
         self._disk, self._cluster_id = disk, cluster_id
         self.id, self.index, self.term, self.size = snapshot_id, index, term, size
-        mark = hashlib.blake2b(snapshot_id.encode(), digest_size=8).hexdigest()  # the id is a peer's word
+        mark = hashlib.blake2b(snapshot_id.encode(), digest_size=8).hexdigest()  # the ID is untrusted input
         self._name = f"incoming-{index}-{term}-{mark}"
         self.offset = 0
         with contextlib.suppress(FileNotFoundError):
             file = disk.open(self._name, read_only=True)
             self.offset = file.size if file.size <= size else 0
             file.close()
-        self._file: File | None = None  # the lane's, as the next
+        self._file: File | None = None  # this and the next belong to the lane
         self._unsynced = 0
 
     def write(self, offset: int, data: bytes, done: Done) -> None:
-        """`data` is what follows at `offset`, which is this object's; `done(None, error)` when it is written."""
+        """Append `data`, and then call `done(None, error)`. `offset` must equal `self.offset`."""
 
         def work() -> None:
             if offset != self.offset or offset + len(data) > self.size:
@@ -388,8 +387,11 @@ class Incoming:
         self._disk.submit(SNAPSHOT, work, written)
 
     def finish(self, done: Callable[[Snapshot | None, Exception | None], None]) -> None:
-        """`done(snapshot, None)` when it is verified, durable and has its name; else `done(None, error)`: a ValueError
-        for what is no snapshot, not the announced one, or of another cluster. Then nothing is left of it."""
+        """Verify, sync and rename the file, and call `done(snapshot, None)`.
+
+        On failure, remove the file and call `done(None, error)`. A ValueError means that it is damaged, not the
+        announced snapshot, or from another cluster.
+        """
 
         def work() -> Snapshot:
             try:
@@ -409,11 +411,11 @@ class Incoming:
         self._disk.submit(SNAPSHOT, work, done)
 
     def abandon(self) -> None:
-        """Nothing is to be left of it."""
+        """Remove the partial file."""
         self._disk.submit(SNAPSHOT, self._drop, lambda *_: None)
 
     def _open(self) -> File:
-        """The partial file. Raises OSError where it is not what it was when this object was made."""
+        """Open the partial file. Raises OSError if it has changed since this object was created."""
         if self._file is None:
             for name in self._disk.names():
                 if name != self._name and _PARTIAL.fullmatch(name):

@@ -1,10 +1,9 @@
-"""Snapshots at work: taken here, sent to followers that lack more than the log has, received and installed.
+"""Takes snapshots, sends them to followers that need compacted entries, and installs received ones.
 
-Three flows that share the disk's SNAPSHOT lane and one rule: nothing holds the loop. Taking: each table is copied while
-apply is held (rows never change), then packed and written in slices. Sending: one piece is on its way per follower, the
-next leaves when it was acknowledged; a follower says where it wants to go on. Installing: the file is complete and
-verified on the disk first, then it is loaded in slices, and one short step swaps log, indexes, members and state.
-H3 H9 H22: the core's own snapshots do none of this safely. Called by RaftLog on its loop.
+All three use the disk's SNAPSHOT lane, and never block the loop. To take a snapshot, apply pauses while the tables are
+copied (rows are immutable); they are then encoded and written in slices. To send one, a single chunk is in flight per
+follower, which says where to continue. To install one, the complete file is verified, loaded in slices, and then one
+short step swaps the log, indexes, members and state. pysyncobj's own snapshots are unsafe (H3 H9 H22).
 """
 
 from __future__ import annotations
@@ -40,44 +39,46 @@ log = logging.get("raft")
 
 T = TypeVar("T")
 
-#: What may wait for the disk while a snapshot is written.
+#: Limit on snapshot data that waits to be written.
 BACKLOG_BYTES_MAX = 8 << 20
-#: So many entries leave the log's memory in one step of the loop.
+#: Maximum number of entries that are dropped from memory in one step of the loop.
 TRIM_ENTRIES = 8192
 #: Chunks of a snapshot that are read ahead while one is being loaded.
 LOAD_CHUNKS = 4
 #: A snapshot that could not be written (a full disk) is tried again after this long.
 RETRY_S = 5.0
-#: A log that is full for longer than this is worth a line: under load it fills up and is shortened all the time.
+#: A full log is reported only after this long, because under load it fills and is compacted all the time.
 FULL_NOTICE_S = 1.0
-#: A follower that says nothing about its snapshot is asked after this long.
+#: The leader asks a silent follower for its snapshot offset after this long.
 ASK_AGAIN_S = 5.0
 
 
 class StateLoader(Protocol):
     def feed(self, chunk: bytes) -> None:
-        """The next chunk. Raises ValueError for what is not one."""
+        """Load the next chunk. Raises ValueError if it is invalid."""
 
     def finish(self) -> Callable[[], None]:
-        """A short step that puts the loaded state in the place of the present one. Raises ValueError."""
+        """Return a quick function that replaces the current state with the loaded one. Raises ValueError."""
 
 
 class StateMachine(Protocol):
-    """What the log drives."""
+    """The replicated state machine to which the log applies its entries."""
 
     def apply(self, entries: Sequence[bytes]) -> list[Any]:
-        """Called with proposals in log order, on every server and again on restart; one result for each."""
+        """Apply proposals in log order, and return their results. Called on every server, and again after a restart."""
 
     def capture(self) -> Iterator[bytes | None]:
-        """The state as of the first step, in chunks. None: still copying; apply nothing until a chunk comes."""
+        """Yield the state as of the first step, in chunks. None means still copying: apply nothing until a chunk."""
 
     def loader(self) -> StateLoader: ...
 
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """Bounds of log and snapshots in bytes. A snapshot is due after `snapshot_log_bytes` of applied entries; the
-    log in memory holds at most `log_bytes_max`, at which writes wait for the snapshot that makes room."""
+    """Size limits of the log and of snapshots, in bytes.
+
+    A snapshot is due after `snapshot_log_bytes` of applied entries. At `log_bytes_max` in memory, writes wait for one.
+    """
 
     segment_bytes: int = 16 << 20
     snapshot_log_bytes: int = 24 << 20
@@ -87,7 +88,7 @@ class Limits:
 
 @dataclass(slots=True)
 class _Sending:
-    """A snapshot on its way to one follower."""
+    """A snapshot transfer to one follower."""
 
     snapshot: Snapshot
     file: File
@@ -97,8 +98,11 @@ class _Sending:
 
 
 class Snapshots:
-    """`send(peer_id, message)` queues; `schedule()` asks for another turn of the log; `is_idle()` says that no entry
-    is applied in part; `installed(index)` is told after a swap."""
+    """The snapshots of one server.
+
+    `send(peer_id, message)` queues a message, and `schedule()` requests a turn. The owner sets `is_idle()`, which says
+    that no entry is partly applied, and `on_installed()`, before it calls `attach`.
+    """
 
     def __init__(
         self,
@@ -128,7 +132,7 @@ class Snapshots:
         self.holds_apply = False
         self._taking: asyncio.Future[Snapshot | None] | None = None
         self._is_taking = False
-        self._applied_bytes = self._taken_bytes = 0  # of log entries since the newest snapshot; up to the one in work
+        self._applied_bytes = self._taken_bytes = 0  # log bytes since the last snapshot; in the one being taken
         self._retry_s = 0.0
         self._had_room_s, self._told_full = self._loop.time(), False
         self._full = logging.RateLimited(log, 60.0, now=self._loop.time)
@@ -169,9 +173,9 @@ class Snapshots:
                 " data directory"
             ) from None
         if not len(journal) or journal.term_at(found.index) != found.term:
-            # H3: only now is the log's tail of no use: it is shorter than the snapshot or another leader's.
+            # H3: discard the log only if it is shorter than the snapshot, or conflicts with it.
             journal.reset_to(found.index, found.term)
-        if journal.getCurrentTerm() < found.term:  # the power went after the file was in place, before the term was
+        if journal.getCurrentTerm() < found.term:  # the power failed after the file was written, before the term was
             journal.setCurrentTerm(found.term, None)
         self._adopt(found)
 
@@ -181,7 +185,7 @@ class Snapshots:
             syncobj.set_applied_index(self.newest.index)
             if syncobj.commit_index() < self.newest.index:
                 syncobj.set_commit_index(self.newest.index)
-            self._start(self._trim())  # the process may have ended between a snapshot and that
+            self._start(self._trim())  # the process may have exited between a snapshot and its compaction
 
     def _adopt(self, snapshot: Snapshot) -> None:
         self.newest = snapshot
@@ -204,14 +208,14 @@ class Snapshots:
 
     @property
     def has_room(self) -> bool:
-        """Whether the log may grow. The entry at its beginning cannot be dropped, however large it is."""
+        """True if the log may grow. Its first entry is not counted, because it cannot be dropped."""
         journal = self._journal
         kept = journal.log_bytes - journal.cost(journal.first_index)
         return kept < self._limits.log_bytes_max or self._keeps_all
 
     @property
     def _keeps_all(self) -> bool:
-        """Several servers without disks (a test, a benchmark): the log is all that a follower can catch up from."""
+        """True in a cluster without disks (tests, benchmarks), whose followers can catch up only from the log."""
         return self._disk is None and bool(self._replication.followers)
 
     def take_if_due(self) -> None:
@@ -224,7 +228,7 @@ class Snapshots:
             self.take()
 
     def take(self) -> asyncio.Future[Snapshot | None]:
-        """A snapshot of what is applied now; None where it could not be written. Shared while one is being taken."""
+        """Take a snapshot, or join the one in progress. The result is None if it could not be written."""
         if self._taking is None:
             self._taking = self._loop.create_future()
             self._start(self._take(self._taking))
@@ -243,7 +247,7 @@ class Snapshots:
                 bound=self._limits.log_bytes_max,
             )
             self._retry_s = self._loop.time() + RETRY_S
-            self._applied_bytes += self._taken_bytes  # else a log that is full would wait for news that cannot come
+            self._applied_bytes += self._taken_bytes  # else a full log would wait for entries that cannot come
         finally:
             self.holds_apply = self._is_taking = False
             self._taking = None
@@ -258,7 +262,7 @@ class Snapshots:
         self._is_taking = True
 
     async def copied(self, capture: Iterator[T | None]) -> Iterator[T | None]:
-        """Of what is applied now, for whoever wants it: see `_copied`."""
+        """Run `_copied` for another user of the state, between entries and never during a snapshot."""
         await self._begin_taking()
         try:
             return await self._copied(capture)
@@ -267,7 +271,7 @@ class Snapshots:
             self._schedule()
 
     async def _copied(self, capture: Iterator[T | None]) -> Iterator[T | None]:
-        """The same capture when it has copied the tables. Nothing is applied until then."""
+        """Advance `capture` until it has copied the tables, and return the rest of it. Apply pauses meanwhile."""
         self.holds_apply = True
         for chunk in capture:
             if chunk is not None:
@@ -278,7 +282,7 @@ class Snapshots:
         return itertools.chain((chunk,), capture)
 
     async def _take_nothing(self) -> None:
-        """Without a disk there is nothing to come back to, and alone there is nobody who could lack an entry."""
+        """Skip the snapshot: a single server without a disk has no restart and no follower that could need it."""
         self._applied_bytes = 0
 
     async def _take_file(self) -> Snapshot:
@@ -323,13 +327,13 @@ class Snapshots:
         return snapshot
 
     async def _trim(self) -> None:
-        """Drop what the log in memory need not hold: all but a trailing part for followers that lag a little."""
+        """Compact the log in memory, but keep trailing entries for followers that lag a little."""
         journal, syncobj = self._journal, self._syncobj
         kept = self._limits.log_bytes_max // 3
         while journal.log_bytes > kept:
             floor = syncobj.applied_index() if self._disk is None else self.newest.index if self.newest else 0
             if journal.log_bytes < self._limits.log_bytes_max:
-                for sending in self._sending.values():  # they go on from there
+                for sending in self._sending.values():  # these followers resume from there
                     floor = min(floor, sending.snapshot.index)
             first = journal.first_index
             base, size = first, journal.log_bytes
@@ -344,7 +348,7 @@ class Snapshots:
     # -- sending
 
     def send_to(self, peer_id: str) -> None:
-        """Leader: `peer_id` lacks entries that the log does not have any more."""
+        """Start sending the newest snapshot to a follower that needs compacted entries."""
         if self._disk is None or self.newest is None:
             raise BrokenInvariant(f"the log begins at {self._journal.first_index} and there is no snapshot to send")
         follower = self._replication.followers[peer_id]
@@ -396,7 +400,7 @@ class Snapshots:
         self._schedule()
 
     def on_answer(self, peer_id: str, message: Message) -> None:
-        """Leader: what a follower says about the snapshot that it is sent."""
+        """Handle a follower's response: send the chunk that it asks for, or finish the transfer."""
         sending = self._sending.get(peer_id)
         if sending is None or sending.snapshot.id != message["id"]:
             return
@@ -433,7 +437,7 @@ class Snapshots:
         self._disk.submit(SNAPSHOT, lambda: sending.file.read(offset, count), self._or_fail(read))
 
     def stop_sending(self, peer_id: str = "") -> None:
-        """The link to `peer_id` is lost; without one: leadership is over."""
+        """Cancel the snapshot transfer to `peer_id`, or all transfers if it is empty."""
         for each in [peer_id] if peer_id else list(self._sending):
             self._drop_sending(each)
 
@@ -443,12 +447,12 @@ class Snapshots:
             self._close(sending.file)
 
     def _close(self, file: File) -> None:
-        """In the lane: the last one to close a file that was removed frees its blocks, which takes its time."""
+        """Close `file` in the lane, because the last close of a deleted file frees its blocks, which is slow."""
         assert self._disk is not None
         self._disk.submit(SNAPSHOT, file.close, lambda _result, _error: None)
 
     def check(self) -> None:
-        """On a timer: is the log full; and a follower that has said nothing for long is asked again."""
+        """Report a full log, and ask silent followers for their snapshot offset. Called on a timer."""
         now = self._loop.time()
         self._watch_room(now)
         for peer_id, sending in self._sending.items():
@@ -470,16 +474,16 @@ class Snapshots:
             )
 
     def progress(self, peer_id: str) -> float | None:
-        """Between 0 and 1 while `peer_id` is sent a snapshot."""
+        """Return the fraction of a snapshot that was sent to `peer_id`, or None if there is no transfer."""
         sending = self._sending.get(peer_id)
         return None if sending is None else sending.offset / max(1, sending.snapshot.size)
 
     # -- receiving
 
     def on_chunk(self, peer_id: str, message: Message) -> None:
-        """Follower: a piece of the leader's snapshot, or its question how far we are."""
+        """Store a chunk of the leader's snapshot, or answer its request for our offset."""
         assert self._disk is not None
-        if message["index"] <= self._syncobj.commit_index():  # we have all of that, by the log or from before
+        if message["index"] <= self._syncobj.commit_index():  # we already have all that it covers
             self._answer(message, message["size"], done=True)
             return
         if self._installing or self._is_writing:
@@ -530,7 +534,7 @@ class Snapshots:
         def verified(snapshot: Snapshot | None, error: Exception | None) -> None:
             self._incoming = None
             if snapshot is None:
-                self._installing = False  # the leader asks in a while, and hears that it has to begin again
+                self._installing = False  # the leader will ask again, and restart from offset 0
                 log.warn("a received snapshot is damaged; requesting it again", error=str(error))
             else:
                 self._start(self._install(snapshot, message))
@@ -538,7 +542,7 @@ class Snapshots:
         incoming.finish(self._or_fail(verified))
 
     async def _install(self, snapshot: Snapshot, message: Message) -> None:
-        """From the file, which is whole and durable, to the state. A crash in between finds it at the next start."""
+        """Load a verified, durable snapshot file and swap it in. After a crash, the next start finds the file."""
         try:
             while self._is_taking:
                 await asyncio.sleep(0.001)
@@ -586,7 +590,7 @@ class Snapshots:
                 await asyncio.sleep(0)
 
     def _answer(self, message: Message, offset: int, *, done: bool = False) -> None:
-        """To whoever leads now: it knows the snapshot by its id, or has no use for the answer."""
+        """Respond to the current leader, which recognizes the snapshot by its ID or ignores the response."""
         leader_id = self._syncobj.leader_id()
         if leader_id is None or self._syncobj.is_leader():
             return
@@ -621,14 +625,14 @@ class Snapshots:
     # -- work beside the loop
 
     async def _in_lane(self, work: Callable[[], Any]) -> Any:
-        """The result of `work`, done in the SNAPSHOT lane. Raises what it raises."""
+        """Run `work` in the SNAPSHOT lane, and return its result or raise its exception."""
         assert self._disk is not None
         future: asyncio.Future[Any] = self._loop.create_future()
         self._disk.submit(SNAPSHOT, work, lambda result, error: _settle(future, result, error))
         return await future
 
     def _or_fail(self, done: Done) -> Done:
-        """H8: what goes wrong in a callback of the disk ends the process, as anywhere else in here."""
+        """Wrap a disk callback so that its exceptions end the process (H8)."""
 
         def run(result: Any, error: Exception | None) -> None:
             try:

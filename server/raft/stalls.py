@@ -1,7 +1,7 @@
-"""Notices when this process stood still, and when the disk under its log does.
+"""Detects pauses of this process, and a stalled disk.
 
-After a pause nobody is judged silent before what arrived meanwhile has been read. A leader counts itself only with what
-its disk has: while that hangs, another server should lead.
+After a pause, pending messages are read before any peer is considered silent. A leader counts only its durable entries
+toward a majority, so another server should lead while its disk is stalled.
 """
 
 from __future__ import annotations
@@ -14,25 +14,25 @@ from rostra.server.raft.journal import Journal
 
 log = logging.get("raft")
 
-#: A disk that has ended no write for this long hangs. (One that stalls for some 100 ms is only slow.)
+#: A disk that completes no write for this long is stalled. A few hundred milliseconds only mean that it is slow.
 HUNG_DISK_S = 3.0
 
 
 class StallDetector:
-    """A process whose turns are `pause_s` apart stood still; `on_pause()` is told of it first."""
+    """Detects stalls. A gap of `pause_s` between turns is a process pause, and calls `on_pause()`."""
 
     def __init__(self, journal: Journal, pause_s: float, on_pause: Callable[[], None]) -> None:
         self._journal, self._pause_s, self._on_pause = journal, pause_s, on_pause
         self._loop = asyncio.get_running_loop()
         self._stood_still = self._disk_hangs = False
-        self._disk_lsn = 0  # what the disk has done last, and when that was noticed
+        self._disk_lsn = 0  # the last durable record that was seen
         self._looked_s = self._disk_moved_s = self._loop.time()
         self.pauses = 0
 
     def was_paused(self) -> bool:
-        """Whether this process stood still since the last call.
+        """Return whether this process was paused since the last call.
 
-        Never twice on end: where every turn of the loop takes so long, its work has to be done all the same.
+        Never true twice in a row: if every turn is that slow, the work must still be done.
         """
         now = self._loop.time()
         since_s, self._looked_s = now - self._looked_s, now
@@ -40,11 +40,11 @@ class StallDetector:
         if self._stood_still:
             self.pauses += 1
             self._on_pause()
-            self._disk_moved_s += since_s  # the disk had no chance to say so
+            self._disk_moved_s += since_s  # the disk could not report progress meanwhile
         return self._stood_still
 
     def disk_hangs(self, *, others_vote: bool) -> bool:
-        """`others_vote`: another server can lead meanwhile."""
+        """Return whether the disk is stalled, and log changes. `others_vote` says that another server could lead."""
         journal, now = self._journal, self._loop.time()
         still_s = now - self._disk_moved_s
         if journal.is_durable or journal.durable_lsn != self._disk_lsn:

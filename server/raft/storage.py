@@ -1,4 +1,4 @@
-"""The files of the log: opened and closed off the loop, and how far the journal has come on the disk."""
+"""Opens and closes the journal off the event loop, and reports its durable position."""
 
 from __future__ import annotations
 
@@ -14,16 +14,14 @@ from rostra.server.raft.journal_format import Position
 
 log = logging.get("raft")
 
-#: How often it is told how far the journal is on the disk.
+#: Minimum interval between reports of the durable position.
 POSITION_EVERY_S = 5.0
 
 
 class Storage:
-    """`reached`: a place of the journal that was on the disk once; `on_position(position)`: how far it is now.
-    `retire`: see `DirectoryDisk`.
+    """The disk and the journal of one server. The arguments are as for `RaftLog` and `DirectoryDisk`.
 
-    Without a directory or a disk the journal is in memory only. The simulator gives a disk, which is no thread's
-    business.
+    Without a directory or a disk, the journal is only in memory. The simulator's disk is used without threads.
     """
 
     def __init__(
@@ -64,7 +62,7 @@ class Storage:
         return self._journal
 
     def report_position(self) -> None:
-        """Called on a timer."""
+        """Report the durable position if it has changed. Called on a timer."""
         now = asyncio.get_running_loop().time()
         if now >= self._next_s and self._journal.position != self._reached:
             self._reached, self._next_s = self._journal.position, now + POSITION_EVERY_S

@@ -1,9 +1,9 @@
-"""The links to the other servers: at most one live connection per pair, and nothing leaves before the disk has it.
+"""The Raft transport: at most one connection per pair of servers, and no acknowledgement before it is durable.
 
-Connections come in authenticated: `accept` takes inbound ones, `dial` (given) makes outbound ones; the higher id dials.
-A new connection replaces the old one. A link that falls silent is dropped, since a peer behind a dead network sends no
-farewell. Within a link messages are in order and never repeated; a lost link loses its queue. Messages that promise
-something (answers, votes) wait until the journal has what they promise; appends and pre-votes do not.
+Connections arrive authenticated, through `accept` or `dial`; the server with the higher ID dials. A new connection
+replaces the old one. A silent link is dropped, because a network failure closes no connection. On a link, messages are
+ordered and never repeated; a lost link loses its queue. Responses and votes wait until the journal is durable; appends
+and pre-votes do not.
 """
 
 from __future__ import annotations
@@ -28,9 +28,8 @@ from rostra.wire.frames import RAFT_FRAME_BYTES_MAX
 
 log = logging.get("raft")
 
-#: Said in the heat of the moment: they promise nothing that a crash could break.
-#: A piece of a snapshot is of a file that is whole on this server's disk; timeout_now gives up a lease, no promise.
-#: lived says what is on the disk already.
+#: Messages that promise nothing that a crash could break, and so are sent at once. A snapshot chunk comes from a
+#: durable file, "timeout_now" only gives up a lease, and "lived" reports what is already durable.
 _NEED_NO_SYNC = frozenset(
     {"append_entries", "pre_vote", "ready", "lived", "outlived", "ping", "snapshot", "timeout_now"}
 )
@@ -50,7 +49,7 @@ class Link:
         self.member = member
         self.node = server(member.id)
         self.connection: FrameConnection | None = None
-        self.is_up = False  # the core may send
+        self.is_up = False  # messages may be sent
         self.heard_s = self.spoke_s = 0.0
         self.dialer: asyncio.Task[None] | None = None
         self.lost = asyncio.Event()
@@ -58,7 +57,7 @@ class Link:
 
 
 class Links(Transport):  # type: ignore[misc]
-    """pysyncobj's transport; `on_message(peer_id, message)`, `on_link(peer_id, is_up)`, `rewrite` are the owner's."""
+    """The links to all peers, as pysyncobj's transport. Set `on_message`, `on_link` and `rewrite` before `start`."""
 
     def __init__(
         self,
@@ -77,7 +76,7 @@ class Links(Transport):  # type: ignore[misc]
         self.rewrite: Callable[[Message], tuple[Message, bool]]
         self.links: dict[str, Link] = {}
         self._chance = chance
-        self._waiting: deque[tuple[int, FrameConnection, bytes]] = deque()  # (lsn, …): spoken when that is durable
+        self._waiting: deque[tuple[int, FrameConnection, bytes]] = deque()  # (lsn, …): sent when lsn is durable
         self._loop = asyncio.get_running_loop()
         self._silent_after_s = max(2.0, 4 * timing.election_max_s)
         self._unflushed: dict[FrameConnection, None] = {}
@@ -88,7 +87,7 @@ class Links(Transport):  # type: ignore[misc]
     # -- the life of links
 
     def set_members(self, members: Members) -> None:
-        """Have a link to each of `members` but this server, and to nobody else (H21)."""
+        """Keep a link to each of `members` except this server, and close all other links (H21)."""
         wanted = {member.id: member for member in members if member.id != self._node_id}
         for gone in [link for peer_id, link in self.links.items() if peer_id not in wanted]:
             del self.links[gone.member.id]
@@ -102,12 +101,12 @@ class Links(Transport):  # type: ignore[misc]
             link = self.links.get(member.id)
             if link is None:
                 link = self.links[member.id] = Link(member)
-            link.member = member  # a new address counts from the next dialling on
+            link.member = member  # a new address applies from the next dial
             if self._started and link.dialer is None and member.id < self._node_id:
                 self._dial_for_ever(link)
 
     def start(self) -> None:
-        """Dial the members with lower ids, for ever."""
+        """Start dialling the members with lower IDs, and redial whenever a link is lost."""
         self._started = True
         for link in self.links.values():
             if link.dialer is None and link.member.id < self._node_id:
@@ -127,7 +126,7 @@ class Links(Transport):  # type: ignore[misc]
                 connection.close()
 
     def accept(self, peer_id: str, connection: FrameConnection) -> None:
-        """An inbound connection, proved to be `peer_id`'s."""
+        """Take over an inbound connection that is authenticated as `peer_id`."""
         link = self.links.get(peer_id)
         if self._closed or link is None or peer_id < self._node_id:
             log.warn("raft connection refused", peer=peer_id, reason="not a member" if link is None else "wrong side")
@@ -141,7 +140,7 @@ class Links(Transport):  # type: ignore[misc]
             try:
                 async with asyncio.timeout(self._silent_after_s / 2):
                     connection = await self._dial(link.member)
-            except Exception as e:  # the dialler is given; whatever it raises, the member is not there now
+            except Exception as e:  # any error of `dial` means that the member is unreachable
                 log.debug("raft dial failed", peer=link.member.name, error=str(e) or type(e).__name__)
             else:
                 self._attach(link, connection)
@@ -178,7 +177,7 @@ class Links(Transport):  # type: ignore[misc]
         self.on_link(link.member.id, True)
 
     def _detach(self, link: Link, connection: FrameConnection, reason: str) -> None:
-        """`connection` is of no use any more. Its queue goes with it."""
+        """Stop using `connection`, and drop its queued messages."""
         if link.connection is not connection:
             return
         link.connection = None
@@ -192,7 +191,7 @@ class Links(Transport):  # type: ignore[misc]
             self.on_link(link.member.id, False)
 
     def check(self) -> None:
-        """Called on a timer: drop silent links, keep quiet ones alive."""
+        """Drop silent links, and ping idle ones. Called on a timer."""
         now = self._loop.time()
         for link in self.links.values():
             if link.connection is None:
@@ -205,7 +204,7 @@ class Links(Transport):  # type: ignore[misc]
                 self._send_now(link, {"type": "ping"})
 
     def forgive_silence(self) -> None:
-        """This process itself was stopped for a while: what the peers said meanwhile is still unread."""
+        """Reset the silence timers after a pause of this process, when the peers' messages are still unread."""
         now = self._loop.time()
         for link in self.links.values():
             link.heard_s = now
@@ -220,7 +219,7 @@ class Links(Transport):  # type: ignore[misc]
             message = decode(self._cluster_id, payload)
             if message is None:
                 return
-            if not link.is_up:  # the dialling side says "ready" first, whatever it says
+            if not link.is_up:  # any first message of the dialling side counts as "ready"
                 self._up(link)
             if message["type"] not in ("ready", "ping"):
                 self.on_message(link.member.id, message)
@@ -230,18 +229,18 @@ class Links(Transport):  # type: ignore[misc]
             connection.abort("bad message")
 
     def send(self, node: Any, message: Message) -> bool:
-        """The core's way out."""
+        """Rewrite and send a message from pysyncobj."""
         message, is_urgent = self.rewrite(message)
         self.post(node.id, message)
         if is_urgent and self._waiting:
-            # The disk is at work. That this server lives and follows needs no disk; the answer itself follows later.
+            # A sync is in flight. Tell the leader now that this follower is alive; the real response follows.
             link = self.links.get(node.id)
             if link is not None and link.connection is not None:
                 self._send_now(link, {**message, "success": False, "reset": False, "next_node_idx": 1})
         return True
 
     def post(self, peer_id: str, message: Message) -> None:
-        """Send now, or as soon as the journal has what the message promises."""
+        """Send a message now, or queue it until the journal records that it acknowledges are durable."""
         link = self.links.get(peer_id)
         if link is None or link.connection is None or not link.is_up:
             return
@@ -257,14 +256,14 @@ class Links(Transport):  # type: ignore[misc]
             self._unflushed[link.connection] = None
 
     def release(self) -> None:
-        """Send what the disk has by now."""
+        """Send the queued messages whose journal records have become durable."""
         while self._waiting and self._waiting[0][0] <= self._journal.durable_lsn:
             _, connection, payload = self._waiting.popleft()
             connection.send(payload)
             self._unflushed[connection] = None
 
     def flush(self) -> None:
-        """Write what was sent in this turn."""
+        """Flush the connections that were written to in this turn."""
         unflushed, self._unflushed = self._unflushed, {}
         for connection in unflushed:
             connection.flush()
@@ -283,4 +282,4 @@ class Links(Transport):  # type: ignore[misc]
         return True
 
     def destroy(self) -> None:
-        """The owner calls `stop`."""
+        """Do nothing. pysyncobj calls this, but the owner calls `stop`."""

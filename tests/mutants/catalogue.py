@@ -332,7 +332,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "an answer counts whatever its term",
         FILTER,
         (
-            'if message["term"] != self._syncobj.term() or not self._syncobj.is_leader():  # H10: the core would count it',
+            'if message["term"] != self._syncobj.term() or not self._syncobj.is_leader():  # H10: pysyncobj would count it',
             "if not self._syncobj.is_leader():",
         ),
         by="test_message_filter.py test_h10_an_answer_of_an_earlier_term_counts_for_nothing",
