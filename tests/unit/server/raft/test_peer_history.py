@@ -149,7 +149,7 @@ async def test_a_servers_own_notes_of_its_journal_are_believed(machine: Machine,
 async def test_how_far_the_journal_is_is_noted_while_the_server_runs(
     machine: Machine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rostra.server.raft.storage.PLACE_EVERY_S", 0.01)
+    monkeypatch.setattr("rostra.server.raft.storage.POSITION_EVERY_S", 0.01)
     reached: list[tuple[int, int]] = []
     raft = await machine.start(tmp_path, on_position=reached.append)
     await raft.propose(b"write")
