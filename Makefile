@@ -2,7 +2,7 @@
 PYTHON ?= python3
 VENV := .venv
 
-.PHONY: compiled demo test test-slow test-programs test-all unit lab attack fuzz-http fuzz-api fuzz-dns sim torture mutants check check-ansible docs wheelhouse deb envoy-deb release sbom advisories bench venv clean
+.PHONY: compiled demo test test-slow test-programs test-all unit lab attack fuzz-http fuzz-api fuzz-dns sim torture mutants check check-ansible check-envoy-api envoy-api xds-protos docs wheelhouse deb envoy-deb release sbom advisories bench venv clean
 
 demo: compiled  ## the whole product on this machine, step by step, each step verified
 	@$(VENV)/bin/python deploy/local/demo.py
@@ -52,6 +52,18 @@ check: venv  ## lint, types and import layers
 	$(VENV)/bin/ruff format --check .
 	$(VENV)/bin/mypy
 	$(VENV)/bin/lint-imports --no-cache
+
+ENVOY_API := PYTHONPATH=build/xds $(VENV)/bin/python deploy/packages/envoy_api.py agent/xds/envoy_api.bin
+
+envoy-api: xds-protos  ## regenerate agent/xds/envoy_api.bin from the published xDS protobuf package
+	@$(ENVOY_API)
+
+check-envoy-api: xds-protos  ## fail if the committed agent/xds/envoy_api.bin differs from a regenerated one
+	@$(ENVOY_API) --check
+
+xds-protos: venv
+	@rm -rf build/xds && $(VENV)/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt \
+	  --no-deps --no-compile --only-binary=:all: --target build/xds xds-protos
 
 check-ansible:  ## the collection by ansible-lint's production profile, and by ansible-test sanity
 	@sh deploy/ansible/tests/check.sh
