@@ -21,7 +21,7 @@ from rostra.connect_proxy.tls import PeerCertificate
 _DECISIONS_KEPT_MAX: Final = 4096
 #: Precedences from here on belong to intentions whose destination is the service itself.
 _EXACT_DESTINATION: Final = 7
-_STRANGER: Final = Edge()
+_UNIDENTIFIED: Final = Edge()
 
 
 class Decision(NamedTuple):
@@ -30,7 +30,7 @@ class Decision(NamedTuple):
     allowed: bool
     rule: Rule | None = None
     overruled: tuple[Rule, ...] = ()  # those that fit too, with less precedence
-    edge: Edge = _STRANGER
+    edge: Edge = _UNIDENTIFIED
 
     @property
     def drain_s(self) -> float:
@@ -121,7 +121,7 @@ Refused = Callable[[PeerCertificate, str, Decision | None], None]
 
 
 @dataclass(slots=True, eq=False)
-class Guests:
+class InboundConnections:
     """The connections to the public listener, each known by its policy, and the rules in force.
 
     The rules are the newest snapshot's: a deny that arrives during a handshake counts.
@@ -148,12 +148,12 @@ class InboundPolicy:
     __slots__ = ("_dialled", "_guests", "_port_name", "edge", "peer_service")
     dials_first, tries = False, 1
 
-    def __init__(self, guests: Guests) -> None:
+    def __init__(self, guests: InboundConnections) -> None:
         self._guests = guests
         self._dialled = False
         self._port_name = ""
         self.peer_service = ""  # the admitted peer's service
-        self.edge = _STRANGER
+        self.edge = _UNIDENTIFIED
         guests.unidentified[self] = None
 
     def admit(self, certificate: PeerCertificate) -> Refusal | None:

@@ -21,14 +21,14 @@ _REPEAT_S = 1.0
 class Log:
     """Writes whole lines to one stream; `level` is the lowest that is written. Safe to call from any thread."""
 
-    __slots__ = ("_about", "_is_json", "_level", "_said", "_stream")
+    __slots__ = ("_about", "_is_json", "_level", "_rate_limits", "_stream")
 
     def __init__(self, level: str = "info", stream: TextIO | None = None, *, as_json: bool = False) -> None:
         self._about: dict[str, Any] = {}
         self._is_json = as_json
         self._level = LEVELS[level.lower()]
         self._stream = stream
-        self._said: dict[tuple[str, str], list[float]] = {}
+        self._rate_limits: dict[tuple[str, str], list[float]] = {}
 
     def about(self, **fields: Any) -> Log:
         """Another one, whose lines all have these fields."""
@@ -54,13 +54,13 @@ class Log:
         if rank < self._level:
             return
         now = time.monotonic()
-        seen = self._said.get((message, subject))
+        seen = self._rate_limits.get((message, subject))
         if seen is not None and now < seen[0]:
             seen[1] += 1
             return
-        if seen is None and len(self._said) >= _SUBJECTS_MAX:
-            self._said.clear()
-        self._said[(message, subject)] = [now + _REPEAT_S, 0]
+        if seen is None and len(self._rate_limits) >= _SUBJECTS_MAX:
+            self._rate_limits.clear()
+        self._rate_limits[(message, subject)] = [now + _REPEAT_S, 0]
         if seen is not None and seen[1]:
             fields["suppressed"] = int(seen[1])
         self._write(rank, message, fields)

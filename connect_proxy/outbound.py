@@ -34,13 +34,13 @@ class Outbound:
         "server_name",
         "service",
         "session_key",
-        "tally",
+        "stats",
         "upstream",
     )
 
     def __init__(self, upstream: Upstream, trust_domain: str, random: Callable[[], float]) -> None:
         self.balancer = Balancer((), random)
-        self.tally = ConnectionStats()
+        self.stats = ConnectionStats()
         self.connections = 0  # that are open or being made
         self.update(upstream, trust_domain)
 

@@ -89,7 +89,7 @@ class Link:
     _proxy: Owner
     policy: Policy
     _contexts: TlsContexts
-    tally: ConnectionStats
+    stats: ConnectionStats
     session: ProxiedConnection = field(init=False)
     _plain: socket.socket | None = None
     _secure: socket.socket | None = None

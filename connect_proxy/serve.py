@@ -36,7 +36,7 @@ from rostra.connect_proxy.hot_restart import (
     share,
     take_all,
 )
-from rostra.connect_proxy.inbound import Decision, Guests, Inbound, InboundPolicy
+from rostra.connect_proxy.inbound import Decision, Inbound, InboundConnections, InboundPolicy
 from rostra.connect_proxy.log import Log
 from rostra.connect_proxy.loop import LEVEL, Loop
 from rostra.connect_proxy.outbound import Outbound, OutboundPolicy
@@ -157,7 +157,7 @@ class Proxy:
         self._limits = limits
         self._chance = chance
         self._connections_max = limits.connections_max or connections_allowed()
-        self._guests = Guests(self._inbound_refused, self._local_failed)
+        self._guests = InboundConnections(self._inbound_refused, self._local_failed)
         self._outbounds: dict[tuple[str, str, Address], Outbound] = {}
         self._listeners: dict[tuple[str, Address], Listener] = {}
         self._succeeded = succeeded
@@ -209,12 +209,12 @@ class Proxy:
     def obey(self, order: dict[str, Any]) -> dict[str, Any]:
         """From another thread: the report that the agent asks for. Raises queue.Empty where the loop is gone."""
         answer: SimpleQueue[Any] = SimpleQueue()
-        self.loop.post(lambda: answer.put(self._numbers() if "Numbers" in order else self._connections(order)))
+        self.loop.post(lambda: answer.put(self._stats_report() if "Numbers" in order else self._connections(order)))
         told = answer.get(timeout=_OBEY_S)
         # As a text, which the agent reads in a thread.
         return {"Numbers": json.dumps(told)} if "Numbers" in order else {"Connections": told}
 
-    def _numbers(self) -> dict[str, Any]:
+    def _stats_report(self) -> dict[str, Any]:
         own = of_process(len(self._process.proxies)) | {"denied": self.counters.denied, "no_room": self._no_room}
         return of_listeners(self._public, self._outbounds.values(), self.links.values(), self.loop.now) | {"": own}
 
@@ -318,23 +318,23 @@ class Proxy:
             fix = f"{'LocalBindSocketPath' if upstream.bind_path else 'LocalBindPort'} of upstream {upstream.name}"
             outbound = self._outbounds[upstream.key]
             accept: Accept = partial(self._accept_outbound, outbound)
-            wanted[label, upstream.bind] = accept, fix, upstream.handover, outbound.tally
+            wanted[label, upstream.bind] = accept, fix, upstream.handover, outbound.stats
         for key in [key for key in self._listeners if key not in wanted]:
             listener = self._listeners.pop(key)
             listener.close()
             if listener.handover == RELEASE:
-                self.loop.call_later(DRAIN_S, partial(self._end_drain, key, listener.tally))
+                self.loop.call_later(DRAIN_S, partial(self._end_drain, key, listener.stats))
             self.log.info("listener closed", listener=key[0], address=key[1])
-        for key, (accept, fix, handover, tally) in wanted.items():
+        for key, (accept, fix, handover, stats) in wanted.items():
             if key in self._listeners:
                 self._listeners[key].hand_over(handover)
             else:
-                self._listeners[key] = Listener(self, key, accept, fix, tally, handover)
+                self._listeners[key] = Listener(self, key, accept, fix, stats, handover)
         self.listening()
 
-    def _end_drain(self, key: tuple[str, Address], tally: ConnectionStats) -> None:
+    def _end_drain(self, key: tuple[str, Address], stats: ConnectionStats) -> None:
         """Close what is left of a listener that Envoy has taken over. Those connections bypass Envoy's routes."""
-        if key not in self._listeners and (left := [link for link in self.links.values() if link.tally is tally]):
+        if key not in self._listeners and (left := [link for link in self.links.values() if link.stats is stats]):
             self.log.info("connections closed after the handover to Envoy", listener=key[0], connections=len(left))
             for link in left:
                 link.close("stopping")
@@ -388,9 +388,9 @@ class Proxy:
     # -- new connections ----------------------------------------------------------------------------------------------
 
     def _accept_inbound(self, sock: socket.socket, host: str) -> None:
-        strangers = self._guests.unidentified
-        if len(strangers) >= HANDSHAKES_MAX:
-            self.links[next(iter(strangers))].close("too_many_handshakes")
+        unidentified = self._guests.unidentified
+        if len(unidentified) >= HANDSHAKES_MAX:
+            self.links[next(iter(unidentified))].close("too_many_handshakes")
         self.counters.inbound_total += 1
         self._link(InboundPolicy(self._guests), self._public).accept_secure(
             sock, host, self._limits.handshake_timeout_s
@@ -399,7 +399,7 @@ class Proxy:
     def _accept_outbound(self, outbound: Outbound, sock: socket.socket, host: str) -> None:
         if outbound.is_full:
             name, limit = outbound.upstream.name, outbound.upstream.connections_max
-            outbound.tally.over_limit += 1
+            outbound.stats.over_limit += 1
             self.counters.over_limit += 1
             self.log.limited("warn", "connection refused: limit reached", name, upstream=name, limit=limit)
             self.flows.failed(outbound.edge)
@@ -409,11 +409,11 @@ class Proxy:
         # Applications of all hosts come from loopback. By that alone, all would be sent to one endpoint.
         source = f"{self.snapshot.node} {host}" if self.snapshot and host.startswith(("127.", "::")) else host
         policy = OutboundPolicy(outbound, lambda: self.loop.now, self._endpoint_failed, source)
-        self._link(policy, outbound.tally).accept_plain(sock)
+        self._link(policy, outbound.stats).accept_plain(sock)
 
-    def _link(self, policy: Policy, tally: ConnectionStats) -> Link:
-        tally.accepted += 1
-        link = self.links[policy] = Link(self, policy, self.contexts, tally)
+    def _link(self, policy: Policy, stats: ConnectionStats) -> Link:
+        stats.accepted += 1
+        link = self.links[policy] = Link(self, policy, self.contexts, stats)
         return link
 
     def has_room(self) -> bool:
@@ -470,17 +470,17 @@ class Proxy:
     def _endpoint_failed(self, outbound: Outbound, endpoint: Endpoint | None, reason: str) -> None:
         name = outbound.upstream.name
         if endpoint is None:
-            outbound.tally.no_endpoint += 1
+            outbound.stats.no_endpoint += 1
             self.log.limited("warn", "no endpoint", name, upstream=name)
             return
         self.counters.dial_failures[reason] += 1
-        outbound.tally.dials_failed += 1
+        outbound.stats.dials_failed += 1
         address = Address(endpoint.address, endpoint.port)
         self.log.limited("warn", "endpoint failed", f"{name}@{address}", upstream=name, address=address, reason=reason)
 
     def link_relays(self, link: Link) -> None:
         self.flows.began(link)
-        link.tally.relayed += 1
+        link.stats.relayed += 1
 
     def link_closed(self, link: Link, reason: str) -> None:
         self.flows.ended(link, reason)
@@ -490,8 +490,8 @@ class Proxy:
         counters.closed[reason] += 1
         counters.bytes_to_mesh += link.bytes_up
         counters.bytes_from_mesh += link.bytes_down
-        link.tally.up += link.bytes_up
-        link.tally.down += link.bytes_down
+        link.stats.up += link.bytes_up
+        link.stats.down += link.bytes_down
         if self._is_retired and not self.links and not self._listeners:
             self._ended()
 
@@ -512,10 +512,10 @@ class Listener:
     """One listening socket. A port in use is told in one line and tried again until it is free."""
 
     def __init__(
-        self, proxy: Proxy, key: tuple[str, Address], accept: Accept, fix: str, tally: ConnectionStats, handover: str
+        self, proxy: Proxy, key: tuple[str, Address], accept: Accept, fix: str, stats: ConnectionStats, handover: str
     ) -> None:
-        """`fix` names the setting to change when the address is taken. `tally` is shared by its connections."""
-        self.key, self.tally, self.handover = key, tally, handover
+        """`fix` names the setting to change when the address is taken. `stats` is shared by its connections."""
+        self.key, self.stats, self.handover = key, stats, handover
         self.bound = ""
         self._proxy = proxy
         self._accept = accept

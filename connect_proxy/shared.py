@@ -18,7 +18,7 @@ from rostra.connect_proxy.source import AgentClient, AgentSource
 
 LOOK_EVERY_S: Final = 0.25
 #: So long one proxy that cannot listen keeps the former process from retiring.
-SUCCESSION_S: Final = 60.0
+HOT_RESTART_S: Final = 60.0
 
 
 class SharedProxies:
@@ -39,7 +39,7 @@ class SharedProxies:
         self._tokens: dict[str, str] = {}
         self._running: dict[str, tuple[Proxy, AgentSource]] = {}
         self._is_retired = False
-        self._patient_until = self.loop.now + SUCCESSION_S
+        self._patient_until = self.loop.now + HOT_RESTART_S
 
     def run(self) -> None:
         self._follow()

@@ -29,9 +29,9 @@ def of_listeners(
         targets = outbound.balancer.targets
         out = sum(target.rests_until > now_s for target in targets)
         members = {"endpoints": len(targets), "healthy": len(targets) - out, "ejected": out}
-        found[str(outbound.upstream.bind)] = rows[outbound.tally] = counters_to_map(outbound.tally) | present | members
+        found[str(outbound.upstream.bind)] = rows[outbound.stats] = counters_to_map(outbound.stats) | present | members
     for link in links:
-        if row := rows.get(link.tally):  # its upstream may be gone
+        if row := rows.get(link.stats):  # its upstream may be gone
             up, down = link.buffered_bytes
             row["open"] += 1
             row["relaying"] += link.is_relaying

@@ -41,7 +41,7 @@ from rostra.wire.http2_frames import Frames
 from rostra.wire.scheduler import get_scheduler
 
 #: Limits: unauthenticated connections; streams per connection; Envoys per proxy, including hot restart successors.
-STRANGERS_MAX, STREAMS_MAX, OF_PROXY_MAX = 128, 4, 4
+UNAUTHENTICATED_MAX, STREAMS_MAX, OF_PROXY_MAX = 128, 4, 4
 HELLO_S, DUMP_S = 10.0, 10.0
 #: For an Envoy whose token is refused: the time it has to name its listeners and routes, and the most routes closed.
 CLOSING_S, CLOSED_ROUTES_MAX = 2.0, 1024
@@ -53,7 +53,7 @@ _SERVICE = "/envoy.service.discovery.v3.AggregatedDiscoveryService"
 _STATUSES = {Denied: Status.PERMISSION_DENIED, NotFound: Status.NOT_FOUND, BadRequest: Status.INVALID_ARGUMENT}
 
 #: The connection of the stream that is being served.
-_connection: ContextVar[_Paced] = ContextVar("connection")
+_connection: ContextVar[_LimitedConnection] = ContextVar("connection")
 _limited = _log.RateLimited(_log.get("agent.ads"), 60.0)
 
 
@@ -62,7 +62,7 @@ class Ads(Server):
 
     def __init__(self, envoys: Envoys, is_own: bool) -> None:
         self._envoys, self._is_own = envoys, is_own
-        self._connections: dict[_Paced, None] = {}
+        self._connections: dict[_LimitedConnection, None] = {}
         super().__init__([self])
 
     def __mapping__(self) -> dict[str, Handler]:
@@ -77,7 +77,7 @@ class Ads(Server):
         }
 
     def protocol(self) -> asyncio.Protocol:
-        return _Paced(self._protocol_factory(), self._connections, self._is_own)
+        return _LimitedConnection(self._protocol_factory(), self._connections, self._is_own)
 
     def hang_up(self) -> None:
         for connection in list(self._connections):
@@ -104,19 +104,19 @@ class Ads(Server):
             feed = _feed_of(envoys, partial(envoys.served_by, name), is_delta, name=name, shares_ports=shares_ports)
         else:
             token = str(stream.metadata.get("x-consul-token", "")) if stream.metadata else ""
-            rights = _Rights(envoys, name, token)
+            token_check = _TokenCheck(envoys, name, token)
             try:
-                service = await rights.ask()
+                service = await token_check.authorize_stream()
             except Denied:
                 # It may have been served before its token was refused, or before this agent restarted.
                 was_served = request.initial_resource_versions if is_delta else request.version_info
-                if was_served and await rights.must_close():
+                if was_served and await token_check.must_close():
                     await _close_listeners(stream, Session(is_delta), is_delta, request)
                 raise
             if [*envoys.feeds.values()].count(name) >= OF_PROXY_MAX:
                 raise Timeout(f"{OF_PROXY_MAX} Envoys are connected for {name}, which is the limit")
             feed = _feed_of(envoys, partial(_still, envoys, name, service), is_delta, by_hand=True)
-            feed.process_token = rights.known
+            feed.process_token = token_check.known
         built = request.node.user_agent_build_version.version
         feed.version = f"{built.major_number}.{built.minor_number}.{built.patch}"
 
@@ -127,13 +127,13 @@ class Ads(Server):
             try:
                 async with asyncio.TaskGroup() as group:
                     is_trusted = self._is_own or envoys.authorize is None
-                    works = [feed.run(send)] if is_trusted else [feed.run(send), rights.watch(feed)]
+                    works = [feed.run(send)] if is_trusted else [feed.run(send), token_check.watch(feed)]
                     tasks = [group.create_task(work) for work in works]
                     while request is not None:
                         asked = protos.asked(request, is_delta)
                         if envoys.trace_push and (sent := feed.session.sent_as(asked.nonce)):
                             envoys.trace_push(name, sent.kind, len(sent.names), clock() - sent.at, bool(asked.error))
-                        feed.session.hear(asked, clock())
+                        feed.session.receive(asked, clock())
                         feed.wake()
                         await get_scheduler().wait_turn()  # one frame can hold thousands of requests
                         request = await stream.recv_message()
@@ -155,7 +155,7 @@ async def _close_listeners(stream: Stream[Any, Any], session: Session, is_delta:
         async with asyncio.timeout(CLOSING_S):
             while True:
                 if request is not None and (asked := protos.asked(request, is_delta)).kind in (LISTENERS, ROUTES):
-                    session.hear(asked, clock())
+                    session.receive(asked, clock())
                 if names := sorted(session.routes_asked() - closed)[: CLOSED_ROUTES_MAX - len(closed)]:
                     closed.update(names)
                     session.want(await asyncio.to_thread(closed_routes, names), clock())
@@ -167,15 +167,15 @@ async def _close_listeners(stream: Stream[Any, Any], session: Session, is_delta:
 
 
 @dataclass
-class _Rights:
+class _TokenCheck:
     """The ACL check of an Envoy that was started by hand. Leaves are signed with the registration's token instead."""
 
     envoys: Envoys
     proxy_id: str
     token: str = field(repr=False)
-    known: Known = field(init=False)  # set by `authorize`
+    known: Known = field(init=False)  # set by `authorize_stream`
 
-    async def ask(self) -> str:
+    async def authorize_stream(self) -> str:
         """Resolve the token and return the proxy's service. Raises Denied, also to hide whether the proxy exists."""
         envoys, shown = self.envoys, repr(self.proxy_id[:128])
         self.known = await envoys.rights_of(Caller(self._in_force))
@@ -203,7 +203,7 @@ class _Rights:
                 with watches.following(token, lambda _: changed.set(), of_proxy=True):
                     while token == self._in_force:
                         changed.clear()
-                        # A state from before `authorize` may be out of date, so the servers confirm it.
+                        # A state from before `authorize_stream` may be out of date, so the servers confirm it.
                         if (state := watches.state(token)) and state.can != self.known.can:
                             self._judge(token, await watches.ask(token) or state)
                             feed.process_token = self.known
@@ -236,9 +236,9 @@ async def resources_of(envoys: Envoys, proxy_id: str) -> Json:
         await feed.once(DUMP_S)
     if feed is None:
         raise NotFound(f"no sidecar or gateway {proxy_id} is registered with this agent")
-    if (made := feed.proxies[proxy_id].made) is None:
+    if (compiled := feed.proxies[proxy_id].compiled) is None:
         raise Timeout("; ".join(feed.refusals(proxy_id)))
-    return await asyncio.to_thread(dump, made)
+    return await asyncio.to_thread(dump, compiled)
 
 
 def _feed_of(
@@ -288,10 +288,10 @@ def _connected(envoys: Envoys, feed: Feed, by_hand: str) -> Iterator[None]:
         envoys.changed()
 
 
-class _Paced(asyncio.Protocol):
+class _LimitedConnection(asyncio.Protocol):
     """A wrapper that adds time, rate and memory limits to grpclib's protocol, which has none."""
 
-    def __init__(self, inner: Any, open_ones: dict[_Paced, None], is_own: bool) -> None:
+    def __init__(self, inner: Any, open_ones: dict[_LimitedConnection, None], is_own: bool) -> None:
         self._inner, self._open_ones, self._is_own = inner, open_ones, is_own
         self._burst_bytes = BURST_BYTES * (64 if is_own else 1)
         self._loop, self._turns = asyncio.get_running_loop(), get_scheduler()
@@ -307,7 +307,7 @@ class _Paced(asyncio.Protocol):
         self._open_ones[self] = None
         self._inner.connection_made(transport)
         self._looking = self._loop.call_later(HELLO_S, self._look)
-        for oldest in [one for one in self._open_ones if not one.feeds][:-STRANGERS_MAX]:
+        for oldest in [one for one in self._open_ones if not one.feeds][:-UNAUTHENTICATED_MAX]:
             oldest.transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:

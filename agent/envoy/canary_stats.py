@@ -96,7 +96,7 @@ async def report_canary_stats(envoys: Envoys, servers: Servers) -> None:
         for name in sorted({leg.envoy for leg in tallies}):
             with suppress(RostraError):
                 how = {"format": "json", "usedonly": "", "histogram_buckets": "cumulative", "filter": _COUNTER.pattern}
-                found = await asyncio.to_thread(counted, await ask_admin(envoys.directory / name, "stats", **how))
+                found = await asyncio.to_thread(parse_stats, await ask_admin(envoys.directory / name, "stats", **how))
                 legs = [leg for leg in tallies if leg.envoy == name]
                 # Read intentions after the counters, so that a deny is known before its failures are counted.
                 pairs = {(leg.source, leg.service): tokens[leg] for leg in legs}
@@ -109,7 +109,7 @@ async def report_canary_stats(envoys: Envoys, servers: Servers) -> None:
                 await servers.call(CANARY_REPORT, {"rows": _rows(tallies)[:ROWS_MAX]})
 
 
-def counted(page: bytes) -> dict[tuple[str, ...], _Counts]:
+def parse_stats(page: bytes) -> dict[tuple[str, ...], _Counts]:
     """Parse Envoy's JSON stats into counters by service, subset and source."""
     found: dict[tuple[str, ...], _Counts] = {}
     for stat in (each for one in json.loads(page)["stats"] for each in one.get("histograms", (one,))):

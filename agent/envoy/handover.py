@@ -91,7 +91,7 @@ class Handover:
     async def _run(self) -> None:
         try:
             while self.placement != self._wanted:
-                moves, look = {}, _Look(self._host, self._id)
+                moves, look = {}, _Observation(self._host, self._id)
                 for key, step in list(self.placement.items()):
                     if key in self._wanted and (after := await self._next(key, step, look)) is not step:
                         moves[key] = step, after
@@ -113,7 +113,7 @@ class Handover:
             self.placement = self.placement | moves
             self._changed()
 
-    async def _next(self, key: str, step: Step, look: _Look) -> Step:
+    async def _next(self, key: str, step: Step, look: _Observation) -> Step:
         to_envoy, waited_s = self._wanted[key] is Step.ENVOY, self._clock() - self._entered_at.get(key, 0.0)
         is_late = waited_s > PATIENCE_S
         match step:
@@ -150,14 +150,14 @@ class Handover:
                 return Step.ENVOY_JOINS
         return step
 
-    def _has_settled(self, key: str, look: _Look) -> bool:
+    def _has_settled(self, key: str, look: _Observation) -> bool:
         """Return whether new connections have been steered away long enough to empty the old listener's queue."""
         if key not in self._confirmed_at and look.builtin_is_current():
             self._confirmed_at[key] = self._clock()
         return self._clock() - self._confirmed_at.get(key, self._clock()) >= HANDSHAKES_S
 
 
-class _Look:
+class _Observation:
     """The state of a sidecar's two proxies at one moment. Each query is sent at most once, for all listeners."""
 
     def __init__(self, host: Host, proxy_id: str) -> None:
@@ -170,8 +170,8 @@ class _Look:
 
     async def builtin_is_idle(self) -> bool:
         if self._is_builtin_idle is None:
-            orders = self._host.configs.commands(self._id)
-            reports = await orders.give({"Source": "", "Destination": "", "End": False}) if orders else []
+            commands = self._host.configs.commands(self._id)
+            reports = await commands.give({"Source": "", "Destination": "", "End": False}) if commands else []
             self._is_builtin_idle = reports is not None and not any(one["connections"] for one in reports)
         return self._is_builtin_idle
 
@@ -180,9 +180,9 @@ class _Look:
         close it.
         """
         feed = self._host.feed_of(self._id)
-        if feed is None or (made := feed.proxies[self._id].made) is None:
+        if feed is None or (compiled := feed.proxies[self._id].compiled) is None:
             return False
-        names = self._named(key, (name for kind, name in made.resources if kind == LISTENERS))
+        names = self._named(key, (name for kind, name in compiled.resources if kind == LISTENERS))
         if not names:  # an escape hatch has renamed it, or the upstream is closed
             return is_late and feed.is_current(self._id)
         refusals = (feed.session.refused.get((LISTENERS, name)) for name in names)

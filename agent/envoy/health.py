@@ -59,7 +59,7 @@ def status_of(envoys: Envoys, row: ServiceRow) -> Json:
         "TokenProblem": {"Reason": problem.reason, "Fix": problem.fix} if problem else None,
         "Problems": list(problems_of(envoys, row.id)),
         "Handovers": envoys.handover_notes(row.id),
-        "Notes": list(dict.fromkeys(fed.made.notes)) if fed and fed.made else [],
+        "Notes": list(dict.fromkeys(fed.compiled.notes)) if fed and fed.compiled else [],
     }
 
 

@@ -54,11 +54,13 @@ LOOK_AGAIN_S = 5.0
 class _Divided:
     """A watch on how one proxy is divided between Envoy and the built-in proxy. Server errors keep the last result."""
 
-    def __init__(self, owner: Envoys, row: ServiceRow, token: str, former: _Divided | None) -> None:
+    def __init__(self, owner: Envoys, row: ServiceRow, token: str, previous: _Divided | None) -> None:
         self._owner, self.row, self.token = owner, row, token
-        self.division: ProxyChoice | None = former.division if former else None
-        self.handover: Handover = former.handover if former else Handover(owner, row.id, partial(owner.moved, row.id))
-        self.wanted: Placement = former.wanted if former else {}
+        self.division: ProxyChoice | None = previous.division if previous else None
+        self.handover: Handover = (
+            previous.handover if previous else Handover(owner, row.id, partial(owner.moved, row.id))
+        )
+        self.wanted: Placement = previous.wanted if previous else {}
         self._watched = WatchSet(owner.configs.results, self._changed, token=token)
         self._due: asyncio.Handle | None = None
         self._changed()
@@ -253,9 +255,9 @@ class Envoys:
         """Return the settings of each Envoy process that must run, by name."""
         return {name: self._process(name, i) for name, i in {name: i for i, name in self._names.items()}.items()}
 
-    def pages(self) -> dict[str, str]:
+    def metrics_addresses(self) -> dict[str, str]:
         """Return the address of each proxy's Prometheus listener, which the agent serves, by proxy ID."""
-        others = {i: at for i, at in self.configs.pages().items() if at and self._division(i) is None}
+        others = {i: at for i, at in self.configs.metrics_addresses().items() if at and self._division(i) is None}
         return {i: at for i, at in (others | self._pages).items() if at and i not in self.feeds.values()}
 
     def feed_of(self, proxy_id: str) -> Feed | None:

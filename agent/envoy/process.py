@@ -47,17 +47,17 @@ class EnvoyProcess:
         async with AsyncExitStack() as lives:
             lives.callback(Path(f"/dev/shm/envoy_shared_memory_{base_id}0").unlink, missing_ok=True)  # noqa: S108
             # By epoch, the predecessors that may still be told to exit. Envoy names their sockets by epoch modulo 3.
-            formers: dict[int, Child] = {}
+            predecessors: dict[int, Child] = {}
 
             async def lives_on(child: Child) -> None:
-                for ended in [epoch for epoch, former in formers.items() if former.has_ended]:
-                    del formers[ended]
+                for ended in [epoch for epoch, predecessor in predecessors.items() if predecessor.has_ended]:
+                    del predecessors[ended]
                     lives.enter_context(_standing_in(directory / f"restart_parent_{base_id}{ended % 3}"))
                 await _lives_on(child)
 
             for epoch in range(1 << 16):
                 self.is_stale = False
-                formers.pop(epoch - 3, None)
+                predecessors.pop(epoch - 3, None)
                 child = await lives.enter_async_context(self._process(directory, base_id, epoch))
                 log.info("Envoy started", envoy=directory.name, pid=child.pid, epoch=epoch)
                 if epoch:
@@ -66,7 +66,7 @@ class EnvoyProcess:
                     log.info("Envoy has taken over", envoy=directory.name, pid=child.pid)
                 while not (self.is_stale and await _has_taken_over(directory, epoch)):
                     await lives_on(child)
-                formers[epoch] = child
+                predecessors[epoch] = child
 
     @asynccontextmanager
     async def _process(self, directory: Path, base_id: int, epoch: int) -> AsyncIterator[Child]:
@@ -111,6 +111,6 @@ async def _lives_on(child: Child) -> None:
 async def _has_taken_over(directory: Path, epoch: int) -> bool:
     """Return whether the Envoy of this epoch is live. A successor started before that would exit at once."""
     with suppress(Timeout):
-        said = json.loads(await ask_admin(directory, "server_info"))
-        return bool(said["state"] == "LIVE" and said["command_line_options"]["restart_epoch"] == epoch)
+        result = json.loads(await ask_admin(directory, "server_info"))
+        return bool(result["state"] == "LIVE" and result["command_line_options"]["restart_epoch"] == epoch)
     return False

@@ -19,7 +19,7 @@ from rostra.agent.proxycfg.snapshots import ProxyConfigs
 from rostra.agent.xds import protos, routes
 from rostra.agent.xds.resources import Compiler
 from rostra.agent.xds.session import Encoded, Session, Update
-from rostra.agent.xds.shapes import KINDS, ROUTES, SECRETS, Key, Made
+from rostra.agent.xds.shapes import KINDS, ROUTES, SECRETS, Compiled, Key
 from rostra.mesh.gateways import TERMINATING
 from rostra.server.state.authority import Holder
 
@@ -46,7 +46,7 @@ class Fed:
     followed: EnvoyProxy
     since: float
     view: View | None = None
-    made: Made | None = None
+    compiled: Compiled | None = None
     held: Holder | None = None
     is_behind: bool = False
     unfit: dict[Key, str] = field(default_factory=dict)
@@ -54,20 +54,20 @@ class Fed:
     def __post_init__(self) -> None:
         self._compiler = Compiler(self.scope)
 
-    def compile(self, view: View) -> tuple[Made, dict[Key, Encoded | None]]:
+    def compile(self, view: View) -> tuple[Compiled, dict[Key, Encoded | None]]:
         """Compile the xDS resources; return them and the encoded changes. Runs in a worker thread."""
-        made = self._compiler.compile(view.snapshot, view.traffic, is_behind=self.is_behind)
-        before = self.made.resources if self.made else {}
-        changes: dict[Key, Encoded | None] = dict.fromkeys(before.keys() - made.resources.keys())
-        unfit = {key: why for key, why in self.unfit.items() if before.get(key) == made.resources.get(key)}
-        for key, body in made.resources.items():
+        compiled = self._compiler.compile(view.snapshot, view.traffic, is_behind=self.is_behind)
+        before = self.compiled.resources if self.compiled else {}
+        changes: dict[Key, Encoded | None] = dict.fromkeys(before.keys() - compiled.resources.keys())
+        unfit = {key: why for key, why in self.unfit.items() if before.get(key) == compiled.resources.get(key)}
+        for key, body in compiled.resources.items():
             if before.get(key) is not body and before.get(key) != body:
                 try:
                     changes[key] = protos.encode(key[0], body)
                 except ValueError as error:
                     unfit[key] = str(error)[:500]
         self.unfit = unfit
-        return made, changes
+        return compiled, changes
 
 
 @dataclass(eq=False)
@@ -105,7 +105,7 @@ class Feed:
                 while True:
                     self._woken.clear()
                     await self._refresh(asyncio.get_running_loop().time)
-                    if all(fed.made or fed.followed.closed for fed in self.proxies.values()):
+                    if all(fed.compiled or fed.followed.closed for fed in self.proxies.values()):
                         return
                     await self._woken.wait()
 
@@ -145,16 +145,16 @@ class Feed:
             yield f"the proxy has no configuration: {fed.followed.why_not_yet()}"
         for (kind, name), why in sorted(self._refused(fed).items()):
             yield f"Envoy rejected the {kind.removesuffix('s')} {name.removeprefix(fed.scope)}: {why}"
-        yield from dict.fromkeys(fed.made.problems if fed.made else ())
+        yield from dict.fromkeys(fed.compiled.problems if fed.compiled else ())
 
     def _refused(self, fed: Fed) -> dict[Key, str]:
-        own = fed.made.resources if fed.made else {}
+        own = fed.compiled.resources if fed.compiled else {}
         return {key: one.reason for key, one in self.session.refused.items() if key in own} | fed.unfit
 
     def _want(self, changes: dict[Key, Encoded | None], now: float) -> None:
         """Pass changes to the session. A shared resource (a metrics listener) is removed only when no proxy has it."""
         self._closed_routes -= {name for (kind, name), one in changes.items() if kind == ROUTES and one}
-        others = [fed.made.resources for fed in self.proxies.values() if fed.made]
+        others = [fed.compiled.resources for fed in self.proxies.values() if fed.compiled]
         self.session.want({k: one for k, one in changes.items() if one or not any(k in its for its in others)}, now)
 
     async def _refresh(self, clock: Callable[[], float]) -> None:
@@ -171,7 +171,7 @@ class Feed:
                 fed.is_behind = is_behind
                 async with self.compiling:
                     view = fed.followed.view
-                    fed.made, changes = await asyncio.to_thread(fed.compile, view)
+                    fed.compiled, changes = await asyncio.to_thread(fed.compile, view)
                 fed.view = view
                 self._want(changes, clock())
                 self.wake()  # an encoding failure may have changed `is_behind`
@@ -183,10 +183,10 @@ class Feed:
 
     def _close(self, fed: Fed, now: float) -> None:
         fed.followed.close()
-        made, fed.followed.view = fed.made, None
-        fed.view = fed.made = fed.held = None
+        compiled, fed.followed.view = fed.compiled, None
+        fed.view = fed.compiled = fed.held = None
         fed.since, fed.unfit = now - AGAIN_S, {}  # so that its watches restart as soon as its token is accepted
-        self._want(dict.fromkeys(made.resources if made else ()), now)
+        self._want(dict.fromkeys(compiled.resources if compiled else ()), now)
 
     async def _close_routes(self, clock: Callable[[], float]) -> None:
         """Close the routes of closed proxies, and of services that a terminating gateway no longer serves.
@@ -217,7 +217,7 @@ class Feed:
         for proxy_id in self.proxies.keys() - proxy_ids:
             gone = self.proxies.pop(proxy_id)
             gone.followed.close()
-            self._want(dict.fromkeys(gone.made.resources if gone.made else ()), now)
+            self._want(dict.fromkeys(gone.compiled.resources if gone.compiled else ()), now)
         for proxy_id in proxy_ids:
             fed, service = self.proxies.get(proxy_id), services[proxy_id]
             if fed is None:

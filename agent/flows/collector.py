@@ -149,7 +149,7 @@ class FlowCollector:
             self._flow_log.take(calls, time.time())
             self._flow_log.take(noted(lines.calls(bytes(text))), time.time())
             self._flow_log.drop(dropped)
-            self._flow_log.mishaps["dropped"] += lines.unreadable  # an agent restart truncates one line
+            self._flow_log.losses["dropped"] += lines.unreadable  # an agent restart truncates one line
             lines.unreadable = 0
 
         await asyncio.shield(self._run(work))  # cancellation must not lose the batch

@@ -47,7 +47,7 @@ class FlowLog:
         self._routes: dict[tuple[str, ...], set[str]] = {}
         self._seen: dict[str, set[int]] = {}  # by service, the hashes of today's flows
         self._totals: Tallies = {}
-        self.mishaps = Counter(dropped=0, damaged=0)
+        self.losses = Counter(dropped=0, damaged=0)
 
     def open(self) -> None:
         try:
@@ -74,7 +74,7 @@ class FlowLog:
     def drop(self, calls: int) -> None:
         """Record that this many calls of the current minute could not be counted."""
         if calls:
-            self.mishaps["dropped"] += calls
+            self.losses["dropped"] += calls
             self._files.lose(self._minute)
 
     def store(self, now_s: float) -> None:
@@ -135,7 +135,7 @@ class FlowLog:
             times.bounds = _BOUNDS_S
             times.follow({"buckets": dict(enumerate(buckets)), "sum_s": tally[flows.TOOK_US] / 1e6})
         found.gauge("ledger.bytes", sum(self._files.sizes.values()))
-        for name, n in self.mishaps.items():
+        for name, n in self.losses.items():
             found.count(f"ledger.{name}_total", n)
         return found
 
@@ -170,7 +170,7 @@ class FlowLog:
         return totals
 
     def _damaged(self, file: str, why: str) -> None:
-        self.mishaps["damaged"] += 1
+        self.losses["damaged"] += 1
         self._warn("flow log file is damaged; renamed and skipped", file=file, error=why)
 
 

@@ -19,8 +19,8 @@ _READ_BYTES = 64 << 10
 class Pipes:
     """Reader of a set of FIFOs on the event loop. `on_lines` receives whole lines, each with its line break."""
 
-    def __init__(self, heard: Callable[[bytes], None]) -> None:
-        self._heard = heard
+    def __init__(self, on_lines: Callable[[bytes], None]) -> None:
+        self._heard = on_lines
         self._open: dict[Path, int] = {}
         self._begun: dict[int, bytes] = {}
 

@@ -53,8 +53,8 @@ async def ask_proxies(agent: Agent, source: str, destination: str, ends: bool, m
     of_envoy = [row.id for row in proxies if envoys.feed_of(row.id) and (not named or service_of(row).lower() in named)]
 
     async def ask(proxy_id: str) -> list[dict[str, Any]] | None:
-        orders = agent.proxies.commands(proxy_id)
-        return await orders.give({"Source": source, "Destination": destination, "End": ends}) if orders else None
+        commands = agent.proxies.commands(proxy_id)
+        return await commands.give({"Source": source, "Destination": destination, "End": ends}) if commands else None
 
     told = dict(zip(ids, await asyncio.gather(*map(ask, ids))))
     rows = [(i, *(row[key] for key in _OF_REPORT)) for i in ids for one in told[i] or () for row in one["connections"]]
@@ -79,9 +79,9 @@ async def serve_connection_commands(agent: Agent) -> None:
     async with Tasks("agent.connections") as tasks:
         while True:
             try:
-                async with aclosing(agent.servers.download(CONNECTIONS_QUERIES, {})) as orders:
-                    async for order in orders:
-                        tasks.start("obey an order about connections", _obey(agent, *unpack(order)[:5]))
+                async with aclosing(agent.servers.download(CONNECTIONS_QUERIES, {})) as commands:
+                    async for command in commands:
+                        tasks.start("obey an order about connections", _obey(agent, *unpack(command)[:5]))
             except RostraError as error:  # meanwhile, results list this host as silent
                 await asyncio.sleep(_AGAIN_OF_OLD_SERVER_S if isinstance(error, BadRequest) else 0)
             await asyncio.sleep(_AGAIN_S)

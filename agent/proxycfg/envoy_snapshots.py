@@ -328,9 +328,9 @@ class EnvoyProxy(FollowedProxy):
                 connect_timeout_ns=config.get("connect_timeout_ms", 0) * MILLISECOND,
             )
             source, variant = source_of(given, self._of_entries), variant_of(given)
-            former, chain = before.get((name, variant, options), (None, {}))
+            previous, chain = before.get((name, variant, options), (None, {}))
             try:
-                chain = chain if former == source else source.chain(options)
+                chain = chain if previous == source else source.chain(options)
             except BadRequest as error:
                 self._problems.append(f"the upstream {name} is closed: {error.message}")
                 continue

@@ -54,10 +54,10 @@ def by_priority(instances: Iterable[Placed]) -> Priorities:
     at: dict[int, list[Endpoint | None]] = {}
     for distance, endpoint in instances:
         at.setdefault(len(_PLACES) + 1 if endpoint and not endpoint.weight else distance, []).append(endpoint)
-    tiers: list[list[Endpoint]] = []
+    priorities: list[list[Endpoint]] = []
     spills = False
     for distance, those in sorted(at.items()):
         healthy = [one for one in those if one is not None]
-        tiers.append(tiers.pop() + healthy if spills and distance <= len(_PLACES) else healthy)
+        priorities.append(priorities.pop() + healthy if spills and distance <= len(_PLACES) else healthy)
         spills = 2 * len(healthy) < len(those)
-    return tuple(tuple(tier[:ENDPOINTS_MAX]) for tier in tiers if tier)
+    return tuple(tuple(priority[:ENDPOINTS_MAX]) for priority in priorities if priority)

@@ -57,10 +57,10 @@ class Step(Enum):
     @property
     def order(self) -> str:
         """Return what the built-in proxy must do with its socket: SHARE, RELEASE, JOIN or ""."""
-        return _ORDERS.get(self, "")
+        return _SOCKET_COMMANDS.get(self, "")
 
 
-_ORDERS = {
+_SOCKET_COMMANDS = {
     Step.OFFERED: SHARE,
     Step.REOFFERED: SHARE,
     Step.ENVOY_JOINS: SHARE,

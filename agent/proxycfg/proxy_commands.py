@@ -36,16 +36,16 @@ class ProxyCommands:
 
     async def give(self, text: dict[str, Any]) -> list[dict[str, Any]] | None:
         """Send a command. Return the report of each process that took it, or None if one is missing after REPORT_S."""
-        order = _Command(text | {"ID": uuid.uuid4().hex})
+        command = _Command(text | {"ID": uuid.uuid4().hex})
         with suppress(TimeoutError):
             async with asyncio.timeout(REPORT_S), nullcontext() if text["End"] else self._looking, self._turn:
-                self._open = order
+                self._open = command
                 self._wake()
                 try:
-                    await order.done.wait()
+                    await command.done.wait()
                 finally:
                     self._open = None
-        return order.reports if order.done.is_set() else None
+        return command.reports if command.done.is_set() else None
 
     def is_due(self, last_id: str | None) -> bool:
         """Return whether a command waits for a process that last ran `last_id` (None: it supports no commands)."""
@@ -59,8 +59,8 @@ class ProxyCommands:
 
     def report(self, order_id: str, report: dict[str, Any]) -> None:
         """Record a process's report. A late report is dropped."""
-        order = self._open
-        if order is not None and order.text["ID"] == order_id and not order.done.is_set():
-            order.reports.append(report)
-            if len(order.reports) >= order.taken:
-                order.done.set()
+        command = self._open
+        if command is not None and command.text["ID"] == order_id and not command.done.is_set():
+            command.reports.append(report)
+            if len(command.reports) >= command.taken:
+                command.done.set()

@@ -135,7 +135,7 @@ class FollowedProxy:
         self.served: Served | None = None
         self.failure: RostraError | None = None  # why it was closed, unless by a registration change
         self.closed = False
-        self.of_page: dict[str, Any] = {}  # the Prometheus keys of its config
+        self.metrics_config: dict[str, Any] = {}  # the Prometheus keys of its config
         self._destination = service_of(self.row)
         self._is_divided = owner.has_envoy and wants_supervision(service)
         self._watched = WatchSet(owner.results, self._changed, token=self.token)
@@ -220,10 +220,10 @@ class FollowedProxy:
             given = {key: config[key] for key in (PAGE, TAGS) if key in config}
             self._show(usable(PROXY, given) if given else {})
 
-    def _show(self, of_page: dict[str, Any]) -> None:
-        if of_page != self.of_page:
-            self.of_page = of_page
-            (self._owner.with_page.add if of_page else self._owner.with_page.discard)(self)
+    def _show(self, metrics_config: dict[str, Any]) -> None:
+        if metrics_config != self.metrics_config:
+            self.metrics_config = metrics_config
+            (self._owner.with_page.add if metrics_config else self._owner.with_page.discard)(self)
             for tell in self._owner.on_page:
                 tell()
 
@@ -433,8 +433,10 @@ class ProxyConfigs:
     def followed(self, proxy_id: str) -> FollowedProxy | None:
         return self._proxies.get(proxy_id)
 
-    def pages(self) -> dict[str, str]:
-        return {one.row.id: one.of_page.get(PAGE, "") for one in self.with_page if self.followed(one.row.id) is one}
+    def metrics_addresses(self) -> dict[str, str]:
+        return {
+            one.row.id: one.metrics_config.get(PAGE, "") for one in self.with_page if self.followed(one.row.id) is one
+        }
 
     def commands(self, proxy_id: str) -> ProxyCommands | None:
         """Return the proxy's command queue, or None if no process has requested its snapshot."""

@@ -44,11 +44,11 @@ class WatchSet:
     def __len__(self) -> int:
         return len(self._held)
 
-    def gather(self, ask: Callable[[], T]) -> T | None:
+    def gather(self, compute: Callable[[], T]) -> T | None:
         """Return `compute()`, or None while a query that it read has no result. Raises the error of a failed query."""
         self._asked, self._room, self._left_s = set(), ROWS_MAX, ROWS_S
         self._is_lacking = self.is_stale = False
-        found = ask()
+        found = compute()
         for query in self._held.keys() - self._asked:
             self._held.pop(query).end()
         if not self._room:

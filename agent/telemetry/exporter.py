@@ -37,7 +37,7 @@ LAST_S = 0.5
 _LINES_MAX, _SERIES_MAX = 16, 200
 
 
-class Sending:
+class Exporter:
     """The exporter of spans, logs and metrics. `since_ns` is the start time of the agent's cumulative metrics."""
 
     def __init__(self, agent: Agent, link: ServerLink, since_ns: int) -> None:
@@ -48,7 +48,7 @@ class Sending:
         self._collector: Collector | None = None
         self._tracer = ""  # a key of formats.TRACES
         self._control: ControlPlane | None = None
-        self._of_backend, self._of_entry = Tasks("agent.telemetry"), Tasks("agent.telemetry")
+        self._backend_tasks, self._entry_tasks = Tasks("agent.telemetry"), Tasks("agent.telemetry")
         self._running: object = None  # the settings that `_entry_tasks` was started with
         limited = _log.RateLimited(_log.get("agent.telemetry"), 60.0)
         self._boxes = {
@@ -66,14 +66,16 @@ class Sending:
         level = logs.get("Level", "info") if "Enabled" in logs else ""
         if (wanted := (bool(tracing), metrics, level)) == self._running:
             return
-        await self._of_entry.stop()
-        self._running, self._of_entry = wanted, Tasks("agent.telemetry")
+        await self._entry_tasks.stop()
+        self._running, self._entry_tasks = wanted, Tasks("agent.telemetry")
         if "Enabled" in metrics:
-            self._of_entry.supervise("push metrics", partial(self._push, metrics.get("Interval", 30 * SECOND) / SECOND))
+            self._entry_tasks.supervise(
+                "push metrics", partial(self._push, metrics.get("Interval", 30 * SECOND) / SECOND)
+            )
         if level:
-            self._of_entry.supervise("send the log", partial(self._send_log, level))
+            self._entry_tasks.supervise("send the log", partial(self._send_log, level))
         if self._agent.server_process is not None and (level or tracing):
-            self._of_entry.supervise("telemetry of the core", partial(self._follow_core, level))
+            self._entry_tasks.supervise("telemetry of the core", partial(self._follow_server_process, level))
 
     async def stop(self) -> None:
         with suppress(TimeoutError):
@@ -90,16 +92,16 @@ class Sending:
             self._boxes["logs"].add(service, orjson.dumps(record))
 
     async def _change_backend(self, backend: Json) -> None:
-        await self._of_backend.stop()
+        await self._backend_tasks.stop()
         if self._collector is not None:
             await self._collector.close()
-        self._backend, self._of_backend = backend, Tasks("agent.telemetry")
+        self._backend, self._backend_tasks = backend, Tasks("agent.telemetry")
         self._tracer = next((name for name in formats.TRACES if name in backend), "")
         self._collector = Collector(lambda: self._agent.local.targets, backend.get("CACert", "")) if backend else None
         for signal, box in self._boxes.items():
             box.reset()
             if backend:
-                self._of_backend.supervise(f"send {signal}", box.run)
+                self._backend_tasks.supervise(f"send {signal}", box.run)
 
     async def _deliver(self, dialect: Dialect | None, batch: Batch) -> PartialSuccess | None:
         url = self._backend.get("OTLP" if dialect else self._tracer)
@@ -126,7 +128,7 @@ class Sending:
             while True:
                 await _each(await lines.take(), partial(self._heard, "agent"))
 
-    async def _follow_core(self, level: str) -> None:
+    async def _follow_server_process(self, level: str) -> None:
         begun = b""
         async for data in self._link.download(SERVER_TELEMETRY, {"level": level}):
             whole, _, begun = (begun + data).rpartition(b"\n")

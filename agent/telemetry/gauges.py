@@ -27,7 +27,7 @@ T = TypeVar("T")
 #: How long an endpoint about this agent waits for data from a server.
 ASK_SERVERS_S = 1.0
 #: The server process's metrics are cached for this long, however many clients scrape.
-CORE_METRICS_EVERY_S = 0.5
+SERVER_METRICS_EVERY_S = 0.5
 #: The server process's metrics that are counters. Everything nested under `counts` is one too.
 COUNTERS = frozenset(
     """
@@ -58,7 +58,7 @@ async def seen_now(agent: Agent) -> Metrics:
     config, core = agent.config, await server_stats(agent)
     found = Metrics(config.metrics_prefix, config.metrics_filter, config.metrics_filter_default)
     found.take("server", {name: core[name] for name in core if name not in APART}, counters=COUNTERS)
-    measure_core(core, agent.server_stats.timers, found)
+    measure_server_process(core, agent.server_stats.timers, found)
     await measure_host(agent, found)
     found.include(agent.metrics)
     return found
@@ -70,7 +70,7 @@ async def server_stats(agent: Agent) -> Json:
         return {}
     now = time.monotonic()
     core = agent.server_stats
-    if now - core.asked_at >= CORE_METRICS_EVERY_S:
+    if now - core.asked_at >= SERVER_METRICS_EVERY_S:
         core.numbers = await ask_servers(agent, SERVER_METRICS, {})
         core.asked_at = now
     return core.numbers
@@ -109,7 +109,7 @@ async def measure_host(agent: Agent, found: Metrics) -> None:
             found.gauge("host.disk.available", disk.f_bavail * disk.f_frsize, {"path": place})
 
 
-def measure_core(core: Mapping[str, Any], timers: dict[str, Histogram], found: Metrics) -> None:
+def measure_server_process(core: Mapping[str, Any], timers: dict[str, Histogram], found: Metrics) -> None:
     def timer(name: str) -> Histogram:
         found.alias(name, timers.setdefault(name, Histogram(tuple(1000 * bound for bound in BUCKETS_S))))
         return timers[name]

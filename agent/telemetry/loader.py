@@ -53,15 +53,15 @@ class Telemetry:
             while not (live.rows or inbox.waiting):
                 await inbox.news()
             loaded = await asyncio.to_thread(importlib.import_module, "rostra.agent.telemetry.proxies")
-            sending = loaded.Sending(self._agent, self._link, self._since_ns)
-            proxies = loaded.Proxies(self._agent, sending)
-            ends.push_async_callback(sending.stop)
+            exporter = loaded.Exporter(self._agent, self._link, self._since_ns)
+            proxies = loaded.Proxies(self._agent, exporter)
+            ends.push_async_callback(exporter.stop)
             ends.push_async_callback(proxies.lines.flush)
             (await ends.enter_async_context(Tasks("agent.telemetry"))).supervise("write access logs", proxies.lines.run)
             while True:
                 if live.version != version:
                     version = live.version
-                    await sending.follow(entries_in(live.rows).get(OF_ALL, {}))
+                    await exporter.follow(entries_in(live.rows).get(OF_ALL, {}))
                 elif inbox.waiting:
                     await get_scheduler().wait_turn()
                     self._lose(inbox.give_some(proxies.take))

@@ -84,8 +84,8 @@ class Outbox:
             self._count(name, 0)
         metrics.gauge("telemetry.waiting_bytes", lambda: self._bytes, {"signal": signal})
 
-    def add(self, whose: str, item: bytes) -> None:
-        self._waiting.append((whose, bytes(memoryview(item))))  # a copy: orjson's result keeps its whole buffer
+    def add(self, service: str, item: bytes) -> None:
+        self._waiting.append((service, bytes(memoryview(item))))  # a copy: orjson's result keeps its whole buffer
         self._bytes += len(item) + _ITEM_BYTES
         self._came.set()
         self._trim(WAITING_BYTES_MAX)

@@ -9,7 +9,7 @@ import orjson
 
 from rostra.agent.context import Agent
 from rostra.agent.telemetry import records
-from rostra.agent.telemetry.exporter import Sending
+from rostra.agent.telemetry.exporter import Exporter
 from rostra.agent.telemetry.formats import Batch, otlp_line
 from rostra.agent.telemetry.log_files import write_lines
 from rostra.agent.telemetry.outbox import Outbox
@@ -21,8 +21,8 @@ from rostra.runtime import log as _log
 class Proxies:
     """The dispatcher of proxy records. Its owner must run the outbox `lines`, which writes the access logs."""
 
-    def __init__(self, agent: Agent, sending: Sending) -> None:
-        self._agent, self._sending = agent, sending
+    def __init__(self, agent: Agent, exporter: Exporter) -> None:
+        self._agent, self._exporter = agent, exporter
         self._sink: Json = {}  # the same for all services
         self.lines = Outbox("access", self._write, agent.metrics, _log.RateLimited(_log.get("agent.telemetry"), 60.0))
 
@@ -32,7 +32,7 @@ class Proxies:
             told = orjson.loads(line.decode(errors="replace"))
             record, policy = self._of_envoy(told) if isinstance(told, dict) else self._of_builtin(*told)
             if "span" in record["for"] and policy.tracing:
-                self._sending.span(records.as_span(record, policy.tracing["Tags"]))
+                self._exporter.span(records.as_span(record, policy.tracing["Tags"]))
             if "log" in record["for"] and policy.logs:
                 self._log(record, policy.logs)
         except (ValueError, TypeError, LookupError, AttributeError):  # truncated, or its proxy is gone
@@ -58,7 +58,7 @@ class Proxies:
             level, ids = "warn" if record["error"] else "info", (record["trace_id"] or "", record["span_id"] or "")
             fields = {} if "JSONFormat" in logs or "TextFormat" in logs else records.fields_of(record)
             told = otlp_line(1000 * record["start_us"], level, line.decode(), fields, *ids)
-            self._sending.line(record["service"], told)
+            self._exporter.line(record["service"], told)
         else:
             self._sink = logs
             self.lines.add("", line + b"\n")

@@ -45,7 +45,9 @@ async def text_of(envoys: Envoys, proxy_ids: Iterable[str]) -> bytes:
         if proxy and proxy.served and (envoys.runs_builtin(proxy_id) or not envoys.name_of(proxy_id)):
             reports = [one["numbers"] for one in await proxy.commands.give({"Numbers": True, "End": False}) or ()]
             async with adding:
-                await asyncio.to_thread(page.add_builtin, proxy.served.snapshot, proxy.of_page.get(TAGS, ()), reports)
+                await asyncio.to_thread(
+                    page.add_builtin, proxy.served.snapshot, proxy.metrics_config.get(TAGS, ()), reports
+                )
 
     await asyncio.gather(*map(of_envoy, filter(None, served)), *(of_builtin(row.id) for row in rows))
     return await asyncio.to_thread(page.text)
@@ -82,7 +84,7 @@ async def serve_proxy_metrics(envoys: Envoys) -> None:
 
 def _wanted(envoys: Envoys) -> dict[str, list[str]]:
     found: dict[str, list[str]] = {}
-    for proxy_id, address in envoys.pages().items():
+    for proxy_id, address in envoys.metrics_addresses().items():
         found.setdefault(address, []).append(proxy_id)
     return found
 

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from rostra.agent.xds import clusters, routes, tls
-from rostra.agent.xds.shapes import BY_ADS, LISTENERS, Made, address, duration, extension, some
+from rostra.agent.xds.shapes import BY_ADS, LISTENERS, Compiled, address, duration, extension, some
 from rostra.mesh.fields import Json
 from rostra.mesh.proxy_config import PAGE
 from rostra.wire.address import is_address
@@ -91,13 +91,13 @@ def bootstrap(start: Start) -> Json:
     )
 
 
-def add_pages(made: Made, config: Json) -> None:
+def add_pages(compiled: Compiled, config: Json) -> None:
     """Add the stats listeners of a supervised Envoy by xDS: in the bootstrap, a port in use would stop Envoy.
 
     They have no scope, because all proxies of one Envoy share them. The agent itself serves the Prometheus page.
     """
     pages = _pages(config | {PAGE: ""})
-    made.resources |= {(LISTENERS, page["name"]): page | {"enable_reuse_port": False} for page in pages}
+    compiled.resources |= {(LISTENERS, page["name"]): page | {"enable_reuse_port": False} for page in pages}
 
 
 def _address(text: str) -> Json:

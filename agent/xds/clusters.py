@@ -7,7 +7,7 @@ from hashlib import blake2b
 
 from rostra.acl.identity import ServiceIdentity
 from rostra.agent.xds import flows, tls
-from rostra.agent.xds.shapes import BY_ADS, CLUSTERS, ENDPOINTS, Made, address, duration, extension, some, typed
+from rostra.agent.xds.shapes import BY_ADS, CLUSTERS, ENDPOINTS, Compiled, address, duration, extension, some, typed
 from rostra.agent.xds.traffic import Outbound, Priorities
 from rostra.connect_proxy.hot_restart import DRAIN_S
 from rostra.connect_proxy.snapshot import Endpoint
@@ -52,22 +52,22 @@ def targets_of(node: Json) -> list[str]:
 def healthy(outbound: Outbound, resolver: str) -> int:
     """Return the number of healthy endpoints of a resolver node, including its failover targets."""
     targets = targets_of(outbound.chain["Nodes"][resolver])
-    return sum(len(tier) for target in targets for tier in outbound.endpoints.get(target, ()))
+    return sum(len(priority) for target in targets for priority in outbound.endpoints.get(target, ()))
 
 
-def add_resolver(made: Made, outbound: Outbound, resolver: str) -> str:
+def add_resolver(compiled: Compiled, outbound: Outbound, resolver: str) -> str:
     """Add the cluster of a resolver node (an aggregate cluster if it has failover), and return its name."""
     node = outbound.chain["Nodes"][resolver]
     targets = [outbound.chain["Targets"][target] for target in targets_of(node)]
     name: str = _customized(outbound, targets[0]) + targets[0]["Name"]
-    if (CLUSTERS, made.own.scope + name) in made.resources:
-        return made.own.scope + name
+    if (CLUSTERS, compiled.own.scope + name) in compiled.resources:
+        return compiled.own.scope + name
     for hatch in outbound.config.get("envoy_cluster_json", ()):
         if len(outbound.chain["Targets"]) == 1:
-            return made.add(CLUSTERS, hatch.get("name", name), hatch | _to_target(made, targets[0]))
-        made.problems.append(f"envoy_cluster_json of {outbound.name} is ignored: its chain has several targets")
+            return compiled.add(CLUSTERS, hatch.get("name", name), hatch | _to_target(compiled, targets[0]))
+        compiled.problems.append(f"envoy_cluster_json of {outbound.name} is ignored: its chain has several targets")
     settings: Json = {"connect_timeout": duration(parse_duration(node["Resolver"]["ConnectTimeout"]))}
-    settings |= _breakers(outbound.config.get("limits", {})) | flows.of_target(made.own, targets[0])
+    settings |= _breakers(outbound.config.get("limits", {})) | flows.of_target(compiled.own, targets[0])
     each = settings | speaking(outbound.chain["Protocol"], _POOLED_AT_FIRST_S if outbound.is_new else _POOLED_S)
     each |= balancing(node.get("LoadBalancer", {}), outbound.config)
     if len(targets) > 1:  # prefer the next target to a failing instance
@@ -76,46 +76,46 @@ def add_resolver(made: Made, outbound: Outbound, resolver: str) -> str:
         each["common_lb_config"] = {"healthy_panic_threshold": {}, "update_merge_window": "0s"}
     members = [
         add_cluster(
-            made,
+            compiled,
             f"failover-target~{i}~{name}" if len(targets) > 1 else name,
             outbound.endpoints.get(target["ID"], ()),
-            each | _to_target(made, target) | (_last_one_stays() if _is_last(outbound, targets[i:]) else {}),
+            each | _to_target(compiled, target) | (_last_one_stays() if _is_last(outbound, targets[i:]) else {}),
         )
         for i, target in enumerate(targets)
     ]
     if len(members) == 1:
         return members[0]
     whole = extension("clusters.aggregate.v3.ClusterConfig", clusters=members)
-    settings |= {"cluster_type": whole, "lb_policy": "CLUSTER_PROVIDED", "alt_stat_name": made.own.stat(name)}
-    return made.add(CLUSTERS, name, settings)
+    settings |= {"cluster_type": whole, "lb_policy": "CLUSTER_PROVIDED", "alt_stat_name": compiled.own.stat(name)}
+    return compiled.add(CLUSTERS, name, settings)
 
 
-def add_cluster(made: Made, name: str, tiers: Priorities, settings: Json) -> str:
+def add_cluster(compiled: Compiled, name: str, priorities: Priorities, settings: Json) -> str:
     """Add a cluster and return its name. It uses EDS unless an endpoint is a host name, which needs STRICT_DNS."""
-    targets = Targets(made.own.targets)
-    kept = [[one for one in tier if _may_dial(made, targets, one.address)] for tier in tiers]
+    targets = Targets(compiled.own.targets)
+    kept = [[one for one in priority if _may_dial(compiled, targets, one.address)] for priority in priorities]
     endpoints = assignment(filter(None, kept))
-    if all(is_address(one.address) for tier in kept for one in tier):
-        made.add(ENDPOINTS, name, endpoints)
+    if all(is_address(one.address) for priority in kept for one in priority):
+        compiled.add(ENDPOINTS, name, endpoints)
         found: Json = {"type": "EDS", "eds_cluster_config": {"eds_config": BY_ADS}}
     else:
         found = {"type": "STRICT_DNS", "load_assignment": endpoints | {"cluster_name": name}}
         found |= {"dns_lookup_family": "V4_PREFERRED"}
-    return made.add(CLUSTERS, name, found | {"alt_stat_name": made.own.stat(name)} | settings)
+    return compiled.add(CLUSTERS, name, found | {"alt_stat_name": compiled.own.stat(name)} | settings)
 
 
-def add_socket_cluster(made: Made, name: str, path: str, settings: Json) -> str:
+def add_socket_cluster(compiled: Compiled, name: str, path: str, settings: Json) -> str:
     """Add a cluster whose only endpoint is a Unix socket, and return its name."""
     endpoints = [{"lb_endpoints": [{"endpoint": {"address": {"pipe": {"path": path}}}}]}]
     found = {"type": "STATIC", "load_assignment": {"cluster_name": name, "endpoints": endpoints}}
-    return made.add(CLUSTERS, name, found | {"alt_stat_name": made.own.stat(name)} | settings)
+    return compiled.add(CLUSTERS, name, found | {"alt_stat_name": compiled.own.stat(name)} | settings)
 
 
-def assignment(tiers: Iterable[Iterable[Endpoint]]) -> Json:
+def assignment(priorities: Iterable[Iterable[Endpoint]]) -> Json:
     def shown(one: Endpoint) -> Json:
         return {"endpoint": {"address": address(one.address, one.port)}, "load_balancing_weight": one.weight or 1}
 
-    groups = [{"priority": i, "lb_endpoints": [*map(shown, tier)]} for i, tier in enumerate(tiers)]
+    groups = [{"priority": i, "lb_endpoints": [*map(shown, priority)]} for i, priority in enumerate(priorities)]
     return {"endpoints": groups, "policy": _UNTIL_THE_LAST}
 
 
@@ -172,9 +172,9 @@ def _breakers(limits: Json) -> Json:
     return {"circuit_breakers": {"thresholds": [given | {"retry_budget": budget}]}}
 
 
-def _to_target(made: Made, target: Json) -> Json:
-    identity = ServiceIdentity(made.own.trust_domain, target["Datacenter"], target["Service"])
-    return tls.to_mesh(made.own, target["SNI"], identity.uri)
+def _to_target(compiled: Compiled, target: Json) -> Json:
+    identity = ServiceIdentity(compiled.own.trust_domain, target["Datacenter"], target["Service"])
+    return tls.to_mesh(compiled.own, target["SNI"], identity.uri)
 
 
 def _customized(outbound: Outbound, target: Json) -> str:
@@ -188,8 +188,8 @@ def _customized(outbound: Outbound, target: Json) -> str:
     return f"{mark}~" if mark else ""
 
 
-def _may_dial(made: Made, targets: Targets, host: str) -> bool:
+def _may_dial(compiled: Compiled, targets: Targets, host: str) -> bool:
     """Return whether `check_targets` allows the host; if not, add a note. Envoy resolves names out of our sight."""
     why = targets.refusal(host) if is_address(host) or targets.networks else ""
-    made.notes += [f"an endpoint is left out: {why}"] if why else []
+    compiled.notes += [f"an endpoint is left out: {why}"] if why else []
     return not why

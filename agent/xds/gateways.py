@@ -9,7 +9,7 @@ from operator import itemgetter
 from rostra.agent.xds import clusters, domains, flows, inbound, jwt, limits, rbac, routes, shapes, tls
 from rostra.agent.xds.routes import Leg, Step
 from rostra.agent.xds.rules import ALL, negated
-from rostra.agent.xds.shapes import DENIED, ROUTES, SECRETS, UNSENT, Made, extension, some
+from rostra.agent.xds.shapes import DENIED, ROUTES, SECRETS, UNSENT, Compiled, extension, some
 from rostra.agent.xds.traffic import Inbound, Linked, Outbound
 from rostra.connect_proxy.snapshot import CONNECT_TIMEOUT_MS, Address
 from rostra.mesh import gateways
@@ -32,58 +32,58 @@ _UNAUTHORIZED = shapes.local_reply({"metadata_filter": _LACKS_TOKEN}, shapes.hea
 
 
 def add_terminating(
-    made: Made, own: Inbound, binds: tuple[Address, ...], services: tuple[Linked, ...], roots: tuple[str, ...]
+    compiled: Compiled, own: Inbound, binds: tuple[Address, ...], services: tuple[Linked, ...], roots: tuple[str, ...]
 ) -> None:
     """Add a terminating gateway's listeners. SNI selects the service and subset; any other name is closed."""
     chains: list[Json] = []
     owners: dict[str, str] = {}
     for linked in sorted(services, key=lambda one: -len(one.inbound.service)):  # service a.b wins over b's subset a
         service, free = linked.inbound.service, {}
-        for subset, tiers in linked.endpoints.items():
+        for subset, priorities in linked.endpoints.items():
             what = f"the subset {subset} of {service}" if subset else f"the service {service}"
             owner = owners.setdefault(f"{subset}.{service}".lstrip(".").lower(), what)
             if owner == what:
-                free[subset] = tiers
+                free[subset] = priorities
             else:
-                made.problems.append(f"{what} cannot be reached: {owner} has the same server name")
-        chains += _of_linked(made, own, linked._replace(endpoints=free), roots)
+                compiled.problems.append(f"{what} cannot be reached: {owner} has the same server name")
+        chains += _of_linked(compiled, own, linked._replace(endpoints=free), roots)
     if not all(at.port for at in binds):
-        made.problems.append("a terminating gateway needs a port in its definition")
+        compiled.problems.append("a terminating gateway needs a port in its definition")
     for at in (at for at in binds if at.port):
-        made.listener(
+        compiled.listener(
             "default",
             at,
             [*chains, {}],
             listener_filters=_INSPECTOR,
             traffic_direction="INBOUND",
-            **flows.of_handshakes(made.own),
+            **flows.of_handshakes(compiled.own),
         )
 
 
-def _of_linked(made: Made, own: Inbound, linked: Linked, roots: tuple[str, ...]) -> Iterator[Json]:
+def _of_linked(compiled: Compiled, own: Inbound, linked: Linked, roots: tuple[str, ...]) -> Iterator[Json]:
     service, link, resolver = linked.inbound.service, linked.link, linked.inbound.entry("service-resolver")
-    tls.add_leaf(made, service, linked.leaf)
-    secured = inbound.secured(made, linked.inbound, roots)
+    tls.add_leaf(compiled, service, linked.leaf)
+    secured = inbound.secured(compiled, linked.inbound, roots)
     timeout = shapes.duration((own.config.get("connect_timeout_ms") or CONNECT_TIMEOUT_MS) * MILLISECOND)
     settings = {"connect_timeout": timeout} | clusters.speaking(linked.inbound.protocol) | clusters.unlimited()
     settings |= clusters.balancing(resolver.get("LoadBalancer", {}), {})
     if "CAFile" in link:
         files = [tls.certificate("filename", link["CertFile"], link["KeyFile"])] if "CertFile" in link else []
-        shown = [tls.secret(made.add(SECRETS, f"client:{service}", one)) for one in files]
+        shown = [tls.secret(compiled.add(SECRETS, f"client:{service}", one)) for one in files]
         settings |= tls.to_outside({"filename": link["CAFile"]}, link.get("SNI", ""), shown)
     action = some(auto_host_rewrite="DisableAutoHostRewrite" not in link, hash_policy=routes.hash_policies(resolver))
-    for subset, tiers in linked.endpoints.items():
-        target, datacenter = ".".join(filter(None, (subset, service, "default"))), made.own.datacenter
-        sni = f"{target}.{datacenter}.internal.{made.own.trust_domain}"
-        to = action | {"cluster": clusters.add_cluster(made, sni, tiers, settings)}
-        filters = inbound.filters(made, linked.inbound, f"upstream.{target}.default.{datacenter}", to)
+    for subset, priorities in linked.endpoints.items():
+        target, datacenter = ".".join(filter(None, (subset, service, "default"))), compiled.own.datacenter
+        sni = f"{target}.{datacenter}.internal.{compiled.own.trust_domain}"
+        to = action | {"cluster": clusters.add_cluster(compiled, sni, priorities, settings)}
+        filters = inbound.filters(compiled, linked.inbound, f"upstream.{target}.default.{datacenter}", to)
         yield secured | {"filter_chain_match": {"server_names": [sni.lower()]}, "filters": filters}
 
 
 # -- ingress-gateway --------------------------------------------------------------------------------------------------
 
 
-def add_ingress(made: Made, own: Inbound, binds: tuple[Address, ...], upstreams: Upstreams) -> None:
+def add_ingress(compiled: Compiled, own: Inbound, binds: tuple[Address, ...], upstreams: Upstreams) -> None:
     entry = own.entry(gateways.INGRESS)
     for listener in entry.get("Listeners", ()):
         protocol, services = listener.get("Protocol", "tcp"), {one["Name"].lower(): one for one in listener["Services"]}
@@ -92,24 +92,24 @@ def add_ingress(made: Made, own: Inbound, binds: tuple[Address, ...], upstreams:
             services = dict.fromkeys(fitting, services["*"]) | services
         found = [(upstreams[name], one) for name, one in services.items() if _speaks(upstreams, name, protocol)]
         if protocol == "tcp":
-            filters = [routes.of_connections(made, outbound) for outbound, _ in found]
+            filters = [routes.of_connections(compiled, outbound) for outbound, _ in found]
         else:
-            filters = [_of_requests(made, own, listener, _ingress_hosts(made, listener, found))]
+            filters = [_of_requests(compiled, own, listener, _ingress_hosts(compiled, listener, found))]
         general = entry.get("TLS", {})
         settings = general | listener.get("TLS", {})
         sds = general.get("SDS", {}) | settings.get("SDS", {})
         is_enabled = "Enabled" in settings and listener.get("TLS") != {}  # Enabled = false is stored as {}
-        shown = _discovered(sds) or [tls.secret(tls.leaf_name(made.own, own.service))] * is_enabled
+        shown = _discovered(sds) or [tls.secret(tls.leaf_name(compiled.own, own.service))] * is_enabled
         chains = [
             tls.from_callers(settings, protocol, _discovered(sds | its))
             | {"filter_chain_match": {"server_names": names}}
-            for its, names in _server_names(made, listener, [one for _, one in found])
+            for its, names in _server_names(compiled, listener, [one for _, one in found])
         ]
         chains += [tls.from_callers(settings, protocol, shown)] if shown else []
-        _listen(made, own, listener, binds, chains, filters)
+        _listen(compiled, own, listener, binds, chains, filters)
 
 
-def _ingress_hosts(made: Made, listener: Json, found: list[tuple[Outbound, Json]]) -> dict[str, Json]:
+def _ingress_hosts(compiled: Compiled, listener: Json, found: list[tuple[Outbound, Json]]) -> dict[str, Json]:
     """Return the virtual host of each domain of an ingress listener."""
     claims = [
         (written, outbound, service)
@@ -122,8 +122,8 @@ def _ingress_hosts(made: Made, listener: Json, found: list[tuple[Outbound, Json]
     for written, outbound, _ in claims:
         if (owner := owners.setdefault(host := Host.of(written), outbound.name)) != outbound.name:
             lost = f"{outbound.name} does not get the host {written}"
-            made.problems.append(f"port {listener['Port']}: {lost}, because {owner} has {host}")
-    chains = {outbound.name: routes.of_chain(made, outbound) for outbound, _ in found}
+            compiled.problems.append(f"port {listener['Port']}: {lost}, because {owner} has {host}")
+    chains = {outbound.name: routes.of_chain(compiled, outbound) for outbound, _ in found}
     changes = {outbound.name: routes.changes_of(service) for outbound, service in found}
 
     def virtual_host(candidates: list[domains.Candidate]) -> Json:
@@ -149,7 +149,7 @@ def _then_changed(route: Json, changes: Json) -> Json:
     return {name: value for name, value in route.items() if name not in merged} | some(**merged)
 
 
-def _server_names(made: Made, listener: Json, services: list[Json]) -> Iterator[tuple[Json, list[str]]]:
+def _server_names(compiled: Compiled, listener: Json, services: list[Json]) -> Iterator[tuple[Json, list[str]]]:
     """Yield the `SDS` settings of each service that has its own certificate, with the server names that select it.
 
     A server name has no port, and Envoy rejects a listener that has one name twice. The host without a port wins.
@@ -159,7 +159,7 @@ def _server_names(made: Made, listener: Json, services: list[Json]) -> Iterator[
     owners: dict[str, Json] = {}
     for host, service in sorted(claims, key=lambda claim: bool(claim[0].port)):
         if (owner := owners.setdefault(host.domain, service))["TLS"] != service["TLS"]:
-            made.problems.append(
+            compiled.problems.append(
                 f"port {listener['Port']}: {host.domain} is served with the certificate of {owner['Name']}, "
                 f"not that of {service['Name']}: TLS cannot tell hosts apart by port"
             )
@@ -172,7 +172,7 @@ def _server_names(made: Made, listener: Json, services: list[Json]) -> Iterator[
 # -- api-gateway ------------------------------------------------------------------------------------------------------
 
 
-def add_api(made: Made, own: Inbound, binds: tuple[Address, ...], upstreams: Upstreams) -> None:
+def add_api(compiled: Compiled, own: Inbound, binds: tuple[Address, ...], upstreams: Upstreams) -> None:
     entry, port = own.entry(gateways.API), itemgetter("Port")
     known = [route for key, route in sorted(own.entries.items()) if key[0] in gateways.ROUTES]
     guards: dict[str, list[Json]] = {}
@@ -185,28 +185,33 @@ def add_api(made: Made, own: Inbound, binds: tuple[Address, ...], upstreams: Ups
         first, bound = listeners[0], [(one, route) for one in listeners for route in gateways.bound(entry, one, known)]
         wanted = sorted({key for one in listeners for key in gateways.certificates_of(one)})
         if missing := ["/".join(key) for key in wanted if key not in own.entries]:
-            made.problems.append(f"port {first['Port']} is closed: there is no {', '.join(missing)}")
+            compiled.problems.append(f"port {first['Port']} is closed: there is no {', '.join(missing)}")
             continue
         target: Json = next((one for _, route in bound[:1] for one in route.get("Services", ())), {})  # of a tcp-route
         settings = gateways.tls_of(entry, listeners, target)
         if "CertResource" in target.get("TLS", {}).get("SDS", ()):
             wanted = []
             if "ClusterName" not in settings["SDS"]:
-                made.problems.append(f"port {first['Port']} is closed: its tcp-route needs a TLS.SDS.ClusterName")
+                compiled.problems.append(f"port {first['Port']} is closed: its tcp-route needs a TLS.SDS.ClusterName")
                 continue
         if first["Protocol"] == "tcp":
             name = target.get("Name", "").lower()
-            filters = [routes.of_connections(made, upstreams[name])] if _speaks(upstreams, name, "tcp") else []
+            filters = [routes.of_connections(compiled, upstreams[name])] if _speaks(upstreams, name, "tcp") else []
         else:
-            filters = [_of_requests(made, own, first, _hosts(made, bound, upstreams, guards))]
-        shown = [_add_certificate(made, own.entries[key]) for key in wanted] or _discovered(settings["SDS"])
+            filters = [_of_requests(compiled, own, first, _hosts(compiled, bound, upstreams, guards))]
+        shown = [_add_certificate(compiled, own.entries[key]) for key in wanted] or _discovered(settings["SDS"])
         _listen(
-            made, own, first, binds, [tls.from_callers(settings, first["Protocol"], shown)] if shown else [], filters
+            compiled,
+            own,
+            first,
+            binds,
+            [tls.from_callers(settings, first["Protocol"], shown)] if shown else [],
+            filters,
         )
 
 
 def _hosts(
-    made: Made, bound: list[tuple[Json, Json]], upstreams: Upstreams, guards: dict[str, list[Json]]
+    compiled: Compiled, bound: list[tuple[Json, Json]], upstreams: Upstreams, guards: dict[str, list[Json]]
 ) -> dict[str, Json]:
     """Return an API gateway's virtual hosts, with routes in Gateway API order. `guards`: each service's JWT rules."""
     ranked: dict[Host, list[tuple[tuple[int, ...], list[Json]]]] = {}
@@ -222,7 +227,7 @@ def _hosts(
             tokens += [one for name in sorted(further - named) for one in guards.get(name, ())]
             has_tokens |= bool(tokens)
             for match in map(_http_match, rule.get("Matches", ({},))):
-                found = [one | _demanding(tokens) for one in _of_rule(made, rule, match, upstreams)]
+                found = [one | _demanding(tokens) for one in _of_rule(compiled, rule, match, upstreams)]
                 found += [_other_spellings(match)] if tokens else []
                 rank = ("PathExact" in match, "PathRegex" in match, len(match.get("PathPrefix", "/")))
                 tests = (len(match.get(name, ())) for name in ("Methods", "Header", "QueryParam"))
@@ -250,7 +255,7 @@ def _other_spellings(match: Json) -> Json:
     return shapes.narrowed(route, {"name": ":path", "string_match": shapes.regex(r"[^?]*%\C*")})
 
 
-def _of_rule(made: Made, rule: Json, match: Json, upstreams: Upstreams) -> Iterator[Json]:
+def _of_rule(compiled: Compiled, rule: Json, match: Json, upstreams: Upstreams) -> Iterator[Json]:
     """Yield the routes of one match of an http-route rule.
 
     A service's splitter and resolver always apply. Its router applies only if it is the rule's only service, and the
@@ -278,17 +283,17 @@ def _of_rule(made: Made, rule: Json, match: Json, upstreams: Upstreams) -> Itera
         for step in steps[0][:-1]:
             query = {"QueryParam": (*step.match.get("QueryParam", ()), *match.get("QueryParam", ()))}
             both = step._replace(match=step.match | query, to=step.to | to)
-            for route in routes.of_step(made, both, list(legs(services[0], step))):
+            for route in routes.of_step(compiled, both, list(legs(services[0], step))):
                 yield shapes.narrowed(route, shapes.path_test(match), *shapes.header_tests(match))
     rest = [leg for service, its in zip(services, steps) for leg in legs(service, its[-1])]
     if "PrefixRewrite" not in to or "PathPrefix" not in match:
-        yield from routes.of_step(made, Step(match, to, ""), rest)
+        yield from routes.of_step(compiled, Step(match, to, ""), rest)
         return
     # Replace only whole segments. Otherwise /a../b could become /c/../b, and /a/b could become //b.
     others, prefix = {name: value for name, value in match.items() if name != "PathPrefix"}, match["PathPrefix"]
     below = {"PrefixRewrite": to["PrefixRewrite"].rstrip("/") + "/"}
-    yield from routes.of_step(made, Step(others | {"PathExact": prefix}, to, ""), rest)
-    yield from routes.of_step(made, Step(others | {"PathPrefix": prefix.rstrip("/") + "/"}, to | below, ""), rest)
+    yield from routes.of_step(compiled, Step(others | {"PathExact": prefix}, to, ""), rest)
+    yield from routes.of_step(compiled, Step(others | {"PathPrefix": prefix.rstrip("/") + "/"}, to | below, ""), rest)
 
 
 def _http_match(given: Json) -> Json:
@@ -321,16 +326,16 @@ def _demanding(tokens: list[Json]) -> Json:
     return {"typed_per_filter_config": rbac.denying(policies)} if tokens else {}
 
 
-def _add_certificate(made: Made, entry: Json) -> Json:
+def _add_certificate(compiled: Compiled, entry: Json) -> Json:
     source = "inline_string" if entry["Kind"] == "inline-certificate" else "filename"
     both = tls.certificate(source, entry["Certificate"], entry["PrivateKey"])
-    return tls.secret(made.add(SECRETS, f"{entry['Kind']}:{entry['Name']}", both))
+    return tls.secret(compiled.add(SECRETS, f"{entry['Kind']}:{entry['Name']}", both))
 
 
 # -- of both that let callers in --------------------------------------------------------------------------------------
 
 
-def _of_requests(made: Made, own: Inbound, listener: Json, hosts: Mapping[str, Json]) -> Json:
+def _of_requests(compiled: Compiled, own: Inbound, listener: Json, hosts: Mapping[str, Json]) -> Json:
     """Return the HTTP filter of an edge listener. It hides intention names, and rate limits by client address."""
     table = some(
         virtual_hosts=[host | {"domains": [name]} for name, host in sorted(hosts.items())],
@@ -339,10 +344,10 @@ def _of_requests(made: Made, own: Inbound, listener: Json, hosts: Mapping[str, J
         response_headers_to_remove=[UNSENT, DENIED],
         typed_per_filter_config=limits.rates(own),
     )
-    tokens = [*jwt.http_filters(made, own.entries), *rbac.judging(allows=True)]
+    tokens = [*jwt.http_filters(compiled, own.entries), *rbac.judging(allows=True)]
     return shapes.http_proxy(
-        made.own.stat(f"ingress_upstream_{listener['Port']}"),
-        made.add(ROUTES, str(listener["Port"]), table),
+        compiled.own.stat(f"ingress_upstream_{listener['Port']}"),
+        compiled.add(ROUTES, str(listener["Port"]), table),
         own.config | some(max_request_headers_kb=listener.get("MaxRequestHeadersKB")),
         [*shapes.grpc_stats(listener["Protocol"]), *limits.http_filters(), *tokens],
         [_UNAUTHORIZED | {"status_code": 401}],
@@ -350,20 +355,27 @@ def _of_requests(made: Made, own: Inbound, listener: Json, hosts: Mapping[str, J
         use_remote_address=True,
         normalize_path=True,
         strip_trailing_host_dot=True,
-        **shapes.FOR_STRANGERS,
-        **flows.of_requests(made.own, listener["Protocol"]),
+        **shapes.FOR_UNTRUSTED,
+        **flows.of_requests(compiled.own, listener["Protocol"]),
     )
 
 
 def _listen(
-    made: Made, own: Inbound, listener: Json, binds: tuple[Address, ...], secured: list[Json], filters: list[Json]
+    compiled: Compiled,
+    own: Inbound,
+    listener: Json,
+    binds: tuple[Address, ...],
+    secured: list[Json],
+    filters: list[Json],
 ) -> None:
     chains = [chain | {"filters": filters} for chain in secured or [{}]]
     if "api_config_source" in repr(secured) and "envoy_extra_static_clusters_json" not in own.config:
-        made.problems.append(f"port {listener['Port']} needs its SDS.ClusterName in envoy_extra_static_clusters_json")
+        compiled.problems.append(
+            f"port {listener['Port']} needs its SDS.ClusterName in envoy_extra_static_clusters_json"
+        )
     inspects = any("filter_chain_match" in chain for chain in chains) and _INSPECTOR
     for host in dict.fromkeys(at.host for at in binds):
-        made.listener("ingress", Address(host, listener["Port"]), chains, listener_filters=inspects, **_EDGE)
+        compiled.listener("ingress", Address(host, listener["Port"]), chains, listener_filters=inspects, **_EDGE)
 
 
 def _speaks(upstreams: Upstreams, name: str, protocol: str) -> bool:

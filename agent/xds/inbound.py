@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rostra.agent.xds import flows, jwt, limits, rbac, routes, shapes, tls
-from rostra.agent.xds.shapes import DENIED, ROUTES, UNSENT, Made, duration, extension, header, local_reply, some
+from rostra.agent.xds.shapes import DENIED, ROUTES, UNSENT, Compiled, duration, extension, header, local_reply, some
 from rostra.agent.xds.traffic import Inbound
 from rostra.mesh.fields import Json
 from rostra.wire.durations import MILLISECOND
@@ -15,39 +15,41 @@ _REPLIES = (
 )
 
 
-def secured(made: Made, inbound: Inbound, roots: tuple[str, ...]) -> Json:
+def secured(compiled: Compiled, inbound: Inbound, roots: tuple[str, ...]) -> Json:
     """Return the mutual TLS part of a filter chain, and add the secret that lists the accepted callers."""
-    own = made.own
-    callers = tls.add_roots(made, f"callers:{inbound.service}", roots, rbac.callers(made, inbound))
+    own = compiled.own
+    callers = tls.add_roots(compiled, f"callers:{inbound.service}", roots, rbac.callers(compiled, inbound))
     shown = [tls.secret(tls.leaf_name(own, inbound.service))]
     return tls.from_callers(own.mesh.get("TLS", {}).get("Incoming", {}), inbound.protocol, shown, callers)
 
 
-def filters(made: Made, inbound: Inbound, name: str, action: Json) -> list[Json]:
+def filters(compiled: Compiled, inbound: Inbound, name: str, action: Json) -> list[Json]:
     """Return the network filters. `name` names the stats and routes; `action` is a route action with a `cluster`."""
     most, limit = inbound.config.get("max_inbound_connections"), "filters.network.connection_limit.v3.ConnectionLimit"
     limited = [extension(limit, stat_prefix="inbound_connection_limit", max_connections=most)] if most else []
     if inbound.protocol != "tcp":
-        return [*limited, _of_requests(made, inbound, name, action)]
-    relay = shapes.tcp_proxy(made.own.stat(name), action["cluster"], **flows.of_connections(made.own, inbound.service))
-    return [rbac.of_connections(made.own, inbound), *limited, relay]
+        return [*limited, _of_requests(compiled, inbound, name, action)]
+    relay = shapes.tcp_proxy(
+        compiled.own.stat(name), action["cluster"], **flows.of_connections(compiled.own, inbound.service)
+    )
+    return [rbac.of_connections(compiled.own, inbound), *limited, relay]
 
 
-def _of_requests(made: Made, inbound: Inbound, name: str, action: Json) -> Json:
-    config, http = inbound.config, made.own.mesh.get("HTTP", {})
+def _of_requests(compiled: Compiled, inbound: Inbound, name: str, action: Json) -> Json:
+    config, http = inbound.config, compiled.own.mesh.get("HTTP", {})
     action = action | {
         "timeout": duration(config.get("local_request_timeout_ms", 0) * MILLISECOND),
         "idle_timeout": duration(config.get("local_idle_timeout_ms", 0) * MILLISECOND),
     }
     host = routes.host(name, limits.with_faults(inbound, {"match": {"prefix": "/"}, "route": action}))
-    host["typed_per_filter_config"] = rbac.of_requests(made, inbound) | limits.rates(inbound)
-    named = made.add(ROUTES, name, {"virtual_hosts": [host], "request_headers_to_remove": [*limits.OWN_HEADERS]})
+    host["typed_per_filter_config"] = rbac.of_requests(compiled, inbound) | limits.rates(inbound)
+    named = compiled.add(ROUTES, name, {"virtual_hosts": [host], "request_headers_to_remove": [*limits.OWN_HEADERS]})
     tells = "SanitizeXForwardedClientCert" not in http
     plain = http.get("Incoming", {}).get("RequestNormalization", {})
     bridge = [extension("filters.http.grpc_http1_bridge.v3.Config")] if inbound.protocol == "grpc" else []
-    policy = [*jwt.http_filters(made, inbound.entries), *rbac.http_filters(), *limits.http_filters()]
+    policy = [*jwt.http_filters(compiled, inbound.entries), *rbac.http_filters(), *limits.http_filters()]
     return shapes.http_proxy(
-        made.own.stat(name),
+        compiled.own.stat(name),
         named,
         config,
         [*shapes.grpc_stats(inbound.protocol), *bridge, *policy],
@@ -60,5 +62,5 @@ def _of_requests(made: Made, inbound: Inbound, name: str, action: Json) -> Json:
         merge_slashes="MergeSlashes" in plain,
         path_with_escaped_slashes_action=plain.get("PathWithEscapedSlashesAction"),
         common_http_protocol_options=some(headers_with_underscores_action=plain.get("HeadersWithUnderscoresAction")),
-        **flows.of_requests(made.own, inbound.protocol, inbound.service),
+        **flows.of_requests(compiled.own, inbound.protocol, inbound.service),
     )

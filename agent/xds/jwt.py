@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 from rostra.agent.xds import tls
 from rostra.agent.xds.clusters import add_cluster
-from rostra.agent.xds.shapes import Made, duration, extension, some
+from rostra.agent.xds.shapes import Compiled, duration, extension, some
 from rostra.agent.xds.traffic import Entries
 from rostra.connect_proxy.snapshot import Endpoint
 from rostra.mesh.fields import Json
@@ -19,12 +19,12 @@ from rostra.wire.durations import MILLISECOND, SECOND
 _SYSTEM_ROOTS = {"filename": ssl.get_default_verify_paths().cafile or "/etc/ssl/certs/ca-certificates.crt"}
 
 
-def http_filters(made: Made, entries: Entries) -> list[Json]:
+def http_filters(compiled: Compiled, entries: Entries) -> list[Json]:
     """Return a list with the JWT filter, or an empty list if there is no provider."""
     given = {name: entry for (kind, name), entry in sorted(entries.items()) if kind == "jwt-provider"}
     if not given:
         return []
-    providers = {name: _provider(made, name, entry) for name, entry in given.items()}
+    providers = {name: _provider(compiled, name, entry) for name, entry in given.items()}
     tries = [
         {"requires_any": {"requirements": [{"provider_name": name}, {"allow_missing_or_failed": {}}]}} for name in given
     ]
@@ -35,7 +35,7 @@ def http_filters(made: Made, entries: Entries) -> list[Json]:
     return [extension("filters.http.jwt_authn.v3.JwtAuthentication", providers=providers, rules=rules)]
 
 
-def _provider(made: Made, name: str, entry: Json) -> Json:
+def _provider(compiled: Compiled, name: str, entry: Json) -> Json:
     def found_in(where: str) -> list[Json]:
         return [location[where] for location in entry.get("Locations", ()) if where in location]
 
@@ -46,7 +46,7 @@ def _provider(made: Made, name: str, entry: Json) -> Json:
         issuer=entry.get("Issuer"),
         audiences=list(entry.get("Audiences", ())),
         local_jwks=some(inline_string=inline, filename=local.get("Filename")),
-        remote_jwks="Remote" in keys and _remote(made, name, keys["Remote"]),
+        remote_jwks="Remote" in keys and _remote(compiled, name, keys["Remote"]),
         from_headers=[some(name=one["Name"], value_prefix=one.get("ValuePrefix")) for one in found_in("Header")],
         from_params=[one["Name"] for one in found_in("QueryParam")],
         from_cookies=[one["Name"] for one in found_in("Cookie")],
@@ -60,14 +60,14 @@ def _provider(made: Made, name: str, entry: Json) -> Json:
     )
 
 
-def _remote(made: Made, name: str, remote: Json) -> Json:
+def _remote(compiled: Compiled, name: str, remote: Json) -> Json:
     url, way, again = urlsplit(remote["URI"]), remote.get("JWKSCluster", {}), remote.get("RetryPolicy", {})
     host, is_tls = url.hostname or "", url.scheme == "https"
     settings = {"connect_timeout": duration(way.get("ConnectTimeout", 5 * SECOND))}
     if is_tls:
         settings |= tls.to_outside(snake(way.get("TLSCertificates", {}).get("TrustedCA")) or _SYSTEM_ROOTS, host)
     issuer = Endpoint(host, url.port or (443 if is_tls else 80))
-    cluster = add_cluster(made, f"jwks_cluster_{name}", ((issuer,),), settings)
+    cluster = add_cluster(compiled, f"jwks_cluster_{name}", ((issuer,),), settings)
     timeout = duration(remote.get("RequestTimeoutMs", 5000) * MILLISECOND)
     pauses = {key: duration(ns) for key, ns in snake(again.get("RetryPolicyBackOff", {})).items()}
     return some(

@@ -71,10 +71,10 @@ def unusable(path: str) -> str:
     try:
         if why := altered(path):
             return why
-        said = subprocess.run([path, "--version"], capture_output=True, timeout=60, stdin=subprocess.DEVNULL)
+        result = subprocess.run([path, "--version"], capture_output=True, timeout=60, stdin=subprocess.DEVNULL)
     except (OSError, subprocess.TimeoutExpired) as error:
         return f"{path} cannot be run ({error}): {HOW_TO_GET}"
-    version, oldest = re.search(rb"/(\d+)\.(\d+)\.\d+", said.stdout), VERSIONS[-1].split(".")[:2]
+    version, oldest = re.search(rb"/(\d+)\.(\d+)\.\d+", result.stdout), VERSIONS[-1].split(".")[:2]
     if version is None:
         return f"{path} does not say a version of Envoy: {HOW_TO_GET}"
     if [*map(int, version.groups())] < [*map(int, oldest)]:

@@ -18,7 +18,7 @@ from rostra.acl.intention import ANY, decide
 from rostra.acl.permission import HttpIntention, plain_path
 from rostra.agent.xds import headers, shapes
 from rostra.agent.xds.rules import ALL, all_of, any_of, metadata, negated
-from rostra.agent.xds.shapes import Made, Own, extension, per_route, regex
+from rostra.agent.xds.shapes import Compiled, Own, extension, per_route, regex
 from rostra.agent.xds.traffic import Inbound
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.parts import can_be_service
@@ -55,21 +55,23 @@ def source_suffix(service: str) -> str:
     return "/svc/" + ServiceIdentity("any", "dc", service).uri.rpartition("/")[2]
 
 
-def callers(made: Made, inbound: Inbound) -> list[Json]:
+def callers(compiled: Compiled, inbound: Inbound) -> list[Json]:
     """Return SAN matchers for the sources that may send anything. RBAC alone would leak a server's first bytes."""
 
     def may_pass(one: HttpIntention | None) -> bool:
-        if one is None or inbound.protocol == "tcp" or made.own.is_behind or not (one.permissions or one.jwt):
-            return _connects(made.own, one)
-        return made.own.default_allow or not one.permissions or any(p["Action"] == "allow" for p in one.permissions)
+        if one is None or inbound.protocol == "tcp" or compiled.own.is_behind or not (one.permissions or one.jwt):
+            return _connects(compiled.own, one)
+        return compiled.own.default_allow or not one.permissions or any(p["Action"] == "allow" for p in one.permissions)
 
     passes = {name: may_pass(one) for name, one in winners(inbound).items()}
     others = passes.pop(ANY)
     names = [source_suffix(name).removeprefix("/svc/") for name, may in passes.items() if may != others]
     if others and sum(map(len, names)) > _EXCLUDED_CHARS_MAX:
-        made.problems.append("too many sources are denied to refuse them in the handshake: deny * and allow the others")
+        compiled.problems.append(
+            "too many sources are denied to refuse them in the handshake: deny * and allow the others"
+        )
         names = []
-    begin = rf"spiffe://{re.escape(made.own.trust_domain)}/ns/default/dc/[^/]+/svc/"
+    begin = rf"spiffe://{re.escape(compiled.own.trust_domain)}/ns/default/dc/[^/]+/svc/"
     patterns = [_none_of(sorted(names))] if others else map(re.escape, names)
     return [regex(begin + pattern) for pattern in patterns] or [{"exact": "nobody"}]
 
@@ -97,18 +99,20 @@ def judging(*, allows: bool = False) -> list[Json]:
     return [extension("filters.http.rbac.v3.RBAC", shadow_rules=_denying([]) if allows else {}), enforcing]
 
 
-def of_requests(made: Made, inbound: Inbound) -> Json:
+def of_requests(compiled: Compiled, inbound: Inbound) -> Json:
     """Return the `typed_per_filter_config` that enforces intentions on a service's virtual host."""
     policies, pairs = [], 0
     for source, who, one in _sources(inbound):
         actions = [permission["Action"] for permission in one.permissions] if one else []
         pairs += (cost := actions.count("allow") * actions.count("deny"))
         if cost and pairs > _PAIRS_MAX:
-            made.problems.append(f"{source} is denied: the permissions have over {_PAIRS_MAX} pairs of allow and deny")
+            compiled.problems.append(
+                f"{source} is denied: the permissions have over {_PAIRS_MAX} pairs of allow and deny"
+            )
             policies.append((f"{quote(source, '*')}: too many permissions", who, ALL))
             continue
         title = f"{quote(one.source, '*')} => {quote(one.destination, '*')}" if one else "no intention: the default"
-        policies += [(title + why, who, what) for why, what in _denials(made.own, one)]
+        policies += [(title + why, who, what) for why, what in _denials(compiled.own, one)]
     tests = [test for one in inbound.intentions for p in one.permissions for test in p["HTTP"].get("Header", ())]
     return denying(policies) | headers.per_route(tests)
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from rostra.agent.xds import bootstrap, gateways, sidecar, telemetry, tls
-from rostra.agent.xds.shapes import KINDS, Made, Own
+from rostra.agent.xds.shapes import KINDS, Compiled, Own
 from rostra.agent.xds.traffic import Traffic
 from rostra.connect_proxy.snapshot import Address, ProxySnapshot
 from rostra.mesh.fields import Json
@@ -21,37 +21,37 @@ class Compiler:
 
     def __init__(self, scope: str = "") -> None:
         self._scope = scope
-        self._parts: dict[str, tuple[tuple[Any, ...], Made]] = {}
+        self._parts: dict[str, tuple[tuple[Any, ...], Compiled]] = {}
 
-    def compile(self, snapshot: ProxySnapshot, traffic: Traffic, *, is_behind: bool = False) -> Made:
+    def compile(self, snapshot: ProxySnapshot, traffic: Traffic, *, is_behind: bool = False) -> Compiled:
         s, mesh = snapshot, traffic.own.entries.get(("mesh", "mesh"), {})
         own = Own(s.service, s.trust_domain, s.datacenter, s.default_allow, mesh, s.targets, self._scope, is_behind)
         own = own._replace(flow_log=traffic.flow_log, shares_ports=traffic.shares_ports)
         if is_observed := any(traffic.telemetry):
             own = own._replace(telemetry=traffic.telemetry, records=traffic.records, proxy_id=s.proxy_id)
-        whole, before, self._parts = Made(own, problems=list(traffic.problems)), self._parts, {}
+        whole, before, self._parts = Compiled(own, problems=list(traffic.problems)), self._parts, {}
         for name, add, given in _parts(snapshot, traffic):
-            former, made = before.get(name, (None, whole))
-            if (former, made.own) != (given, own):
-                made = Made(own)
+            previous, compiled = before.get(name, (None, whole))
+            if (previous, compiled.own) != (given, own):
+                compiled = Compiled(own)
                 try:
-                    add(made, *given)
+                    add(compiled, *given)
                     if is_observed:
-                        telemetry.observe(made, traffic.kind in (INGRESS, API))
+                        telemetry.observe(compiled, traffic.kind in (INGRESS, API))
                 except Exception as error:  # an upstream's entries are untrusted, and must not block a deny
-                    made = Made(own, problems=[f"{name} cannot be configured, and is closed: {error!r}"])
-            self._parts[name] = given, made
-            whole.resources |= made.resources
-            whole.problems += made.problems
-            whole.notes += made.notes
+                    compiled = Compiled(own, problems=[f"{name} cannot be configured, and is closed: {error!r}"])
+            self._parts[name] = given, compiled
+            whole.resources |= compiled.resources
+            whole.problems += compiled.problems
+            whole.notes += compiled.notes
         if is_observed and not traffic.records:
             whole.notes.append("a manually started Envoy creates no spans, and logs as JSON to its own output")
         return whole
 
 
-def dump(made: Made) -> Json:
+def dump(compiled: Compiled) -> Json:
     """Return the resources by kind for display, with keys redacted."""
-    ordered = sorted(made.resources.items())
+    ordered = sorted(compiled.resources.items())
     return {kind: [_redacted(body) for (its, _), body in ordered if its == kind] for kind in KINDS}
 
 

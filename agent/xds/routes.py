@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from rostra.agent.xds import flows, shapes
 from rostra.agent.xds.clusters import CHOICES, add_resolver, healthy
-from rostra.agent.xds.shapes import REASON, UNSENT, Made, duration, header, header_changes, some, typed
+from rostra.agent.xds.shapes import REASON, UNSENT, Compiled, duration, header, header_changes, some, typed
 from rostra.agent.xds.traffic import Outbound
 from rostra.mesh.fields import Cursor, Decoder, Json
 from rostra.mesh.kinds.parts import REQUEST_TIMEOUT_NS, RETRIES
@@ -71,23 +71,23 @@ def legs_of(outbound: Outbound, node: str) -> list[Leg]:
     return found or [Leg(outbound, node)]
 
 
-def of_chain(made: Made, outbound: Outbound) -> list[Json]:
+def of_chain(compiled: Compiled, outbound: Outbound) -> list[Json]:
     """Return all Envoy routes of an upstream, and add their clusters."""
-    return [route for step in steps_of(outbound) for route in of_step(made, step, legs_of(outbound, step.node))]
+    return [route for step in steps_of(outbound) for route in of_step(compiled, step, legs_of(outbound, step.node))]
 
 
-def of_step(made: Made, step: Step, legs: list[Leg]) -> list[Json]:
+def of_step(compiled: Compiled, step: Step, legs: list[Leg]) -> list[Json]:
     """Return the Envoy route for one step, preceded by a separate one if safe requests get extra retries."""
     to, match = step.to, shapes.route_match(step.match)
     for leg in legs:  # even at weight 0, to keep connections and stats
-        add_resolver(made, leg.outbound, leg.resolver)
-    legs = _in_use(made, legs)
+        add_resolver(compiled, leg.outbound, leg.resolver)
+    legs = _in_use(compiled, legs)
     if not legs:
         return [refusal(match, 503, "route_without_service")]
     is_grpc = legs[0].outbound.chain["Protocol"] == "grpc"
     timeouts = (holder.get("RequestTimeout") for holder in (to, *(leg.node["Resolver"] for leg in legs)))
     timeout_ns = next(filter(None, timeouts), 0 if is_grpc else REQUEST_TIMEOUT_NS)  # gRPC has deadlines
-    action = _clusters(made, legs) | some(
+    action = _clusters(compiled, legs) | some(
         timeout=duration(timeout_ns),
         idle_timeout=("IdleTimeout" in to or timeout_ns > _IDLE_NS) and duration(to.get("IdleTimeout", timeout_ns)),
         max_stream_duration=is_grpc and {"grpc_timeout_header_max": "0s"},
@@ -97,7 +97,7 @@ def of_step(made: Made, step: Step, legs: list[Leg]) -> list[Json]:
     )
     if step.mirror:
         copies = {"default_value": shapes.share(to["Mirror"].get("Percentage", 100))}
-        cluster = add_resolver(made, legs[0].outbound, step.mirror)
+        cluster = add_resolver(compiled, legs[0].outbound, step.mirror)
         action["request_mirror_policies"] = [{"cluster": cluster, "runtime_fraction": copies}]
     route = {"match": match, "route": action} | changes_of(to)
     if is_grpc or any(field.name in to for field in RETRIES):
@@ -126,18 +126,22 @@ def host(name: str, routes: Iterable[Json], domains: Iterable[str] = ("*",)) -> 
     return {"name": name, "domains": list(domains), "routes": list(routes)}
 
 
-def of_connections(made: Made, outbound: Outbound) -> Json:
+def of_connections(compiled: Compiled, outbound: Outbound) -> Json:
     """Return the TCP proxy filter for an upstream, and add its cluster."""
     start = outbound.chain["StartNode"]
     is_sticky = any("connection_properties" in one for one in hash_policies(outbound.chain["Nodes"][start]))
-    cluster, hashed = add_resolver(made, outbound, start), [{"source_ip": Json()}] * is_sticky
+    cluster, hashed = add_resolver(compiled, outbound, start), [{"source_ip": Json()}] * is_sticky
     return shapes.tcp_proxy(
-        stat_of(made, outbound), cluster, max_connect_attempts=4, hash_policy=hashed, **flows.of_connections(made.own)
+        stat_of(compiled, outbound),
+        cluster,
+        max_connect_attempts=4,
+        hash_policy=hashed,
+        **flows.of_connections(compiled.own),
     )
 
 
-def stat_of(made: Made, outbound: Outbound) -> str:
-    return made.own.stat(f"upstream.{outbound.name}.default.default.{outbound.chain['Datacenter']}")
+def stat_of(compiled: Compiled, outbound: Outbound) -> str:
+    return compiled.own.stat(f"upstream.{outbound.name}.default.default.{outbound.chain['Datacenter']}")
 
 
 def hash_policies(resolver: Json) -> list[Json]:
@@ -157,19 +161,19 @@ def hash_policies(resolver: Json) -> list[Json]:
     return found
 
 
-def _in_use(made: Made, legs: list[Leg]) -> list[Leg]:
+def _in_use(compiled: Compiled, legs: list[Leg]) -> list[Leg]:
     legs = [leg for leg in legs if leg.weight]
     empty = [leg for leg in legs if not leg.fails_empty and not healthy(leg.outbound, leg.resolver)]
     if len(empty) == len(legs):
         return legs
     for leg in empty:
-        made.notes.append(f"{leg.node['Name']} has no healthy instance: the other splits take its {leg.weight:g} %")
+        compiled.notes.append(f"{leg.node['Name']} has no healthy instance: the other splits take its {leg.weight:g} %")
     return [leg for leg in legs if leg not in empty]
 
 
-def _clusters(made: Made, legs: list[Leg]) -> Json:
+def _clusters(compiled: Compiled, legs: list[Leg]) -> Json:
     shares = [
-        {"name": add_resolver(made, leg.outbound, leg.resolver), "weight": max(1, round(leg.weight * 100))}
+        {"name": add_resolver(compiled, leg.outbound, leg.resolver), "weight": max(1, round(leg.weight * 100))}
         | header_changes(leg.requests, leg.responses)
         for leg in legs
     ]

@@ -110,7 +110,7 @@ class Session:
         """Return the routes that Envoy's listeners use, including listeners that were removed and still drain."""
         return self._asked.get(ROUTES, set())
 
-    def hear(self, asked: Asked, now: float) -> None:
+    def receive(self, asked: Asked, now: float) -> None:
         """Handle Envoy's ACK, NACK or change of subscriptions. Raises BadRequest if it subscribes to too many names."""
         kind = asked.kind
         if kind not in KINDS:

@@ -22,7 +22,7 @@ REASON, DENIED = "x-rostra-reason", "x-rostra-denied"
 #: A response header between proxies: the application surely never got the request, or closed without a response.
 UNSENT, SURELY, MAYBE = "x-rostra-unsent", "1", "maybe"
 #: `http_proxy` settings for untrusted clients. By default, one HTTP/2 connection can make Envoy buffer 16 GiB.
-FOR_STRANGERS: Json = {
+FOR_UNTRUSTED: Json = {
     "request_headers_timeout": "30s",
     "http2_protocol_options": {
         "allow_connect": True,
@@ -71,7 +71,7 @@ class Own(NamedTuple):
 
 
 @dataclass
-class Made:
+class Compiled:
     """Compiled resources, with messages on what differs from the operator's request. `notes` need no fix here."""
 
     own: Own

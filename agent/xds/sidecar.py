@@ -6,7 +6,7 @@ import re
 from typing import Any
 
 from rostra.agent.xds import clusters, flows, inbound, rbac, routes, shapes
-from rostra.agent.xds.shapes import CLUSTERS, LISTENERS, ROUTES, UNSENT, Made, duration, extension
+from rostra.agent.xds.shapes import CLUSTERS, LISTENERS, ROUTES, UNSENT, Compiled, duration, extension
 from rostra.agent.xds.traffic import Inbound, Outbound
 from rostra.connect_proxy.snapshot import CONNECT_TIMEOUT_MS, PORT_SUFFIX, Address, Endpoint, NamedPort
 from rostra.mesh import virtual
@@ -20,7 +20,7 @@ _TLS_INSPECTOR = [extension("filters.listener.tls_inspector.v3.TlsInspector")]
 
 
 def add_public(
-    made: Made,
+    compiled: Compiled,
     own: Inbound,
     at: Address,
     local: Address,
@@ -28,47 +28,49 @@ def add_public(
     is_redirected: bool,
     ports: tuple[NamedPort, ...] = (),
 ) -> None:
-    config, secured = own.config, inbound.secured(made, own, roots)
+    config, secured = own.config, inbound.secured(compiled, own, roots)
     timeout = duration((config.get("local_connect_timeout_ms") or CONNECT_TIMEOUT_MS) * MILLISECOND)
     settings = {"connect_timeout": timeout} | clusters.speaking(own.protocol) | clusters.unlimited()
-    cluster = _add_local(made, "local_app", local, settings)
+    cluster = _add_local(compiled, "local_app", local, settings)
     for hatch in config.get("envoy_local_cluster_json", ()):
-        made.add(CLUSTERS, "local_app", hatch)
+        compiled.add(CLUSTERS, "local_app", hatch)
     for hatch in config.get("envoy_public_listener_json", ()):
-        return _add_guarded(made, hatch, secured, rbac.of_connections(made.own, own))
-    chains = [secured | {"filters": inbound.filters(made, own, "public_listener", {"cluster": cluster})}]
+        return _add_guarded(compiled, hatch, secured, rbac.of_connections(compiled.own, own))
+    chains = [secured | {"filters": inbound.filters(compiled, own, "public_listener", {"cluster": cluster})}]
     for named in ports:
         name = named.server_name.partition(".")[0]
-        action = {"cluster": _add_local(made, f"local_app_{name}", Address(local.host, named.port), settings)}
-        filters = inbound.filters(made, own, f"public_listener_{name}", action)
+        action = {"cluster": _add_local(compiled, f"local_app_{name}", Address(local.host, named.port), settings)}
+        filters = inbound.filters(compiled, own, f"public_listener_{name}", action)
         chains.append(secured | {"filter_chain_match": {"server_names": [named.server_name]}, "filters": filters})
     if ports:  # close connections to an unknown named port
         chains.append({"filter_chain_match": {"server_names": ["*" + PORT_SUFFIX]}, "filters": []})
     if (own.entries.get(GLOBAL, {}) | own.entry("service-defaults")).get("MutualTLSMode") == "permissive":
         if is_redirected and local.port not in (0, at.port):
-            counted = flows.of_connections(made.own, own.service, is_plain=True)
-            plain = shapes.tcp_proxy(made.own.stat("permissive_public_listener"), cluster, **counted)
+            counted = flows.of_connections(compiled.own, own.service, is_plain=True)
+            plain = shapes.tcp_proxy(compiled.own.stat("permissive_public_listener"), cluster, **counted)
             chains.append({"filter_chain_match": {"destination_port": local.port}, "filters": [plain]})
         else:
-            made.problems.append("MutualTLSMode permissive applies only in transparent mode, for a service with a port")
-    more = _balance(config, "inbound") | flows.of_handshakes(made.own, own.service) | made.movable(at)
+            compiled.problems.append(
+                "MutualTLSMode permissive applies only in transparent mode, for a service with a port"
+            )
+    more = _balance(config, "inbound") | flows.of_handshakes(compiled.own, own.service) | compiled.movable(at)
     inspectors = [*(_ORIGINAL if is_redirected else ()), *(_TLS_INSPECTOR if ports else ())]
     if ports and is_redirected and local.port not in (0, at.port):  # a plaintext server may speak first
         inspectors[-1] = inspectors[-1] | {"filter_disabled": _port_is(local.port)}
-    return made.listener("public_listener", at, chains, listener_filters=inspectors, **more)
+    return compiled.listener("public_listener", at, chains, listener_filters=inspectors, **more)
 
 
-def add_drained_public(made: Made, *given: Any) -> None:
+def add_drained_public(compiled: Compiled, *given: Any) -> None:
     """Do `add_public` without the listener, so that its draining connections still get changes of intentions."""
-    add_public(made, *given)
-    made.resources = {key: body for key, body in made.resources.items() if key[0] != LISTENERS}
+    add_public(compiled, *given)
+    compiled.resources = {key: body for key, body in compiled.resources.items() if key[0] != LISTENERS}
 
 
 def _port_is(port: int) -> Json:
     return {"destination_port_range": {"start": port, "end": port + 1}}
 
 
-def add_exposed(made: Made, paths: tuple[Json, ...], at: Address, local: Address) -> None:
+def add_exposed(compiled: Compiled, paths: tuple[Json, ...], at: Address, local: Address) -> None:
     """Add a plaintext listener for exposed paths. Envoy's default limits stay: clients are untrusted, paths may
     loop.
     """
@@ -76,81 +78,81 @@ def add_exposed(made: Made, paths: tuple[Json, ...], at: Address, local: Address
     for path in paths:
         to = Address(local.host, path["local_path_port"]) if path.get("local_path_port") else local
         protocol = path.get("protocol", "http")
-        cluster = _add_local(made, f"exposed_cluster_{to.port}_{protocol}", to, clusters.speaking(protocol))
+        cluster = _add_local(compiled, f"exposed_cluster_{to.port}_{protocol}", to, clusters.speaking(protocol))
         found.append({"match": {"path": path["path"]}, "route": {"cluster": cluster}})
     stat = f"exposed_path_filter_{name}_{at.port}"
-    named = made.add(ROUTES, stat, {"virtual_hosts": [routes.host(stat, found)]})
-    only = shapes.http_proxy(made.own.stat(stat), named, {}, **shapes.FOR_STRANGERS)
+    named = compiled.add(ROUTES, stat, {"virtual_hosts": [routes.host(stat, found)]})
+    only = shapes.http_proxy(compiled.own.stat(stat), named, {}, **shapes.FOR_UNTRUSTED)
     del only["typed_config"]["upgrade_configs"]  # after an upgrade Envoy would relay requests for any path
     sources = [{"address_prefix": one, "prefix_len": 128 if ":" in one else 32} for one in paths[0].get("sources", ())]
     match = shapes.some(source_prefix_ranges=sources)
-    made.listener(f"exposed_path_{name}", at, [{"filters": [only]} | shapes.some(filter_chain_match=match)])
+    compiled.listener(f"exposed_path_{name}", at, [{"filters": [only]} | shapes.some(filter_chain_match=match)])
 
 
-def add_upstream(made: Made, outbound: Outbound, config: Json) -> None:
+def add_upstream(compiled: Compiled, outbound: Outbound, config: Json) -> None:
     """Add an upstream's clusters and routes, and its listener if it has a local address."""
-    name = _id(made, outbound)
+    name = _id(compiled, outbound)
     if outbound.is_http:
-        hosts = [routes.host(name, routes.of_chain(made, outbound))]
-        made.add(ROUTES, name, {"virtual_hosts": hosts, "response_headers_to_remove": [UNSENT]})
-    chains = [{"filters": [_to_upstream(made, outbound, config)]}]
+        hosts = [routes.host(name, routes.of_chain(compiled, outbound))]
+        compiled.add(ROUTES, name, {"virtual_hosts": hosts, "response_headers_to_remove": [UNSENT]})
+    chains = [{"filters": [_to_upstream(compiled, outbound, config)]}]
     if hatches := outbound.config.get("envoy_listener_json"):
-        made.add(LISTENERS, hatches[0].get("name", name), hatches[0])
+        compiled.add(LISTENERS, hatches[0].get("name", name), hatches[0])
     elif outbound.bind is not None:
-        made.listener(
-            name, outbound.bind, chains, **_balance(outbound.config, "outbound"), **made.movable(outbound.bind)
+        compiled.listener(
+            name, outbound.bind, chains, **_balance(outbound.config, "outbound"), **compiled.movable(outbound.bind)
         )
 
 
-def add_redirected(made: Made, at: Address, upstreams: tuple[Outbound, ...], config: Json) -> None:
+def add_redirected(compiled: Compiled, at: Address, upstreams: tuple[Outbound, ...], config: Json) -> None:
     """Add the transparent proxy listener, which routes by original destination. A chain without filters closes."""
 
     def to(network: str, bits: int, *filters: Json) -> Json:
         ranges = [{"address_prefix": network, "prefix_len": bits}]
         return {"filter_chain_match": {"prefix_ranges": ranges}, "filters": list(filters)}
 
-    added = Made(made.own)  # discarded: `add_upstream` adds the clusters
+    added = Compiled(compiled.own)  # discarded: `add_upstream` adds the clusters
     chains = [to(one.virtual, 32, _to_upstream(added, one, config)) for one in upstreams]
     # Refuse loopback: a direct connection to this listener would make Envoy call itself forever.
     chains += [to(virtual.NETWORK, virtual.PREFIX_BITS), to("127.0.0.0", 8), to("::1", 128)]
-    if "MeshDestinationsOnly" not in made.own.mesh.get("TransparentProxy", {}):
+    if "MeshDestinationsOnly" not in compiled.own.mesh.get("TransparentProxy", {}):
         settings = {"type": "ORIGINAL_DST", "lb_policy": "CLUSTER_PROVIDED"} | clusters.unlimited()
-        cluster = made.add(CLUSTERS, "original-destination", settings)
-        chains.append({"filters": [shapes.tcp_proxy(made.own.stat("upstream.original-destination"), cluster)]})
-    made.listener("outbound_listener", at, chains, listener_filters=_ORIGINAL, traffic_direction="OUTBOUND")
+        cluster = compiled.add(CLUSTERS, "original-destination", settings)
+        chains.append({"filters": [shapes.tcp_proxy(compiled.own.stat("upstream.original-destination"), cluster)]})
+    compiled.listener("outbound_listener", at, chains, listener_filters=_ORIGINAL, traffic_direction="OUTBOUND")
 
 
-def _id(made: Made, outbound: Outbound) -> str:
+def _id(compiled: Compiled, outbound: Outbound) -> str:
     datacenter = outbound.chain["Datacenter"]
-    name = (outbound.variant or outbound.name) + ("" if datacenter == made.own.datacenter else f"?dc={datacenter}")
+    name = (outbound.variant or outbound.name) + ("" if datacenter == compiled.own.datacenter else f"?dc={datacenter}")
     # An upstream's routes must not overwrite the routes that enforce intentions.
     return f"upstream/{name}" if name.startswith(("public_listener", "exposed_path_")) else name
 
 
-def _to_upstream(made: Made, outbound: Outbound, config: Json) -> Json:
+def _to_upstream(compiled: Compiled, outbound: Outbound, config: Json) -> Json:
     if not outbound.is_http:
-        return routes.of_connections(made, outbound)
+        return routes.of_connections(compiled, outbound)
     counting = shapes.grpc_stats(outbound.chain["Protocol"])
     return shapes.http_proxy(
-        routes.stat_of(made, outbound),
-        made.own.scope + _id(made, outbound),
+        routes.stat_of(compiled, outbound),
+        compiled.own.scope + _id(compiled, outbound),
         config,
         counting,
-        **flows.of_requests(made.own, outbound.chain["Protocol"]),
+        **flows.of_requests(compiled.own, outbound.chain["Protocol"]),
     )
 
 
-def _add_local(made: Made, name: str, at: Address, settings: Json) -> str:
+def _add_local(compiled: Compiled, name: str, at: Address, settings: Json) -> str:
     if at.path:
-        return clusters.add_socket_cluster(made, name, at.path, settings)
+        return clusters.add_socket_cluster(compiled, name, at.path, settings)
     host = "127.0.0.1" if at.host == "localhost" else at.host
     if not is_address(host):  # a name could resolve to a cloud metadata address
-        made.problems.append(f"local_service_address must be an IP address for Envoy, not {host}")
-    tiers = ((Endpoint(host, at.port),),) if at.port and is_address(host) else ()
-    return clusters.add_cluster(made, name, tiers, settings)
+        compiled.problems.append(f"local_service_address must be an IP address for Envoy, not {host}")
+    priorities = ((Endpoint(host, at.port),),) if at.port and is_address(host) else ()
+    return clusters.add_cluster(compiled, name, priorities, settings)
 
 
-def _add_guarded(made: Made, hatch: Json, secured: Json, intentions: Json) -> None:
+def _add_guarded(compiled: Compiled, hatch: Json, secured: Json, intentions: Json) -> None:
     """Add an operator's own public listener, with the mesh's TLS and intentions in each of its filter chains."""
 
     def plain(part: Json) -> Json:
@@ -163,7 +165,7 @@ def _add_guarded(made: Made, hatch: Json, secured: Json, intentions: Json) -> No
     listener["filter_chains"] = [*map(guarded, listener.get("filter_chains", ()))]
     if "default_filter_chain" in listener:
         listener["default_filter_chain"] = guarded(listener["default_filter_chain"])
-    made.add(LISTENERS, listener.get("name", "public_listener"), listener)
+    compiled.add(LISTENERS, listener.get("name", "public_listener"), listener)
 
 
 def _balance(config: Json, direction: str) -> Json:

@@ -11,7 +11,7 @@ from functools import cache
 from importlib.resources import files
 
 from rostra.agent.xds import rbac, shapes
-from rostra.agent.xds.shapes import LISTENERS, ROUTES, Made, Own, extension, per_route, some, typed
+from rostra.agent.xds.shapes import LISTENERS, ROUTES, Compiled, Own, extension, per_route, some, typed
 from rostra.mesh import log_format
 from rostra.mesh.fields import Json
 from rostra.wire.durations import MILLISECOND
@@ -33,16 +33,16 @@ _OF_RECORD = {
 }
 
 
-def observe(made: Made, is_edge: bool) -> None:
+def observe(compiled: Compiled, is_edge: bool) -> None:
     """Add telemetry to the compiled listeners and routes. `is_edge` is true if untrusted clients call this proxy."""
-    own, tracing = made.own, made.own.records and made.own.telemetry.tracing
-    for (kind, name), body in made.resources.items():
+    own, tracing = compiled.own, compiled.own.records and compiled.own.telemetry.tracing
+    for (kind, name), body in compiled.resources.items():
         if kind == ROUTES and tracing:
             its = per_route("filters.http.lua.v3.LuaPerRoute", filter_context=_context(tracing, is_edge))
             body = body | {"typed_per_filter_config": body.get("typed_per_filter_config", {}) | its}
         elif kind == LISTENERS and body.get("enable_reuse_port") is False:  # leave escape hatches unchanged
             body = _listener(own, body)
-        made.resources[kind, name] = body
+        compiled.resources[kind, name] = body
 
 
 def _context(tracing: Json, is_edge: bool) -> Json:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from rostra.agent.xds.shapes import BY_ADS, SECRETS, Made, Own, extension, some
+from rostra.agent.xds.shapes import BY_ADS, SECRETS, Compiled, Own, extension, some
 from rostra.connect_proxy.snapshot import Leaf
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.parts import CIPHERS
@@ -18,14 +18,14 @@ def leaf_name(own: Own, service: str) -> str:
     return f"{own.scope}leaf:{service}"
 
 
-def add_leaf(made: Made, service: str, leaf: Leaf) -> None:
-    made.add(SECRETS, f"leaf:{service}", certificate("inline_string", leaf.cert_pem, leaf.key_pem))
+def add_leaf(compiled: Compiled, service: str, leaf: Leaf) -> None:
+    compiled.add(SECRETS, f"leaf:{service}", certificate("inline_string", leaf.cert_pem, leaf.key_pem))
 
 
-def add_roots(made: Made, name: str, roots: Iterable[str], accepted: Iterable[Json] = ()) -> str:
+def add_roots(compiled: Compiled, name: str, roots: Iterable[str], accepted: Iterable[Json] = ()) -> str:
     """Add a validation context and return its name. The peer's SPIFFE ID must match one of `accepted`, if given."""
     trust = {"trusted_ca": {"inline_string": "\n".join(roots)}} | _names("URI", accepted)
-    return made.add(SECRETS, name, {"validation_context": trust})
+    return compiled.add(SECRETS, name, {"validation_context": trust})
 
 
 def certificate(source: str, chain: str, key: str) -> Json:

@@ -16,7 +16,7 @@ from contextlib import suppress
 import pytest
 import uvloop
 
-from rostra.agent.envoy.ads import _Paced
+from rostra.agent.envoy.ads import _LimitedConnection
 from rostra.agent.http.connection import Connection
 from rostra.agent.http.permissions import anybody
 from rostra.agent.http.routing import Route
@@ -54,7 +54,7 @@ def _nothing_is_collected() -> Iterator[None]:
 
 def left() -> int:
     """Return the connections made since the test began that are still referenced."""
-    return sum(issubclass(type(one), Connection | _Paced | TlsLayer) for one in gc.get_objects(0))
+    return sum(issubclass(type(one), Connection | _LimitedConnection | TlsLayer) for one in gc.get_objects(0))
 
 
 def say(address: tuple[str, int], data: bytes) -> None:

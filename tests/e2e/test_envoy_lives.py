@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 from h2.connection import H2Connection
 
-from rostra.agent.envoy.ads import HELLO_S, STRANGERS_MAX, STREAMS_MAX
+from rostra.agent.envoy.ads import HELLO_S, STREAMS_MAX, UNAUTHENTICATED_MAX
 from rostra.agent.xds.clusters import assignment
 from rostra.agent.xds.program import find_envoy
 from rostra.agent.xds.shapes import address, tcp_proxy
@@ -365,7 +365,7 @@ def is_let_go(connection: socket.socket) -> bool:
 def test_the_oldest_stranger_makes_room_for_a_new_one(closed: Closed) -> None:
     with ExitStack() as stack:
         dial = partial(socket.create_connection, closed.grpc, HELLO_S * 0.8)
-        oldest, *_, newest = (stack.enter_context(dial()) for _ in range(STRANGERS_MAX + 1))
+        oldest, *_, newest = (stack.enter_context(dial()) for _ in range(UNAUTHENTICATED_MAX + 1))
         newest.settimeout(0.1)
         assert (is_let_go(oldest), is_let_go(newest)) == (True, False)
 

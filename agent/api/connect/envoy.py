@@ -49,7 +49,7 @@ async def clusters(request: Request, agent: Agent) -> Response:
     proxy_id = _proxy_id(request, agent)
     directory, feed = _directory(agent, proxy_id), agent.envoys.feed_of(proxy_id)
     fed = feed.proxies[proxy_id] if feed else None
-    names = {name: name.removeprefix(fed.scope) for _, name in fed.made.resources} if fed and fed.made else {}
+    names = {name: name.removeprefix(fed.scope) for _, name in fed.compiled.resources} if fed and fed.compiled else {}
     page = await ask_admin(directory, "clusters", format="json")
     return json_response(await asyncio.to_thread(_clusters_in, page, names))
 

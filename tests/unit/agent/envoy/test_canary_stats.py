@@ -6,7 +6,7 @@ import json
 from collections import Counter
 from typing import Any
 
-from rostra.agent.envoy.canary_stats import CanaryCounter, counted
+from rostra.agent.envoy.canary_stats import CanaryCounter, parse_stats
 
 
 def counters(completed: int, **others: int) -> Counter[Any]:
@@ -40,5 +40,5 @@ def test_denied_grpc_requests_do_not_dilute_the_error_rate() -> None:
     values = {"upstream_rq_completed": 1000, "grpc.7": 995, "grpc.13": 5}  # all with the HTTP status 200
     page = json.dumps({"stats": [{"name": f"{cluster}.{name}", "value": n} for name, n in values.items()]})
     tally = CanaryCounter(last=Counter())
-    tally.take(counted(page.encode())["api", "v2", ""], False)
+    tally.take(parse_stats(page.encode())["api", "v2", ""], False)
     assert totals(tally) == {"requests": 5, "denied": 995, "failures": 5, "gRPC error": 5}

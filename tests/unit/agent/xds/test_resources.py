@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from rostra.acl.permission import HttpIntention
 from rostra.agent.xds import limits, protos, rbac, routes
 from rostra.agent.xds.resources import Compiler, dump
-from rostra.agent.xds.shapes import CLUSTERS, ENDPOINTS, SECRETS, Made, Own, header_changes, path_test
+from rostra.agent.xds.shapes import CLUSTERS, ENDPOINTS, SECRETS, Compiled, Own, header_changes, path_test
 from rostra.agent.xds.traffic import Inbound, Linked, Outbound, Traffic
 from rostra.connect_proxy.snapshot import Address, Endpoint, Leaf, ProxySnapshot
 from rostra.mesh import proxy_config
@@ -135,7 +135,7 @@ def test_a_subset_cannot_take_the_cluster_of_a_service_with_a_dot() -> None:
 def test_a_request_that_may_take_long_may_be_silent_as_long() -> None:
     given = by_key(*example("Begin"), *example("Timeouts", {'IdleTimeout    = "2s"': ""}))
     slow = Outbound(compile_chain("api", given.get, Options("dc1", "td.consul")).chain, {}, {})
-    made = Made(Own("web", "td.consul", "dc1", True, {}, (), ""))
+    made = Compiled(Own("web", "td.consul", "dc1", True, {}, (), ""))
     report, *_, other = (route["route"] for route in routes.of_chain(made, slow))
     assert (report["timeout"], report["idle_timeout"], "idle_timeout" in other) == ("600s", "600s", False)
 
@@ -187,7 +187,7 @@ NAMES = st.text("ab+-", min_size=1, max_size=3)
 @given(st.sets(NAMES), NAMES, st.booleans())
 def test_a_handshake_accepts_just_those_who_are_allowed(named: set[str], name: str, default_allow: bool) -> None:
     rules = tuple(HttpIntention(one, "db", "deny" if default_allow else "allow") for one in named)
-    matchers = rbac.callers(Made(Own("db", "td", "dc1", default_allow, {}, (), "")), Inbound("db", {}, rules, {}))
+    matchers = rbac.callers(Compiled(Own("db", "td", "dc1", default_allow, {}, (), "")), Inbound("db", {}, rules, {}))
     patterns = [one["safe_regex"]["regex"] for one in matchers if "safe_regex" in one]
     for domain, wanted in (("td", (name in named) != default_allow), ("other", False)):
         assert any(re.fullmatch(one, f"spiffe://{domain}/ns/default/dc/dc1/svc/{name}") for one in patterns) == wanted

@@ -23,7 +23,7 @@ def settle(session: Session, now: float = 0, refuses: str = "") -> list[str]:
     while updates := list(session.updates(now)):
         sent += updates
         for one in updates:
-            session.hear(Asked(one.kind, one.nonce, "no" * (refuses in one.resources)), now)
+            session.receive(Asked(one.kind, one.nonce, "no" * (refuses in one.resources)), now)
     return told(sent)
 
 
@@ -34,7 +34,7 @@ def session() -> Session:
     session.unknown = ()
     session.want(dict.fromkeys([(CLUSTERS, "old"), (ENDPOINTS, "old"), (LISTENERS, "l"), (ROUTES, "r")], ONE), 0)
     for kind, names in ((CLUSTERS, ()), (ENDPOINTS, ("old",)), (LISTENERS, ()), (ROUTES, ("r",))):
-        session.hear(Asked(kind, names=names), 0)
+        session.receive(Asked(kind, names=names), 0)
     assert settle(session) == ["clusters old", "endpoints old", "listeners l", "routes r"]
     return session
 
@@ -45,9 +45,9 @@ MOVE = {(CLUSTERS, "new"): ONE, (ENDPOINTS, "new"): ONE, (ROUTES, "r"): TWO, (CL
 def test_a_route_waits_for_its_cluster_and_the_former_cluster_goes_last(session: Session) -> None:
     session.want(MOVE, 0)
     (cluster,) = session.updates(0)
-    session.hear(Asked(ENDPOINTS, names=("new",)), 0)
+    session.receive(Asked(ENDPOINTS, names=("new",)), 0)
     assert (settle(session), session.has_all(*KINDS)) == (["endpoints new"], False)
-    session.hear(Asked(CLUSTERS, cluster.nonce), 0)
+    session.receive(Asked(CLUSTERS, cluster.nonce), 0)
     assert (settle(session), session.has_all(*KINDS), session.due_at(0)) == (["routes r"], True, LINGER_S)
     assert settle(session, LINGER_S) == ["clusters -old"]
 
@@ -78,7 +78,7 @@ def test_the_last_good_route_keeps_its_cluster(session: Session) -> None:
 
 def test_after_a_restart_envoy_keeps_what_is_equal_and_all_of_proxies_that_are_not_known_yet() -> None:
     session = Session(is_delta=True)
-    session.hear(Asked(LISTENERS, has={"a~same": "1", "a~other": "1", "a~gone": "1", "b~late": "1"}), 0)
+    session.receive(Asked(LISTENERS, has={"a~same": "1", "a~other": "1", "a~gone": "1", "b~late": "1"}), 0)
     assert settle(session) == []
     session.want({(LISTENERS, "a~same"): ONE, (LISTENERS, "a~other"): TWO}, 0)
     session.unknown = ("b~",)
@@ -90,7 +90,7 @@ def test_after_a_restart_envoy_keeps_what_is_equal_and_all_of_proxies_that_are_n
 def test_state_of_the_world_names_all_clusters_each_time() -> None:
     session = Session(is_delta=False)
     session.unknown = ()
-    session.hear(Asked(CLUSTERS), 0)
+    session.receive(Asked(CLUSTERS), 0)
     session.want({(CLUSTERS, "a"): ONE}, 0)
     settle(session)
     session.want({(CLUSTERS, "b"): ONE}, 0)
@@ -99,4 +99,4 @@ def test_state_of_the_world_names_all_clusters_each_time() -> None:
 
 def test_nobody_makes_a_session_remember_names_without_end(session: Session) -> None:
     with pytest.raises(BadRequest, match="more than"):
-        session.hear(Asked(ROUTES, names=tuple(map(str, range(NAMES_MAX)))), 0)
+        session.receive(Asked(ROUTES, names=tuple(map(str, range(NAMES_MAX)))), 0)
