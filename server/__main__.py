@@ -1,4 +1,4 @@
-"""`python -P -m rostra.server -lifeline-fd N`: the core as a child of the agent."""
+"""`python -P -m rostra.server -lifeline-fd N`: the server process, as a child of the agent."""
 
 from rostra.runtime import tuning
 

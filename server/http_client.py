@@ -25,7 +25,7 @@ FETCH_S = 2.5
 
 
 class Unreachable(Exception):
-    """Why a provider gave no usable response."""
+    """A provider gave no usable response; the message says why."""
 
 
 class Tls(NamedTuple):

@@ -1,9 +1,9 @@
-"""The core process: builds one server from its settings, in the order in which the parts need each other.
+"""The server process: builds one server from its settings, in dependency order, and stops it in reverse.
 
-    data directory, identity, listeners  →  bootstrap or being let in  →  log and state  →  duties
+    data directory, identity, listeners  →  bootstrap or admission  →  Raft log and state  →  duties
 
-It stops in the reverse order. Exit status 70: a promise could not be kept (disk, log, apply); start it again. 78: the
-data is damaged, of a newer version or of another node; do not. 1: it cannot start as things are (a port in use).
+Exit status 70 is a fail-stop after a disk, log or apply error; restart the server. 78 means that the data is damaged,
+too new or another node's; do not restart it. 1 means that it cannot start, for example because a port is in use.
 """
 
 from __future__ import annotations
@@ -94,16 +94,16 @@ log = logging.get("server")
 EXIT_CANNOT = 1
 EXIT_DAMAGED = 78
 
-#: How long a leader that stops may take to hand leadership over.
+#: How long a stopping leader may take to transfer leadership.
 HAND_OVER_S = 0.8
-#: Where a development server keeps its identity; younger directories may not have taken their lock yet.
+#: The prefix of a development server's directory. One younger than STALE_S may not be locked yet.
 DEV_PREFIX = "rostra-dev-"
 STALE_S = 60.0
-#: Addresses of servers that are remembered beside those of the configuration.
+#: The number of discovered server addresses that are kept, besides the configured ones.
 FOUND_MAX = 32
-#: A greeting of another server: whoever begins one waits for less.
+#: The upper limit on dialling another server for a bootstrap request. Callers time out sooner.
 GREETING_S = 30.0
-#: How long a node with a join token that has ended is still told so.
+#: How long after its expiry a join token still passes TLS, so that its holder can be told that it has expired.
 KNOCK_LATE_MS = 3_600_000
 
 
@@ -113,19 +113,19 @@ class Server:
     def __init__(
         self, settings: ServerSettings, stop: Callable[[], None], *, exit: Callable[[int], Any] = os._exit
     ) -> None:
-        """`exit` ends the process with a status, at once."""
+        """Take `stop`, which requests a graceful stop, and `exit`, which ends the process at once with a status."""
         self.settings = settings
         self._stop, self._exit = stop, exit
         self._tasks = Tasks("server", on_crash=self._crashed)
         self._temporary: Path | None = None
-        self._found: list[str] = []  # by asking the join addresses, the newest first
+        self._found: list[str] = []  # discovered through the join addresses, newest first
         self._standing: Standing | None = None
         self._members: Members = ()
         self._server_ids: dict[str, str] = {}
         self._stranger_ids: dict[str, str] = {}
         self._raft: RaftLog | None = None
-        self._place: Position | None = None  # of the journal, to be noted
-        self._guests: str | None = None  # that may knock, and are not known to TLS yet
+        self._place: Position | None = None  # the journal position that is waiting to be recorded
+        self._guests: str | None = None  # join token CAs that are waiting to be loaded into TLS
         self._unnoted = logging.RateLimited(log, 60.0)
         self._steps = LoopSteps()
         self._started = time.monotonic()
@@ -133,7 +133,9 @@ class Server:
     # -- life -------------------------------------------------------------------------------------------------
 
     async def start(self) -> dict[str, Any]:
-        """Everything up to the listeners; the rest goes on in the background. What the agent is told."""
+        """Start the listeners, and continue the startup in the background. Return the readiness message for the
+        agent.
+        """
         s = self.settings
         if s.data_dir:
             directory = Path(s.data_dir)
@@ -298,7 +300,7 @@ class Server:
 
     async def stop(self) -> None:
         if self._raft is not None and self._raft.is_leader and len(voters(self._members)) > 1:
-            # Another leads before this one is gone: nobody has to miss it first.
+            # Transfer leadership first, so that the cluster does not wait for an election timeout.
             with contextlib.suppress(RostraError, TimeoutError):
                 async with asyncio.timeout(HAND_OVER_S):
                     await self._raft.transfer()
@@ -320,8 +322,7 @@ class Server:
             shutil.rmtree(self._temporary, ignore_errors=True)
 
     def _check_identity(self, directory: Path) -> None:
-        """A server is who it was when it voted, and has what it promised; its id and name stand in the log of the
-        others. Raises."""
+        """Raise unless the node id, the name and the Raft data are those that the other servers know this server by."""
         s = self.settings
         for path in peers_files(directory):
             raise UnusableData(
@@ -381,13 +382,13 @@ class Server:
         self._fail(f"{name} crashed: {error!r}")
 
     def _fail(self, reason: str) -> NoReturn:
-        """A promise can no longer be kept: end at once, before anything wrong is acknowledged."""
+        """Fail-stop: exit at once, before anything incorrect is acknowledged."""
         log.err("fatal error; stopping", reason=reason)
         self._exit(EXIT_FAIL_STOP)
-        raise SystemExit(EXIT_FAIL_STOP)  # where the exit is a test's
+        raise SystemExit(EXIT_FAIL_STOP)  # reached only if a test has replaced `exit`
 
     def _refused(self, reason: str) -> None:
-        """The other servers know that this one has lost what it promised. It must not run on what it has."""
+        """Exit because other servers have detected that this server lost part of its Raft log."""
         name, node_id, directory = self.settings.node_name, self._identity.node_id, self._directory
         log.err(
             "this server has lost a part of its log, or runs on an older copy of its data: it stops and must not be"
@@ -401,13 +402,15 @@ class Server:
     # -- notes of this life -----------------------------------------------------------------------------------------
 
     def _note_start(self) -> None:
-        """Nothing has been said yet. Raises OSError."""
+        """Record a new incarnation, before any Raft message is sent. Raises OSError."""
         s, identity = self.settings, self._identity
         self._life.begin(self._cluster_id, identity.node_id, s.node_name, identity.key_hash)
         self._bootstrap.note_started()
 
     def _note_place(self, place: Position) -> None:
-        """The journal is on the disk up to there: note it, one at a time, the last one at the end."""
+        """Record in the background that the journal is on disk up to a position. Only the newest pending one is
+        written.
+        """
         is_noting, self._place = self._place is not None, place
         if not is_noting and not self._tasks.stopped:
             self._tasks.start("note how far the log goes", self._keep_place())
@@ -416,14 +419,14 @@ class Server:
         while (place := self._place) is not None:
             try:
                 await asyncio.to_thread(self._life.reached, place)
-            except OSError as e:  # the disk of the log decides what becomes of this server
+            except OSError as e:  # only errors of the Raft log's own disk are fatal
                 self._unnoted.warn("cannot record the Raft log's position", reason=str(e))
             if self._place is place:
                 self._place = None
 
     def _note_end(self) -> None:
         if self._place is not None:
-            with contextlib.suppress(OSError):  # it is noted less far then, and that is true as well
+            with contextlib.suppress(OSError):  # the earlier recorded position is still correct
                 self._life.reached(self._place)
 
     async def _join(self) -> None:
@@ -458,8 +461,8 @@ class Server:
             retire=self._audit.retire,
         )
         if any(m.id == self._identity.node_id and not m.votes for m in members):
-            # It was let in later. While the log is read, older lists are in force, of servers that may be gone. So
-            # those that let it in are heard as well, until `rediscovery.py` finds that the list in force needs no help.
+            # This server joined later. Replaying the log activates older configurations, whose servers may be gone. So
+            # also accept the servers that admitted it, until `rediscovery.py` finds that the configuration is current.
             raft.introduce(members)
         tuning.disable_automatic_collection()
         try:
@@ -498,7 +501,7 @@ class Server:
     # -- who the servers are ------------------------------------------------------------------------------------
 
     def _members_changed(self, members: Members) -> None:
-        """Another list of servers is in force."""
+        """Follow a new Raft configuration."""
         if self._tasks.stopped:
             return
         me = self._identity.node_id
@@ -508,12 +511,14 @@ class Server:
         self._follow_servers()
 
     def _introduce(self, members: Members) -> None:
-        """A server says that these are the servers now. Only the log changes the list, but whoever leads may be one
-        that it does not have yet, and is heard."""
+        """Accept Raft messages from the servers that a peer has introduced.
+
+        Only the Raft log changes the configuration, but the leader may be a server that this log does not list yet.
+        """
         for member in members:
             self._peers.hear_say(member.id, member.host, member.port)
         if self._raft is not None:
-            self._raft.introduce(members)  # and comes back through `_members_changed`
+            self._raft.introduce(members)  # calls `_members_changed`
 
     def _follow_servers(self) -> None:
         ids, keys = {m.id for m in self._members}, {m.key_hash for m in self._members}
@@ -522,8 +527,7 @@ class Server:
         servers = (*self._members, *strangers)
         self._server_ids.clear()
         self._server_ids.update({m.key_hash: m.id for m in self._members})
-        # Raft hears servers that were only introduced, and counts them for nothing; at any other door they are no
-        # servers.
+        # Introduced servers may only exchange Raft messages, without a vote. No other protocol treats them as servers.
         self._stranger_ids.clear()
         self._stranger_ids.update({m.key_hash: m.id for m in strangers})
         if self._raft is not None:
@@ -531,7 +535,7 @@ class Server:
         self._endpoint.drop_former_servers()
 
     def _met(self, server_id: str, said: dict[str, Any]) -> None:
-        """A server has connected and says where it can be reached."""
+        """Record the address, version and LAN port in the hello of a server that has connected."""
         host, port = said.get("address"), said.get("rpc_port")
         if isinstance(host, str) and 0 < len(host) <= 253 and type(port) is int and 0 < port < 65536:
             self._peers.hint(server_id, host, port)
@@ -539,7 +543,7 @@ class Server:
         self._roster.note_serf_port(server_id, said)
 
     def _note_names(self, effects: Sequence[tuple[Any, ...]]) -> None:
-        """Names of nodes have gone to other keys."""
+        """React to applied commands that rebind node names, revoke keys, or change trust anchors or join tokens."""
         for effect in effects:
             if effect[0] == "name-bound":
                 self._enrolment.bound(*effect[1:])
@@ -556,7 +560,7 @@ class Server:
                 self._agents.end_all_former(self.node.store.tables.members.rows)
 
     def _follow_join_tokens(self) -> None:
-        """Nodes with these may knock; with one that has ended, to be told so."""
+        """Make TLS accept the current join tokens, and recently expired ones so that their holders can be told why."""
         since_ms, rows = self.node.wall_ms() - KNOCK_LATE_MS, self.node.store.tables.join_tokens.rows.values()
         guests = "".join(row.ca_pem for row in rows if row.expires_ms > since_ms)
         is_following, self._guests = self._guests is not None, guests
@@ -567,7 +571,7 @@ class Server:
         while (guests := self._guests) is not None:
             try:
                 await asyncio.to_thread(self._identity.set_join_token_cas, guests)
-            except OSError as e:  # no file descriptor is left: nobody but new nodes has to wait
+            except OSError as e:  # out of file descriptors; this delays only new nodes
                 log.warn("cannot load the join tokens yet; retrying", reason=str(e))
                 await asyncio.sleep(1.0)
                 continue
@@ -580,7 +584,8 @@ class Server:
         return self._bootstrap.handle(kind, args, peer.key_hash)
 
     def _role_changed(self, is_leader: bool, leader_id: str | None, term: int) -> None:
-        heard = self._raft.accepted_peers if self._raft is not None else self._members  # it may be a stranger still
+        # the leader may be an introduced server
+        heard = self._raft.accepted_peers if self._raft is not None else self._members
         name = next((m.name for m in heard if m.id == leader_id), "")
         log.info("leadership", leader=name or "none", term=term, mine=is_leader)
         self.node.role_changed(is_leader, leader_id, term)
@@ -614,7 +619,7 @@ class Server:
         ]
 
     def learn(self, addresses: list[str]) -> bool:
-        """Servers were found there; whether more such addresses would help."""
+        """Record discovered server addresses. Return whether more addresses would help."""
         self._found = list(dict.fromkeys([*addresses, *self._found]))[:FOUND_MAX]
         return self._standing is None or self._standing.misses_others()
 
@@ -644,7 +649,7 @@ class Server:
 
 
 def remove_stale(where: Path) -> None:
-    """Remove the directories of this user's development servers that ended without a chance to do it themselves."""
+    """Remove the directories that this user's killed development servers left behind."""
     for directory in where.glob(f"{DEV_PREFIX}*"):
         try:
             about = directory.lstat()
@@ -655,7 +660,7 @@ def remove_stale(where: Path) -> None:
             ):
                 continue
             if (directory / "server").exists():
-                DataDirectory.lock(directory / "server").release()  # raises where its server lives
+                DataDirectory.lock(directory / "server").release()  # raises if its server is still running
             shutil.rmtree(directory, ignore_errors=True)
         except (OSError, RostraError):
             continue
@@ -663,7 +668,7 @@ def remove_stale(where: Path) -> None:
 
 @contextlib.contextmanager
 def _refusing() -> Iterator[None]:
-    """An error in here is one of the data."""
+    """Turn any RostraError in the block into UnusableData."""
     try:
         yield
     except RostraError as e:
@@ -682,7 +687,7 @@ async def serve(settings: ServerSettings, ready: Callable[[dict[str, Any]], None
 
 
 def run(settings: ServerSettings, ready: Callable[[dict[str, Any]], None], watch: Callable[[Any], Any] | None) -> int:
-    """Run a server until SIGTERM, SIGINT (outside child mode) or the end of the lifeline. The exit status."""
+    """Run a server until SIGTERM, SIGINT (unless it is a child) or the end of the lifeline. Return the exit status."""
     import uvloop
 
     logging.configure(settings.log_level, as_json=settings.log_json)
@@ -699,7 +704,7 @@ def run(settings: ServerSettings, ready: Callable[[dict[str, Any]], None], watch
         stop = asyncio.Event()
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGTERM, stop.set)
-        signal.signal(signal.SIGHUP, signal.SIG_IGN)  # the agent of this host reads the configuration, and tells
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)  # the host's agent reloads the configuration and passes it on
         if watch is None:
             loop.add_signal_handler(signal.SIGINT, stop.set)
         else:
@@ -719,7 +724,7 @@ def run(settings: ServerSettings, ready: Callable[[dict[str, Any]], None], watch
 
 
 def main_child() -> NoReturn:
-    """Started by the agent: settings come down the lifeline, readiness goes up."""
+    """Run as the agent's child: receive the settings over the lifeline, and report readiness on it."""
     from rostra.runtime.lifeline import FLAG, Lifeline, LifelineClosed
 
     lifeline = Lifeline(int(sys.argv[sys.argv.index(FLAG) + 1]))

@@ -1,4 +1,4 @@
-"""What a server process is told at its start: by the agent that spawned it (msgpack, over the lifeline) or by flags."""
+"""The settings of a server process, from flags or from the agent that spawns it (as msgpack, over the lifeline)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ from rostra.wire.errors import BadRequest
 
 @dataclass(frozen=True, slots=True)
 class ServerSettings:
-    """Times in seconds. `secrets` are base64 as in `encrypt`; they never reach a log or a command line."""
+    """The settings of one server. Times are in seconds. `secrets` are base64, as in `encrypt`, and are never logged or
+    passed as arguments.
+    """
 
     node_name: str
     data_dir: str  # "" in dev mode: nothing is kept
@@ -23,7 +25,7 @@ class ServerSettings:
     non_voting_server: bool = False  # a replica of everything that never votes
     candidates: tuple[str, ...] = ()  # host:port of other servers' RPC
     secrets: tuple[str, ...] = ()
-    secrets_are_local: bool = False  # not from `encrypt`: made on this machine, and gone with it
+    secrets_are_local: bool = False  # generated on this machine instead of taken from `encrypt`
     node_id: str = ""
     dev: bool = False
     retry_interval_s: float = 30.0
@@ -34,7 +36,7 @@ class ServerSettings:
     acl_default_allow: bool = True
     acl_lists_keys: bool = False
     acl_seals_secrets: bool = False  # `acl.token_secrets` is "sealed"
-    acl_management: str = ""  # the secret of a token that may do everything; made where there is none
+    acl_management: str = ""  # the secret of the management token, which is created if there is none
     ca_config: str = ""  # of the mesh's first root, as JSON; it may hold a key or a token
     token_dirs: tuple[str, ...] = ()  # if any, the only directories from which credentials for Vault are read
     trust_domain: str = ""  # of that root; "" derives it from the cluster's ID
@@ -50,7 +52,7 @@ class ServerSettings:
 
     @classmethod
     def from_map(cls, message: Any) -> ServerSettings:
-        """Raises BadRequest where the agent is of another version and sends what this one does not know."""
+        """Parse the agent's message. Raises BadRequest if an agent of another version sends unknown settings."""
         known = {f.name for f in fields(cls)}
         if not isinstance(message, dict) or not set(message) <= known:
             raise BadRequest("the agent that started this server is of another version; restart both from one version")

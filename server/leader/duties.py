@@ -25,22 +25,22 @@ from rostra.wire.feature_level import FIRST_LEVEL
 log = get("leader")
 
 TICK_S = 0.25
-#: However often it is kicked, a leader rests so long for each member between two rounds.
+#: The minimum pause between two rounds, per member, however often the loop is woken.
 REST_S = 1e-5
-#: For so long it is remembered at which index something was deleted, as in Consul (`tombstone_ttl`).
+#: How long the index of a deletion is remembered, as with Consul's `tombstone_ttl`.
 TOMBSTONE_S = 15 * 60.0
-#: How often the index is noted to which that has come.
+#: The interval at which the current index is sampled, to date tombstones.
 NOTED_EVERY_S = 60.0
-#: So many deletions are forgotten by one entry (0.6 ms), and so many entries are written in one round of the duties.
+#: The number of tombstones that one log entry reaps (0.6 ms), and the number of such entries per round.
 REAPED_AT_ONCE, REAPS_AT_ONCE = 128, 16
-#: Nobody waits for coordinates: new ones are logged so often, and so many by one entry.
+#: The interval and the batch size for writing coordinates, which nobody waits for.
 COORDINATES_EVERY_S, COORDINATES_AT_ONCE = 5.0, 256
-#: A state that is being sent and of which nothing has come for so long will not be whole.
+#: A staged restore is dropped after this long without a new chunk.
 STAGED_S = 120.0
 
 
 class Past:
-    """Which index the state had how long ago, as far as this server has led."""
+    """Samples of the state's index over time, since this server became the leader."""
 
     def __init__(self) -> None:
         self._notes: deque[tuple[float, int]] = deque()  # (monotonic time, index), oldest first
@@ -51,7 +51,7 @@ class Past:
             self._notes.append((now, index))
 
     def before(self, then: float) -> int:
-        """The highest index that is known to have been reached before `then`; 0 where none is."""
+        """Return the highest index known to have been reached before a time, or 0."""
         while self._notes and self._notes[0][0] < then:
             self._index = self._notes.popleft()[1]
         return self._index
@@ -76,19 +76,19 @@ class LeaderDuties:
         self._leading = False
         self._prepared = False
         self._past = Past()
-        self._staged: tuple[tuple[str, int] | None, float] = (None, 0.0)  # its newest chunk, and since when it is that
+        self._staged: tuple[tuple[str, int] | None, float] = (None, 0.0)  # its newest chunk, and when first seen
         self._logged_checkpoint: StateHash | None = None
-        self._coordinates: dict[str, CoordinateRow] = {}  # by node: the newest that is not logged yet
+        self._coordinates: dict[str, CoordinateRow] = {}  # node -> its newest unwritten coordinate
         self._coordinates_at = -math.inf
         self._refused = RateLimited(log, 60.0)
 
     @property
     def suspects(self) -> int:
-        """Nodes that are silent and have not failed yet. Only a leader knows of any."""
+        """Return the number of nodes that are silent but have not failed yet; 0 on a follower."""
         return self.health.suspects if self._leading else 0
 
     def locate(self, coordinate: CoordinateRow) -> bool:
-        """A node lies there now; the servers learn of it in some seconds. False: there is no such node."""
+        """Queue a node's coordinate for the next batch. Return False if there is no such node."""
         node, tables = self._node, self._node.store.tables
         if not node.is_leader:
             raise NoLeader
@@ -105,11 +105,11 @@ class LeaderDuties:
             try:
                 await self._tick()
             except (NoLeader, Timeout):
-                pass  # lost it meanwhile
+                pass  # leadership was lost meanwhile
             except RostraError as e:
                 log.err("a leader task was refused", error=e.message)
             except Exception as e:
-                # A defect in a duty breaks no promise of the log: say so, and lead on.
+                # A bug in a duty does not endanger the Raft log, so log it and keep leading.
                 self._refused.err("a leader task failed", key=repr(e), exc_info=e)
                 await asyncio.sleep(1.0)
             try:
@@ -132,7 +132,7 @@ class LeaderDuties:
             self._leading = True
             self.health.became_leader(now)
             self._past = Past()
-        await node.leader_index("default")  # NoLeader: it has only just been elected, or does not lead any more
+        await node.leader_index("default")  # raises NoLeader unless leadership is established
         if not self._prepared:
             await self._ensure_roots()
             self._prepared = True
@@ -164,9 +164,9 @@ class LeaderDuties:
             await self._node.own_write(UpdateCoordinates(coordinates=part), hold_s=2)
 
     async def _forget_deletions(self, below: int) -> None:
-        """Those that are older than the index `below`, in small entries: no apply of one may take long."""
+        """Reap the tombstones older than an index, in entries small enough to apply quickly."""
         store = self._node.store
-        # Servers of the first release forget all but keys in another order, and their history would differ for ever.
+        # The first release reaps tables other than KV in a different order, so its state would diverge permanently.
         floors = ("kv",) if self._node.level.in_force == FIRST_LEVEL else tuple(store.tables.deletions)
         for floor in floors:
             for _ in range(REAPS_AT_ONCE):
@@ -176,7 +176,7 @@ class LeaderDuties:
                 await self._node.own_write(ReapTombstones(table=floor, below=reaped), hold_s=2)
 
     async def _drop_staged(self, now: float) -> None:
-        """A state that somebody began to send, and gave up, lies in the memory of every server."""
+        """Drop an abandoned staged restore, which would otherwise stay in every server's memory."""
         newest = next(reversed(self._node.store.tables.staged.rows), None)
         if newest != self._staged[0]:
             self._staged = newest, now

@@ -1,11 +1,12 @@
-"""Which nodes have failed: who is suspect, who probes whom and how often, and when a verdict has to wait (ADR 11).
+"""The failure detector: which nodes are suspect, who probes them and how often, and when they have failed (ADR 11).
 
-Pure: the caller gives the time, tells what servers have heard, and carries the plans out (`duties.py`, `probing.py`).
-In each round it shows all members to `look`, in slices of any size, and then asks for one `plan`.
+It is pure. The caller supplies the time and the servers' reports, and carries out the plans (`node_health.py`,
+`probing.py`). In each round it passes all members to `look`, in slices of any size, and then calls `plan` once.
 
-    heard --silent--> suspect --its turn--> on trial --ROUNDS of probes, no answer--> failed
+    heard --silent--> suspect --its turn--> on trial --ROUNDS of probes, no response--> failed
 
-A trial is repeated once where its verdict is in doubt: many are silent, the host is up, or the leader has stood still.
+A *trial* is a series of probes. It is repeated once if its verdict is in doubt: many nodes are silent, the host is up,
+or the leader has stalled.
 """
 
 from __future__ import annotations
@@ -19,44 +20,45 @@ from typing import NamedTuple
 from rostra.server.state.rows import MemberRow
 from rostra.wire.jitter import respite_s, spread_s
 
-#: A node that no server has heard for this long is suspect. Agents ping, and followers report, every 0.5 s.
-#: In a large fleet `respite_s` comes on top of it, and of MISSED_S.
+#: A node that no server has heard for this long is suspect. Agents ping, and followers report, every 0.5 s. In a large
+#: fleet, `respite_s` is added to this and to MISSED_S.
 SILENT_S = 2.0
-#: A node that does not count as alive is back where it was heard within this time.
+#: A node that is not alive becomes alive again if it was heard within this time.
 BACK_S = 1.5
-#: A trial has so many rounds of probes, so far apart, and ends so long after the last. Probes overlap: on a link that
-#: loses packets, a handshake takes longer than a round.
+#: A trial's number of probe rounds, their interval, and the wait after the last. Probes overlap, because on a lossy
+#: link a handshake takes longer than a round.
 ROUNDS, ROUND_S, VERDICT_S = 4, 0.45, 0.7
-#: So many other agents probe in each round, beside the leader.
+#: The number of other agents that probe indirectly in each round, besides the leader.
 WITNESSES = 3
-#: Of all trials together: each round may cost the leader a handshake. A leader that plans only twice a second keeps
-#: the rate.
+#: The rate and burst of probe rounds across all trials, since each may cost the leader a handshake. The burst lets a
+#: leader that plans only twice a second reach the rate.
 ROUNDS_EACH_SECOND, ROUNDS_AT_ONCE = 200.0, 100.0
-#: With more suspects than this share of the fleet it is rather the network: each has a second trial, so much later.
+#: If more than this share of the fleet is suspect, the network is the likely cause, so each gets a second trial after
+#: RETRY_S.
 SUSPECTS_MAX_SHARE, RETRY_S = 0.05, 2.0
-#: With more suspects than that and than these, their probes are a load themselves.
+#: Above both that share and this number of suspects, the probes themselves are a significant load.
 CROWD = 50
-#: A leader whose plans are further apart has stood still. Its probes were late, and their answers may lie unread.
+#: A longer gap between plans means that the leader stalled. Its probes were late, and responses may be unread.
 STALL_S = 1.0
 #: After an election every agent gets this long to be heard again: its server may be the one that died.
 GRACE_S = 15.0
-#: The agents of a server that reports no more get this long to find another one. Both times grow with the fleet.
+#: The time for agents to find another server after theirs stops reporting. This and GRACE_S grow with the fleet.
 MOVING_S = 10.0
-#: A server that lives reports again within this time, and would have heard a living agent again.
+#: A live server reports again within this time, and by then has heard each of its live agents again.
 MISSED_S = 1.25
 #: How long the agent of a node that leaves, or is restarted, may take to stop.
 PARTING_S = 5.0
 #: How long the restart of an agent may take, where it was announced.
 RESTART_S = 20.0
 
-#: Name and hash of the key. A name may go to another key, and a key may take another name.
+#: A node's name and key hash. A name can pass to another key, and a key can take another name.
 Node = tuple[str, str]
 
 
 class Round(NamedTuple):
-    """The leader probes `member`. So does one agent for each server id in `through`.
+    """One round of probes of `member`: by the leader, and by one agent of each server in `through`.
 
-    `is_late`: the verdict is near, so it matters whether the host is up.
+    `is_late` means that the verdict is near, so it matters whether the host is up.
     """
 
     member: MemberRow
@@ -65,7 +67,9 @@ class Round(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """`too_many`: the number of suspects where it is suspiciously large, else 0."""
+    """The probes to start and the nodes to fail. `too_many` is the number of suspects if that is implausibly large, or
+    0.
+    """
 
     rounds: list[Round]
     failed: list[MemberRow]
@@ -86,23 +90,25 @@ class _Suspect:
 
 
 class Liveness:
-    """What one leader knows. `plan` takes time by the caps above, and `look` by its slice: neither by the fleet."""
+    """One leader's failure detector. The cost of `plan` and `look` is limited by the constants above and by the slice
+    size, not by the size of the fleet.
+    """
 
     def __init__(self) -> None:
         self._restarting: dict[str, float] = {}  # key of a node -> when it announced a restart
         self.begin(0.0)
 
     def begin(self, now: float) -> None:
-        """This server leads from now on."""
+        """Reset the detector, because this server has just become the leader."""
         self.since = now
         self.heard_at: dict[Node, float] = {}
         self._via: dict[Node, str] = {}  # the follower that heard it last
-        self._expected: dict[Node, float] = {}  # since when, of those that nobody has heard yet
-        self._reported: dict[str, tuple[float, float]] = {}  # by follower: its last report, and the last before a gap
-        self._waiting: dict[Node, _Suspect] = {}  # the first to be suspect is the first on trial
+        self._expected: dict[Node, float] = {}  # nodes never heard -> when they were first missed
+        self._reported: dict[str, tuple[float, float]] = {}  # follower -> (last report, last before a gap)
+        self._waiting: dict[Node, _Suspect] = {}  # suspects in the order of their trials
         self._trials: dict[Node, _Suspect] = {}
         self._seeking: dict[Node, float] = {}  # when it answered a probe while many were silent
-        self._is_crowded = False  # whether many are
+        self._is_crowded = False  # many nodes are silent
         self._respite_s = 0.0
         self._doubted_at, self._planned_at = -math.inf, now
         self._allowance = Allowance(ROUNDS_EACH_SECOND, ROUNDS_AT_ONCE)
@@ -111,24 +117,32 @@ class Liveness:
     # -- what is known ----------------------------------------------------------------------------------------
 
     def reported(self, server: str, now: float) -> None:
-        """That follower tells whom it hears."""
+        """Record that a follower has sent its report of connected agents."""
         last, lost = self._reported.get(server, (now, -math.inf))
         self._reported[server] = now, last if now - last > MISSED_S else lost
 
     def heard(self, node: Node, at: float, server: str = "") -> None:
-        """It was alive then. `server`: the follower that has its session, unless they share a host and its fate."""
+        """Record that a node was alive at a time. `server` is the follower that heard it, or "" if both share a
+        host.
+        """
         if at > self.heard_at.get(node, -math.inf):
             self.heard_at[node], self._via[node] = at, server
 
     def answered(self, node: Node, now: float) -> None:
-        """To a probe. One of many that are silent is seeking a server, and gets time for it: to probe them all again
-        and again would take the processor that they need for their way back."""
+        """Record a response to a probe.
+
+        If many nodes are silent, this one is looking for a server and gets time to do so. Probing them all repeatedly
+        would use the CPU that they need to reconnect.
+        """
         self.heard(node, now)
         if self._is_crowded:
             self._seeking[node] = now
 
     def host_is_up(self, node: Node) -> None:
-        """Its agent may be starved or restarting. Early in a trial that is no news: a lost connection lingers."""
+        """Record that a suspect's host is up, so its agent may be starved or restarting.
+
+        This is ignored early in a trial, when a dead agent's socket may still linger.
+        """
         if (suspect := self._trials.get(node)) is not None and suspect.is_late:
             suspect.is_host_up = True
 
@@ -140,7 +154,7 @@ class Liveness:
             known.pop(node, None)
 
     def keep_only(self, members: Sequence[MemberRow]) -> None:
-        """Forget those that are no members any more, once they are many."""
+        """Forget nodes that are no longer members, once there are many of them."""
         if len(self.heard_at) + len(self._expected) > 3 * len(members) + 64:
             for node in (self.heard_at.keys() | self._expected.keys()) - {(m.name, m.key_hash) for m in members}:
                 self.forget(node)
@@ -158,7 +172,9 @@ class Liveness:
     # -- what follows -----------------------------------------------------------------------------------------
 
     def look(self, members: Iterable[MemberRow], fleet: int, now: float) -> int:
-        """Note which of these are suspect; how many of them count as alive. `fleet`: the number of all members."""
+        """Update which of these members are suspect, and return how many are alive. `fleet` is the total number of
+        members.
+        """
         self._respite_s = respite_s(fleet)
         alive, lately, heard_at = 0, now - SILENT_S - self._respite_s, self.heard_at
         for member in members:
@@ -176,29 +192,34 @@ class Liveness:
         return alive
 
     def _excused_until(self, node: Node, fleet: int, now: float) -> float:
-        """Of a node that is silent: it may be restarting, new to this leader, or moving to another server."""
+        """Return when a silent node's grace period ends. It may be restarting, new to this leader, or changing
+        servers.
+        """
         last, until = self.heard_at.get(node, -math.inf), -math.inf
         announced = self._restarting.get(node[1])
-        if announced is not None and last < announced + PARTING_S:  # else the next agent was heard: it is back
+        if announced is not None and last < announced + PARTING_S:  # otherwise the restarted agent was heard
             until = announced + RESTART_S
         if last == -math.inf:
             return max(until, self.since + GRACE_S + spread_s(fleet), self._expected.setdefault(node, now) + SILENT_S)
         if self._seeking.get(node) == last:
             until = max(until, last + MOVING_S + spread_s(fleet))
         for ended in self._reported.get(self._via[node], ()):
-            if last <= ended < last + MISSED_S + self._respite_s:  # its server fell silent before it could miss it
+            if last <= ended < last + MISSED_S + self._respite_s:  # its server fell silent at the same time
                 until = max(until, ended + MOVING_S + spread_s(fleet))
         return until
 
     def plan(self, alive: int, servers: Sequence[str], now: float) -> Plan:
-        """What to do now. `alive`: what `look` has counted. `servers`: ids of those that can have an agent probe."""
+        """Return the probes to start and the nodes that have failed.
+
+        `alive` is the total from `look`, and `servers` are the ids of the servers whose agents can probe indirectly.
+        """
         self._restarting = {key: since for key, since in self._restarting.items() if now < since + RESTART_S}
         too_many = self.suspects if self.suspects > max(1, alive * SUSPECTS_MAX_SHARE) else 0
         if too_many or now - self._planned_at > STALL_S:
             self._doubted_at = now
         self._planned_at, self._is_crowded = now, too_many > CROWD
         plan = Plan([], [], too_many)
-        # Trials that have begun come first. Else none would end while more nodes fall silent.
+        # Serve running trials first, or none would finish while more nodes fall silent.
         for node, suspect in list(self._trials.items()):
             is_doubted = suspect.is_host_up or self._doubted_at >= suspect.since
             if not self.is_silent(suspect.member, now):
@@ -225,7 +246,7 @@ class Liveness:
 
 
 class Allowance:
-    """So many at once, and then so many each second."""
+    """A token-bucket rate limiter."""
 
     __slots__ = ("_at", "_at_once", "_each_second", "_left")
 
@@ -241,18 +262,18 @@ class Allowance:
         return True
 
 
-#: Of one server: so many of its agents are witnesses, and each is asked so often in a second at most.
+#: Per server: the number of agents that act as indirect probers, and the most probes per second for each.
 WITNESSES_MAX, ASKED_EACH_SECOND = 64, 8.0
 
 
 class Rota:
-    """The agents that probe for one server, by the names of their nodes. They take turns."""
+    """The agents that probe indirectly for one server, by node name, in round-robin order."""
 
     def __init__(self) -> None:
         self._next: dict[str, Allowance] = {}  # in the order of their turns
 
     def add(self, name: str) -> bool:
-        """False: there are enough."""
+        """Add a prober. Return False if there are enough already."""
         if name not in self._next and len(self._next) < WITNESSES_MAX:
             self._next[name] = Allowance(ASKED_EACH_SECOND, ASKED_EACH_SECOND)
         return name in self._next
@@ -261,7 +282,7 @@ class Rota:
         self._next.pop(name, None)
 
     def pick(self, is_fit: Callable[[str], bool], now: float) -> str:
-        """Who probes next, of those that are fit for it; "" where nobody can."""
+        """Return the next eligible prober, or "" if there is none."""
         for name, allowance in self._next.items():
             if is_fit(name) and allowance.takes(now):
                 self._next[name] = self._next.pop(name)

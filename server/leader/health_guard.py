@@ -1,6 +1,7 @@
-"""The guard's clock: the leader logs which losses are older than the window (`state/health_guard.py`).
+"""The health guard's timer: the leader logs which instance losses have left the window (`state/health_guard.py`).
 
-Every server notes when it first saw each index, so a new leader holds nothing longer than the former one would have.
+Every server records when it first saw each loss, so a new leader holds no instance longer than the previous one would
+have.
 """
 
 from __future__ import annotations
@@ -18,20 +19,20 @@ from rostra.wire.errors import RostraError
 
 log = get("guard")
 
-#: A loss is seen up to one look late, and ended up to one look late.
+#: The polling interval. A loss is noticed, and expired, up to one interval late.
 LOOK_EVERY_S = 0.25
 TELL_EVERY_S = 10.0
 
 
 class Ages:
-    """Which losses are older than the window, by the clock of this server. Late perhaps, early never."""
+    """Tracks the age of losses on this server's clock. A loss may expire late, but never early."""
 
     def __init__(self) -> None:
         self._seen: deque[tuple[float, int]] = deque()  # (when, the newest loss then), oldest first
         self._newest = self._over = 0
 
     def due(self, store: Store, now: float) -> AgeLosses | None:
-        """Has a look at the state. The command that ends what is over, if anything is."""
+        """Return the command that expires the losses older than the window, or None if there are none."""
         losses, seen = store.tables.losses_by_age, self._seen
         if losses and losses[-1][0] > self._newest:
             self._newest = losses[-1][0]
@@ -42,7 +43,7 @@ class Ages:
         if not losses:
             return None
         oldest = losses[0][0]
-        if oldest < store.tables.replaced.rows.get("", 0):  # of a restored state, and so of another time
+        if oldest < store.tables.replaced.rows.get("", 0):  # from a restored state, so its age is unknown
             return AgeLosses(store.tables.replaced.rows[""] - 1)
         return AgeLosses(self._over) if oldest <= self._over else None
 
@@ -61,5 +62,5 @@ async def keep_guard(node: ServerNode) -> None:
                 hint="rostra operator guard status",
             )
         if due is not None:
-            with suppress(RostraError):  # the next look, or the next leader, finds the same
+            with suppress(RostraError):  # the next poll or the next leader retries
                 await node.own_write(due, hold_s=2)

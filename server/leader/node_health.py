@@ -30,13 +30,13 @@ from rostra.wire.methods.members import REPORT_AGENTS, ConnectedAgents
 log = get("leader")
 
 REPORT_EVERY_S = 0.5
-#: So many slices of the members are compared with the catalog in one round, beside the members that have changed.
+#: The number of member slices that are compared with the catalog per round, besides the members that have changed.
 COMPARED_SLICES = 1
 #: The number of members whose changes are written concurrently.
 CHANGED_AT_ONCE = 16
 #: A write for a node that the state machine refused is tried again after this long.
 REFUSED_S = 10.0
-#: A name that was enrolled, and whose node never said what it trusts, is forgotten when it has been gone for this long.
+#: An enrolled name whose node never reported its trust anchors is removed after it has been failed for this long.
 UNUSED_S = 60.0
 FORGOTTEN_AT_ONCE = 16
 
@@ -54,8 +54,9 @@ def serf_health(alive: bool) -> dict[str, str]:
 
 
 def is_unused(member: MemberRow) -> bool:
-    """Whether a node of that name has enrolled and no more. An agent would at once ask for a certificate, and report
-    the anchors that it trusts."""
+    """Return whether a name was enrolled but never used. A real agent reports its trust anchors right after
+    enrolling.
+    """
     return member.role == "client" and not member.voter and not member.anchors
 
 
@@ -83,16 +84,16 @@ class NodeHealth:
         self._remove_server, self._is_leaving = remove_server, is_leaving
         self._has_agent, self._start_round = has_agent, start_round
         self._liveness = Liveness()
-        self._followers: dict[str, tuple[bool, bool]] = {}  # by id: what each has said in `reported`
-        self._compared = self._looked_at = 0  # whose turn it is among the slices, and the index of the last round
+        self._followers: dict[str, tuple[bool, bool]] = {}  # id -> (has_agent, has_witnesses)
+        self._compared = self._looked_at = 0  # the slice to compare next; the last round's index
         self._doubted = RateLimited(log, 60.0)
-        self._parting: dict[str, float] = {}  # key of a node that says that it leaves -> until when it is not heard
-        self._replaced = (0, math.inf)  # where the state was replaced, and when its nodes have to be members
+        self._parting: dict[str, float] = {}  # key of a leaving node -> until when it is ignored
+        self._replaced = (0, math.inf)  # the index of the last restore; when its grace period ends
         self._last_report = 0.0
-        self._changing = asyncio.Lock()  # of what is known of a member: a duty's write must not follow its leaving
+        self._changing = asyncio.Lock()  # keeps a duty's write about a member from following its leave
         self._unused_since: dict[str, float] = {}  # by the hash of the key
         self._refused, self._forgotten = RateLimited(log, 60.0), RateLimited(log, 60.0)
-        self._refused_until: dict[str, float] = {}  # of members
+        self._refused_until: dict[str, float] = {}  # by member name
 
     def became_leader(self, now: float) -> None:
         """Discard what was learned in an earlier term, and start the grace period."""
@@ -106,13 +107,15 @@ class NodeHealth:
         return self._liveness.suspects
 
     def heard(self, nodes: Iterable[Node]) -> None:
-        """These nodes live now."""
+        """Record that these nodes are alive now."""
         self.heard_ago((node, 0.0) for node in nodes)
 
     def heard_ago(self, ages: Iterable[tuple[Node, float]], server_id: str = "") -> None:
-        """A server (this one, or that follower) heard the agents of these nodes so many seconds ago. No key: an agent
-        of a server's own host, or a server of an older version reports it. An agent with a key to which the name does
-        not belong is not that node."""
+        """Record how many seconds ago this server, or the follower `server_id`, heard each node's agent.
+
+        The key is "" for the agent on a server's own host, and in reports of older versions. An agent whose key does
+        not own the name is ignored.
+        """
         now = self._node.clock()
         members = self._node.store.tables.members.rows
         for (name, key_hash), age_s in ages:
@@ -122,22 +125,24 @@ class NodeHealth:
                 self._liveness.heard((member.name, member.key_hash), now - age_s, via)
 
     def reported(self, server_id: str, *, has_agent: bool, has_witnesses: bool) -> None:
-        """That follower tells whom it hears, and this of itself."""
+        """Record that a follower has reported, whether its host has an agent, and whether it supports indirect
+        probes.
+        """
         self._liveness.reported(server_id, self._node.clock())
         self._followers[server_id] = has_agent, has_witnesses
 
     async def force_leave(self, name: str, *, prune: bool) -> None:
-        """Mark a node that is gone as left and take it out of the catalog; with `prune`, free its name.
+        """Mark a dead node as left and remove it from the catalog. With `prune`, also free its name.
 
-        A server is taken out of the list of servers as well. Raises NotFound, and Conflict for what is not gone.
-        Repeating it is harmless. A node that comes back is alive again.
+        A server is also removed from the Raft configuration. Idempotent; a node that returns becomes alive again.
+        Raises NotFound, or Conflict if the node is alive.
         """
         node = self._node
         tables = node.store.tables
         member = tables.members.get(name)
         if member is None:
             raise NotFound(f"no member is called {name!r}")
-        is_up = member.role == "server" and self._is_up(member.node_id)  # also where its agent has failed
+        is_up = member.role == "server" and self._is_up(member.node_id)  # even if its agent has failed
         is_heard = is_up or not self._liveness.is_silent(member, node.clock())
         if (is_up and member.voter) or (member.status == "alive" and (is_heard or await self._probe(member))):
             how = (
@@ -150,7 +155,9 @@ class NodeHealth:
         log.info("node force-left", node=name, pruned=prune)
 
     async def revoke(self, name: str) -> None:
-        """Cut a node off for good, alive or not, with the token that its join has made. Raises NotFound, Conflict."""
+        """Revoke a node's key, whether it is alive or not, and delete the token from its join. Raises NotFound or
+        Conflict.
+        """
         node = self._node
         member = node.store.tables.members.get(name)
         if member is None:
@@ -167,9 +174,9 @@ class NodeHealth:
         log.warn("node revoked permanently", node=name, key=member.key_hash)
 
     async def leave(self, name: str, key_hash: str) -> None:
-        """The node itself says that it leaves, and then stops. Raises Conflict for a server that the others need.
+        """Remove a node that is leaving gracefully. Idempotent. Raises Conflict for a server that the quorum needs.
 
-        The last voting server only stops: the cluster is what it has on its disk. Repeating it is harmless.
+        The last voter is not removed, because its disk holds the cluster.
         """
         node = self._node
         member = node.store.tables.members.get(name)
@@ -182,11 +189,11 @@ class NodeHealth:
         log.info("node has left", node=name)
 
     def expect_restart(self, key_hash: str) -> None:
-        """The node says that its agent stops and starts again: on a busy host that takes longer than a trial."""
+        """Give a node's agent time to restart, which on a busy host takes longer than the failure detector allows."""
         self._liveness.expect_restart(key_hash, self._node.clock())
 
     async def _take_out(self, member: MemberRow, *, prune: bool) -> None:
-        """Of the list of servers, of those that are heard, and of the catalog."""
+        """Remove a member from the Raft configuration, the failure detector and the catalog."""
         if member.voter:
             await self._remove_server(member.node_id)
         self._liveness.forget((member.name, member.key_hash))
@@ -197,7 +204,7 @@ class NodeHealth:
             if prune:
                 for token_id, row in list(self._node.store.tables.join_tokens.rows.items()):
                     if row.role == "server" and any(key == member.key_hash for key, _, _ in row.keys):
-                        await self._node.own_write(RevokeJoinToken(token_id), hold_s=2)  # it would be let in again
+                        await self._node.own_write(RevokeJoinToken(token_id), hold_s=2)  # it would admit it again
                 await self._node.own_write(ForgetNode(name=member.name), hold_s=2)
 
     async def report(self, now: float) -> None:
@@ -216,7 +223,7 @@ class NodeHealth:
                     "ages_ms": [int(age_s * 1000) for _, age_s in part],
                     "has_agent": self._has_agent(),
                 }
-                sent.append(REPORT_AGENTS.call(peer, report))  # none waits for another: the leader may be far away
+                sent.append(REPORT_AGENTS.call(peer, report))  # pipelined, because the leader may be far away
                 sent[-1].add_done_callback(lambda call: call.cancelled() or call.exception())
             async with asyncio.timeout(1.0):
                 await sent.pop()
@@ -255,7 +262,11 @@ class NodeHealth:
         return server_id == self._node.node_id or ((peer := self._node.peer(server_id)) is not None and peer.open)
 
     def _hear_servers(self) -> None:
-        """The node of a server lives by its agent. Only where no agent has ever run does the core stand for it."""
+        """Feed the servers' own liveness to the failure detector.
+
+        A server's node is alive if its agent is. The server process stands in only on a host where no agent has ever
+        run.
+        """
         node = self._node
         for server in node.raft.members if node.raft is not None else ():
             member = node.store.tables.members.get(server.name)
@@ -271,7 +282,7 @@ class NodeHealth:
                 self.heard([(member.name, member.key_hash)])
 
     def _correction(self, member: MemberRow, now: float) -> _Change | None:
-        """What the state says of a member and should not."""
+        """Return the write that corrects a member's status or catalog entry, or None if both are right."""
         if now < self._refused_until.get(member.name, 0.0) or self._is_leaving(member.name):
             return None
         if member.status == "alive":
@@ -285,7 +296,9 @@ class NodeHealth:
 
     @contextlib.contextmanager
     def _refusals_of(self, member: MemberRow) -> Iterator[None]:
-        """A refusal for one node (its name is taken in the catalog, say) stops no other duty."""
+        """Log a refused write about one node, such as a name conflict in the catalog, so that it stops no other
+        duty.
+        """
         try:
             yield
         except (NoLeader, Timeout):
@@ -306,12 +319,12 @@ class NodeHealth:
         )
 
     def _is_listed(self, name: str, member: MemberRow) -> bool:
-        """Whether the service `consul` of a server says what it should; an older version said less."""
+        """Return whether a server's `consul` service is current. Older versions registered less metadata."""
         service = self._node.store.tables.services.get((name, "consul"))
         return service is not None and (service.port, dict(service.meta)) == (member.rpc_port, self._meta(member))
 
     def _meta(self, member: MemberRow) -> dict[str, str]:
-        """What Consul's clients look for, as Consul writes it."""
+        """Return the metadata of the `consul` service, in the form that Consul's clients expect."""
         raft = self._node.raft
         never_votes = raft is not None and any(m.id == member.node_id and m.suffrage == REPLICA for m in raft.members)
         return {
@@ -329,7 +342,7 @@ class NodeHealth:
         return check is not None and check.status == "passing"
 
     async def _judge(self, alive: int) -> None:
-        """Have suspects probed, which no duty waits for, and fail those whose trial is over."""
+        """Start probes of suspects in the background, and fail the nodes whose trial has ended."""
         node = self._node
         servers = [one for one, (_, has_witnesses) in self._followers.items() if has_witnesses and self._is_up(one)]
         plan = self._liveness.plan(alive, [node.node_id, *servers], node.clock())
@@ -352,7 +365,7 @@ class NodeHealth:
             self._node.counts["nodes_failed"] += 1
 
     async def _change_all(self, changes: list[_Change]) -> None:
-        """Carry out decisions about members as they were; none about one that has been made to leave meanwhile."""
+        """Carry out planned writes, skipping members that have changed or begun to leave since the plan was made."""
 
         async def change(member: MemberRow, write: Callable[[], Awaitable[None]]) -> None:
             if not self._is_leaving(member.name) and self._node.store.tables.members.get(member.name) == member:
@@ -380,7 +393,7 @@ class NodeHealth:
                 "port": member.rpc_port,
                 "meta": self._meta(member),
             }
-        # The row is the agent's, whose write may be in the log already. A missing one is made all the same.
+        # The agent owns the node's row, and its write may already be in the log. So only create or correct the row.
         row = tables.nodes.get(tables.node_name(member.name))
         is_outdated = row is not None and (row.id, row.address) != (member.node_id.lower(), member.address)
         await self._node.own_write(
@@ -399,7 +412,7 @@ class NodeHealth:
         )
 
     async def _forget_unused(self, failed: list[MemberRow], now: float) -> None:
-        """Names that were enrolled and never used go: nobody has to find them out and force them to leave."""
+        """Remove names that were enrolled but never used, so that no operator has to force-leave them."""
         unused = {m.key_hash: m for m in failed}
         self._unused_since = {key: self._unused_since.get(key, now) for key in unused}
         due = [unused[key] for key, since in self._unused_since.items() if now - since > UNUSED_S]
@@ -414,8 +427,10 @@ class NodeHealth:
         await self._node.own_write(ForgetNode(name=member.name), hold_s=2)
 
     async def remove_restored_nodes(self, now: float) -> None:
-        """A state that was put back has nodes that are no members any more: nobody hears whether they live, and their
-        services would pass for ever. Nodes without serfHealth are somebody else's business."""
+        """Deregister the nodes of a restored snapshot that are not members.
+
+        Nothing monitors them, so their services would pass forever. Nodes without serfHealth are external and are kept.
+        """
         tables = self._node.store.tables
         replaced = tables.replaced.rows.get("", 0)
         if replaced != self._replaced[0]:

@@ -1,9 +1,9 @@
-"""Carries a round of probes out: the leader's own, and those of other agents, which may reach what it does not.
+"""Carries out a round of probes: the leader's own, and indirect ones by agents that may reach what it cannot.
 
-Some agents keep a stream open at their server, and are its *witnesses*. Only the leader gives orders, about members,
-by way of the servers. A witness brings back the suspect's signature or nothing (`runtime/tls/liveness_proof.py`). So it
-can neither vouch for a dead node nor accuse a living one, and nobody learns what else listens at an address.
-`failure_detector.py` decides.
+Some agents keep a stream open to their server and act as its indirect probers (*witnesses*). Only the leader orders
+probes, only of members, and through the servers. A prober returns the suspect's signature or nothing
+(`runtime/tls/liveness_proof.py`). So it can neither vouch for a dead node nor accuse a live one, and nobody learns what
+else listens at an address. `failure_detector.py` makes the decisions.
 """
 
 from __future__ import annotations
@@ -31,7 +31,10 @@ from rostra.wire.rpc import ServedBytes
 
 
 class Probing:
-    """`table` is as that of `ClusterMethods`. `is_heard`: whether an agent lives; a cut network ends no stream."""
+    """Direct and indirect probes, with their RPC methods in `table`.
+
+    `is_heard` tells whether an agent is alive, because a network partition ends no stream.
+    """
 
     def __init__(
         self, node: ServerNode, context: Callable[[], ssl.SSLContext], is_heard: Callable[[Peer], bool]
@@ -47,11 +50,13 @@ class Probing:
         )
 
     async def answers(self, member: MemberRow, timeout_s: float = 1.0) -> bool:
-        """Whether it answers this server."""
+        """Probe a member directly, and return whether it responds."""
         return await answers(member, self._context(), timeout_s)
 
     async def carry_out(self, round_: Round, alive: Callable[[], None], host_is_up: Callable[[], None]) -> None:
-        """`alive` is called once, as soon as the suspect has answered somebody. `host_is_up`: its port is open."""
+        """Run one round of probes. Call `alive` once at the first response, and `host_is_up` if the suspect's port is
+        open.
+        """
         member, has_answered = round_.member, False
         self._node.counts["probe_rounds"] += 1
 
@@ -87,7 +92,7 @@ class Probing:
         return server and await PROBE_INDIRECTLY.call(server, {"name": member.name, "nonce": nonce})
 
     async def ask(self, peer: Peer, args: ProbeRequest, caller: Caller | None) -> bytes:
-        """{name, nonce} -> what a witness of this server has brought back from that member, b"" for nothing."""
+        """Have one of this server's probers probe a member. Return the member's proof, or b""."""
         if peer.role != "server":
             raise Denied("only servers may request a probe")
         member, nonce = self._node.store.tables.members.get(args["name"]), args["nonce"]
@@ -117,7 +122,9 @@ class Probing:
             self._awaited.pop((witness, nonce), None)
 
     async def orders(self, peer: Peer, args: NoArguments, caller: Caller | None, stream: ServedBytes) -> Done:
-        """Each chunk is [address, port, hash of the key, nonce]. It ends at once where this server has enough."""
+        """Stream probe orders, [address, port, key hash, nonce], to an agent. Ends at once if there are enough
+        probers.
+        """
         if not self._rota.add(peer.name):
             return ()
         own = self._witnesses[peer.name] = peer, stream
@@ -130,7 +137,7 @@ class Probing:
         return ()
 
     async def proof(self, peer: Peer, args: ProbeProof, caller: Caller | None) -> Done:
-        """{nonce, proof}: a witness was answered. What nobody has ordered of it is dropped."""
+        """Accept the proof that a prober received. A proof that was not requested from that prober is dropped."""
         proof = args["proof"]
         if type(proof) is not bytes or len(proof) > PROOF_BYTES_MAX:
             raise BadRequest(f"a proof has {PROOF_BYTES_MAX} bytes at most")
@@ -140,12 +147,12 @@ class Probing:
 
 
 async def _is_open(member: MemberRow) -> bool:
-    """The kernel takes a connection for an agent that stands still. It refuses one for an agent that has died."""
+    """Return whether a member's port accepts connections, as it does for a stalled agent but not for a dead one."""
     try:
         async with asyncio.timeout(PROBE_S):
             loop = asyncio.get_running_loop()
             transport, _ = await loop.create_connection(asyncio.Protocol, member.address, member.serf_port)
-    except (OSError, TimeoutError, ValueError, OverflowError):  # the last two: no address at all
+    except (OSError, TimeoutError, ValueError, OverflowError):  # the last two mean an invalid address
         return False
     transport.abort()
     return True

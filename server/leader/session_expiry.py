@@ -16,12 +16,12 @@ from rostra.wire.methods.sessions import LockState
 
 log = get("leader")
 
-#: A session is never expired before its TTL; Consul's servers wait twice as long, and clients divide by two.
+#: A session expires after this multiple of its TTL, as in Consul, and never before its TTL.
 TTL_FACTOR = 2.0
 
 
 def plan_expired(sessions: Iterable[SessionRow], seen: Mapping[str, float], now: float) -> list[SessionRow]:
-    """Sessions whose time is up, by the clock of this server alone."""
+    """Return the sessions that have expired by this server's clock."""
     return [s for s in sessions if s.ttl_ms and now - seen.get(s.id, now) > s.ttl_ms / 1000 * TTL_FACTOR]
 
 
@@ -33,7 +33,10 @@ class SessionExpiry:
         self._renewed: dict[str, None] = {}
 
     def renew(self, session_id: str) -> SessionRow | None:
-        """Under the lease: the session's clock starts again now; the other servers learn of it with the next tick."""
+        """Restart a session's timer, and return its row or None. The next round replicates the renewal.
+
+        The caller must have confirmed the leader's lease.
+        """
         if not self._node.is_leader:
             raise NoLeader
         row = self._node.store.tables.sessions.get(session_id)
@@ -44,10 +47,10 @@ class SessionExpiry:
         return row
 
     def about_lock(self, key: str) -> LockState:
-        """All that is known of the lock on `key`, see `state/lock.py`, with what only this leader's clock knows.
+        """Describe the lock on a key (see `state/lock.py`), adding the timers that only the leader knows.
 
-        `ends_in_ms`: when its holder's session ends unless it is renewed, None: never by time. `closed_ms`: for how
-        long nobody can take the lock.
+        `ends_in_ms` is the time until the holder's session expires, or None without a TTL. `closed_ms` is the remaining
+        lock-delay.
         """
         node = self._node
         about, now = about_lock(node.store.tables, key), node.clock()
@@ -75,7 +78,7 @@ class SessionExpiry:
             self._wake()
         for row in expired[:WRITES_PER_ROUND]:
             if not plan_expired((row,), node.session_seen, node.clock()):
-                continue  # renewed while another was ended
+                continue  # renewed while an earlier session was being expired
             log.info("session expired", session=row.id, node=row.node)
             index = self._node.store.session_seen(row.id)
             if index is not None:

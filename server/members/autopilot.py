@@ -1,9 +1,9 @@
-"""Autopilot: how the leader cares for the servers. Who is healthy, who may vote now, whose place can be cleared.
+"""Autopilot: the leader tracks the servers' health, promotes stable learners and removes dead servers.
 
-`judge` and `plan` are pure: what is known of the servers goes in, health and the next steps come out. `Autopilot` keeps
-what they need over time (since when is a server stable, since when dead) and does the steps through the roster, one
-change of the list after another. Rules and names follow Consul's, with one difference. A dead server keeps its place
-while clearing it would gain nothing: a server that only restarts can then vote again at once.
+`judge` and `plan` are pure: they turn what is known about the servers into health and next steps. `Autopilot` tracks
+how long each server has been stable or dead, and carries out the steps through the roster, one configuration change at
+a time. Rules and names follow Consul's, with one difference: a dead server is not removed while that would gain
+nothing, so a server that merely restarts can vote again at once.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from rostra.wire.methods.raft import ClusterHealth
 log = get("autopilot")
 
 TICK_S = 0.5
-#: A server answers each heartbeat: fewer than this many missed ones say nothing, however short the threshold is set.
+#: A server is not unhealthy until it has missed this many heartbeats, however short the configured threshold is.
 HEARTBEATS_MISSED = 4
 
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """What the leader knows of one server at this moment."""
+    """The leader's current observations of one server."""
 
     member: Member
     status: str  # of the node: alive | failed | left; "" before it has enrolled
@@ -44,7 +44,7 @@ class Seen:
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """A judgement that has a past. Times are the leader's monotonic clock."""
+    """A server's health and when it last changed. Times are on the leader's monotonic clock."""
 
     seen: Seen
     healthy: bool
@@ -60,7 +60,7 @@ class Step:
 
 
 def judge(seen: Seen, config: AutopilotRow, heartbeat_s: float) -> bool:
-    """Is this server fit to vote?"""
+    """Decide whether a server is healthy enough to vote."""
     if seen.is_leader:
         return True
     threshold_s = max(config.last_contact_threshold_ms / 1000, HEARTBEATS_MISSED * heartbeat_s)
@@ -75,7 +75,7 @@ def judge(seen: Seen, config: AutopilotRow, heartbeat_s: float) -> bool:
 def follow(
     before: Mapping[str, Health], seen: Iterable[Seen], config: AutopilotRow, heartbeat_s: float, now: float
 ) -> dict[str, Health]:
-    """The health of each server by id, with what was known of it before."""
+    """Return each server's health by id, updated from its previous health."""
     found = {}
     for one in seen:
         old = before.get(one.member.id)
@@ -98,11 +98,11 @@ def plan(
     now: float,
     invited: Collection[str] = (),
 ) -> list[Step]:
-    """What should be done, the most useful first. Each step is looked at again when its turn comes.
+    """Return the next steps, most useful first. Each is checked again before it is carried out.
 
-    `invited`: the keys that a join token for servers has let in.
+    `invited` holds the keys that a join token for servers has admitted.
     """
-    # To promote early is safer than to remove early: for a while there may be one voter more than needed.
+    # Promoting early is safer than removing early, so there may briefly be one voter more than needed.
     return [
         *_promotions(servers, config, now),
         *_removals(servers, waiting, config, now),
@@ -129,10 +129,10 @@ def _removals(
     dead_voters = [m for m in dead if m.votes]
     steps = [_step("remove", m) for m in dead if not m.votes]
     count, lost = sum(h.seen.member.votes for h in servers), len(dead_voters)
-    # Never more than a minority at once: who does not hear the others may be the one who is cut off.
+    # Never remove more than a minority at once: a leader that cannot hear the others may itself be partitioned.
     if not lost or lost > (count - 1) // 2 or count - lost < config.min_quorum:
         return steps
-    # Worth it only where fewer are needed afterwards, or where a new server waits for the name of the dead one.
+    # Remove a server only if that shrinks the quorum, or if a new server is waiting for its name.
     gains = majority(count - lost) < majority(count)
     names = {w.name for w in waiting} if config.auto_admit_servers else set()
     return steps + [_step("remove", m) for m in dead_voters if gains or m.name in names]
@@ -158,12 +158,14 @@ def _is_expected(waiting: Waiting, row: MemberRow | None, invited: Collection[st
 
 
 def was_removed(waiting: Waiting, row: MemberRow | None) -> bool:
-    """Was it a server that an operator took out? Its join token counts no more."""
+    """Return whether an operator removed this server, in which case its join token no longer admits it."""
     return row is not None and row.key_hash == waiting.key_hash and row.role == "server" and row.status == "left"
 
 
 def returns(waiting: Waiting, row: MemberRow | None) -> bool:
-    """Was it a server that autopilot removed while it was dead? One that an operator removed has left."""
+    """Return whether autopilot removed this server while it was dead. One that an operator removed has status
+    "left".
+    """
     return (
         row is not None
         and row.role == "server"
@@ -174,7 +176,7 @@ def returns(waiting: Waiting, row: MemberRow | None) -> bool:
 
 
 def failure_tolerance(servers: Iterable[Health]) -> int:
-    """How many more voters may fail before nothing can be decided any more."""
+    """Return how many more voters can fail before the cluster loses its quorum."""
     votes = [h.healthy for h in servers if h.seen.member.votes]
     return max(0, sum(votes) - majority(len(votes)))
 
@@ -184,7 +186,7 @@ def _step(what: str, member: Member) -> Step:
 
 
 class Autopilot:
-    """The loop of the leader, and what operators are shown of it."""
+    """The leader's autopilot loop, and the health report for operators."""
 
     def __init__(
         self,
@@ -198,7 +200,7 @@ class Autopilot:
         self._node, self._roster, self._heartbeat_s = node, roster, heartbeat_s
         self._now, self._wall = now, wall
         self._health: dict[str, Health] = {}
-        self.rounds = 0  # of looking at the servers, in this leadership
+        self.rounds = 0  # health evaluations in this term
         self._refused = RateLimited(log, 60.0)
 
     @property
@@ -214,16 +216,16 @@ class Autopilot:
             except RostraError as e:
                 log.err("an autopilot action was refused", error=e.message)
             except Exception as e:
-                # A defect in a duty breaks no promise of the log: say so, and go on.
+                # A bug in a duty does not endanger the Raft log, so log it and continue.
                 self._refused.err("an autopilot action failed", key=repr(e), exc_info=e)
             await asyncio.sleep(TICK_S)
 
     async def tick(self) -> None:
         raft = self._node.raft
         if raft is None or not raft.is_leader:
-            self._health, self.rounds = {}, 0  # the next leadership judges anew
+            self._health, self.rounds = {}, 0  # start afresh in the next term
             return
-        await self._node.leader_index("default")  # NoLeader: it does not lead any more
+        await self._node.leader_index("default")  # raises NoLeader if leadership was lost
         await self._roster.keep_rows()
         servers = self._look()
         self.rounds += 1
@@ -239,7 +241,7 @@ class Autopilot:
             except RostraError as e:
                 self._refused.warn(f"cannot {step.what} a server", key=step.node_id, server=step.name, reason=e.message)
             else:
-                return  # the next step is planned with what is known then
+                return  # plan the next step from fresh observations
 
     async def _do(self, step: Step) -> None:
         if step.what == "promote":
@@ -284,7 +286,9 @@ class Autopilot:
         return found
 
     def health(self) -> ClusterHealth:
-        """On the leader: {healthy, failure_tolerance, leader, term, servers: […]}; times in ms. Raises NoLeader."""
+        """Return {healthy, failure_tolerance, leader, term, servers: […]}, with times in ms. Raises NoLeader on a
+        follower.
+        """
         servers = self._look()
         raft = self._node.raft
         assert raft is not None

@@ -1,20 +1,19 @@
-"""Bootstrap once: how empty servers become one cluster, exactly one, whatever crashes or is lost meanwhile; and how an
-empty server that sees a cluster asks to be let in.
+"""Bootstrap: empty servers form exactly one cluster despite crashes and lost messages, or ask to join an existing one.
 
-Servers greet each other until `expect` empty ones see one another. The one with the lowest node id proposes the cluster
-(id and members). A proposal is *committed* when every member holds it on its disk; any server that learns this may say
-so. A member never takes back its answer to a proposal. It holds the proposal until that is known to be dead, or has
-refused it for ever. So a proposal cannot be both complete and dead, and a server is never in two clusters:
+Servers exchange hellos until `expect` empty servers see each other. The one with the lowest node id proposes the
+cluster (its id and members). A proposal is *committed* once every member has stored it on disk, and any server that
+learns this may announce it. A member never retracts its response: it holds a proposal until that is known to be dead,
+or refuses it permanently. So a proposal cannot be both complete and dead, and a server is never in two clusters:
 
-    empty ──prepare──► holds P ──all members hold P──► committed (for ever; read from disk at each start)
-      ▲                  │
-      └──a member refused P for ever, or is in another cluster──┘
+    empty ──prepare──► holds P ──all members hold P──► committed (permanent; read from disk at each start)
+      ▲                   │
+      └──a member refused P permanently, or is in another cluster──┘
 
-An empty server that sees a cluster founds none. It asks to be let in ("bootstrap.join", see `roster.py`) until the
-servers of that cluster have it in their list. Then it stores that list, and is committed as well.
+An empty server that sees an existing cluster never bootstraps one. It repeats a join request ("bootstrap.join", see
+`roster.py`) until that cluster's configuration includes it. It then stores that configuration as committed.
 
-`Founder` (bootstrap_protocol.py) decides and is pure; `Bootstrap` owns the file, the calls and the time. Called by
-`server/run.py` (`run`) and by the RPC endpoint (`handle`). TLS settles before who may speak; this settles the roles.
+`Founder` (bootstrap_protocol.py) makes the decisions and is pure; `Bootstrap` owns the file, the RPCs and the clock.
+`server/run.py` calls `run`, and the RPC dispatcher calls `handle`. TLS has already authenticated the peers.
 """
 
 import asyncio
@@ -54,11 +53,11 @@ from rostra.wire.errors import BadRequest, Conflict, Internal, RostraError
 
 log = _log.get("bootstrap")
 
-#: Candidates that do not answer hold up the founding no longer than this.
+#: Unresponsive candidates delay the bootstrap by at most this long.
 FIRST_ROUND_S = 1.0
-#: How often the time for an answer is doubled.
+#: The maximum number of times that the response timeout is doubled.
 LONGER_MAX = 3
-#: Asks the server at "host:port" and returns (its answer, the key hash that TLS proved). Raises anything on failure.
+#: Calls the server at "host:port" and returns (its response, its TLS-verified key hash). May raise any exception.
 Ask = Callable[[str, str, dict[str, Any]], Awaitable[tuple[dict[str, Any], str]]]
 
 
@@ -73,7 +72,7 @@ class _Line:
 
 
 class Bootstrap:
-    """One server's part in the founding: the file, the greetings, the waiting."""
+    """One server's side of the bootstrap: its file, its RPCs and its timers."""
 
     def __init__(
         self,
@@ -87,10 +86,10 @@ class Bootstrap:
         version: str = "",
         now: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`has_data`: something of a log or a snapshot is there; `has_log`: the log is (the same, where not given).
-        `suffrage`: REPLICA never founds a cluster and asks to be let into one without a vote.
+        """Load the bootstrap file. Raises BadRequest or Conflict if it is unusable or contradicts the other data.
 
-        Raises BadRequest or Conflict when the file cannot be used, or not with what else is there.
+        `has_data` means that a Raft log or a snapshot exists, and `has_log` (by default the same) that the log does.
+        With `suffrage` REPLICA the server never bootstraps a cluster, and asks to join one as a non-voter.
         """
         if not 0 <= expect <= EXPECT_MAX:
             raise BadRequest(f"bootstrap_expect {expect}: must be between 0 and {EXPECT_MAX}")
@@ -108,8 +107,8 @@ class Bootstrap:
                 " bootstrap another; restore this file from a backup, or start with an empty data directory"
             )
         if stored.committed is not None and stored.started and not (has_data if has_log is None else has_log):
-            # Its promises (votes, acknowledged entries) were in that log. Starting without it could elect a second
-            # leader of a term, or a leader that lacks what was acknowledged.
+            # The lost log held this server's votes and acknowledged entries. Starting without it could elect two
+            # leaders in one term, or a leader that lacks acknowledged entries.
             raise Conflict(
                 f"{self._path}: this server took part in cluster {stored.committed.cluster_id} as {me.name}"
                 f" ({me.node_id}), but its log in {self._path.parent / 'raft'} is gone, and without it it must never"
@@ -127,23 +126,23 @@ class Bootstrap:
 
     @property
     def committed(self) -> Membership | None:
-        """The cluster that this server belongs to, as it was founded; durable."""
+        """Return the stored initial membership of this server's cluster, or None if it has no cluster yet."""
         return self._founder.stored.committed
 
     def note_started(self) -> None:
-        """The log exists from now on: whoever finds this note without it knows that it was lost. Raises OSError."""
+        """Record that the Raft log exists, so that a later start can detect its loss. Raises OSError."""
         self._keep(replace(self._founder.stored, started=True))
 
     def hello(self) -> dict[str, Any]:
-        """What this server says about itself to others that greet."""
+        """Return this server's description of itself for bootstrap messages."""
         return self._founder.hello()
 
     def asking(self) -> dict[str, Any]:
-        """As `hello`, of a server that wants to be let in, or to know whether it still is."""
+        """Return the arguments of a join request, which also serves to check that this server is still a member."""
         return self._founder.asking()
 
     def handle(self, kind: str, args: Mapping[str, Any], peer_key_hash: str) -> dict[str, Any]:
-        """Answer a request of another server, which TLS knows by `peer_key_hash`. Raises RostraError."""
+        """Handle a bootstrap request from the server with the TLS-verified `peer_key_hash`. Raises RostraError."""
         before = self._founder.hello()
         stored, reply = self._founder.answer(kind, args, peer_key_hash, self._now())
         try:
@@ -152,7 +151,7 @@ class Bootstrap:
             raise Internal(f"{self._path}: {e.strerror}") from None
         peer = self._founder.peers.get(peer_key_hash)
         if peer is not None and kind == HELLO and peer.reached_at == -math.inf:
-            self._line(peer.info.host_port, HELLO).due = 0.0  # it has just come: greet it now
+            self._line(peer.info.host_port, HELLO).due = 0.0  # a new peer: send it a hello now
         if before["prepared"] != reply["prepared"]:
             self._tell_all()
         self._wake.set()
@@ -167,9 +166,10 @@ class Bootstrap:
         call_timeout_s: float = 3.0,
         log_interval_s: float = 10.0,
     ) -> Membership:
-        """The membership, when there is one. `candidates`: "host:port" of the RPC of servers, this one's may be there.
+        """Wait until this server belongs to a cluster, and return the membership.
 
-        With an existing cluster found it asks to be let in (and says so) until it is, or until cancelled.
+        `candidates` returns RPC addresses ("host:port") and may include this server's. If a cluster already exists, log
+        that and ask to join until admitted or cancelled.
         """
         self._limited = _log.RateLimited(log, log_interval_s, now=self._now)
         started = self._now()
@@ -198,7 +198,7 @@ class Bootstrap:
         return membership
 
     def _settle(self, all_tried: bool) -> FoundingPlan:
-        """Plan until nothing is left to be written."""
+        """Plan repeatedly until the plan has nothing more to store."""
         founder = self._founder
         if founder.look(self._now()):
             self._tell_all()
@@ -224,9 +224,9 @@ class Bootstrap:
     async def _ask(self, c: Call, call: Ask, line: _Line, period_s: float, timeout_s: float) -> None:
         began, delay_s = self._now(), period_s
         try:
-            # Servers that all start on a busy machine would else begin again and again, each time for nothing.
+            # Otherwise, servers that start together on a busy machine would time out and retry forever.
             async with asyncio.timeout(timeout_s * 2 ** min(line.failures, LONGER_MAX)):
-                # The newest that we know goes out, not what was true when the call was planned.
+                # Send the current state, not the state when the call was planned.
                 args = (
                     self._founder.hello() if c.kind == HELLO else self._founder.asking() if c.kind == JOIN else c.args
                 )
@@ -243,7 +243,7 @@ class Bootstrap:
                 self._limited.info(
                     "a server rejected the bootstrap proposal", key=c.address, address=c.address, reason=str(reason)
                 )
-        except Exception as e:  # a network, another program, another version: all of it means "not now"
+        except Exception as e:  # a network error, another program or another version: retry later
             line.failures += 1
             delay_s = min(2.0, period_s * 2**line.failures)
             if c.kind == JOIN:
@@ -254,18 +254,18 @@ class Bootstrap:
             level("server cannot be reached", key=c.address, address=c.address, reason=reason)
         finally:
             line.busy, line.tried = False, True
-            # A hello that became due meanwhile (there is news) stays due.
+            # A hello that became due during the call stays due.
             line.due = 0.0 if line.due < 0 else self._now() + delay_s
             self._wake.set()
 
     def _tell_all(self) -> None:
-        """Our hello has news: let it go to everyone now."""
+        """Schedule an immediate hello to every server, because its content has changed."""
         for (address, kind), line in self._lines.items():
             if kind == HELLO and not line.failures and address not in self._own:
                 line.due = -1.0
 
     async def _tell_committed(self, membership: Membership, call: Ask, tasks: Tasks) -> None:
-        """Spare the others a round. A server that misses this learns it from the next greeting."""
+        """Announce the commit, which saves the others a round. A server that misses it learns from the next hello."""
         founder = self._founder
 
         async def tell(member: ServerInfo) -> None:
@@ -281,7 +281,9 @@ class Bootstrap:
             await asyncio.wait([tasks.start(f"commit {m.name}", tell(m)) for m in others], timeout=0.5)
 
     def _addresses(self, given: Iterable[str]) -> list[str]:
-        """Whom to greet: the candidates, who came to us, and whom those know; each server once."""
+        """Return one address per server to send hellos to: the candidates, the servers that called, and those they
+        know.
+        """
         peers = list(self._founder.peers.values())
         heard = [p.address or p.info.host_port for p in peers]
         covered = {p.info.host_port for p in peers if p.address}

@@ -1,6 +1,6 @@
-"""A cluster as its servers hold it before there is a log: who its members are, in `bootstrap.json` and on the wire.
+"""A cluster's membership before there is a Raft log, as stored in `bootstrap.json` and sent between servers.
 
-Values, and their reading within bounds. Raises BadRequest for what is not what it should be.
+The parsers enforce size limits and raise BadRequest for invalid input.
 """
 
 import json
@@ -38,9 +38,9 @@ class ServerInfo:
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """A cluster as it was founded, or as it was when it let this server in: members by ascending node id.
+    """A cluster's members when it was bootstrapped or when it admitted this server, by ascending node id.
 
-    The first one of a founding proposed it. Later changes are in the log.
+    In a bootstrap, the first member is the proposer. Later changes are in the Raft log.
     """
 
     cluster_id: str
@@ -51,23 +51,23 @@ class Membership:
         return any(m.key_hash == key_hash for m in self.members)
 
     def as_members(self) -> Members:
-        """The same as the log has it."""
+        """Return the members as a Raft configuration."""
         return tuple(Member(m.node_id, m.address, m.rpc_port, m.key_hash, m.name, m.suffrage) for m in self.members)
 
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """The lasting notes of a server. Every answer is on the disk before it is given."""
+    """A server's durable bootstrap state. It is written to disk before any response that depends on it is sent."""
 
     prepared: Membership | None = None
     committed: Membership | None = None
     refused: tuple[str, ...] = ()
-    #: Its log exists: it may have voted. Without that log it must never vote again, see `Bootstrap`.
+    #: The Raft log exists, so the server may have voted. Without that log it must never vote again; see `Bootstrap`.
     started: bool = False
 
 
 def load(path: Path) -> Stored:
-    """What this server remembers. Raises BadRequest for a damaged file, Conflict for one of a newer version."""
+    """Read the bootstrap file. Raises BadRequest if it is damaged, and Conflict if a newer version wrote it."""
     try:
         data = json.loads(path.read_bytes())
         if data["format"] > FORMAT:
@@ -76,7 +76,7 @@ def load(path: Path) -> Stored:
             prepared=parse_membership(data["prepared"]) if data["prepared"] else None,
             committed=parse_membership(data["committed"]) if data["committed"] else None,
             refused=tuple(str(r) for r in data["refused"]),
-            # Format 1 does not say; a server that has a cluster and nothing else has most likely lost the rest.
+            # Format 1 lacks this field. A server with a cluster but no other data has most likely lost its log.
             started=bool(data["started"]) if data["format"] > 1 else data["committed"] is not None,
         )
     except FileNotFoundError:
@@ -117,7 +117,7 @@ def dump_membership(membership: Membership) -> dict[str, Any]:
 
 
 def parse_membership(data: Any) -> Membership:
-    """Raises BadRequest for anything but a sound one: then no other part checks it again."""
+    """Parse and fully validate a membership; nothing checks it again later. Raises BadRequest."""
     if not isinstance(data, Mapping):
         raise BadRequest("not a cluster")
     datacenter = text(data, "datacenter")
@@ -142,7 +142,7 @@ def parse_membership(data: Any) -> Membership:
                 suffrage,
             )
         )
-    # Addresses may be the same for a while: a server moved to that of one that is gone. A founding refuses it.
+    # Two members may briefly share an address, if one moved to that of a dead one. Only a bootstrap refuses that.
     for values in ([getattr(m, f) for m in members] for f in ("node_id", "name", "key_hash")):
         if len(set(values)) != len(values):
             raise BadRequest("two members are the same")
@@ -152,7 +152,7 @@ def parse_membership(data: Any) -> Membership:
 
 
 def parse_server(said: Any) -> ServerInfo:
-    """Who a greeting says that it is from. Raises BadRequest."""
+    """Parse the sender of a bootstrap message. Raises BadRequest."""
     if not isinstance(said, Mapping):
         raise BadRequest("not a greeting")
     return ServerInfo(

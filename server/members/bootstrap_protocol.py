@@ -1,6 +1,6 @@
-"""The founding of a cluster: which server proposes, what each may answer, and when it is committed. Pure.
+"""The pure bootstrap protocol: which server proposes a cluster, how each responds, and when it is committed.
 
-`bootstrap.py` has the rules in words, the file, the calls and the time.
+`bootstrap.py` explains the rules, and owns the file, the RPCs and the clock.
 """
 
 import math
@@ -32,23 +32,24 @@ PREPARE = "bootstrap.prepare"
 COMMIT = "bootstrap.commit"
 REFUSE = "bootstrap.refuse"
 KINDS = (HELLO, PREPARE, COMMIT, REFUSE)
-#: Answered by servers of a cluster only.
+#: Only servers that belong to a cluster answer this verb.
 JOIN = "bootstrap.join"
 WAITING, MEMBER = "waiting", "member"
-#: How long an answer counts as "is here"; on a busy machine three times as long as it took.
+#: How long a server counts as present after it responded; on a busy machine, three times its response time.
 FRESH_S = 2.0
-#: After this the other members act for a proposer that is gone. They give its proposal up if other servers could found
-#: the cluster instead. Else they complete it: it may come back, and a majority can work without it.
+#: After this long, the other members take over from a missing proposer. They abandon its proposal if other servers
+#: could bootstrap the cluster instead. Otherwise they complete it: the proposer may return, and a majority can work
+#: without it.
 PATIENCE_S = 3.0
-#: How often a server that waits to be let in asks.
+#: The interval between join requests of a server that waits for admission.
 JOIN_EVERY_S = 0.5
-#: Servers of a cluster that are asked at once, while it is not known which of them leads.
+#: The number of a cluster's servers that are asked at once while its leader is unknown.
 JOIN_AT_ONCE = 8
 
 
 @dataclass(slots=True)
 class Peer:
-    """What another server last said about itself. Kept by key hash, which TLS has proved."""
+    """Another server's latest description of itself, indexed by its TLS-verified key hash."""
 
     info: ServerInfo
     instance: str
@@ -80,7 +81,7 @@ class Remark:
 
 @dataclass(frozen=True, slots=True)
 class FoundingPlan:
-    """What to do next. When `stored` differs from what is on disk, store it first and ask again."""
+    """The next steps of a bootstrap. If `stored` differs from the file, store it first and plan again."""
 
     stored: Stored
     calls: tuple[Call, ...] = ()
@@ -88,7 +89,7 @@ class FoundingPlan:
 
 
 class Founder:
-    """The decisions of one server. Changes nothing but its notes about others: the owner sets `stored`."""
+    """The bootstrap decisions of one server. It changes only its view of its peers; the owner sets `stored`."""
 
     def __init__(
         self,
@@ -106,9 +107,9 @@ class Founder:
         self.expect = expect
         self.stored = stored
         self.peers: dict[str, Peer] = {}
-        self.existing: Peer | None = None  # a server of a cluster that we are not in; once seen, we never found one
-        self.leader = ""  # address of that cluster's leader, as its servers tell who wait
-        self.counted_on = ""  # a server of that cluster whose list has us as a voter, with a log that we do not have
+        self.existing: Peer | None = None  # a server of another cluster; once seen, never bootstrap
+        self.leader = ""  # the address of that cluster's leader, as its servers report it
+        self.counted_on = ""  # a server of that cluster that lists us as a voter although we have no Raft log
         self._suffrage, self._version = suffrage, version
         self.twin = ""  # address of another process with our node id
         self._has_data = has_data
@@ -120,7 +121,7 @@ class Founder:
     # -- what others are told -----------------------------------------------------------------------------------
 
     def hello(self, stored: Stored | None = None) -> dict[str, Any]:
-        """What this server says about itself, in every request and every answer."""
+        """Return this server's description of itself, which every request and response carries."""
         stored = stored or self.stored
         me = self.me
         return {
@@ -145,11 +146,10 @@ class Founder:
     def note(
         self, said: Mapping[str, Any], key_hash: str, now: float, *, address: str = "", took_s: float = 0.0
     ) -> bool:
-        """Remember what a server said. True: it was ourselves.
+        """Record a server's hello. Return True if the hello is this server's own.
 
-        `address`: where we reached it, which took so long; "" when it came to us.
-
-        Raises BadRequest, or Denied when it speaks for another key than the one that it proved.
+        `address` is where the server was reached, in `took_s` seconds, or "" if it called us. Raises BadRequest, or
+        Denied if the hello names another key than TLS verified.
         """
         peer = _parse_hello(said)
         if peer.info.key_hash != key_hash:
@@ -175,7 +175,7 @@ class Founder:
         return any(m is not None and m.cluster_id == cluster_id for m in (self.stored.prepared, self.stored.committed))
 
     def look(self, now: float) -> bool:
-        """Work out whom we see now. True when it changed, so that the others should be told."""
+        """Update the set of visible servers. Return True if it changed, so that the others should be told."""
         sees = frozenset(k for k, p in self.peers.items() if self._is_fresh(p, now))
         changed = sees != self._sees
         self._sees = sees
@@ -185,7 +185,7 @@ class Founder:
         return now - peer.reached_at <= peer.fresh_s
 
     def answer(self, kind: str, args: Mapping[str, Any], key_hash: str, now: float) -> tuple[Stored, dict[str, Any]]:
-        """The answer to a request, and what must be on disk before it is sent."""
+        """Handle a request. Return the state to store before responding, and the response."""
         if kind == HELLO:
             self.note(args, key_hash, now)
             return self.stored, self.hello()
@@ -216,14 +216,14 @@ class Founder:
         if reason := self._objection(proposal):
             return self._refuse(cluster_id), reason
         if held is not None:
-            # Two proposals compete: the one of the lower node id goes first, so that not both can be stuck.
+            # Of two competing proposals, the one from the lower node id wins, which prevents a deadlock.
             if held.members[0].node_id < proposal.members[0].node_id:
                 return self._refuse(cluster_id), f"{self.me.name} holds the proposal of {held.members[0].name}"
             return stored, f"{self.me.name} still holds the proposal of {held.members[0].name}"
         return replace(stored, prepared=proposal), ""
 
     def _objection(self, proposal: Membership) -> str:
-        """Why this server will never be in that cluster, or ""."""
+        """Return why this server can never join the proposed cluster, or ""."""
         if self._has_data:
             return f"{self.me.name} has data already"
         if self.existing is not None:
@@ -255,7 +255,7 @@ class Founder:
         if self._is_mine(cluster_id):
             return self.stored, f"{self.me.name} holds this proposal"
         if self.stored.committed is not None:
-            return self.stored, ""  # being in a cluster is a refusal of all others: nothing needs to be remembered
+            return self.stored, ""  # membership of one cluster already refuses all others
         stored = self._refuse(cluster_id)
         return stored, "" if cluster_id in stored.refused else "too many refused proposals"
 
@@ -268,11 +268,11 @@ class Founder:
     # -- being let into a cluster -------------------------------------------------------------------------------
 
     def asking(self) -> dict[str, Any]:
-        """What goes with JOIN: who we are, and as what we want to be let in."""
+        """Return the arguments of a JOIN request: this server's identity and the suffrage that it wants."""
         return {**self.hello(), "suffrage": self._suffrage, "version": self._version}
 
     def answered(self, reply: Mapping[str, Any], key_hash: str) -> Stored:
-        """What to store after the server with that key has answered JOIN. Raises BadRequest for what cannot be true."""
+        """Return the state to store after a response to JOIN. Raises BadRequest if the response is inconsistent."""
         self.leader, self.counted_on = text(reply, "leader") if reply.get("leader") else "", ""
         existing, stored = self.existing, self.stored
         if reply.get("state") != MEMBER or existing is None or stored.prepared or stored.committed:
@@ -287,8 +287,8 @@ class Founder:
             or (mine.node_id, mine.name) != (self.me.node_id, self.me.name)
         ):
             raise BadRequest("it was admitted to a different cluster, or under a different name, than it requested")
-        # A server that is let in becomes a voter when its log is level. Without one, the log that its vote stands for
-        # is lost.
+        # An admitted server becomes a voter only once its log has caught up. So a listed voter without a log has lost
+        # it.
         if mine.suffrage == VOTER:
             self.counted_on = existing.info.name
             return stored
@@ -306,7 +306,7 @@ class Founder:
     # -- what to do ---------------------------------------------------------------------------------------------
 
     def plan(self, now: float, *, all_tried: bool = True) -> FoundingPlan:
-        """The next step. `all_tried`: every candidate answered or failed once, or had its time."""
+        """Return the next steps. `all_tried` means that every candidate has responded, failed or timed out once."""
         self.look(now)
         if self.stored.committed is not None:
             return FoundingPlan(self.stored)
@@ -319,7 +319,7 @@ class Founder:
             self._holding_since = (held.cluster_id, now)
         waited_s = now - self._holding_since[1]
         lacking: list[ServerInfo] = []
-        for member in held.members[1:]:  # the first one held it before anyone else knew of it
+        for member in held.members[1:]:  # the proposer stored it before anyone else knew of it
             peer = self.peers.get(member.key_hash)
             if member.key_hash != self.me.key_hash and not (
                 peer and held.cluster_id in (peer.prepared, peer.cluster_id)
@@ -362,7 +362,7 @@ class Founder:
         return Call(peer.address if peer and peer.address else member.host_port, kind, args)
 
     def _willing(self, now: float) -> list[Peer]:
-        """Servers that are here, empty, and want what we want."""
+        """Return the servers that are present, empty, and configured for the same cluster."""
         return [
             p
             for p in self.peers.values()
@@ -404,7 +404,7 @@ class Founder:
         return FoundingPlan(replace(self.stored, prepared=proposal), (), tuple(remarks))
 
     def _obstacles(self, now: float) -> tuple[list[Remark], bool]:
-        """What an operator should know, and whether this server may propose in spite of it."""
+        """Return the problems to tell an operator about, and whether this server may propose in spite of them."""
         remarks: list[Remark] = []
         may_found = True
 

@@ -1,11 +1,10 @@
-"""Which node a name belongs to: every agent's hello passes here before anything else is answered.
+"""Binds each node name to a key. Every agent's hello is checked here before any request is served.
 
-A name is bound in the log to the first key that shows it. The log decides; `enrolment_problem` tells beforehand why it
-would refuse, so that a node which comes again and again writes nothing. A name goes to another key only when the node
-that has it is gone. That is so when it counts as failed, no server has a connection of it, and it does not answer.
-A join token for that very name waits for none of that, unless the node shows that it lives (`make_way`).
-Every holder of `encrypt` may enrol, so new names have a rate (`Pace`), and unused ones a bound. Called by the endpoint
-and by `roster.py`.
+The Raft log binds a name to the first key that presents it. `enrolment_problem` predicts a refusal, so that a node that
+keeps retrying writes nothing. A name passes to another key only when its holder is gone: it has failed, is connected to
+no server, and does not respond to a probe. A join token for that exact name skips the wait, unless the holder proves to
+be alive (`make_way`). Anyone with `encrypt` may enrol, so new names are rate limited (`Pace`) and unused names are
+capped. The endpoint and `roster.py` call this module.
 """
 
 from __future__ import annotations
@@ -33,23 +32,23 @@ from rostra.wire.methods.members import IS_AGENT_CONNECTED, AgentKey
 
 log = get("enrolment")
 
-#: A refused node comes again and again; it is answered from memory for this long.
+#: How long a refusal is cached, because a refused node keeps retrying.
 REFUSED_S = 1.0
 REFUSED_MAX = 1024
-#: New names from one address that one server takes at once, and then each second. A data centre may come from a single
-#: address (NAT) and be rolled out in one go.
+#: The burst and the rate per second of new names from one address, on each server. A whole datacenter may be deployed
+#: at once from behind one NAT address.
 BURST, EACH_SECOND = 256, 1.0
 SOURCES_MAX = 4096
-#: Names whose nodes have enrolled and never come back, in the whole cluster. Counted once in a while only.
+#: The cluster-wide limit on names that were enrolled but never used. They are counted only periodically.
 UNUSED_MAX, COUNT_EVERY_S = 1024, 1.0
-#: Former holders of names that are remembered, to be told why.
+#: The number of previous holders of names that are remembered, to tell them why they are refused.
 TAKEN_MAX = 1024
-#: The other servers get this long to say whether a node is connected to them.
+#: The timeout for asking other servers whether a node is connected to them.
 ASK_S = 1.0
 
 
 class Pace:
-    """How many new names each source address may enrol: BURST at once, then so many each second. Pure."""
+    """A pure token-bucket rate limiter for new node names, per source address."""
 
     def __init__(self) -> None:
         self._left: dict[str, tuple[float, float]] = {}  # source -> (names left, when that was)
@@ -58,15 +57,18 @@ class Pace:
         source = _source(address)
         left, at = self._left.pop(source, (float(BURST), now))
         left = min(float(BURST), left + (now - at) * EACH_SECOND)
-        if len(self._left) >= SOURCES_MAX:  # the one that has been quiet for longest
+        if len(self._left) >= SOURCES_MAX:  # evict the source that has been idle longest
             del self._left[next(iter(self._left))]
         self._left[source] = (left - 1 if left >= 1 else left, now)
         return left >= 1
 
 
 class Enrolment:
-    """Binds names to keys. `server_id`: key hash → id in the list of servers, or None; `holds(name, key)`: whether a
-    node is connected here; `others()`: (name, client) of the servers that can be asked; `probe`: does a node answer?"""
+    """Binds node names to keys.
+
+    `server_id` maps a key hash to a server's id or None, `holds(name, key)` tells whether a node is connected here,
+    `others()` returns (name, client) for each reachable server, and `probe` tells whether a node responds.
+    """
 
     def __init__(
         self,
@@ -85,15 +87,15 @@ class Enrolment:
         self._holds, self._others, self._probe = holds, others, probe
         self._pace = Pace()
         self._unused, self._counted_at = 0, float("-inf")
-        # (name, former key) -> (key, when in ms): to whom it went
+        # (name, previous key) -> (new key, time of the change in ms)
         self._taken: dict[tuple[str, str], tuple[str, int]] = {}
-        # (name, key) -> (until, why): not the exception, whose frames would keep the connection, and the one before it
+        # (name, key) -> (expiry, reason). Caching the exception itself would keep connections alive through its frames.
         self._refused: dict[tuple[str, str], tuple[float, str]] = {}
 
     async def enrol(self, peer: Peer, *, gone: str = "") -> None:
-        """Bind a node's name to its key the first time it is seen; refuse another key. Raises Conflict, NoLeader.
+        """Bind a node's name to its key on first sight, and refuse any other key. Raises Conflict or NoLeader.
 
-        `gone`: what `make_way` has said.
+        `gone` is the result of `make_way`.
         """
         s, about = self._settings, self._about(peer)
         if peer.local:
@@ -146,8 +148,11 @@ class Enrolment:
         self._on_enrolled()
 
     async def make_way(self, peer: Peer) -> str:
-        """An operator has invited a host under this name. The node that has it fails now, with its sessions, unless it
-        answers or was just heard. The hash of its key; "" where nobody makes way. Raises Conflict, NoLeader."""
+        """Free a name for a host that an operator has invited under it. Raises Conflict or NoLeader.
+
+        The current holder fails at once, with its sessions, unless it responds or was just heard. Return the hash of
+        its key, or "" if no node was displaced.
+        """
         node = self._node
         self._about(peer)
         await node.barrier("default")
@@ -155,7 +160,7 @@ class Enrolment:
             return ""
         if problem := await self._why_it_stays(known, peer):
             raise Conflict(problem)
-        if known.status != "left":  # of one that has just failed, the catalog may not know yet
+        if known.status != "left":  # the catalog may not yet show a recent failure
             is_its = await node.own_write(SetMemberStatus(known.name, "failed", known.key_hash), hold_s=5.0)
             listed = node.store.tables.nodes.get(node.store.tables.node_name(known.name))
             if is_its and listed is not None and listed.id == known.node_id:
@@ -169,15 +174,17 @@ class Enrolment:
         return None if known is None or known.key_hash == peer.key_hash or known.voter else known
 
     async def _why_it_stays(self, known: MemberRow, peer: Peer) -> str:
-        """No node fails for one that is refused anyway."""
+        """Return why the name's holder must not be displaced, or "". No node is failed for a newcomer that is refused
+        anyway.
+        """
         if where := await self._holder(known, SILENT_S):  # a host without power closes no connection
             return _in_use(known, where)
         return _clash(self._node.store.tables, peer.name, peer.node_id, peer.key_hash)
 
     async def refusal(self, peer: Peer, *, is_invited: bool = False) -> str:
-        """Why that node would not be let in now, or "", as far as this server knows. Raises BadRequest.
+        """Return why the node would be refused now, as far as this server knows, or "". Raises BadRequest.
 
-        `is_invited`: it has a join token for this very name.
+        `is_invited` means that the node has a join token for this exact name.
         """
         self._about(peer)
         if is_invited and (former := self._in_the_way(peer)) is not None:
@@ -202,7 +209,7 @@ class Enrolment:
     # -- a name for a key that does not have it yet ----------------------------------------------------------------
 
     async def _check_new(self, peer: Peer, known: MemberRow | None) -> None:
-        """Raises Conflict: it is not free, or too many are enrolled."""
+        """Raise Conflict if the name is not free, or if too many names are being enrolled."""
         now = self._now()
         if now - self._counted_at > COUNT_EVERY_S:
             self._unused = sum(map(is_unused, self._node.store.tables.members.rows.values()))
@@ -223,8 +230,11 @@ class Enrolment:
         self._unused += 1
 
     async def _holder(self, member: MemberRow, within_s: float = math.inf) -> str:
-        """Where the node is that has this name, or "". It may count as failed and live: its agent may have stood still,
-        or the server that hears it cannot tell the leader. A connection counts that was used `within_s`."""
+        """Return evidence that the name's holder is alive, or "".
+
+        A failed node can be alive: its agent may have stalled, or its server may be unable to reach the leader. A
+        connection is evidence if it was used in the last `within_s` seconds.
+        """
         if self._holds(member.name, member.key_hash, within_s):
             return f"has a connection to server {self._node.name}"
 
@@ -235,7 +245,8 @@ class Enrolment:
                     if within_s < math.inf:
                         args["within_s"] = within_s
                     held = await IS_AGENT_CONNECTED.call(client, args)
-            except (TimeoutError, RostraError):  # it is lost with its sessions, or of a version that cannot say
+            # the server is down, and its connections with it, or too old to know the method
+            except (TimeoutError, RostraError):
                 return ""
             return f"has a connection to server {name}" if held is True else ""
 
@@ -248,7 +259,7 @@ class Enrolment:
     # -- the one that has lost its name ----------------------------------------------------------------------------
 
     def bound(self, name: str, key_hash: str, key_before: str, at_ms: int) -> None:
-        """The log has bound a name to a key; `key_before`: "" where nobody had it."""
+        """Record that the Raft log bound a name to a key. `key_before` is "" if the name was free."""
         self._taken.pop((name, key_hash), None)
         if key_before:
             if len(self._taken) >= TAKEN_MAX:
@@ -268,7 +279,9 @@ class Enrolment:
 
 
 def enrolment_problem(tables: Tables, name: str, node_id: str, key_hash: str) -> str:
-    """Why a node may not have its name and node id at present, or "". The log decides; this spares it the refusals."""
+    """Return why the state machine would refuse this name and node id, or "". This keeps refusals out of the
+    Raft log.
+    """
     known = tables.members.get(name)
     if known is not None and known.key_hash != key_hash and (known.voter or known.status == "alive"):
         gone = (
@@ -286,7 +299,7 @@ def enrolment_problem(tables: Tables, name: str, node_id: str, key_hash: str) ->
 
 
 def _clash(tables: Tables, name: str, node_id: str, key_hash: str) -> str:
-    """What a living node of another name has in common with this one, or ""."""
+    """Describe a conflict with a live node of another name, or return ""."""
     for other in tables.members_like(name, key_hash, node_id):
         if other.name == name or not (other.voter or other.status == "alive"):
             continue
@@ -327,7 +340,7 @@ def _in_use(known: MemberRow, where: str) -> str:
 
 
 def _source(address: str) -> str:
-    """Whose address that is: of IPv6, a host has a whole /64."""
+    """Return the rate limit key of an address: the address itself, or its /64 for IPv6."""
     try:
         ip = ipaddress.ip_address(address.partition("%")[0])
     except ValueError:

@@ -1,11 +1,12 @@
-"""Whether a server has lived in this data directory, and up to where: what shows that a part of it is lost or old.
+"""Records each incarnation (start) of a server, to detect a data directory that is partly lost or outdated.
 
-A server's promises are in its log. So it notes beside its key (`tls/lived.json`) who it is and which processes it has
-been. It also notes up to which place of its journal all is on the disk; the same note lies beside the log
-(`server/lived.json`). Each says what the other part must be. A start without a part that the notes name is refused, as
-is one on a journal that ends before the place noted. Others count on what was promised since. A running server notes
-its place every few seconds and when it stops. If all of the directory is an old copy, no note in it can show that; only
-the other servers know (`raft/peer_history.py`).
+A server's votes and acknowledgements are in its Raft log, and other servers rely on them. So it stores a record beside
+its key (`tls/lived.json`) with its identity, its recent processes, and the journal position up to which everything is
+on disk. A copy is beside the log (`server/lived.json`), so each part of the directory vouches for the other. The server
+refuses to start if a recorded part is missing, or if the journal ends before the recorded position. It updates the
+position every few seconds and when it stops.
+
+If the whole directory is an old copy, only the other servers can detect that (`raft/peer_history.py`).
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ FORMAT = 1
 
 @dataclass(frozen=True, slots=True)
 class Lived:
-    """One note. `place`: all of the journal up to there was on the disk."""
+    """The content of `lived.json`. The journal was on disk up to `place`."""
 
     cluster_id: str
     node_id: str
@@ -47,13 +48,13 @@ class Lived:
 
 
 class Life:
-    """The notes of one data directory, read by the process that is its next."""
+    """The incarnation records of one data directory, as the running process reads and updates them."""
 
     def __init__(self, directory: Path, lived: Lived | None) -> None:
         self._beside_key, self._beside_log = paths(directory)
         self._lived = lived
-        self._writing = threading.Lock()  # a stop notes its end while an earlier note may still be on its way
-        #: How many-th start this is, and the names of the latest processes, this one last.
+        self._writing = threading.Lock()  # the final write at a stop can overlap an earlier one
+        #: The number of this start, and the names of the latest processes, ending with this one.
         self.starts = 1 + (lived.starts if lived is not None else 0)
         former = lived.lineage if lived is not None else ()
         self.lineage = (*former, uuid.uuid4().hex[:12])[-LINEAGE_MAX:]
@@ -63,12 +64,12 @@ class Life:
         return self._lived.place if self._lived is not None else START_POSITION
 
     def begin(self, cluster_id: str, node_id: str, name: str, key_hash: str) -> None:
-        """It is about to speak: this is another start. Blocks. Raises OSError."""
+        """Record a new start, before the server sends any Raft message. Blocks. Raises OSError."""
         self._lived = Lived(cluster_id, node_id, name, key_hash, self.starts, self.place, self.lineage)
         self._write()
 
     def reached(self, place: Position) -> None:
-        """All of the journal up to there is on the disk. Blocks. Raises OSError."""
+        """Record that the journal is on disk up to a position. Blocks. Raises OSError."""
         with self._writing:
             if self._lived is not None:
                 self._lived = replace(self._lived, place=max(place, self.place))
@@ -77,26 +78,27 @@ class Life:
     def _write(self) -> None:
         assert self._lived is not None
         data = _dump(self._lived)
-        write_durably(self._beside_key, data)  # first: this one alone is no loss, see `look`
+        write_durably(self._beside_key, data)  # first, because this copy alone does not indicate a loss; see `look`
         write_durably(self._beside_log, data)
 
 
 def paths(directory: Path) -> tuple[Path, Path]:
-    """Beside the key, and beside the log."""
+    """Return the paths of both records: beside the key, and beside the Raft log."""
     return directory / "tls" / FILE_NAME, directory / "server" / FILE_NAME
 
 
 def look(directory: Path, stored: Stored, *, has_log: bool) -> Life:
-    """What is known of former lives. `stored` is in bootstrap.json; `has_log`: something of a journal is there.
+    """Read the records of earlier incarnations and check the data directory against them. Changes nothing.
 
-    Raises UnusableData where a part of the directory is gone, old, or another server's; nothing was changed then.
+    `stored` is the content of bootstrap.json, and `has_log` tells whether a journal exists. Raises UnusableData if a
+    part of the directory is missing, outdated or another server's.
     """
     beside_key, beside_log = paths(directory)
     first, first_wrong = _read(beside_key)
     second, second_wrong = _read(beside_log)
     if first is None and second is None:
         if first_wrong == second_wrong == "missing":
-            _check_identity(directory, stored.committed)  # a version without notes ran here, or nothing did
+            _check_identity(directory, stored.committed)  # a new directory, or one of a version that kept no records
             return Life(directory, None)
         raise UnusableData(
             f"{beside_key} is {first_wrong} and {beside_log} {second_wrong}:"
@@ -106,7 +108,7 @@ def look(directory: Path, stored: Stored, *, has_log: bool) -> Life:
     lived = first or second
     assert lived is not None
     if first is None or (second is not None and first.starts < second.starts):
-        _check_parts(directory, lived, stored, has_log)  # more than the note may be gone
+        _check_parts(directory, lived, stored, has_log)  # more than the record may be missing
         wrong = first_wrong or f"older than {beside_log}"
         raise UnusableData(
             f"{beside_key} is {wrong}:"
@@ -126,7 +128,7 @@ def look(directory: Path, stored: Stored, *, has_log: bool) -> Life:
 
 
 def _check_parts(directory: Path, lived: Lived, stored: Stored, has_log: bool) -> None:
-    """All that the notes name is there, and is what they name."""
+    """Check that every part that the record names exists and matches it."""
 
     def refuse(what: str, problem: str) -> UnusableData:
         return UnusableData(
@@ -150,7 +152,7 @@ def _check_parts(directory: Path, lived: Lived, stored: Stored, has_log: bool) -
 
 
 def _check_identity(directory: Path, cluster: Membership | None) -> None:
-    """Without notes: the id and the key are those of one member of its cluster."""
+    """Check, for a directory without records, that its node id and key belong to one member of its cluster."""
     if cluster is None:
         return
 
@@ -190,7 +192,7 @@ def _way_out(lived: Lived | None, directory: Path) -> str:
 
 
 def way_out(node_id: str, name: str, directory: Path) -> str:
-    """What an operator does about a server whose data directory has lost something."""
+    """Return advice for an operator whose server has lost part of its data directory."""
     return (
         "Put back what is missing, never an older copy; or replace this server: on another one run `rostra operator"
         f" raft remove-peer -id={node_id}`, empty {directory} completely, start it again, and admit it with `rostra"
@@ -199,7 +201,7 @@ def way_out(node_id: str, name: str, directory: Path) -> str:
 
 
 def accept(directory: Path, place: Position) -> None:
-    """After a recovery, which an operator has chosen knowing the price: the log as it is counts. Raises OSError."""
+    """Accept the Raft log as it is, after an operator has chosen a recovery despite the data loss. Raises OSError."""
     for path in paths(directory):
         lived = _read(path)[0]
         if lived is not None and lived.place > place:
@@ -207,7 +209,7 @@ def accept(directory: Path, place: Position) -> None:
 
 
 def noted_places(directory: Path) -> list[Position]:
-    """The places that the notes name."""
+    """Return the journal positions in the records."""
     notes = [_read(path)[0] for path in paths(directory)]
     return [lived.place for lived in notes if lived is not None]
 
@@ -231,12 +233,12 @@ def _dump(lived: Lived) -> bytes:
         "segment": lived.place[0],
         "offset": lived.place[1],
     }
-    # Not `indent`: that leaves a cycle each time, and a core runs without the cyclic collector.
+    # No `indent`: it creates a reference cycle on each call, and the server process rarely collects cycles.
     return json.dumps(data, separators=(",\n ", ": ")).encode() + b"\n"
 
 
 def _read(path: Path) -> tuple[Lived | None, str]:
-    """The note, or why there is none. Raises UnusableData for one that cannot be read or is of a newer version."""
+    """Return the record, or the reason why there is none. Raises UnusableData if it is unreadable or too new."""
     try:
         data = json.loads(path.read_bytes())
         if data["format"] > FORMAT:

@@ -1,10 +1,11 @@
-"""How a server makes itself known to one whose list of servers is so old that it does not name it.
+"""Lets a server prove that it is one to a server whose Raft configuration is too old to include it.
 
-A server that was away while the others changed may find nobody of its own list. The certificate of a node says who it
-is, not that it is a server. But only servers, and those that were, hold the key of the cluster CA: it is in the log. So
-a server shows its list with a proof made by that key, for the key that TLS knows it by; it is of no use to anyone else.
-The other one hears it (`RaftLog.introduce`) while there is no leader. Its vote counts for nothing: the log decides who
-a member is. Pure; `roster.py` and `rediscovery.py` send and take it.
+A server that was down while the others were replaced may find none of the servers that it knows. A node certificate
+proves an identity, but not that the node is a server. Only current and past servers hold the cluster CA's key, which is
+in the Raft log. So a server presents its configuration with a proof made with that key and bound to its own TLS key,
+which makes the proof useless to anyone else. While the receiver has no leader, it accepts Raft messages from the sender
+(`RaftLog.introduce`) but does not count its vote: only the log decides membership. The functions are pure; `roster.py`
+and `rediscovery.py` call them.
 """
 
 from __future__ import annotations
@@ -19,15 +20,18 @@ _PURPOSE = "rostra: this key is a server's, 1"
 
 
 def introduce(membership: Membership, key_hash: str, ca_key_pem: str) -> dict[str, Any]:
-    """What the server with that key adds to its question ("bootstrap.join"): {membership, proof}."""
+    """Return {membership, proof}, which the server with this key adds to its "bootstrap.join" request."""
     return {"membership": dump_membership(membership), "proof": _proof(membership.cluster_id, key_hash, ca_key_pem)}
 
 
 def introduced(
     said: Mapping[str, Any], key_hash: str, *, me: str, cluster_id: str, ca_key_pem: str
 ) -> Membership | None:
-    """The list of the server that TLS knows by `key_hash`; None where it proves nothing, or does not name `me` (a key
-    hash) and itself. Raises BadRequest for a list that is none."""
+    """Verify an introduction from the server with the TLS-verified `key_hash`, and return its membership.
+
+    Return None if the proof is invalid, or if the membership lacks the sender or `me` (a key hash). Raises BadRequest
+    for a malformed membership.
+    """
     proof = said.get("proof")
     if not isinstance(proof, str) or not hmac.compare_digest(
         proof.encode(), _proof(cluster_id, key_hash, ca_key_pem).encode()

@@ -1,11 +1,12 @@
-"""How this server stands with its cluster, for as long as it runs: has it moved, was it removed, who is there?
+"""Finds the cluster again after this server or others have changed address, and detects this server's removal.
 
-A server keeps its place by its key, not by its address. So one that was started with another address tells the leader.
-One that hears of no leader asks around: at the addresses of the list, at those of `retry_join` and wherever others were
-heard from. From the answers it learns where they are, who belongs to the cluster by now, and whether it still does. One
-that has a leader but cannot reach a member does the same now and then. Both may have moved, and perhaps only one was
-told where the other is now. Such an answer counts only if it comes from a key that this server hears already, or from
-one that proves to be a server's (`introduction.py`). The same goes for the question; addresses are hints at most.
+A server is identified by its key, so one that starts with a new address tells the leader. A server without a leader
+queries the addresses in its configuration, those of `retry_join`, and those that other servers were heard from. The
+responses tell it where the servers are, which belong to the cluster, and whether it still does. A server that has a
+leader but cannot reach a member does the same periodically, because both may have moved.
+
+A request or response is trusted only if it comes from a key that this server already accepts, or from one that proves
+to be a server's (`introduction.py`). Addresses are only hints.
 """
 
 from __future__ import annotations
@@ -33,14 +34,17 @@ log = get("servers")
 LOOK_EVERY_S = 0.5
 ASK_EVERY_S = 1.0
 ASKED_MAX = 64
-#: A server that was introduced is heard until this one has followed a leader of its own list for this long.
+#: An introduced server is accepted until this server has followed a leader from its own configuration for this long.
 SETTLED_S = 10.0
-#: How often a member that cannot be reached is looked for, while there is a leader.
+#: The interval between searches for an unreachable member while there is a leader.
 LOOK_FOR_S = 5.0
 
 
 class Standing:
-    """`ask` calls a "bootstrap" verb of the server at an address; `asking` is what this server says with it."""
+    """The rediscovery loop of one server.
+
+    `ask` calls a bootstrap verb on the server at an address, and `asking` returns the arguments of that request.
+    """
 
     def __init__(
         self,
@@ -74,9 +78,9 @@ class Standing:
                 await asyncio.sleep(ASK_EVERY_S)
                 continue
             if self._is_settled():
-                self._introduce(())  # its own list says it all
+                self._introduce(())  # the configuration is current, so drop introduced servers
             await self._report_address()
-            # Once in any case: the join addresses may be those of another cluster.
+            # Always ask once, because the join addresses may belong to another cluster.
             if self._misses_one() or not self._has_asked:
                 self._has_asked = True
                 self._looked_at = self._now()
@@ -97,18 +101,18 @@ class Standing:
         return self._lacks_leader_since is not None and now - self._lacks_leader_since > ALONE_S
 
     def _is_settled(self) -> bool:
-        """Whether this server has followed a leader of its own list for a while."""
+        """Return whether this server has followed a leader from its own configuration for a while."""
         now = self._now()
         if not any(m.id == self._raft.leader_id for m in self._raft.members):
             self._follows_since = now
         return now - self._follows_since > SETTLED_S
 
     def misses_others(self) -> bool:
-        """Whether more addresses to ask would help."""
+        """Return whether more addresses to query would help."""
         return self._now() - self._whole_at > ALONE_S
 
     def _misses_one(self) -> bool:
-        """Whether it is time to look for a member that cannot be reached."""
+        """Return whether it is time to search for an unreachable member."""
         now = self._now()
         me, caller = self._node.node_id, self._peers.client
         if self._raft.leader_id is not None and all(m.id == me or caller(m.id) for m in self._raft.members):
@@ -130,7 +134,7 @@ class Standing:
                 async with asyncio.timeout(6.0):
                     await RAFT_MOVED.call(leader, {"host": self._host, "port": self._port})
         except (NoLeader, Timeout, Conflict, TimeoutError):
-            pass  # another change is on its way, or another leader: once more, soon
+            pass  # another change is in progress, or the leader changed: retry soon
         except RostraError as e:
             self._limited.warn("the leader refused this server's new address", reason=e.message)
 
@@ -153,12 +157,12 @@ class Standing:
             )
             if member is None:
                 if not is_led:
-                    self._hear(said, reply, key_hash)  # whoever that is, this server does not know it
+                    self._hear(said, reply, key_hash)  # whoever responded is unknown to this server
                 return
             self._peers.hint(member.id, said.address, said.rpc_port)
             if is_led:
-                return  # the leader says who belongs to the cluster; the other's list may be older
-            if reply.get("membership") is not None:  # settled or not: who is heard counts for nothing
+                return  # the leader decides membership; the responder's configuration may be older
+            if reply.get("membership") is not None:  # committed or not, it is safe: introduced servers have no vote
                 self._introduce(parse_membership(reply.get("membership")).as_members())
             elif reply.get("state") == WAITING:
                 self._say_removed(member, str(reply.get("reason", "")))
@@ -166,7 +170,7 @@ class Standing:
             self._limited.warn(
                 "that address belongs to another cluster", key=address, address=address, reason=e.message
             )
-        except Exception as e:  # a network, another program, another version: all of it means "not now"
+        except Exception as e:  # a network error, another program or another version: retry later
             log.debug("no answer about the cluster", address=address, reason=str(e))
 
     def _say_removed(self, by: Member, reason: str) -> None:

@@ -1,9 +1,9 @@
-"""The servers of this cluster, and every way in which their list changes: let in, promoted, moved, removed.
+"""Changes to the cluster's list of servers: admission, promotion, address changes and removal.
 
-Only the leader changes it, one change at a time. A server that wants to be let in asks again and again
-("bootstrap.join"); until an operator lets it in it is told nothing but who leads. Its identity is the key that TLS has
-proved. The list itself is Raft's (`raft/configuration.py`); `keep_rows` lets the members in the state follow it, and
-with them the names that they own. Called by the endpoint, by acts and by `autopilot.py`.
+Only the leader changes the list, one change at a time. A new server repeats a join request ("bootstrap.join"), and
+learns only who leads until an operator admits it. It is identified by its TLS-verified key. The list itself is the Raft
+configuration (`raft/configuration.py`); `keep_rows` keeps the member rows in the state, and the names that they own, in
+step with it. The RPC dispatcher, RPC methods and `autopilot.py` call this module.
 """
 
 from __future__ import annotations
@@ -34,19 +34,19 @@ log = get("servers")
 WAITING_MAX = 64
 #: Servers that autopilot removed are remembered, for operators who look for them.
 REMOVED_MAX = 16
-#: A leader is missed for this long before others are asked, or strangers heard: an election is over sooner.
+#: How long a server is without a leader before it queries others or accepts introductions. An election takes less.
 ALONE_S = 2.0
-#: A waiting server asks every half second; one that was silent for this long waits no more.
+#: A waiting server asks every half second. It is dropped from the waiting list after this much silence.
 WAITING_S = 10.0
-#: Who was just elected, or asked about a server that was just started, hears it within this time.
+#: A new leader hears from a waiting server within this time, as does any leader from one that has just started.
 SOON_S = 2.0
-#: A change is one round through the log, and that of a majority of the new list.
+#: The timeout of a configuration change, which must be committed by a majority of the new configuration.
 CHANGE_S = 5.0
 
 
 @dataclass(slots=True)
 class Waiting:
-    """A server that asked to be let in. Kept by the hash of the key that TLS has proved."""
+    """A server that has asked to be admitted, indexed by its TLS-verified key hash."""
 
     node_id: str
     name: str
@@ -57,7 +57,7 @@ class Waiting:
     version: str
     since: float
     seen: float
-    level: int = LEVEL  # that it announces
+    level: int = LEVEL  # the feature level that it announces
 
     @property
     def address(self) -> str:
@@ -73,7 +73,9 @@ def address_of(member: Member) -> str:
 
 
 def find(members: Collection[Member], *, node_id: str = "", name: str = "", address: str = "") -> Member:
-    """The server that is meant. Raises BadRequest, NotFound and, for an address that two have, Conflict."""
+    """Return the server with this id, name or address. Raises BadRequest, NotFound, or Conflict if two share the
+    address.
+    """
     if not (node_id or name or address):
         raise BadRequest("specify the server by its id, name or address")
     found = [
@@ -93,7 +95,7 @@ def find(members: Collection[Member], *, node_id: str = "", name: str = "", addr
 
 
 def removal_problem(members: Collection[Member], reachable: Collection[str], leaving: Member) -> str:
-    """Why the cluster could not decide anything without `leaving`, or ""."""
+    """Return why the cluster would lose its quorum without `leaving`, or ""."""
     if not leaving.votes:
         return ""
     rest = [m for m in members if m.votes and m.id != leaving.id]
@@ -110,8 +112,11 @@ def removal_problem(members: Collection[Member], reachable: Collection[str], lea
 
 
 class Roster:
-    """`hello` says what this server says of itself; `hint(id, host, port)` is told where a server was heard from,
-    and `where(member)` says it; `introduce(members)` has these heard as well."""
+    """The servers of the cluster and those that wait for admission.
+
+    `hello` describes this server. `hint(id, host, port)` records where a server was heard from, and `where(member)`
+    returns that. `introduce(members)` makes Raft accept messages from additional servers.
+    """
 
     def __init__(
         self,
@@ -130,17 +135,17 @@ class Roster:
         self._hello, self._hint, self._where, self._introduce, self._now = hello, hint, where, introduce, now
         self._waiting: dict[str, Waiting] = {}
         self._removed: dict[str, tuple[str, str, float]] = {}  # by autopilot: id -> (name, address, when)
-        self._change = ""  # the one that is on its way
-        self._removing = asyncio.Lock()  # one at a time from its first step: its steps must not be another's
+        self._change = ""  # describes the change in progress
+        self._removing = asyncio.Lock()  # serializes removals, which have several steps
         self._refused, self._announced = RateLimited(log, 60.0), RateLimited(log, 1.0)
         self._versions: dict[str, str] = {node.node_id: version}
-        #: Names of servers that an operator removes at this moment: that they are heard means nothing.
+        #: The names of servers that an operator is removing. Hearing from them must not mark them alive.
         self.leaving: set[str] = set()
 
     # -- who wants to be let in -------------------------------------------------------------------------------
 
     def answer_join(self, args: dict[str, Any], peer: Peer) -> dict[str, Any]:
-        """The answer to "bootstrap.join". Raises BadRequest, Denied."""
+        """Return the response to "bootstrap.join". Raises BadRequest or Denied."""
         said = parse_server(args)
         if (said.node_id, said.name) != (peer.node_id, peer.name) or said.key_hash != peer.key_hash:
             raise BadRequest(f"{peer.name} asks for another name, id or key than its certificate has")
@@ -148,7 +153,7 @@ class Roster:
             raise BadRequest(
                 f"{said.name} is in datacenter {said.datacenter!r}, this cluster in {self._node.datacenter!r}"
             )
-        about_node(args, said.datacenter, "")  # its address and version are texts that others can live with
+        about_node(args, said.datacenter, "")  # validates the address and the version
         if not said.rpc_port:
             raise BadRequest(f"{said.name} did not send a valid port")
         answer: dict[str, Any] = {**self._hello(), "state": "", "leader": "", "reason": ""}
@@ -161,8 +166,7 @@ class Roster:
             answer |= self.introduction() or {"membership": dump_membership(self._membership(raft))}
             if raft.members_committed:
                 return {**answer, "state": MEMBER}
-            # A server that the list names is told all the same: unless it hears the others, the list may never be
-            # settled.
+            # Tell a listed server even if the configuration is uncommitted: committing it may need that server.
             return {**answer, "reason": "it is being admitted"}
         if raft.leader_id is None and raft.last_heard_age_s() > ALONE_S and self.hear(said, args, peer.key_hash):
             return {**answer, "reason": f"{self._node.name} did not know this server, and now accepts its messages"}
@@ -172,17 +176,19 @@ class Roster:
         return {**answer, "state": WAITING, "leader": said_by(answer), "reason": self._note(said, args, peer)}
 
     def introduction(self) -> dict[str, Any]:
-        """What this server adds to what it asks and answers about its cluster: the other may not know it yet."""
+        """Return this server's introduction (`introduction.py`), for a peer that may not know it yet."""
         raft, ca_key_pem = self._node.raft, self._node.store.secret(CLUSTER_CA_KEY)
         if raft is None or not ca_key_pem:
             return {}
         return introduce(self._membership(raft), self._hello()["key_hash"], ca_key_pem)
 
     def hear(self, said: ServerInfo, shown: Mapping[str, Any], key_hash: str) -> bool:
-        """Whether the server that TLS knows by `key_hash` has proved to be one: then its list is heard. For who lacks a
-        leader only. Raises BadRequest."""
+        """Verify the introduction of the server with `key_hash`, and accept the servers that it lists.
+
+        Call this only while there is no leader. Return whether the proof was valid. Raises BadRequest.
+        """
         me, cluster_id = self._hello()["key_hash"], self._node.cluster_id
-        # While the CA is changed, one of the two may have the step that the other one lacks.
+        # During a CA rotation, one of the two servers may be a step ahead of the other.
         keys = [key for name in (CLUSTER_CA_KEY, NEXT_CA_KEY, FORMER_CA_KEY) if (key := self._node.store.secret(name))]
         found = (introduced(shown, key_hash, me=me, cluster_id=cluster_id, ca_key_pem=key) for key in keys)
         membership = next(filter(None, found), None)
@@ -193,7 +199,7 @@ class Roster:
         return True
 
     def _note(self, said: ServerInfo, args: dict[str, Any], peer: Peer) -> str:
-        """Put it on the list. Why it will not be let in as it is, or ""."""
+        """Record a join request. Return the reason for refusal, or ""."""
         suffrage = args.get("suffrage")
         if suffrage not in (LEARNER, REPLICA):
             raise BadRequest(f"a server is admitted as {LEARNER} or {REPLICA}")
@@ -201,7 +207,7 @@ class Roster:
         self._forget_silent(now)
         old = self._waiting.get(said.key_hash)
         if old is None:
-            # A server that was emptied comes again with another key: it is not there any more under the one before.
+            # A server whose data was wiped returns with a new key, so drop its entry under the old key.
             new = (said.name, said.address, said.rpc_port)
             for key_hash in [k for k, w in self._waiting.items() if (w.name, w.host, w.port) == new]:
                 del self._waiting[key_hash]
@@ -256,7 +262,7 @@ class Roster:
         )
 
     def waiting(self) -> list[Waiting]:
-        """Who waits, by name. Only the leader knows."""
+        """Return the servers that wait for admission, sorted by name. Only the leader knows them."""
         self._forget_silent(self._now())
         return sorted(self._waiting.values(), key=lambda w: (w.name, w.node_id))
 
@@ -280,7 +286,7 @@ class Roster:
     # -- changes of the list ------------------------------------------------------------------------------------
 
     async def admit(self, *, name: str = "", node_id: str = "") -> Member:
-        """Let a waiting server in, as learner or as replica. Raises NotFound, Conflict, NoLeader, Timeout."""
+        """Admit a waiting server as a learner or a replica. Raises NotFound, Conflict, NoLeader or Timeout."""
         raft, until = self._leading(), self._now() + SOON_S
         if not (name or node_id):
             raise BadRequest("specify the server to admit by its name or id")
@@ -308,7 +314,7 @@ class Roster:
             raise Conflict(problem)
         self._check_free()
         member = Member(new.node_id, new.host, new.port, new.key_hash, new.name, new.suffrage)
-        # Its name is its own before it is in the list, else another could take it meanwhile.
+        # Bind the name before changing the configuration, so that no other node can take it in between.
         await self._bind(member)
         await self._change_to((*raft.members, member), f"adding {member.name}")
         self._waiting.pop(new.key_hash, None)
@@ -323,7 +329,7 @@ class Roster:
         await self._change_to(_with(raft.members, replace(member, suffrage=VOTER)), f"promoting {member.name}")
 
     async def moved(self, node_id: str, host: str, port: int) -> None:
-        """That server has another address now; it says so itself."""
+        """Record the new address that a server has reported for itself."""
         raft = self._leading()
         member = find(raft.members, node_id=node_id)
         if (member.host, member.port) != (host, port):
@@ -333,9 +339,9 @@ class Roster:
             )
 
     async def remove(self, *, node_id: str = "", name: str = "", address: str = "") -> Member:
-        """An operator takes a server out. The leader hands leadership over and raises NoLeader: the next one does it.
+        """Remove a server at an operator's request. Raises BadRequest, NotFound, Conflict or Timeout.
 
-        Raises BadRequest, NotFound, Conflict (what stands against it), Timeout.
+        To remove itself, the leader transfers leadership and raises NoLeader, so that the next leader does the removal.
         """
         async with self._removing:
             return await self._remove(node_id, name, address)
@@ -371,7 +377,7 @@ class Roster:
         return member
 
     async def remove_dead(self, node_id: str) -> None:
-        """For autopilot: it may come back."""
+        """Remove a dead server for autopilot. Unlike one that an operator removed, it may rejoin by itself."""
         raft = self._leading()
         member = find(raft.members, node_id=node_id)
         self._check_removal(raft, member)
@@ -381,7 +387,7 @@ class Roster:
             del self._removed[next(iter(self._removed))]
 
     async def transfer(self, *, node_id: str = "", name: str = "") -> Member:
-        """Hand leadership to a server, or to the one that is most up to date. It, when it was done."""
+        """Transfer leadership to the given server, or else to the most up-to-date one. Return the new leader."""
         raft = self._leading()
         to = ""
         if node_id or name:
@@ -404,7 +410,7 @@ class Roster:
             raise Conflict(problem)
 
     def _check_free(self) -> None:
-        """One change at a time. Raises Conflict with the one that is on its way."""
+        """Raise Conflict, naming the change, if another configuration change is in progress."""
         if self._change:
             raise Conflict(f"another change of the servers is in progress ({self._change}): try again when it is done")
         if not self._leading().members_committed:
@@ -429,7 +435,7 @@ class Roster:
 
     def _changed(self, what: str, done: asyncio.Future[None]) -> None:
         if not done.cancelled():
-            done.exception()  # perhaps nobody waits for it any more
+            done.exception()  # mark it as retrieved, because the caller may be gone
         if self._change == what:
             self._change = ""
 
@@ -442,7 +448,7 @@ class Roster:
     # -- the rows of the state follow -----------------------------------------------------------------------------
 
     def note_version(self, server_id: str, hello: Mapping[str, Any]) -> None:
-        """What that server says it runs."""
+        """Record the version that a server announces."""
         if version := version_in(hello):
             self._versions[server_id] = version
 
@@ -452,7 +458,9 @@ class Roster:
             self._serf_ports[server_id] = port
 
     async def keep_rows(self) -> None:
-        """On the leader: names belong to the servers of the committed list, and to no former one. Raises NoLeader."""
+        """Update the member rows so that server names belong to exactly the committed configuration. Raises
+        NoLeader.
+        """
         raft, rows = self._leading(), self._node.store.tables.members
         if not raft.members_committed or not self._node.store.cluster_id:
             return
@@ -462,7 +470,7 @@ class Roster:
         for member in raft.members:
             try:
                 await self._keep_row(member)
-            except (BadRequest, Conflict) as e:  # nothing else of the leader's duties has to wait for this
+            except (BadRequest, Conflict) as e:  # do not hold up the leader's other duties
                 self._refused.err("cannot record a server in the state store", key=member.name, reason=e.message)
 
     async def _keep_row(self, member: Member) -> None:
@@ -488,12 +496,12 @@ class Roster:
             await self._node.own_write(SetVoter(name=member.name, voter=True), hold_s=2)
 
     def _goes(self, member: Member) -> bool:
-        """Whether it is being removed, or was since the list was looked at: what is written of it now stays."""
+        """Return whether a server is being removed, or was removed since the configuration was read."""
         return member.name in self.leaving or all(m.id != member.id for m in self._leading().members)
 
     async def _bind(self, member: Member) -> None:
         known = self._node.store.tables.members.get(member.name)
-        # The row of the founding knows no version, and no port of the agent: like ours, until its agent says otherwise.
+        # A row written at bootstrap lacks the version and the agent's port. Assume ours until that agent reports them.
         known = known if known is not None and known.key_hash == member.key_hash and known.version else None
         await self._node.own_write(
             BindNode(
@@ -515,7 +523,9 @@ class Roster:
     # -- what operators see ---------------------------------------------------------------------------------------
 
     def _membership(self, raft: RaftLog) -> Membership:
-        """The list, each server where it was last heard from: who asks may have been told by none that it has moved."""
+        """Return the membership with each server's last known address, because the requester may not know that it
+        moved.
+        """
         infos = [
             ServerInfo(m.id, m.name, *self._where(m), m.key_hash, self._node.datacenter, m.suffrage)
             for m in raft.members
@@ -523,7 +533,9 @@ class Roster:
         return Membership(self._node.cluster_id, self._node.datacenter, tuple(sorted(infos)))
 
     def configuration(self) -> RaftConfiguration:
-        """{members: […], index, settled, change}: the list as this server has it; `change`: what is on its way."""
+        """Return {members: […], index, settled, change} as this server knows it. `change` describes a change in
+        progress.
+        """
         raft = self._node.raft
         if raft is None:
             raise NoLeader("No cluster leader: this server has not joined a cluster yet")
@@ -558,7 +570,7 @@ class Roster:
 
 
 def said_by(hello: dict[str, Any]) -> str:
-    """The address of the server that says this of itself."""
+    """Return the address of the server that sent this hello."""
     return host_port(hello["address"], hello["rpc_port"])
 
 

@@ -1,7 +1,7 @@
-"""What each caller may do, by the tokens, roles and policies in this server's state.
+"""Resolves ACL tokens to authorizers, using the tokens, roles and policies in this server's state.
 
-`TokenAuthorizers` answers for every read, write and act. It caches the result until a token, or a role or policy in
-use, changes, so a revoked permission is gone with the next request. Tokens with equal rules have one
+`TokenAuthorizers` is consulted for every read, write and RPC method. It caches each result until a token, or a role or
+policy in use, changes, so a revocation applies to the next request. Tokens with equal rules share one
 `PolicyAuthorizer`.
 """
 
@@ -27,20 +27,20 @@ from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied
 from rostra.wire.hcl import SyntaxProblem, parse_entries
 
-#: Secrets whose rights are remembered. Whoever guesses must not fill the memory. Each node of a fleet may have its own.
+#: The number of cached tokens. The limit protects memory, yet allows for a token per node of a large fleet.
 KNOWN_MAX = 32_768
 
 
 @dataclass(frozen=True, slots=True)
 class AclSettings:
-    """As in `acl { … }` of the configuration."""
+    """The settings from the `acl { … }` block of the configuration."""
 
     default_allow: bool = True
     lists_keys: bool = False
 
 
 class Granted(NamedTuple):
-    """A rule, and where the token has it from: `policy web`, `role ops, policy web`, `service identity web`."""
+    """A rule and its source, such as `policy web`, `role ops, policy web` or `service identity web`."""
 
     grant: Grant
     source: str
@@ -60,7 +60,7 @@ def grants_in(rules: str) -> tuple[Grant, ...]:
 
 
 def granted(tables: Tables, row: TokenRow | RoleRow, datacenter: str, via: str = "") -> Iterator[Granted]:
-    """All rules of a token or a role that count in this datacenter."""
+    """Return all rules of a token or a role that apply in this datacenter."""
     for policy_id in row.policies:
         policy = tables.policies.get(policy_id)
         if policy is not None and (not policy.datacenters or datacenter in policy.datacenters):
@@ -80,21 +80,21 @@ def _of_identities(identities: Iterable[Identity], datacenter: str, via: str) ->
 
 
 class TokenAuthorizers:
-    """`store()` is the state at the moment; `wall()` gives seconds since 1970."""
+    """Resolves a caller's token, with a cache. `store()` returns the current state, and `wall()` Unix time in
+    seconds.
+    """
 
     def __init__(
         self, store: Callable[[], Store], settings: AclSettings, datacenter: str, wall: Callable[[], float] = time.time
     ) -> None:
         self._store, self._settings, self._datacenter, self._wall = store, settings, datacenter, wall
-        self._of: tuple[Tables | None, int] = (None, -1)  # the state of which `_known` tells
-        self._known: dict[
-            str, tuple[PolicyAuthorizer, int, str]
-        ] = {}  # secret -> (its rights, when it ends, its accessor)
+        self._of: tuple[Tables | None, int] = (None, -1)  # the state for which `_known` is valid
+        self._known: dict[str, tuple[PolicyAuthorizer, int, str]] = {}  # secret -> (authorizer, expiry, accessor)
         self._equal: dict[PolicyAuthorizer, PolicyAuthorizer] = {}
-        self.resolving = durations()  # of tokens that were not remembered
+        self.resolving = durations()  # the time taken by cache misses
 
     def __call__(self, caller: Caller) -> Authorizer:
-        """Raises Denied for a token that is not known."""
+        """Return the caller's authorizer. Raises Denied for an unknown token."""
         tables = self._store().tables
         if self._of[0] is not tables or self._of[1] != tables.acl_changes:
             self._of = tables, tables.acl_changes
@@ -115,7 +115,7 @@ class TokenAuthorizers:
             )
         rights, ends_ms, _ = known
         if ends_ms and self._wall() * 1000 >= ends_ms:
-            self.token(caller)  # says so
+            self.token(caller)  # raises Denied
         return rights
 
     def rights(self, tables: Tables, row: TokenRow | RoleRow) -> PolicyAuthorizer:
@@ -123,7 +123,7 @@ class TokenAuthorizers:
         return PolicyAuthorizer(grants, self._settings.default_allow, self._settings.lists_keys)
 
     def token(self, caller: Caller) -> TokenRow:
-        """Raises Denied."""
+        """Return the caller's token. Raises Denied if it is unknown."""
         tables = self._store().tables
         state = tables.acl.get("")
         if caller.token in ("", ANONYMOUS_SECRET):
@@ -137,12 +137,12 @@ class TokenAuthorizers:
         return row
 
     def accessor(self, caller: Caller) -> str:
-        """Of a caller that was asked about just before: the AccessorID of its token."""
+        """Return the AccessorID of the caller's token, which must have just been resolved."""
         known = self._known.get(caller.token)
         return known[2] if known is not None else ""
 
     def who(self, caller: Caller) -> str:
-        """As refusals call it."""
+        """Name the caller's token for a permission error."""
         try:
             accessor = self.token(caller).accessor
         except Denied:

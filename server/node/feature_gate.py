@@ -1,8 +1,8 @@
-"""What the servers of this cluster can do together: who announces which level, and what that keeps out of the log.
+"""The cluster's feature level, which keeps commands out of the Raft log until every server can apply them.
 
-`raise_it` is a duty of the leader; `check` stands before the log, and `refusal` before the doors of each server. It all
-follows from the list of servers, from their hellos and from the level in force. So every server can say why something
-has to wait.
+The leader calls `raise_it` as a duty and `check` before it appends a command. Every server calls `refusal` when another
+server connects. All three depend only on the Raft configuration, the servers' hellos and the current feature level, so
+any server can explain why a feature is not available yet.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ log = get("level")
 
 
 class Announced(NamedTuple):
-    """A server of the list. Level 0: it cannot be asked now, and may come back as any version."""
+    """The feature level that a server announces. 0 means that it is unreachable, and may return as any version."""
 
     name: str
     version: str
@@ -32,7 +32,7 @@ class Announced(NamedTuple):
 
 
 class Node(Protocol):
-    """This server: a `ServerNode`."""
+    """The part of `ServerNode` that the feature gate uses."""
 
     node_id: str
     store: Store
@@ -45,7 +45,7 @@ class Node(Protocol):
 
 
 class ClusterLevel:
-    """As one server sees it."""
+    """The cluster's feature level, as one server sees it."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -55,7 +55,7 @@ class ClusterLevel:
         return self._node.store.tables.level
 
     def announced(self) -> list[Announced]:
-        """What each server of the list says that it knows, by name."""
+        """Return the feature level that each server announces, sorted by name."""
         found, node = [], self._node
         for member in node.raft.members if node.raft is not None else ():
             peer = node.peer(member.id)
@@ -68,19 +68,21 @@ class ClusterLevel:
         return sorted(found)
 
     async def raise_it(self) -> None:
-        """On the leader: what all servers know is in force. Raises as a write does."""
+        """Raise the feature level to the highest that all servers support. Runs on the leader, and raises as a write
+        does.
+        """
         common, before = self._common(), self.in_force
         if common > before and common >= RaiseLevel.since:
             await self._node.own_write(RaiseLevel(level=common), hold_s=2)
             log.info("feature level raised", now=common, before=before)
 
     def _common(self) -> int:
-        """The highest level that every server knows; 0 while one cannot be asked."""
+        """Return the highest feature level that every server supports, or 0 while one is unreachable."""
         return min((server.level for server in self.announced()), default=0)
 
     def check(self, kind: str, args: Mapping[str, Any]) -> None:
-        """On the leader, before the log: raises Conflict where a server could not apply this command."""
-        if kind == RaiseLevel.kind:  # it puts a level in force: what counts is what the servers say now
+        """Raise Conflict if some server could not apply this command. The leader calls this before appending it."""
+        if kind == RaiseLevel.kind:  # this command raises the level, so check what the servers announce now
             needed, allowed = args["level"], self._common()
             if allowed < RaiseLevel.since:
                 raise self.too_early(kind, RaiseLevel.since)
@@ -93,7 +95,7 @@ class ClusterLevel:
         return Conflict(f"{kind} needs level {needed}, this cluster is at {self.in_force}: {self._obstacles(needed)}")
 
     def _obstacles(self, level: int) -> str:
-        """Which servers keep that level from being in force, and what to do."""
+        """Explain which servers hold back a feature level, and what to do about it."""
         reasons = [
             f"{s.name} runs {_shown(s.version)}, which supports feature level {s.level}: upgrade it"
             if s.level
@@ -104,11 +106,12 @@ class ClusterLevel:
         return "; ".join(reasons) or "all servers support it, and the leader is about to raise the feature level"
 
     def refusal(self, name: str, version: str, level: int) -> str:
-        """Why a server that announces this can take no part, or ""."""
+        """Return why a server with this version and feature level cannot take part in the cluster, or ""."""
         if level >= self.in_force:
             return ""
         if level < FIRST_LEVEL and self.in_force == FIRST_LEVEL:
-            # Such a server cannot apply all that later ones write, even at the first level: no rolling upgrade.
+            # Such a server cannot apply everything that later versions write, even at level 1, so a rolling upgrade is
+            # impossible.
             return (
                 f"{name} runs a build with feature level {level}, which cannot share a cluster with {__version__}:"
                 " stop all servers, upgrade them, and start them together (their data is kept)"
@@ -120,7 +123,9 @@ class ClusterLevel:
         )
 
     def describe(self) -> Features:
-        """{level, wanted, servers, features: [{name, level, in_force, reason}]}: all that 0.1.0 did not have."""
+        """Return {level, wanted, servers, features: [{name, level, in_force, reason}]} for the features added after
+        0.1.0.
+        """
         in_force = self.in_force
         features: list[Feature] = [
             {

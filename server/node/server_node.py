@@ -1,8 +1,8 @@
-"""One server: the log, the state, and the three things that are asked of them: write, read, how new is new enough.
+"""One server's Raft log and state store, and the three operations on them: writes, reads and read barriers.
 
-This module makes the log entries, and decides about barriers and lock-delay, once for every command and query.
-`forwarding.py` brings a write to the leader, `rpc/endpoint.py` brings requests in, `raft/` makes entries durable,
-`state/` says what they mean. Runs on one loop; no step of it may take longer than 2 ms.
+This module builds log entries and handles barriers and lock-delay for all commands and queries. `rpc/dispatch.py`
+brings requests in, `forwarding.py` takes them to the leader, `raft/` makes entries durable, and `state/` applies them.
+Everything runs on one event loop, so no step may take longer than 2 ms.
 """
 
 from __future__ import annotations
@@ -50,20 +50,20 @@ from rostra.wire.single_flight import SingleFlight
 
 log = get("server")
 
-#: So many lock-delays are noted before those that are over are looked for.
+#: Expired lock-delays are purged only once there are this many.
 LOCK_DELAYS_MIN = 1024
-#: When the rows of a former state go, and how many in one step.
+#: How long a replaced state is kept, and how many of its rows are freed per event loop step.
 FREED_AFTER_S, FREED_AT_ONCE = 60.0, 1000
 
 
-#: The AccessorID of who has asked for what this task does: the log names it beside the server that writes.
+#: The AccessorID of the caller that the current task works for. Log entries name it beside the writing server.
 _acting_for: ContextVar[str] = ContextVar("acting for", default="")
 #: What applied commands report to the server: each is a name followed by its arguments.
 Effects = Sequence[tuple[Any, ...]]
 
 
 class ServerNode:
-    """The state machine of one server behind its log."""
+    """One server's state machine and the Raft log that drives it."""
 
     def __init__(
         self,
@@ -82,10 +82,11 @@ class ServerNode:
         store: Store | None = None,
         on_outdated: Callable[[], object] = lambda: None,
     ) -> None:
-        """`clock` gives monotonic seconds, `wall` what an entry shows as its time; `client_id` names this process.
+        """Create a node without a Raft log.
 
-        `authorize(caller)` is what that caller may do, `who(caller)` what refusals call it, and `accessor(caller)` what
-        the log does. `acl_reset`, `seal_secret`: see `Leader`.
+        `clock` returns monotonic seconds, `wall` the time for log entries, and `client_id` identifies this process for
+        deduplication. `authorize` resolves a caller's token, `who` names it in errors, and `accessor` in log entries.
+        For `acl_reset` and `seal_secret`, see the `Leader` protocol.
         """
         self._authorize, self._who, self._accessor, self._spawn = authorize, who, accessor, spawn
         self.acl_reset = acl_reset
@@ -93,7 +94,7 @@ class ServerNode:
         self.node_id, self.name, self.datacenter = node_id, name, datacenter
         self.clock, self._wall = clock, wall
         self.store = Store() if store is None else store
-        #: What entries are proposed under: from the bootstrap on disk, before the state knows it.
+        #: The cluster id for new entries. It comes from the bootstrap file, before the state knows it.
         self.cluster_id = ""
         self.watches = Watches(self.store, spawn, self.check_query)
         self.raft: RaftLog | None = None
@@ -108,7 +109,7 @@ class ServerNode:
         self._client_id = client_id or str(uuid.uuid4())
         self._sequence = 0
         self._outstanding: dict[int, None] = {}
-        #: who waits until the state has come to an index, and the first of these indexes
+        #: The futures that wait for an index, and the lowest of those indexes.
         self._ahead: dict[asyncio.Future[None], int] = {}
         self._ahead_first: float = math.inf
         self._default_round: SingleFlight[None] = SingleFlight(lambda _: self._round("default"), spawn)
@@ -174,21 +175,23 @@ class ServerNode:
         return results
 
     def capture(self) -> Iterator[bytes | None]:
-        """The state for a snapshot, see `state/snapshot.py`: None means that the log must apply nothing yet."""
+        """Yield the chunks of a snapshot (`state/snapshot.py`). None means that the Raft log must not apply anything
+        yet.
+        """
         return self.store.capture()
 
     async def dump(self) -> Dump:
-        """What users have in the state, as it is now."""
+        """Return a copy of the user data in the current state."""
         found = next(await self._running().copied(dump(self.store)))
         assert found is not None
         return found
 
     def loader(self) -> Loading:
-        """Takes the chunks of a snapshot and then puts its state in the place of this one."""
+        """Return a loader that reads a snapshot's chunks and then replaces the state."""
         return Loading(self)
 
     def adopt(self, loaded: Loader) -> None:
-        """Go on from the state of a snapshot."""
+        """Replace the state with that of a loaded snapshot."""
         before = self.store.tables
         self.store.adopt(loaded)
         self._begin_anew(before)
@@ -196,8 +199,11 @@ class ServerNode:
         self._publish([("adopted",)])
 
     def _begin_anew(self, before: Tables) -> None:
-        """Another state is in the place of `before`. Clocks of sessions start again, which is late perhaps and early
-        never. Of lock-delays, the state says when they began by the wall clock of a leader: better than nothing."""
+        """Reset timers and watches after the state was replaced.
+
+        Session timers restart, so a session may expire late but never early. Lock-delays are estimated from the
+        leader's wall clock times in the state.
+        """
         now, wall_ms = self.clock(), self._wall() * 1000
         self.session_seen = dict.fromkeys(self.store.tables.sessions.rows, now)
         self.lock_delays = {
@@ -206,7 +212,7 @@ class ServerNode:
             if (left_ms := hold.until_ms + hold.lock_delay_ms - wall_ms) > 0
         }
         self.watches.touch_all()
-        if self.store.tables.replaced.rows != before.replaced.rows:  # and no snapshot of the same past
+        if self.store.tables.replaced.rows != before.replaced.rows:  # a restore, not a snapshot of the same history
             self.watches.end_followers()
         with suppress(RostraError):  # this server is stopping
             self._spawn(_free(before))
@@ -268,13 +274,13 @@ class ServerNode:
     # -- who may do what --------------------------------------------------------------------------------------
 
     def can(self, caller: Caller | None) -> Authorizer:
-        """What the caller may do; None is a server of this cluster, on its own behalf."""
+        """Return the caller's authorizer. A caller of None is a server acting for itself, and may do everything."""
         try:
             return EVERYTHING if caller is None else self._authorize(caller)
         except Denied:
             if self.store.cluster_id:
                 raise
-            # A client that reads "ACL not found" throws a good token away.
+            # Do not respond "ACL not found", which would make a client discard a valid token.
             raise NoLeader(
                 "No cluster leader: this server cannot resolve tokens yet: it is starting or waiting to be admitted"
             ) from None
@@ -284,7 +290,7 @@ class ServerNode:
         _acting_for.set(self._accessor(caller) if caller is not None else "")
 
     def check_query(self, query: Query[object], caller: Caller | None) -> Authorizer:
-        """What the caller may see of the rows. Raises Denied where it may not ask at all."""
+        """Authorize a query and return the authorizer that filters its rows. Raises Denied."""
         can, tables = self.can(caller), self.store.tables
         if can is not EVERYTHING and not query.allowed(can, tables):
             raise self.refused(caller, can, lambda can: query.allowed(can, tables), repr(query))
@@ -293,7 +299,7 @@ class ServerNode:
     def refused(
         self, caller: Caller | None, can: Authorizer, allowed: Callable[[Authorizer], bool], asked: str
     ) -> Denied:
-        """`can` did not pass `allowed`; see `refusal`."""
+        """Return the Denied error that names the permission that the caller lacks; see `refusal`."""
         return Denied(refusal(self.who(caller), can, allowed, asked))
 
     def who(self, caller: Caller | None) -> str:
@@ -313,11 +319,11 @@ class ServerNode:
         caller: Caller | None = None,
         hold_s: float = HOLD_S,
     ) -> Any:
-        """The value that applying the command gave, once for each `origin`. Raises as `Write` in forwarding.py says."""
+        """Apply a command at most once per origin, and return its value. Raises the errors that `Write` documents."""
         return await AwaitedWrite(self, origin, kind, args, actor, source, caller, hold_s).start()
 
     async def own_write(self, command: Command[Result_co], *, hold_s: float = HOLD_S) -> Result_co:
-        """A write of this server itself (leader duties, enrolment)."""
+        """Apply a command on this server's own behalf, for example for a leader duty or an enrolment."""
         self._sequence += 1
         sequence = self._sequence
         self._outstanding[sequence] = None
@@ -333,7 +339,7 @@ class ServerNode:
             del self._outstanding[sequence]
 
     async def deregister(self, name: str, node_id: str) -> None:
-        """Take a node out of the catalog, unless its name is another node's there."""
+        """Remove a node from the catalog, unless its name there belongs to another node id."""
         tables = self.store.tables
         listed = tables.nodes.get(tables.node_name(name))
         if listed is not None and listed.id in ("", node_id):
@@ -349,9 +355,9 @@ class ServerNode:
         source: str,
         caller: Caller | None,
     ) -> None:
-        """On the leader: validate, decide what must be decided before the log, append. `outcome` gets a result tuple.
+        """Validate and authorize a command on the leader, and append it to the Raft log. `outcome` gets the result.
 
-        Raises NoLeader, or the refusal of what must not get into the log.
+        Raises NoLeader, or the reason why the command is refused.
         """
         raft, store = self.raft, self.store
         if raft is None or not raft.is_leader or not (store.cluster_id or kind == "cluster.bootstrap"):
@@ -383,9 +389,9 @@ class ServerNode:
         store.expect(entry, cluster_id, origin, at_ms, actor, kind, command)
 
     def is_lock_delayed(self, key: str) -> bool:
-        """Whether the lock-delay of the session that held `key` is not over.
+        """Return whether a key is still in the lock-delay of the session that held it.
 
-        Raises NoLeader where this server has only just been elected: the end of that session may not be applied yet.
+        Raises NoLeader just after an election, when the end of that session may not be applied yet.
         """
         if not self._running().is_established:
             raise NoLeader
@@ -398,7 +404,7 @@ class ServerNode:
         return True
 
     def hash_of(self, secret: str) -> str:
-        """Raises Conflict where there are no ACLs."""
+        """Return the keyed hash of a token's secret. Raises Conflict if ACLs are disabled."""
         state = self.store.tables.acl.get("")
         if state is None:
             raise Conflict(NO_ACLS)
@@ -430,7 +436,7 @@ class ServerNode:
             del self._ahead[waiter]
 
     def _reached(self) -> None:
-        """The state has come to an index that somebody may wait for."""
+        """Wake the waiters whose index the state has reached."""
         index, ahead = self.store.index, self._ahead
         for waiter, min_index in ahead.items():
             if min_index <= index and not waiter.done():
@@ -438,7 +444,7 @@ class ServerNode:
         self._ahead_first = min((i for i in ahead.values() if i > index), default=math.inf)
 
     async def barrier(self, mode: str) -> int:
-        """The index that an answer must have now to be as new as `mode` promises. See architecture, 'tracked reads'."""
+        """Wait until the state is as fresh as a consistency mode requires, and return its index."""
         self.counts["barriers"] += 1
         raft = self._running()
         if mode == "stale":
@@ -458,19 +464,19 @@ class ServerNode:
         await self.forwarder.catch_up(self._running(), mode)
 
     async def leader_index(self, mode: str) -> int:
-        """On the leader: the Raft index that a read of `mode` must have seen."""
+        """Return the Raft index that a read in this consistency mode must see. Raises NoLeader on a follower."""
         raft = self._running()
         if not raft.is_leader:
             raise NoLeader
         raft.announce_commit()
         if mode == "default" and raft.lease_valid():
-            return raft.commit_index  # and not what is applied here: a follower may have shown more already
+            return raft.commit_index  # not the applied index: a follower may already have served a later one
         return await raft.read_index()
 
     # -- about itself -----------------------------------------------------------------------------------------
 
     def contact(self) -> tuple[bool, int]:
-        """(a leader is known, milliseconds since this server heard from it)."""
+        """Return whether a leader is known, and the milliseconds since this server heard from it."""
         raft = self.raft
         if raft is None:
             return False, 0
@@ -480,8 +486,11 @@ class ServerNode:
 
 
 async def _free(tables: Tables) -> None:
-    """Let go of a former state. Its parts hold each other, and a core runs without the cyclic collector; all at once, a
-    million rows would take 0.1 s. Who evaluates something on it still has this long."""
+    """Free a replaced state gradually, after a delay that lets running queries finish.
+
+    Its parts form reference cycles, which the server process rarely collects. Freeing a million rows at once would
+    block the event loop for 0.1 s.
+    """
     await asyncio.sleep(FREED_AFTER_S)
     for part in (*(table.rows for table in tables.all), *vars(tables).values()):
         while isinstance(part, MutableMapping | MutableSequence) and part:
@@ -494,17 +503,17 @@ async def _free(tables: Tables) -> None:
 
 
 class Loading:
-    """A snapshot on its way into a server's state."""
+    """A snapshot that is being loaded into a server's state."""
 
     def __init__(self, node: ServerNode) -> None:
         self._node = node
         self._loader = Loader(Tables())
 
     def feed(self, chunk: bytes) -> None:
-        """Take one chunk. Raises ValueError."""
+        """Load one chunk. Raises ValueError."""
         self._loader.feed(chunk)
 
     def finish(self) -> Callable[[], None]:
-        """The short step that swaps the states. Raises ValueError where the end is missing."""
+        """Return the quick final step that swaps the states. Raises ValueError if the snapshot is truncated."""
         self._loader.finish()
         return lambda: self._node.adopt(self._loader)

@@ -1,9 +1,9 @@
-"""Connections from this server to the others: one for Raft (dialled by the higher id), one for questions.
+"""Connections from this server to each other server: one for Raft (dialled by the higher id) and one for RPC.
 
-Every connection is mTLS and the other end must show the key that the replicated member list names. A peer that is down
-is tried again with a short back-off. A peer that does not answer a ping in time is dropped, because a cut network
-closes no connection by itself. This server tries the address at which another was last heard, and those that others
-name, before the address in the list. The other may have moved, and its key says who it is.
+Every connection uses mTLS, and the peer must present the key in the Raft configuration. A peer that is down is retried
+with a short backoff. A peer that misses a ping is dropped, because a network partition closes no connection. A peer may
+have moved, so this server first tries the address that it was last heard from, then one that another server reported,
+and then the configured one.
 """
 
 from __future__ import annotations
@@ -27,10 +27,11 @@ from rostra.wire.rpc import RpcClient, check_hello, hello
 
 log = get("peers")
 
-#: An answer may take so long, and twice as long after each that did not come in time: on a busy machine all servers
-#: would else begin their handshakes again and again.
+#: The initial and the maximum dial timeout. It doubles after each timeout, or servers on a busy machine would keep
+#: restarting their handshakes.
 DIAL_S, DIAL_MOST_S = 2.0, 8.0
-#: Each refusal has cost both servers a handshake, and one that was removed is refused for good.
+#: The retry interval, and its maximum after refusals. Each refusal costs a handshake, and a removed server is refused
+#: permanently.
 RETRY_S, REFUSED_MOST_S = 0.2, 2.0
 PING_EVERY_S = 0.5
 PING_TIMEOUT_S = 1.5
@@ -39,7 +40,10 @@ PING_TIMEOUT_S = 1.5
 async def dial(
     host: str, port: int, context: ssl.SSLContext, greeting: bytes, *, key_hash: str | None, timeout_s: float = DIAL_S
 ) -> tuple[FrameConnection, dict[str, Any], str]:
-    """An open connection after both hellos, the peer's hello and its key hash. Raises as `ask` does, and BadRequest."""
+    """Connect and exchange hellos. Return the connection, the peer's hello and its key hash.
+
+    Raises BadRequest, and the same errors as `ask`.
+    """
     connection, answer, shown = await ask(host, port, context, greeting, key_hash=key_hash, timeout_s=timeout_s)
     try:
         return connection, check_hello(answer), shown
@@ -51,10 +55,10 @@ async def dial(
 async def ask(
     host: str, port: int, context: ssl.SSLContext, first_frame: bytes, *, key_hash: str | None, timeout_s: float
 ) -> tuple[FrameConnection, bytes, str]:
-    """Dial, send one frame, wait for one: the connection, the answer, and the hash of the peer's key.
+    """Connect, send one frame and wait for the response. Return the connection, the response and the peer's key hash.
 
-    `key_hash` None accepts any key that the trust anchors vouch for. Raises Denied for another key, NoLeader where
-    nobody answers.
+    If `key_hash` is None, accept any key that the trust anchors vouch for. Raises Denied for a wrong key, and NoLeader
+    if the peer is unreachable.
     """
     connection = FrameConnection()
     first = connection.first_frame()
@@ -65,7 +69,8 @@ async def ask(
                 raise Denied(f"{host}:{port} presented a key that differs from the one in the member list")
             connection.send(first_frame)
             return connection, await first, shown
-    except (OSError, ssl.SSLError, TimeoutError, ValueError, OverflowError) as e:  # the last two: no address at all
+    # the last two mean an invalid address
+    except (OSError, ssl.SSLError, TimeoutError, ValueError, OverflowError) as e:
         connection.abort("dial failed")
         raise NoLeader(f"cannot reach {host}:{port}: {explain(e)}") from None
     except BaseException:
@@ -74,7 +79,7 @@ async def ask(
 
 
 async def answers(member: MemberRow, context: ssl.SSLContext, timeout_s: float) -> bool:
-    """Does the agent on `member` still answer on its join port, under the same name, id and key?"""
+    """Return whether a member's agent responds on its join port with the expected name, id and key."""
     try:
         connection, answer, _ = await ask(
             member.address,
@@ -95,7 +100,7 @@ async def answers(member: MemberRow, context: ssl.SSLContext, timeout_s: float) 
 
 
 class Peers:
-    """The clients to all other servers."""
+    """The pool of RPC clients to all other servers."""
 
     def __init__(
         self,
@@ -106,18 +111,18 @@ class Peers:
         spawn: Callable[..., asyncio.Task[Any]],
         refusal: Callable[[str, str, int], str] = lambda name, version, level: "",
     ) -> None:
-        """`refusal(name, version, level)`: why a server that announces this is not spoken to, or ""."""
+        """Take `refusal(name, version, level)`, which returns why a server's version is incompatible, or ""."""
         self._refusal = refusal
         self._me, self._context, self._about, self._spawn = me, context, about, spawn
         self._members: dict[str, Member] = {}
         self._tasks: dict[str, asyncio.Task[Any]] = {}
         self._clients: dict[str, RpcClient] = {}
-        self._patience: dict[str, float] = {}  # seconds, where it is not DIAL_S
+        self._patience: dict[str, float] = {}  # dial timeouts in seconds, if longer than DIAL_S
         self._hints: dict[str, tuple[str, int]] = {}  # where a server itself was reached or heard from
-        self._hearsay: dict[str, tuple[str, int]] = {}  # where another one says that it is
+        self._hearsay: dict[str, tuple[str, int]] = {}  # addresses that other servers reported
 
     def follow(self, members: Iterable[Member]) -> None:
-        """Keep a client to each of `members` but ourselves, and to nobody else. The newest list counts."""
+        """Keep a client to each of the other members, and close all other clients."""
         self._members = {m.id: m for m in members if m.id != self._me}
         for server_id in [i for i in self._tasks if i not in self._members]:
             self._tasks.pop(server_id).cancel()
@@ -135,11 +140,11 @@ class Peers:
         return self._clients.get(server_id)
 
     def clients(self) -> list[tuple[str, RpcClient]]:
-        """(name, client) of those that can be asked now."""
+        """Return (name, client) for each server that is connected now."""
         return [(self._members[i].name, c) for i, c in self._clients.items() if i in self._members and c.open]
 
     def hint(self, server_id: str, host: str, port: int) -> None:
-        """That server, known by its key, was reached or heard from there."""
+        """Record the address at which an authenticated server was reached or heard from."""
         member = self._members.get(server_id)
         if member is not None and (member.host, member.port) != (host, port):
             self._hints[server_id] = (host, port)
@@ -147,21 +152,21 @@ class Peers:
             self._hints.pop(server_id, None)
 
     def hear_say(self, server_id: str, host: str, port: int) -> None:
-        """Another server says that this one is there. It may be what that one's old list says: it replaces no hint."""
+        """Record a server's address as reported by another server. It may be outdated, so it never replaces a hint."""
         member = self._members.get(server_id)
         if member is not None and (member.host, member.port) != (host, port):
             self._hearsay[server_id] = (host, port)
 
     def where(self, member: Member) -> tuple[str, int]:
-        """Where that server was last reached or heard from, to tell others."""
+        """Return the last known address of a server, to pass on to others."""
         return self._hints.get(member.id, (member.host, member.port))
 
     def has_server(self, host: str) -> bool:
-        """Whether another server is at that address. It proves nothing about who comes from there."""
+        """Return whether another server has this address. That does not authenticate a connection from it."""
         return any(self.where(member)[0] == host for member in self._members.values())
 
     async def dial_raft(self, member: Member) -> FrameConnection:
-        """For the Raft layer: a connection that has exchanged hellos. Raises RostraError."""
+        """Open a Raft connection and exchange hellos. Raises RostraError."""
         connection, _ = await self._dial(member, "raft")
         return connection
 

@@ -1,6 +1,7 @@
-"""How long the leader took to commit and to apply the writes that are traced.
+"""Measures how long the leader takes to commit and apply traced writes.
 
-A core dials no collector. It tells the agent of its host, while that one listens, and notes nothing otherwise.
+The server process does not connect to a collector. It reports to its host's agent while that agent listens, and records
+nothing otherwise.
 """
 
 from __future__ import annotations
@@ -9,12 +10,14 @@ import json
 import time
 from collections.abc import Callable, Sequence
 
-#: An entry that the log refuses is never applied: the oldest go.
+#: An entry that the Raft log refuses is never applied, so the oldest are evicted at this limit.
 WAITING_MAX = 1024
 
 
 class Spans:
-    """Each of `listeners` gets lines of JSON: [traceparent, kind, start, time to commit, time to apply], in ns."""
+    """The traced writes in flight. Listeners get JSON lines: [traceparent, kind, start, commit time, apply time], in
+    ns.
+    """
 
     def __init__(self) -> None:
         self.listeners: list[Callable[[bytes], None]] = []
@@ -27,7 +30,7 @@ class Spans:
             self.waiting[hash(entry)] = traceparent, kind, time.time_ns(), time.monotonic_ns()
 
     def applied(self, entries: Sequence[bytes], began_ns: int) -> None:
-        """Entries that were applied together share that time."""
+        """Report the traced writes among applied entries. The entries of one batch share its apply time."""
         apply_ns = time.monotonic_ns() - began_ns
         for *told, proposed_ns in filter(None, (self.waiting.pop(hash(entry), None) for entry in entries)):
             for tell in self.listeners:

@@ -1,6 +1,6 @@
-"""How long the leader takes for a command, from its proposal to its result, under Consul's names for these timers.
+"""Timers, under Consul's metric names, for how long the leader takes from proposing a command to its result.
 
-Writes of keys are not among them: they are the hot path, and their agent times them anyway.
+KV writes are not timed here: they are the fast path, and the agent already times them.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ SIGN = "connect.ca.sign"
 
 
 def timers() -> dict[str, Histogram]:
-    """All from the start: a number that begins above 0 would hide its first rise."""
+    """Create all timers up front, because a metric that first appears above 0 would hide its first increase."""
     return {name: durations() for names in (*TIMED.values(), (SIGN,)) for name in names}
 
 
 class TimedOutcome:
-    """Stands before the outcome of a proposal."""
+    """Wraps a proposal's outcome and records how long the result took."""
 
     __slots__ = ("_began", "_outcome", "_timers")
 

@@ -1,9 +1,9 @@
-"""First answers of watches, and large reads: the newest work of a server, which waits when there is too much.
+"""Throttles initial watch responses and large reads, so that they wait when the server is overloaded.
 
-It has a share of each turn of the loop to itself, and takes no more. So pings, writes and the changes for those who
-watch already never stand behind it. Within that share the oldest goes first. Short answers have a line of their own.
-A row is packed once for all who ask at about the same time, and equal offers are compared once. Called by `watches.py`,
-on the loop only.
+This work gets a fixed time budget in each event loop iteration, so it never delays pings, writes, or updates to
+existing watches. Within the budget the oldest request goes first, and short responses have their own queue. A row is
+encoded once for all who request it at about the same time, and equal resume offers are compared once. `watches.py`
+calls this module, on the event loop only.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ from rostra.wire.rpc import CHUNK_BYTES, DONE, END, FULL, HIDES, RESUMED, Served
 
 #: Rows looked at in one step of the loop: about 0.3 ms for joined rows.
 SLICE_ROWS = 100
-#: A line's share of one turn, and how many of those who wait may try for it.
+#: A queue's time budget per loop iteration, and how many waiters are woken to use it.
 LINE_S, WOKEN_AT_ONCE = 0.0005, 8
-#: Long answers that go out at a time on one connection. Its other ones wait, and hold no chunk meanwhile.
+#: The number of long responses sent concurrently on one connection. Its others wait without holding a chunk.
 LONG_AT_ONCE = 4
-#: Of all offers that wait for their answer, and of one node's. Who comes with one more gets a full answer.
-#: An offer takes ten times its size while it is compared.
+#: Limits on the bytes of pending offers, in total and per node. A request over the limit gets a full response. An offer
+#: takes ten times its size while it is compared.
 OFFERED_BYTES_MAX, OFFERED_BYTES_OF_A_NODE_MAX = 128 << 20, 4 << 20
-#: Packed rows are kept so long for the next who asks, and so many bytes of them.
+#: The lifetime and the size in bytes of the cache of encoded rows.
 PACKED_S, PACKED_BYTES_MAX = 30.0, 16 << 20
-#: Offers are kept as long with their answers, and so many bytes of both.
+#: The size in bytes of the cache of offers and their responses, which has the same lifetime.
 COMPARED_BYTES_MAX = 8 << 20
 _MARKS_AT_ONCE = 1000
 
@@ -44,19 +44,19 @@ COUNTS = (
 
 
 class Line:
-    """Work in slices that shares `share_s` of each turn of the loop. The lowest ticket goes first."""
+    """A queue of sliced work that gets `share_s` seconds of each loop iteration. The lowest ticket goes first."""
 
     def __init__(self, share_s: float = LINE_S, clock: Callable[[], float] = time.perf_counter) -> None:
         self._share_s, self._clock = share_s, clock
         self._waiting: list[tuple[int, asyncio.Future[None]]] = []
-        self._ends: float | None = None  # of this turn's share; None: nobody has begun in it
+        self._ends: float | None = None  # the end of this iteration's budget; None until it is first used
         self._is_armed = False
 
     def __len__(self) -> int:
         return len(self._waiting)
 
     async def turn(self, ticket: int) -> None:
-        """Before each slice. A ticket is of one task."""
+        """Wait until the next slice of work may run. Each ticket belongs to one task."""
         is_next = not self._waiting or ticket < self._waiting[0][0]
         while True:
             self._arm()
@@ -87,7 +87,9 @@ class Line:
 
 
 class Offer:
-    """The marks of the rows that an agent has (`wire/resume.py`). They count against a bound while this lives."""
+    """The fingerprints of the rows that an agent already has (`wire/resume.py`). They count against a limit until
+    freed.
+    """
 
     __slots__ = ("_answers", "_node", "marks")
 
@@ -101,9 +103,10 @@ class Offer:
 
 @dataclass(slots=True)
 class Answer:
-    """All rows of one moment, and what one asker gets of them. `is_shared`: others may ask for the same rows.
+    """A query's rows at one index, and the filter for one requester.
 
-    Answers with an equal `edition` are of the same moment, and for the same rights.
+    `is_shared` means that others may request the same rows. Answers with an equal `edition` have the same index and the
+    same permissions.
     """
 
     rows: dict[Any, Any]
@@ -120,12 +123,13 @@ class Answers:
     def __init__(self) -> None:
         self.counts = dict.fromkeys(COUNTS, 0)
         self.short, self.long = Line(), Line()
-        self.filling = Line()  # of large watches that nobody has had yet
+        self.filling = Line()  # for the first evaluation of large watches
         self.tickets = itertools.count()
         self.offered_bytes = 0
         self.offered_by: dict[str, int] = {}  # bytes, by the key of a node
         self.under_way = 0
-        self._places: dict[object, tuple[asyncio.Semaphore, list[None]]] = {}  # by connection, and who wants one
+        # per connection: its slots and their users
+        self._places: dict[object, tuple[asyncio.Semaphore, list[None]]] = {}
         #: id of a row -> (its key, the row, both packed, their mark)
         self._packed: dict[int, tuple[Any, Any, bytes, bytes]] = {}
         self._packed_bytes = 0
@@ -135,7 +139,7 @@ class Answers:
         self._forgets = False
 
     def offered(self, marks: Any, node: str) -> Offer | None:
-        """Of what came with a request. Raises BadRequest."""
+        """Return the resume offer of a request, or None if it has none or a limit is reached. Raises BadRequest."""
         if marks is None:
             return None
         if type(marks) is not bytes or len(marks) % MARK_BYTES:
@@ -149,7 +153,7 @@ class Answers:
             self.offered_by[node] = of_node
 
     async def send(self, stream: ServedStream, answer: Answer) -> None:
-        """All of it, at the pace at which it is taken, unless the stream ends before."""
+        """Send the whole response as fast as the receiver accepts it, unless the stream ends first."""
         marks = answer.offer.marks if answer.offer is not None and answer.is_shared else b""
         chunks = self._chunks_for_all(answer, marks) if len(marks) > SLICE_ROWS * MARK_BYTES else self._chunks(answer)
         self.under_way += 1
@@ -179,7 +183,7 @@ class Answers:
                 del self._places[connection]
 
     def _send_next(self, stream: ServedStream, answer: Answer, chunks: Iterator[tuple[int, bytes]]) -> bool:
-        """One slice of the work. Whether it was the last."""
+        """Send one slice of the response. Return whether it was the last."""
         if stream.cancelled:
             return True
         flags, chunk = next(chunks)
@@ -192,11 +196,15 @@ class Answers:
         return bool(flags & DONE)
 
     def _chunks_for_all(self, answer: Answer, marks: bytes) -> Iterator[tuple[int, bytes]]:
-        """As `_chunks`. The agents of a lost server all offer the same: else N who watch N nodes would cost N² rows."""
+        """Yield the same as `_chunks`, cached per offer.
+
+        The agents of a lost server all make the same offer. Without the cache, N agents that watch N nodes would cost
+        N² rows.
+        """
         key, chunks = (answer.edition, marks), self._chunks(answer)
         made: list[tuple[int, bytes]] = []
         made_bytes = 0
-        while made_bytes or key not in self._compared:  # another asker may finish first
+        while made_bytes or key not in self._compared:  # another requester may finish first
             flags, chunk = next(chunks)
             made_bytes += len(chunk)
             if chunk and made_bytes <= CHUNK_BYTES:
@@ -207,12 +215,13 @@ class Answers:
         yield from self._compared[key]
 
     def _chunks(self, answer: Answer) -> Iterator[tuple[int, bytes]]:
-        """(flags, a chunk) after each slice; it is empty where there is nothing to send yet."""
+        """Yield (flags, chunk) after each slice of work. The chunk is empty if there is nothing to send yet."""
         marks = answer.offer.marks if answer.offer is not None else b""
         unmet: dict[bytes, int] = {}
         for place, at in enumerate(range(0, len(marks), MARK_BYTES)):
             unmet[marks[at : at + MARK_BYTES]] = place
-            if place % _MARKS_AT_ONCE == SLICE_ROWS:  # the first slice is small: a long answer waits with it
+            # keep the first slice small, because a long response holds it while it waits
+            if place % _MARKS_AT_ONCE == SLICE_ROWS:
                 yield 0, b""
         flags, hides = FULL | (RESUMED if answer.offer is not None else 0), 0
         visible, known = answer.visible, self._packed.get
@@ -247,7 +256,7 @@ class Answers:
             self._packed_bytes += len(packed) + 250
 
     def _keep_compared(self, key: tuple[Hashable, bytes], chunks: list[tuple[int, bytes]], size_bytes: int) -> None:
-        if self._compared_bytes + size_bytes > COMPARED_BYTES_MAX:  # most are of past editions then
+        if self._compared_bytes + size_bytes > COMPARED_BYTES_MAX:  # by then, most entries are of outdated editions
             self._compared.clear()
             self._compared_bytes = 0
         self._forget_later()

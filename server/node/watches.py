@@ -1,11 +1,10 @@
-"""Shared watches: each distinct query is evaluated once per change, whoever and however many watch it.
+"""Shared watches: each distinct query is evaluated once per change, however many subscribers it has.
 
-A watch keeps the rows of its last answer. The granules that apply touched say which row keys to look at again. The
-changed rows go to every subscriber as one packed chunk, made once for all that may see the same. A first answer is
-filled in slices, between which the loop runs. Rows that were touched meanwhile are looked at again before it counts as
-complete. So an answer is always that of one index. For a subscriber that cannot take changes as they come, only the
-keys that it missed are kept. Large one-shot reads are watches that end after the first answer, which `watch_queue.py`
-sends. Called on the loop only.
+A watch keeps the rows of its last result. The watch keys that a command invalidates tell which rows to evaluate again.
+Changed rows go to every subscriber as one chunk, encoded once for all who may see the same rows. The first result is
+built in slices, between which the event loop runs. Rows that change meanwhile are evaluated again, so a result always
+belongs to one index. For a slow subscriber, only the keys that it missed are kept. A large read is a watch that ends
+after its first result, which `watch_queue.py` sends. Call this module on the event loop only.
 """
 
 from __future__ import annotations
@@ -30,28 +29,30 @@ from rostra.wire.scheduler import get_scheduler
 
 #: Deltas are sent to this many subscribers in one step of the loop.
 SLICE_SUBSCRIBERS = 64
-#: A subscriber that owes credit for this many chunks gets no more until it has taken some.
+#: A subscriber with this many unacknowledged chunks gets no more until it has consumed some.
 LAG_CHUNKS = 64
-#: One that has missed more keys than this has to begin anew.
+#: A subscriber that has missed more keys than this must start again.
 MISSED_MAX = 65_536
 
 
-#: (key, the row, the one before or None) of what changed; (key, the row that was there) of what went.
+#: (key, row, previous row or None) for changed rows, and (key, previous row) for removed rows.
 Changes = list[tuple[Any, Any, Any]]
 Removals = list[tuple[Any, Any]]
-#: What a caller may see now of the rows of a query. Raises Denied.
+#: Returns the authorizer that filters a query's rows for a caller. Raises Denied.
 MaySee = Callable[[Any, Caller], Authorizer]
 
 _PERMISSIONS_HASH = watch_key_hash(PERMISSIONS_KEY)
 
 
 def hashes_of(watch_keys: Iterable[str]) -> tuple[int, ...]:
-    """What an answer depends on, as agents are told: on rights in any case."""
+    """Return the hashes of the watch keys that a result depends on. They always include the key for permissions."""
     return (*map(watch_key_hash, watch_keys), _PERMISSIONS_HASH)
 
 
 class _Subscriber:
-    """Each agent has several for as long as it is connected, so it holds no closures: each would cost 250 bytes."""
+    """One stream of a watch. Every connected agent has several, so this holds no closures, which cost 250 bytes
+    each.
+    """
 
     __slots__ = ("answering", "caller", "can", "missed", "offer", "once", "started", "stream", "watch")
 
@@ -65,9 +66,9 @@ class _Subscriber:
         offer: Offer | None,
     ) -> None:
         self.watch, self.stream, self.can, self.once, self.caller, self.offer = watch, stream, can, once, caller, offer
-        self.answering: asyncio.Task[object] | None = None  # while its first answer goes out
-        self.started = False  # its first answer has been taken
-        #: keys that changed while the first answer went out, or while it took nothing; None: it gets every change
+        self.answering: asyncio.Task[object] | None = None  # sends the first result
+        self.started = False  # the first result has been computed for it
+        #: The keys that changed while the first result was sent or the stream was blocked. None once it is up to date.
         self.missed: set[Any] | None = set()
 
     def leave(self) -> None:
@@ -81,23 +82,24 @@ class _Change:
     changed: Changes
     removed: Removals
     to: list[_Subscriber]  # those that do not have it yet
-    #: (the keys that somebody sees of it, those that have gone for it) -> the chunks. Other rights may see the same.
+    #: (visible changed keys, removed keys) -> chunks. Different authorizers may see the same keys.
     chunks: dict[tuple[tuple[Any, ...], tuple[Any, ...]], list[bytes]]
-    #: By rights: all of these keys, and the chunks.
+    #: authorizer -> (all of those keys, chunks)
     seen: dict[Authorizer, tuple[tuple[Any, ...], list[bytes]]]
 
 
 class SharedWatch:
-    """One query's rows, kept current, and those who want to know.
+    """The current rows of one query, and its subscribers.
 
-    `_busy` means that a refresh is scheduled or running; there is never more than one, so rows never go back.
+    `_busy` means that a refresh is scheduled or running. There is never more than one, so rows never revert to older
+    values.
     """
 
     def __init__(self, hub: Watches, query: Any) -> None:
         self._hub, self.query = hub, query
         self.rows: dict[Any, tuple[Any, ...]] = {}
-        self._copy: dict[Any, Any] | None = None  # of `rows`, for those who get their first answer
-        self._moment = object()  # another one after each refresh
+        self._copy: dict[Any, Any] | None = None  # of `rows`, for sending first results
+        self._moment = object()  # replaced after each refresh
         self.watch_keys: tuple[str, ...] = ()
         self.index = 0
         self._touched_index = 0
@@ -107,12 +109,14 @@ class SharedWatch:
         self._filled = False
         self._busy = False
         self._sending: _Change | None = None  # the next change waits until all have this one
-        self._is_due = False  # a refresh waits for that
+        self._is_due = False  # a refresh is waiting for `_sending`
 
     # -- being told -------------------------------------------------------------------------------------------
 
     def touched(self, key: Any, index: int) -> None:
-        """Apply touched one of our granules at `index`; `key` None means: any row may have changed."""
+        """Note that a command invalidated one of this watch's keys at `index`. If `key` is None, any row may have
+        changed.
+        """
         self._touched_index = index
         if key is None:
             self._dirty_all = True
@@ -123,7 +127,7 @@ class SharedWatch:
             self._hub.turns.queue(self._refresh, of_many=True)
 
     def touch_all(self) -> None:
-        """Everything may differ, and nothing is known of when it changed: the next evaluation says."""
+        """Invalidate all rows. The next evaluation determines the index."""
         self.touched(None, self._touched_index)
 
     def subscribe(self, subscriber: _Subscriber) -> None:
@@ -143,7 +147,7 @@ class SharedWatch:
             self._unsubscribe(subscriber)
 
     async def permissions_changed(self) -> None:
-        """Who may see something else now asks again, and is refused where it may see nothing."""
+        """End the streams whose permissions have changed, so that their agents subscribe again or are refused."""
         for at, subscriber in enumerate([s for s in self.subscribers if s.caller is not None]):
             if at % SLICE_SUBSCRIBERS == 0:
                 await self._hub.turns.wait_turn()
@@ -151,7 +155,7 @@ class SharedWatch:
                 self._check(subscriber)
 
     def _check(self, subscriber: _Subscriber) -> bool:
-        """End the stream of a subscriber whose permissions have changed. True if it goes on."""
+        """End the stream of a subscriber whose permissions have changed. Return True if the stream continues."""
         if subscriber.caller is None:
             return True
         try:
@@ -167,7 +171,7 @@ class SharedWatch:
         self.subscribers.pop(subscriber, None)
         answering, subscriber.answering = subscriber.answering, None
         if answering is not None:
-            answering.cancel()  # it may wait for a place, and holds rows meanwhile
+            answering.cancel()  # it may be waiting for a slot, and holds rows meanwhile
         if not self.subscribers:
             self._hub.forget(self)
 
@@ -175,7 +179,7 @@ class SharedWatch:
 
     def _refresh(self) -> None:
         if not self.subscribers:
-            return  # forgotten meanwhile
+            return  # the watch was dropped meanwhile
         if self._sending is not None:
             self._is_due = True
         elif self._filled and not self._dirty_all and len(self._dirty) <= SLICE_ROWS and not self._hub.store.is_partly:
@@ -192,8 +196,8 @@ class SharedWatch:
             self._hub.spawn(self._refresh_sliced())
 
     async def _refresh_sliced(self) -> None:
-        """Evaluate in slices, then look again at what was touched meanwhile, until nothing was."""
-        before: dict[Any, Any] = {}  # of each key that differs, the row that was published; None: there was none
+        """Evaluate the query in slices, then re-evaluate the rows that changed meanwhile until none has."""
+        before: dict[Any, Any] = {}  # changed key -> published row, or None
         first = not self._filled
         try:
             while self.subscribers and (self._dirty_all or self._dirty or self._hub.store.is_partly):
@@ -211,7 +215,7 @@ class SharedWatch:
                     self.rows = fresh
                 dirty, self._dirty = list(self._dirty), set()
                 for at in range(0, len(dirty), SLICE_ROWS):
-                    if at:  # and not after the last: where something is touched in every turn, this has to end
+                    if at:  # not after the last slice, or constant writes would keep this from ending
                         await self._hub.turns.wait_turn()
                     some, gone = self._look_again(dirty[at : at + SLICE_ROWS])
                     for key, _, old in some:
@@ -222,7 +226,7 @@ class SharedWatch:
             self._fail(e)
             return
         if not self.subscribers:
-            return  # forgotten meanwhile
+            return  # the watch was dropped meanwhile
         self._filled = True
         self._busy = False
         if not first:
@@ -233,7 +237,7 @@ class SharedWatch:
         self._answer_waiting()
 
     def _fail(self, error: Exception) -> None:
-        """No answer can be made: all who ask are told. A defect in one query must not end the server for all others."""
+        """Send an error to all subscribers. A bug in one query must not stop the server."""
         if not isinstance(error, RostraError):
             self._hub.defects.err("a query failed", key=self.query.kind, query=self.query.kind, exc_info=error)
             error = Internal(f"{self.query.kind}: unforeseen error")
@@ -254,7 +258,7 @@ class SharedWatch:
             rows.update(part)
             if self._filled:
                 await self._hub.turns.wait_turn()
-            else:  # a ticket for each slice: else one node's thousands of large watches would all go before the next
+            else:  # a ticket per slice, so that one node's thousands of large watches do not starve other nodes
                 await (answers.short if len(rows) < SLICE_ROWS else answers.filling).turn(next(answers.tickets))
         return rows
 
@@ -271,7 +275,7 @@ class SharedWatch:
             self.watch_keys = new
 
     def _look_again(self, keys: Iterable[Any]) -> tuple[Changes, Removals]:
-        """Bring `rows` up to date for `keys`; what changed and what went."""
+        """Update `rows` for the given keys. Return the changed and the removed rows."""
         view, rows, query = self._hub.store.view(), self.rows, self.query
         changed: Changes = []
         removed: Removals = []
@@ -288,9 +292,10 @@ class SharedWatch:
     # -- telling ----------------------------------------------------------------------------------------------
 
     def _publish(self, changed: Changes, removed: Removals) -> None:
-        """One packed delta for each group of those that may see the same; nothing for those that see none of it.
+        """Send one encoded delta to each group of subscribers that see the same rows, and none to those that see no
+        change.
 
-        The index moves with the rows; a directory's neighbours do not move it.
+        The index advances only with the rows; a write next to a watched KV prefix does not advance it.
         """
         if not changed and not removed:
             return
@@ -299,7 +304,8 @@ class SharedWatch:
         everybody = list(self.subscribers)
         change = _Change(changed, removed, [s for s in reversed(everybody) if s.missed is None], {}, {})
         for subscriber in everybody:
-            # At once for those that catch up: the index that they are told next stands for this change, too.
+            # Record this at once for subscribers that are catching up, because the next index that they get covers this
+            # change.
             if subscriber.missed is not None and subscriber.started and not subscriber.once:
                 self._tell(subscriber, change)
         if change.to:
@@ -338,7 +344,7 @@ class SharedWatch:
             stream.send(chunk)
 
     def _seen(self, can: Authorizer, changed: Changes, removed: Removals) -> tuple[list[tuple[Any, Any]], list[Any]]:
-        """The part of a change that `can` sees: a row that it may not see any more has gone."""
+        """Filter a change by an authorizer. A row that is no longer visible counts as removed."""
         if can is EVERYTHING:
             return [(key, row) for key, row, _ in changed], [key for key, _ in removed]
         visible = self.query.visible
@@ -352,7 +358,7 @@ class SharedWatch:
         return shown, gone
 
     def _shows(self, can: Authorizer, key: Any) -> bool:
-        """Whether there is such a row, for `can`."""
+        """Return whether the row exists and is visible to the authorizer."""
         row = self.rows.get(key)
         return row is not None and (can is EVERYTHING or self.query.visible(can, key, row))
 
@@ -380,7 +386,7 @@ class SharedWatch:
             self._hub.turns.queue(self._refresh, of_many=True)
 
     def _call(self, subscriber: _Subscriber) -> None:
-        """Now, before anything changes: a refresh in slices leaves `rows` between two moments."""
+        """Take the subscriber's first result now, because a sliced refresh leaves `rows` inconsistent while it runs."""
         subscriber.started = True
         if self._copy is None:
             self._copy = self.rows.copy()
@@ -401,12 +407,12 @@ class SharedWatch:
             await self._catch_up(subscriber)
 
     async def _catch_up(self, subscriber: _Subscriber) -> None:
-        """Send what `subscriber` missed, as it is now, at the pace at which it takes it."""
+        """Send the current value of the rows that a subscriber missed, as fast as it accepts them."""
         stream = subscriber.stream
         while missed := subscriber.missed:
-            subscriber.missed = set()  # a key comes once in a delta: what it misses meanwhile is for the next
+            subscriber.missed = set()  # a key appears once per delta, so later changes go into the next
             keys = list(missed)
-            index = self.index  # not that of the last part: a change that comes meanwhile is for the next delta
+            index = self.index  # read it now, because later changes belong to the next delta
             for at in range(0, len(keys), SLICE_ROWS):
                 if not await stream.more():
                     return
@@ -420,7 +426,7 @@ class SharedWatch:
 
 
 def _slices(rows: list[tuple[Any, Any]]) -> Iterable[list[tuple[Any, Any]]]:
-    """`rows`, cut so that a chunk stays near CHUNK_BYTES and takes not long to be made."""
+    """Split rows so that each chunk stays near CHUNK_BYTES and is quick to encode."""
     part: list[tuple[Any, Any]] = []
     size = 0
     for n, (key, row) in enumerate(rows, 1):
@@ -434,7 +440,7 @@ def _slices(rows: list[tuple[Any, Any]]) -> Iterable[list[tuple[Any, Any]]]:
 
 
 def bytes_of(row: Any) -> int:
-    """About how many bytes `row` is on the wire; what lies inside its lists and maps counts too."""
+    """Estimate the encoded size of a row, including its nested lists and maps."""
     size = 0
     for value in row.values() if type(row) is dict else row:
         kind = type(value)
@@ -448,7 +454,7 @@ def bytes_of(row: Any) -> int:
 
 
 class Watches:
-    """All shared watches of a server, found by query and by granule."""
+    """All shared watches of a server, indexed by query and by watch key."""
 
     def __init__(self, store: Store, spawn: Spawn, may_see: MaySee = lambda *_: EVERYTHING) -> None:
         self.store, self.spawn, self.may_see = store, spawn, may_see
@@ -456,10 +462,10 @@ class Watches:
         self.defects = RateLimited(get("watches"), 60.0)
         self._by_query: dict[Any, SharedWatch] = {}
         self._by_watch_key: dict[str, set[SharedWatch]] = {}
-        self._asking: asyncio.Task[object] | None = None  # who may see something else now
+        self._asking: asyncio.Task[object] | None = None  # rechecks the subscribers' permissions
         self._is_to_ask = False
         self._until_whole: list[asyncio.Future[None]] = []
-        self._of_keys = 0  # how many of these granules are of the KV table
+        self._of_keys = 0  # the number of those watch keys that belong to the KV table
         self.deltas = 0
         self.answers = Answers()
         self.counts = self.answers.counts
@@ -477,7 +483,7 @@ class Watches:
         caller: Caller | None = None,
         offer: Offer | None = None,
     ) -> None:
-        """Send to `stream` what `can` may see of the answer, and of its changes, while `caller` has these rights."""
+        """Stream the visible rows of a query and their changes, until the caller's permissions change."""
         watch = self._by_query.get(query)
         if watch is None:
             watch = self._by_query[query] = SharedWatch(self, query)
@@ -503,14 +509,14 @@ class Watches:
             self._by_watch_key[watch_key].add(watch)
 
     async def until_whole(self) -> None:
-        """Until no command is half done: nobody is shown that."""
+        """Wait until no command is partly applied, because readers must never see that state."""
         while self.store.is_partly:
             waiter = asyncio.get_running_loop().create_future()
             self._until_whole.append(waiter)
             await waiter
 
     def applied(self, touches: Iterable[Invalidations]) -> None:
-        """What entries of the log touched, in their order."""
+        """Notify the watches of the keys that applied entries have invalidated, in log order."""
         if self._until_whole and not self.store.is_partly:
             for waiter in self._until_whole:
                 if not waiter.done():
@@ -532,19 +538,19 @@ class Watches:
                             watch.touched(key, index)
 
     def touch_all(self) -> None:
-        """The store has become another one: every watch looks at everything again and tells what differs."""
+        """Re-evaluate every watch and send the differences, after the whole state was replaced."""
         for watch in self._by_query.values():
             watch.touch_all()
 
     def permissions_changed(self) -> None:
-        """Of the token of somebody who may be watching."""
+        """Recheck all subscribers after a token, role or policy has changed."""
         if self._by_query and not self.is_checking:
             self._asking = self.spawn(self._ask_again())
         self._is_to_ask = True
 
     @property
     def is_checking(self) -> bool:
-        """Whether permissions have changed and some subscribers have not been checked against them yet."""
+        """Return whether some subscribers have not yet been checked against changed permissions."""
         return self._asking is not None and not self._asking.done()
 
     async def _ask_again(self) -> None:
@@ -554,7 +560,7 @@ class Watches:
                 await watch.permissions_changed()
 
     def end_followers(self) -> None:
-        """All ask again, and so have a new index also where no row differs."""
+        """End all streams, so that agents subscribe again and get a new index even if no row differs."""
         for watch in list(self._by_query.values()):
             watch.end_followers()
 

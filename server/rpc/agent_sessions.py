@@ -1,7 +1,7 @@
-"""The agents that are connected to this server: by the name of their node and the key that TLS has proved.
+"""The agents that are connected to this server, indexed by node name and TLS-verified key.
 
-A name may go to another key, so it is the key that counts. It decides who is heard, who is connected, and whose session
-ends when its name is another's. Called by the endpoint; the leader's duties and enrolment ask it.
+A name can pass to another key, so the key decides which node is alive or connected, and whose connection is closed when
+a name is rebound. The endpoint updates this registry; node health and enrolment query it.
 """
 
 from __future__ import annotations
@@ -37,23 +37,24 @@ class Agents:
         self._of.setdefault(peer.name, {})[served] = peer
 
     def lost(self, peer: Peer, served: Served) -> None:
-        """A connection, perhaps an agent's, has ended."""
+        """Forget a closed connection, if it was an agent's."""
         of_name = self._of.get(peer.name, {})
         if of_name.pop(served, None) is not None and not of_name:
             del self._of[peer.name]
         if self.sessions.get((peer.name, peer.key_hash)) is served:
             del self.sessions[peer.name, peer.key_hash]
-            for other, its_peer in of_name.items():  # it may have had another one, only to try its new certificate
+            for other, its_peer in of_name.items():  # it may have another, for example to test a new certificate
                 if its_peer.key_hash == peer.key_hash:
                     self.sessions[peer.name, peer.key_hash] = other
 
     def heard(self) -> Iterator[tuple[str, str]]:
-        """The nodes whose agents have a session here and were heard just now, each with its key: a cut network closes
-        no connection."""
+        """Yield (name, key hash) for each agent that was heard recently. An open connection alone proves nothing in a
+        partition.
+        """
         return (node for node, _ in self.ages())
 
     def ages(self) -> Iterator[tuple[tuple[str, str], float]]:
-        """As `heard`, each with the seconds since then. The caller may take its time between two."""
+        """Yield each recently heard agent with the seconds since it was heard. The caller may await between items."""
         for node in list(self.sessions):
             served = self.sessions.get(node)
             if served is not None and (age_s := self._now() - served.connection.heard_at) <= FRESH_S:
@@ -64,14 +65,14 @@ class Agents:
         return served is not None and self._now() - served.connection.heard_at <= 2 * FRESH_S
 
     def holds(self, name: str, key_hash: str, within_s: float = math.inf) -> bool:
-        """Whether an agent of that name and key has a connection here that is not known to be lost, and on which it was
-        heard within that time."""
+        """Return whether an agent with this name and key has an open connection that was used in the last `within_s`
+        seconds.
+        """
         since, of_name = self._now() - within_s, self._of.get(name, {})
         return any(peer.key_hash == key_hash and one.connection.heard_at >= since for one, peer in of_name.items())
 
     def end_former(self, name: str, key_hash: str) -> None:
-        """That name belongs to this key: who has it under another one speaks for that node no longer. It comes back at
-        once, and is told why at its hello."""
+        """Close the connections that use a name under any other key. Their agents reconnect and are then told why."""
         for served, peer in list(self._of.get(name, {}).items()):
             if peer.key_hash != key_hash and not peer.local:
                 self._ended.warn(
@@ -85,7 +86,7 @@ class Agents:
                 served.connection.abort("the node's name belongs to another key")
 
     def end_all_former(self, members: Mapping[str, MemberRow]) -> None:
-        """As `end_former`, of all names: the state has become another one."""
+        """Call `end_former` for all connected names, after the whole state was replaced."""
         for name in list(self._of):
             row = members.get(name)
             if row is not None:

@@ -1,7 +1,4 @@
-"""What a peer may say of itself and ask: the parts of hellos and requests that every verb has, read with their bounds.
-
-All raise BadRequest for what is not what it should be. Pure functions of what came.
-"""
+"""Pure parsers for the common parts of hellos and requests. They enforce size limits and raise BadRequest."""
 
 from __future__ import annotations
 
@@ -23,20 +20,20 @@ _HOST_NAME = re.compile(r"[A-Za-z0-9_.-]{1,253}")
 
 @dataclass(slots=True, eq=False)
 class Peer:
-    """Who is at the other end, proven by TLS or by the kernel, never by what the hello says."""
+    """The other end of a connection, authenticated by TLS or by the kernel and never by its hello."""
 
     key_hash: str  # "" on the Unix socket
     address: str
     local: bool = False
     public_key: bytes = b""  # DER; its hash is `key_hash`
-    #: "server" only for a connection between servers; what an agent says of its role decides nothing
+    #: "server" only on a connection between servers. The role that an agent claims is ignored.
     role: str = "client"
     name: str = ""
     node_id: str = ""
-    ca_key: bytes = b""  # of the CA of its certificate, where only the enrolment CA vouches for that one
-    join_token: str = ""  # the id of the one that vouches for it: it is no node of the cluster yet
+    ca_key: bytes = b""  # the key of its certificate's CA, if only the enrolment CA vouches for that CA
+    join_token: str = ""  # the id of the join token that it presented instead of a node certificate
     about: dict[str, Any] = field(default_factory=dict)
-    #: What its hello announces.
+    #: The feature level and the version that its hello announces.
     level: int = 1
     version: str = ""
     clients: set[str] = field(default_factory=set)
@@ -46,7 +43,7 @@ class Peer:
 
 @dataclass(frozen=True, slots=True)
 class About:
-    """What the hello of an agent says of its node, checked."""
+    """The validated description of a node from its agent's hello."""
 
     datacenter: str
     address: str
@@ -55,7 +52,7 @@ class About:
 
 
 def about_node(message: dict[str, Any], own_datacenter: str, seen_address: str) -> About:
-    """The parts of an agent's hello. Raises BadRequest for what is not what it should be."""
+    """Validate an agent's hello and return its description of the node. Raises BadRequest."""
     address = text_in(message, "address", 253) or seen_address
     try:
         ipaddress.ip_address(address.partition("%")[0])
@@ -69,12 +66,15 @@ def about_node(message: dict[str, Any], own_datacenter: str, seen_address: str) 
 
 
 def caller_of_peer(caller: Sequence[Any]) -> Caller | None:
-    """For whom another server asks: for itself where it names nobody, as servers before 0.1.0 never do."""
+    """Return the caller that another server forwards a request for, or None if that server acts for itself.
+
+    Servers before 0.1.0 never name a caller.
+    """
     return None if not caller or caller[0] is None else read_caller(caller[0])
 
 
 def coordinate_in(args: NodeCoordinate) -> CoordinateRow:
-    """Raises BadRequest for what lies in no space, and KeyError where a field is missing."""
+    """Parse a network coordinate. Raises BadRequest if it is invalid, and KeyError if a field is missing."""
     node, vec = args["node"], args["vec"]
     numbers = (*vec, args["error"], args["adjustment"], args["height"])
     if type(node) is not str or not all(type(n) in (int, float) and math.isfinite(n) for n in numbers):

@@ -1,7 +1,7 @@
-"""Which bounds of a server a growing fleet comes near: said in the log, in metrics and to `rostra doctor`.
+"""Warns when a server nears one of its resource limits: in the process log, in metrics and in `rostra doctor`.
 
-Each bound is a share of what there is. From NEAR on it gets one line, with what happens at the bound and what helps.
-`bounds_of` is pure; the endpoint has `Capacity` look every LOOK_S.
+Usage is a fraction of each limit. From NEAR on, a log line says what happens at the limit and what helps. `bounds_of`
+is pure; the endpoint has `Capacity` sample the usage every LOOK_S.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ log = get("capacity")
 
 NEAR = 0.8
 LOOK_S, SAY_AGAIN_S = 10.0, 600.0
-#: The processor's time is judged over so many looks: a burst is no bound.
+#: CPU usage is averaged over this many samples, so that a burst causes no warning.
 BUSY_LOOKS = 12
-#: Files that a server has open beside its connections, about.
+#: The approximate number of open files besides connections.
 _OTHER_FILES = 64
 _SPREAD = "add replicas (`non_voting_server`), which take their share of the agents"
 
 
 class Use(NamedTuple):
-    """What a server uses and may use. `busy`: the share of one processor."""
+    """A server's resource usage and limits. `busy` is a fraction of one CPU core."""
 
     connections: int
     files_max: int
@@ -95,7 +95,7 @@ class Capacity:
         return {bound.name: round(bound.share, 3) for bound in self._bounds}
 
     def near(self) -> list[tuple[str, str]]:
-        """(what was found, what helps)"""
+        """Return (finding, advice) for each limit that is nearly reached."""
         return [(bound.found, bound.mend) for bound in self._bounds if bound.share >= NEAR]
 
     @property
@@ -116,10 +116,10 @@ class Capacity:
 
 
 def _memory_bytes() -> tuple[int, int]:
-    """What this process has, and may have: the least of the machine and the control groups that it is in."""
+    """Return this process's resident memory and its limit, the lowest of the machine's and its cgroups'."""
     page = os.sysconf("SC_PAGE_SIZE")
     used, most = 0, os.sysconf("SC_PHYS_PAGES") * page
-    with suppress(OSError, ValueError):  # not known, then; perhaps no file descriptor is left
+    with suppress(OSError, ValueError):  # unknown, perhaps because no file descriptor is left
         used = int(Path("/proc/self/statm").read_text().split()[1]) * page
         group = Path(Path("/proc/self/cgroup").read_text().rpartition("0::/")[2].strip())
         for each in (group, *group.parents):

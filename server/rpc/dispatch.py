@@ -45,13 +45,14 @@ log = get("rpc")
 
 #: The role of a connection whose server has been removed from the Raft configuration.
 REMOVED = "former server"
-#: Streams (watches and large reads) of one connection. An agent has one for each distinct query of its host.
+#: The limit on streams (watches and large reads) per connection. An agent has one for each distinct query on its host.
 STREAMS_MAX = 8192
-#: Of these a connection has few: an agent opens one for a person who waits for it.
+#: The limit on byte streams per connection. An agent opens one only for a person who is waiting.
 BYTE_STREAMS_MAX = 16
-#: An agent is one client of the log. Each remembered client costs every server memory, and the oldest is forgotten.
+#: The limit on client ids per connection. An agent needs one, and each takes a slot in every server's deduplication
+#: table.
 CLIENTS_OF_A_CONNECTION_MAX = 8
-#: Answers up to this many rows are evaluated in one go; larger ones in slices, by `node/watches.py`.
+#: Results up to this many rows are evaluated in one step; `node/watches.py` evaluates larger ones in slices.
 SMALL_ANSWER_ROWS = 32
 
 _Answer = Callable[[Any, ServedStream, Authorizer], None]
@@ -62,7 +63,7 @@ _OF_MESH_CA = frozenset(
 
 
 class Dispatcher:
-    """The verbs of each connection protocol."""
+    """Serves the verbs of each connection protocol."""
 
     def __init__(
         self,
@@ -118,9 +119,9 @@ class Dispatcher:
             raise Unknown(f"unknown verb {verb[:64]!r}")
 
     def handle_peer(self, served: Served, request_id: int, verb: str, arguments: Sequence[Any]) -> None:
-        """Verbs between servers."""
+        """Serve a request from another server."""
         if served.peer.role == REMOVED and tuple(arguments[:1]) != ("ping",):
-            if verb in ("propose", "index"):  # it speaks for its clients, to whom another server is a leader
+            if verb in ("propose", "index"):  # it forwards for clients, which should try another server
                 raise NoLeader(f"No cluster leader: {not_a_server(self._node, served.peer)}")
             raise Denied(not_a_server(self._node, served.peer))
         if verb == "propose":
@@ -178,8 +179,10 @@ class Dispatcher:
         can: Authorizer | None,
         may_see: Callable[[], Authorizer],
     ) -> None:
-        """`answer` when this server has caught up with what its asker has seen elsewhere. Until then `can` is None, for
-        it may not know the token yet."""
+        """Call `answer` once this server has reached the index that the requester has seen elsewhere.
+
+        `can` is None if the server is still behind, because it may not know the token yet.
+        """
         store = self._node.store
         if can is None or store.is_partly:
             self._spawn(self._later(max(min_index, store.index + store.is_partly), answer, query, stream, may_see))
@@ -226,7 +229,7 @@ class Dispatcher:
             node.counts["barriers"] += 1
             self._reply_barrier(served, request_id, since)
         elif mode == "consistent" and raft is not None and raft.is_leader:
-            # Without a task: each would be one more turn of the loop for somebody who waits for the others already.
+            # Use a callback, because a task would add an event loop iteration to every consistent read.
             raft.read_index().add_done_callback(partial(self._after_round, served, request_id, since))
         else:
             self._barrier_later(served, request_id, mode, since)
@@ -299,13 +302,15 @@ class Dispatcher:
     async def _settle(
         self, reply: Callable[[Any], None], fail: Callable[[RostraError], None], work: Callable[[], Awaitable[Any]]
     ) -> None:
-        """Reply with what becomes of `work`, which is begun only here: at a stop this may never run."""
+        """Run `work` and send its result or error. It is a function, because a stopping server may never start this
+        task.
+        """
         try:
             reply(await work())
         except RostraError as e:
             fail(e)
         except (TypeError, ValueError, LookupError) as e:
-            # Arguments of the wrong kind or missing ones: the peer's mistake, told to the peer.
+            # Missing or mistyped arguments are the peer's mistake, so tell the peer.
             fail(BadRequest(f"malformed arguments: {type(e).__name__}: {e}"))
         except Exception as e:
             fail(self.unforeseen("request", e))
@@ -327,7 +332,7 @@ class Dispatcher:
 
 
 def not_a_server(node: ServerNode, peer: Peer) -> str:
-    """What is told to one that speaks as a server of this cluster and is none."""
+    """Return the error message for a peer that claims to be a server of this cluster but is not."""
     row = node.store.tables.members.get(peer.name)
     if row is not None and row.role == "server" and row.key_hash == peer.key_hash and row.status == "left":
         return (
@@ -342,7 +347,7 @@ def _answers(served: Served, request_id: int) -> tuple[Callable[[Any], None], Ca
 
 
 _EDGE_KINDS = frozenset(EDGE_VOCABULARY)
-#: Commands with nothing inside of their fields: what decodes and came in a small frame needs no other check.
+#: Commands without nested fields. If one decodes and came in a small frame, it needs no further size check.
 _FLAT_KINDS = frozenset(kind for kind in EDGE_VOCABULARY if EDGE_VOCABULARY.is_flat(kind)) - {SetAutopilot.kind}
 
 

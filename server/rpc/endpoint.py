@@ -1,10 +1,16 @@
-"""Who may talk to this server, and which verb goes where.
+"""Accepts connections, authenticates their peers, and hands them to `dispatch.py` or to Raft.
 
-Two doors: TCP (mTLS always, 8300) and a Unix socket for the agent of this host (the kernel says who it is). The hello
-decides what a connection is for: "rpc" an agent, "peer" and "raft" another server of the replicated member list,
-"bootstrap" a server that has no cluster yet, "join" a node with a join token, "knock" a node that only asks whether it
-would be let in. Everything else is closed with one rate-limited line. A peer gets an error
-or its connection's end at worst: nothing that it sends may end this process or fill it.
+There are two listeners: TCP with mTLS (port 8300), and a Unix socket for this host's agent, which the kernel
+identifies. The peer's hello names the connection's protocol:
+
+- "rpc": an agent.
+- "peer" and "raft": another server in the Raft configuration.
+- "bootstrap": a server that has no cluster yet.
+- "join": a node with a join token.
+- "knock": an admission check, in which a node only asks whether it would be admitted.
+
+Anything else is closed with a rate-limited log line. Nothing that a peer sends may crash this process or exhaust its
+memory.
 """
 
 from __future__ import annotations
@@ -60,13 +66,13 @@ log = get("rpc")
 
 HELLO_S = HANDSHAKE_S
 HELLO_BYTES_MAX = 16 << 10
-#: Agents and servers ping every 0.5 to 1 s. A peer that is silent for this long is gone although no packet said so.
+#: A peer that is silent for this long is disconnected. Agents and servers ping every 0.5 to 1 s.
 SILENT_S = 15.0
 #: How long the connection of a removed server stays open.
 FAREWELL_S = 2.0
-#: What one node may have open here: a session, the one before it that is not known to be lost, a greeting or two.
+#: The limit on connections per node. It needs its current one, perhaps a stale one, and a few for bootstrap.
 CONNECTIONS_OF_A_NODE_MAX = 8
-#: Beginnings of the reasons for which `FrameConnection` and `Served` end a connection by themselves.
+#: Prefixes of the reasons for which `FrameConnection` and `Served` close a misbehaving peer's connection.
 _VIOLATIONS = ("frame of", "malformed", "peer does not read", "silent", "too many")
 
 
@@ -92,14 +98,14 @@ class Endpoint:
     ) -> None:
         self._node, self._spawn = node, spawn
         self._dispatcher = Dispatcher(node, spawn, handlers, bootstrap, mesh_enabled)
-        self._met = met  # (server id, its hello): a server of the list has connected
+        self._met = met  # called with (server id, hello) when a server connects
         self._server_key = server_key  # key hash -> server id in the replicated member list, or None
-        self._stranger_key = stranger_key  # the same of servers that were introduced: for Raft only
+        self._stranger_key = stranger_key  # the same for introduced servers, which may only use Raft
         self._enrol, self._accept_raft = enrol, accept_raft
-        self._refusal = refusal  # why a node would not be let in, or ""
+        self._refusal = refusal  # returns why a node would not be admitted, or ""
         self._about = about
         self._rejects = RateLimited(log, 10.0)
-        #: Connections that were closed: at the door, and later for what their peer sent or did not do.
+        #: Counters of connections that were rejected during the handshake, and dropped later for misbehaviour.
         self.rejected = self.dropped = 0
         self._loop = asyncio.get_running_loop()
         self._sockets: list[socket.socket] = []
@@ -141,7 +147,7 @@ class Endpoint:
         self._spawn(self._accept(listener, self._local))
 
     def hang_up(self) -> None:
-        """This server stops: who is connected goes on elsewhere at once, where a refusal would be an answer."""
+        """Close all connections, so that the peers of a stopping server fail over at once instead of getting errors."""
         for connection in list(self._connections):
             connection.close()
 
@@ -156,9 +162,9 @@ class Endpoint:
         return len(self._connections)
 
     def drop_former_servers(self) -> None:
-        """The list of servers has changed: who is not in it any more speaks as one no longer.
+        """Demote the connections of servers that are no longer in the Raft configuration.
 
-        It gets the answers that it waits for: it may have asked for its own removal.
+        They stay open briefly for pending responses, because a server may have requested its own removal.
         """
         for connection, peer in self._connections.items():
             if peer.role == "server" and self._server_key(peer.key_hash) is None:
@@ -166,7 +172,7 @@ class Endpoint:
                 self._loop.call_later(FAREWELL_S, connection.abort, "no longer a server of this cluster")
 
     def cut_off(self, key_hash: str) -> None:
-        """A node's key was revoked."""
+        """Close all connections of a revoked key."""
         for connection in list(self._of_node.get(key_hash, ())):
             connection.abort("its key was revoked")
 
@@ -186,7 +192,7 @@ class Endpoint:
                 accepted, address = await accept(listener)
             except OSError:
                 return  # this server stops
-            if has_hung_up(accepted):  # the door would find that, too, for the price of three pings
+            if has_hung_up(accepted):  # much cheaper than finding out in a TLS handshake
                 accepted.close()
                 continue
             self._spawn(self._admit(accepted, address or "local", serve))
@@ -194,7 +200,7 @@ class Endpoint:
     async def _admit(
         self, accepted: socket.socket, address: str, serve: Callable[[socket.socket, str], Awaitable[None]]
     ) -> None:
-        """A stranger is at the door. Nothing that he makes happen may leave this function."""
+        """Serve an unauthenticated connection. Log every error; never raise."""
         try:
             await serve(accepted, address)
         except ClosedWithoutData:
@@ -215,7 +221,7 @@ class Endpoint:
         try:
             await handshakes.handshake(accepted, lambda: connection)
         except BaseException:
-            connection.abort("no TLS")  # its callbacks hold it
+            connection.abort("no TLS")  # break the reference cycle through its callbacks
             raise
         ssl_object = connection.ssl_object
         if ssl_object is None:
@@ -251,9 +257,9 @@ class Endpoint:
         await self._greet(connection, first, Peer(key_hash="", address="", local=True))
 
     def _expecting(self, address: str) -> tuple[FrameConnection, asyncio.Future[bytes]]:
-        """A connection and its first frame, which may arrive with the end of the handshake."""
+        """Return a new connection and a future for its first frame, which may arrive together with the handshake."""
         first: asyncio.Future[bytes] = self._loop.create_future()
-        first.add_done_callback(lambda f: f.cancelled() or f.exception())  # nobody may be left to look
+        first.add_done_callback(lambda f: f.cancelled() or f.exception())  # mark the exception as retrieved
         connection = FrameConnection(frame_bytes_max=HELLO_BYTES_MAX)
 
         def on_first(payload: bytes) -> None:
@@ -294,7 +300,7 @@ class Endpoint:
             connection.abort("no hello")
         except ConnectionError as e:
             if peer.local:
-                log.debug("a connection to the local socket ended without a hello")  # an agent looked whether we live
+                log.debug("a connection to the local socket ended without a hello")  # an agent's liveness check
             else:
                 self._reject(where, f"no hello: {e}")
             connection.abort("no hello")
@@ -302,7 +308,7 @@ class Endpoint:
             connection.abort("failed")
             raise
         finally:
-            del first  # it holds its exception, whose traceback holds this frame
+            del first  # break the cycle future -> exception -> traceback -> this frame
 
     # -- what a connection is for -----------------------------------------------------------------------------
 
@@ -348,7 +354,7 @@ class Endpoint:
             peer.about = message
             self._take(connection, peer, self._dispatcher.handle_join)
         elif protocol == "knock":
-            # It only asks whether it would be let in: nothing is written, and no node counts as alive by it.
+            # An admission check writes nothing, and does not count as a sign of life.
             peer.about = message
             answer = {"refusal": await self._refusal(peer), "at_ms": self._node.wall_ms()}
             near = () if peer.join_token else self.capacity.near()
@@ -358,7 +364,7 @@ class Endpoint:
             peer.about = message
             await self._enrol(peer)
             peer.about = {}  # only enrolment reads it
-            self._check_revoked(peer)  # perhaps meanwhile
+            self._check_revoked(peer)  # the key may have been revoked during enrolment
             served = self._take(connection, peer, self._dispatcher.handle_rpc)
             if served is not None:
                 self.agents.took(peer, served)

@@ -1,7 +1,8 @@
-"""Questions of a server to the agents that are connected to it, for `methods/flows.py` and `methods/connections.py`.
+"""Fans a query out to the agents that are connected to this server, for `methods/flows.py` and
+`methods/connections.py`.
 
-An agent keeps a stream open, on which its server passes questions, each with a number. It answers by an act that names
-the number. A host that is silent, or whose answer is none, is left out.
+Each agent keeps a stream open, on which its server sends numbered queries. It responds by calling an RPC method with
+that number. A host that is silent or responds with something invalid is left out.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from rostra.wire.methods import Method, NoArguments, Reply, Request, RequestOf
 from rostra.wire.rpc import RpcClient, ServedBytes
 from rostra.wire.scheduler import get_scheduler
 
-#: So long a server waits for all of its hosts, and for another server that asks its own.
+#: The timeouts for all hosts of this server, and for another server that queries its own hosts.
 HOSTS_S, SERVER_S = 20.0, 25.0
 
 
@@ -44,16 +45,20 @@ async def call_servers(
 
 
 class Hosts:
-    """`is_heard`: whether an agent lives; a cut network ends no stream. One has `host_s`, and `at_once` are asked."""
+    """The query streams of the connected agents. `at_once` hosts are queried concurrently, each for up to `host_s`
+    seconds.
+
+    `is_heard` tells whether an agent is alive, because a network partition ends no stream.
+    """
 
     def __init__(self, is_heard: Callable[[Peer], bool], *, host_s: float, at_once: int) -> None:
         self._is_heard, self._host_s, self._at_once = is_heard, host_s, at_once
         self.streams: dict[str, tuple[Peer, ServedBytes]] = {}  # by node
         self._awaited: dict[tuple[str, int], asyncio.Future[Any]] = {}
-        self._numbers = itertools.count(secrets.randbits(48))  # an answer may be for another server, or life
+        self._numbers = itertools.count(secrets.randbits(48))  # a response may be meant for another server process
 
     async def hold(self, peer: Peer, args: NoArguments, caller: Caller | None, stream: ServedBytes) -> None:
-        """The act of the stream. Each chunk is [number, *question], until the agent goes."""
+        """Keep an agent's query stream open until it disconnects. Each chunk is [number, *query]."""
         own = self.streams[peer.name] = peer, stream
         try:
             await asyncio.get_running_loop().create_future()  # a third of the memory of an Event
@@ -66,7 +71,7 @@ class Hosts:
             awaited.set_result(answer)
 
     async def each(self, names: Iterable[str], ask: Callable[[str], Awaitable[None]]) -> None:
-        """`ask(name)` for those of them that are here, a few at a time, for HOSTS_S at most."""
+        """Call `ask(name)` for each of the named hosts that is connected here, a few at a time, for at most HOSTS_S."""
         left = [name for name in names if name in self.streams]
 
         async def work() -> None:
@@ -81,7 +86,7 @@ class Hosts:
                 await asyncio.gather(*(work() for _ in left[: self._at_once]))
 
     async def ask(self, name: str, *question: Any) -> Any:
-        """What that host answers. Raises TimeoutError, RostraError."""
+        """Send a query to one host and return its response. Raises TimeoutError or RostraError."""
         host = self.streams.get(name)
         if host is None or host[1].cancelled or not self._is_heard(host[0]):
             raise TimeoutError

@@ -1,4 +1,4 @@
-"""Where a server listens: its port for RPC, and the path of its local socket."""
+"""A server's listening sockets: its RPC port and its local Unix socket."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from rostra.wire.errors import Conflict
 
 
 def listen(host: str, port: int) -> socket.socket:
-    """Raises Conflict, which names the flag to change."""
+    """Listen on the RPC port. Raises Conflict, whose message names the flag to change."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     listener = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -29,7 +29,7 @@ def listen(host: str, port: int) -> socket.socket:
 
 
 def listen_locally(path: Path) -> socket.socket:
-    """For this user alone. What lies at `path` is replaced."""
+    """Listen on a Unix socket that only this user can reach, replacing any file at `path`."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     path.unlink(missing_ok=True)
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
@@ -43,7 +43,9 @@ def listen_locally(path: Path) -> socket.socket:
 
 
 def has_hung_up(accepted: socket.socket) -> bool:
-    """Whether the peer has ended without a word. Each agent does that once a minute, to measure its way here."""
+    """Return whether the peer closed without sending data. Each agent does that once a minute to measure the round
+    trip.
+    """
     try:
         return not accepted.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
     except OSError as e:
@@ -51,7 +53,9 @@ def has_hung_up(accepted: socket.socket) -> bool:
 
 
 def socket_path(directory: Path) -> Path:
-    """Beside the data where that is short enough for the kernel (107 bytes), else in the user's run-time directory."""
+    """Return the local socket's path: in the data directory if that fits the kernel's 107 bytes, else in the runtime
+    directory.
+    """
     path = (directory / "server" / "core.sock").absolute()
     if len(os.fsencode(path)) <= 100:
         return path

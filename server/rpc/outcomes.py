@@ -1,4 +1,4 @@
-"""Who is told of the outcome of a proposal: another server, or an agent on its connection."""
+"""Adapters that send the outcome of a write back to the server or the agent that requested it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from rostra.wire.rpc import Served
 
 
 class Proposed:
-    """Another server: it gets the result tuple itself, and unwraps it."""
+    """The outcome of a write that another server forwarded. That server gets the raw result tuple and unwraps it."""
 
     __slots__ = ("_request_id", "_served")
 
@@ -28,7 +28,7 @@ class Proposed:
 
 
 class AgentWrite(Write):
-    """An agent's, answered on its connection."""
+    """An agent's write, whose outcome is sent on the agent's connection."""
 
     __slots__ = ("_request_id", "_served")
 
