@@ -18,7 +18,7 @@ from sortedcontainers import SortedList
 
 from rostra.acl import templates
 from rostra.acl.authorizer import Authorizer
-from rostra.server.state.resource import Resource, Table, regroup
+from rostra.server.state.resource import R, Resource, Table, regroup
 from rostra.server.state.rows import WireRow, wire_row
 from rostra.server.state.transaction import Leader, OfServers, Tables, Tx, Undivided, View
 from rostra.wire.codec import decode_row
@@ -453,7 +453,7 @@ class AclQuery(Undivided):
         return can.acl_read()
 
 
-def keys_among(table: Table[str, Any], only: Iterable[str] | None, ids: Mapping[str, str] | None = None) -> list[str]:
+def keys_among(table: Table[str, R], only: Iterable[str] | None, ids: Mapping[str, str] | None = None) -> list[str]:
     """Return a table's sorted keys: all, or those in `only`. With `ids` (name -> key), `only` may hold names."""
     if only is None:
         return list(table.order or ())

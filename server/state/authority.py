@@ -10,7 +10,7 @@ from typing import Any, ClassVar, NamedTuple
 
 from rostra.server.state.ca import ROOT_KEY
 from rostra.server.state.normalize import canonical
-from rostra.server.state.resource import Resource, Table
+from rostra.server.state.resource import R, Resource, Table
 from rostra.server.state.rows import CaRow, RootRow
 from rostra.server.state.transaction import OfServers, Tables, Tx
 from rostra.wire.codec import decode_row
@@ -170,7 +170,7 @@ class ReportBundles(OfServers):
         tx.put(tx.tables.bundles, self.node, self.row())
 
 
-def _replace(tx: Tx, table: Table[str, Any], old: dict[str, Any], new: dict[str, Any]) -> list[str]:
+def _replace(tx: Tx, table: Table[str, R], old: dict[str, R], new: dict[str, R]) -> list[str]:
     """Replace a table's rows, and return the keys that changed."""
     changed = sorted(key for key in old | new if old.get(key) != new.get(key))
     for key in changed:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from bisect import insort
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, Any, ClassVar, TypeVar
 
@@ -484,7 +484,7 @@ def mesh_destination(row: ServiceRow) -> str:
     return row.name if row.native else ""
 
 
-def other_spellings(rows: dict[Pair, Any], odd: dict[Pair, list[Pair]], key: Pair) -> Sequence[Pair]:
+def other_spellings(rows: Mapping[Pair, object], odd: dict[Pair, list[Pair]], key: Pair) -> Sequence[Pair]:
     """Return the keys of `rows` that differ from (node, id) only in the ID's case. For `odd`, see `note_odd`."""
     name = key[1]
     folded = name.lower()
@@ -494,7 +494,9 @@ def other_spellings(rows: dict[Pair, Any], odd: dict[Pair, list[Pair]], key: Pai
     return [*([plain] if plain in rows else ()), *[other for other in odd.get(plain, ()) if other != key]]
 
 
-def note_odd(odd: dict[Pair, list[Pair]], key: Pair, change: Callable[[Any, Any, Any], None]) -> None:
+def note_odd(
+    odd: dict[Pair, list[Pair]], key: Pair, change: Callable[[dict[Pair, list[Pair]], Pair, Pair], None]
+) -> None:
     """Add an ID with capital letters to the index by (node, folded id), or remove it."""
     folded = key[1].lower()
     if folded != key[1]:

@@ -131,10 +131,10 @@ class TrustSecret(OfServers):
     def apply(self, tx: Tx) -> None:
         row = tx.tables.cluster_ca.get("") or ClusterCaRow()
         ca = hash_of(trust_of(tx.tables).ca_pem)
-        strangers = [m.name for m in tx.tables.members.rows.values() if m.status != "left" and ca not in m.anchors]
-        if strangers and not self.trusts_secret:
-            names = ", ".join(strangers[:8])
-            raise Conflict(f"{len(strangers)} nodes have no certificate of the cluster CA yet and need it: {names}")
+        dependent = [m.name for m in tx.tables.members.rows.values() if m.status != "left" and ca not in m.anchors]
+        if dependent and not self.trusts_secret:
+            names = ", ".join(dependent[:8])
+            raise Conflict(f"{len(dependent)} nodes have no certificate of the cluster CA yet and need it: {names}")
         _put(tx, row._replace(trusts_secret=self.trusts_secret))
 
 

@@ -19,7 +19,7 @@ from sortedcontainers import SortedList
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.catalog import invalidate_instance
 from rostra.server.state.health_guard_decision import DEFAULTS, GUARD_SINCE, GuardRow, LossRow
-from rostra.server.state.resource import Pair, Resource, Table
+from rostra.server.state.resource import K, Pair, R, Resource, Table
 from rostra.server.state.rows import CheckRow, ServiceRow
 from rostra.server.state.transaction import OfServers, Tables, Tx, View
 from rostra.wire.errors import BadRequest
@@ -221,19 +221,19 @@ class GuardResource(Resource, commands=(SetGuard, ReleaseGuard, AgeLosses), quer
                 self.held.add(key)
 
 
-def _count(counts: Counter[Any], name: Any, step: int) -> int:
+def _count(counts: Counter[K], name: K, step: int) -> int:
     left = counts[name] = counts[name] + step
     if not left:
         del counts[name]
     return left
 
 
-def _follow(table: Table[Any, Any], changed: Callable[[Any, Any, Any], None]) -> None:
+def _follow(table: Table[K, R], changed: Callable[[K, R | None, R | None], None]) -> None:
     """Call `changed` on each change of the table, after the table's own callback."""
     first = table.changed
     assert first is not None
 
-    def both(key: Any, old: Any, new: Any) -> None:
+    def both(key: K, old: R | None, new: R | None) -> None:
         first(key, old, new)
         changed(key, old, new)
 

@@ -152,10 +152,10 @@ class Resource:
     """
 
     #: The resource's own commands and queries, and those of its base classes.
-    commands: ClassVar[tuple[type[Any], ...]] = ()
-    queries: ClassVar[tuple[type[Any], ...]] = ()
+    commands: ClassVar[tuple[type, ...]] = ()
+    queries: ClassVar[tuple[type, ...]] = ()
 
-    def __init_subclass__(cls, commands: tuple[type[Any], ...] = (), queries: tuple[type[Any], ...] = ()) -> None:
+    def __init_subclass__(cls, commands: tuple[type, ...] = (), queries: tuple[type, ...] = ()) -> None:
         parts: list[Any] = list(cls.__bases__)
         cls.commands = sum((part.commands for part in parts), commands)
         cls.queries = sum((part.queries for part in parts), queries)
@@ -235,15 +235,15 @@ class Resource:
 # -- groups: sorted lists by name, absent when empty --------------------------------------------------------------
 
 
-def add(groups: dict[Any, list[Any]], name: Any, item: Any) -> None:
+def add(groups: dict[K, list[R]], name: K, item: R) -> None:
     group = groups.get(name)
     if group is None:
         groups[name] = [item]
     else:
-        insort(group, item)
+        insort(group, item)  # type: ignore[call-overload]
 
 
-def take(groups: dict[Any, list[Any]], name: Any, item: Any) -> None:
+def take(groups: dict[K, list[R]], name: K, item: R) -> None:
     group = groups[name]
     if len(group) == 1:
         del groups[name]
@@ -251,7 +251,7 @@ def take(groups: dict[Any, list[Any]], name: Any, item: Any) -> None:
         discard(group, item)
 
 
-def move(groups: dict[Any, list[Any]], item: Any, before: Any, after: Any) -> None:
+def move(groups: dict[K, list[R]], item: R, before: K | None, after: K | None) -> None:
     """Move `item` from the group `before` to `after`. "" and None mean no group."""
     if before != after:
         if before:

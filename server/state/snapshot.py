@@ -19,7 +19,7 @@ from typing import Any, Protocol
 import msgpack
 
 from rostra.server.state.dedup import Clients
-from rostra.server.state.resource import Table
+from rostra.server.state.resource import K, R, Table
 from rostra.server.state.transaction import Tables
 from rostra.wire.feature_level import LEVEL
 
@@ -94,7 +94,7 @@ def dump(store: State) -> Iterator[Dump | None]:
     yield Dump(index, history, rows, {name: found for name, found in own if found})
 
 
-def _own_rows(table: Table[Any, Any]) -> dict[Any, Any]:
+def _own_rows(table: Table[K, R]) -> dict[K, R]:
     """Return the rows that `Table.of_users` leaves out, except those of a restore in progress."""
     if callable(stays := table.stays):
         return {key: row for key, row in table.rows.items() if stays(key)}
@@ -120,7 +120,7 @@ def _copied(
     return copies
 
 
-def _used_up(rows: list[Any]) -> Iterator[Any]:
+def _used_up(rows: list[R]) -> Iterator[R]:
     """Yield the items while removing them from the list: freeing 200,000 at once takes 5 ms."""
     rows.reverse()
     while rows:
