@@ -107,7 +107,7 @@ def read_settings(type_: str, config: Mapping[str, Any]) -> Settings:
     return found
 
 
-def _value(key: str, default: Any, value: Any) -> Any:
+def _value(key: str, default: object, value: object) -> object:
     if isinstance(default, str | tuple) and isinstance(value, str) and len(value) <= CHARS_MAX:
         return value if isinstance(default, str) else (value,)
     if isinstance(default, tuple) and isinstance(value, list | tuple) and _are_texts(value):
@@ -123,7 +123,7 @@ def _value(key: str, default: Any, value: Any) -> Any:
     raise BadMethod(f"error decoding config: cannot parse '{key}'")
 
 
-def _are_texts(values: Iterable[Any]) -> bool:
+def _are_texts(values: Iterable[object]) -> bool:
     values = tuple(values)
     return len(values) <= 2 * ENTRIES_MAX and all(isinstance(one, str) and len(one) <= CHARS_MAX for one in values)
 
@@ -164,7 +164,7 @@ def _leeway(given_s: float, default_s: float) -> float:
     return default_s if given_s == 0 else max(0.0, given_s)
 
 
-def _time(claims: Mapping[str, Any], name: str) -> float:
+def _time(claims: Mapping[str, object], name: str) -> float:
     value = claims.get(name)
     if value is None:
         return 0.0
@@ -208,7 +208,7 @@ def _claim(claims: Any, name: str) -> Any:
     return claims
 
 
-def _text(claim: str, value: Any) -> str:
+def _text(claim: str, value: object) -> str:
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, float) and value.is_integer():

@@ -60,7 +60,7 @@ def compared_names(permissions: Iterable[Mapping[str, Any]]) -> list[str]:
     return sorted({canonical_name(test["Name"]) for test in tests if compares_values(test)})
 
 
-def needs_every_value(test: Mapping[str, Any], is_deny: bool) -> bool:
+def needs_every_value(test: Mapping[str, object], is_deny: bool) -> bool:
     """Return True if the comparison, before `Invert` negates it, must hold for every value rather than for one."""
     return is_deny == ("Invert" in test)
 

@@ -139,7 +139,7 @@ def _token_lacks(jwt: Json, request: HttpRequest) -> str:
     return ", and ".join(lacks)
 
 
-def _holds(claim: Json, found: Any) -> bool:
+def _holds(claim: Json, found: object) -> bool:
     for name in claim["Path"]:
         found = found.get(name) if isinstance(found, dict) else None
     return claim.get("Value", "") in (found if isinstance(found, list) else (found,))

@@ -49,7 +49,7 @@ class Grant(NamedTuple):
 class Remark(NamedTuple):
     """A part of a policy that has no effect. `container` and `key` locate it for `Document.where` (`wire/hcl.py`)."""
 
-    container: Any
+    container: object
     key: str
     text: str
 
@@ -70,7 +70,7 @@ class BadRule(ValueError):
 
 
 class _Entry(NamedTuple):
-    container: Any
+    container: object
     key: str
     value: Any
 
@@ -204,7 +204,7 @@ def _allowed_levels(what: str) -> tuple[str, ...]:
     return LEVELS if what == "key policy" else ("read", "write", "deny")
 
 
-def _is_level(value: Any, what: str) -> bool:
+def _is_level(value: object, what: str) -> bool:
     return isinstance(value, str) and value.lower() in _allowed_levels(what)
 
 
@@ -212,5 +212,5 @@ def _invalid_level(what: str, found: str) -> str:
     return f"Invalid {what}: {found}; it must be {', '.join(_allowed_levels(what))}"
 
 
-def _shown(given: Any) -> str:
+def _shown(given: object) -> str:
     return f'"{given[:64]}"' if isinstance(given, str) else "no text"

@@ -14,7 +14,7 @@ import os
 import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import IO, Any, NamedTuple
+from typing import IO, NamedTuple
 
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Internal, TooLarge
@@ -151,7 +151,7 @@ def _refusing() -> Iterator[None]:
         raise BadRequest(f"this is not a snapshot, or it is damaged: {e}") from None
 
 
-def _about(unpacked: gzip.GzipFile) -> dict[str, Any]:
+def _about(unpacked: gzip.GzipFile) -> dict[str, object]:
     """Parse `meta.json`, the archive's first file."""
     size = _size_of(unpacked, _META)
     about = json.loads(unpacked.read(min(size, _META_BYTES_MAX)))

@@ -16,7 +16,7 @@ ROWS_MAX = 48
 _BYTES_MAX = 128 << 10
 
 
-def blocks_of(rows: Iterable[Any]) -> Iterator[bytes]:
+def blocks_of(rows: Iterable[object]) -> Iterator[bytes]:
     rest = iter(rows)
     while some := [*islice(rest, ROWS_MAX)]:
         yield zlib.compress(pack(some), 1)

@@ -7,7 +7,6 @@ still accepted.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
 
 from rostra.wire.errors import BadRequest
 
@@ -41,7 +40,7 @@ class Caller:
 ANONYMOUS = Caller()
 
 
-def read_caller(value: Any) -> Caller:
+def read_caller(value: object) -> Caller:
     """Decode the caller that a peer sent. Raises BadRequest."""
     if not value:
         return ANONYMOUS

@@ -100,7 +100,7 @@ class Needs:
         return needed
 
 
-def _is_used(what: str, args: Mapping[str, Any]) -> bool:
+def _is_used(what: str, args: Mapping[str, object]) -> bool:
     """Return True if the command uses the feature `what`, a key as in `Needs.newer`."""
     name, _, field = what.partition(".")
     if not field:
@@ -110,7 +110,7 @@ def _is_used(what: str, args: Mapping[str, Any]) -> bool:
     return any(isinstance(row, dict) and field in row for row in rows)
 
 
-def level_in(hello: Mapping[str, Any]) -> int:
+def level_in(hello: Mapping[str, object]) -> int:
     """Return the feature level in a peer's hello."""
     level = hello.get("level", 1)
     return level if type(level) is int else 1

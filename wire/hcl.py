@@ -63,11 +63,11 @@ class Document:
         self.file = file
         self.value: dict[str, Any] = {}
         self.entries: Entries = ()  # `parse_entries` sets this instead of `value`
-        self.repeated: list[tuple[dict[str, Any], str]] = []  # scalars given twice in one block; the last one counts
+        self.repeated: list[tuple[dict[str, object], str]] = []  # scalars given twice in one block; the last one counts
         self._text = text
         self._offsets: dict[tuple[int, str | int], int] = {}  # (id of the container, key); `value` keeps them alive
 
-    def where(self, container: Any = None, key: str | int = "") -> str:
+    def where(self, container: object = None, key: str | int = "") -> str:
         """Return `file:line:column` of a key (or index) in a dict (or list) within `value`."""
         offset = self._offsets.get((id(container), key))
         if offset is None:
@@ -462,7 +462,7 @@ def _number(word: str) -> int | float:
     return sign * int(digits)
 
 
-def _is_blocks(value: Any) -> bool:
+def _is_blocks(value: object) -> bool:
     return isinstance(value, dict) or (isinstance(value, list) and bool(value) and isinstance(value[0], dict))
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from rostra.wire.errors import BadRequest
 
 REPORT_EVERY_S = 10.0
@@ -13,12 +11,12 @@ OF_NODE_MAX, TEXT_CHARS_MAX = 64, 512
 Row = tuple[str, str, str]
 
 
-def checked(rows: Any) -> tuple[Row, ...]:
+def checked(rows: object) -> tuple[Row, ...]:
     """Validate the rows of a report. Raises BadRequest."""
     if type(rows) is not tuple or len(rows) > OF_NODE_MAX or not all(map(_is_row, rows)):
         raise BadRequest(f"a report has at most {OF_NODE_MAX} rows of three texts of {TEXT_CHARS_MAX} characters")
     return rows
 
 
-def _is_row(row: Any) -> bool:
+def _is_row(row: object) -> bool:
     return type(row) is tuple and len(row) == 3 and all(type(s) is str and len(s) <= TEXT_CHARS_MAX for s in row)

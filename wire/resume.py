@@ -29,7 +29,7 @@ def mark_of(packed_row: bytes) -> bytes:
     return blake2b(packed_row, digest_size=MARK_BYTES).digest()
 
 
-def mark_of_row(pair: tuple[Any, Any]) -> bytes:
+def mark_of_row(pair: tuple[object, object]) -> bytes:
     """Return the mark (hash) of a (key, row) pair."""
     return mark_of(pack(pair))
 

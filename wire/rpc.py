@@ -49,7 +49,7 @@ REQUESTS_MAX = 16_384
 QUESTIONS_AT_ONCE_MAX = 64
 
 
-def hello(protocol: str, **about: Any) -> bytes:
+def hello(protocol: str, **about: object) -> bytes:
     """Build the hello, the first frame of a connection. `protocol` is "rpc", "raft" or "bootstrap"."""
     return pack({"rostra": PROTOCOL_VERSION, "level": LEVEL, "protocol": protocol, **about})
 
@@ -135,7 +135,7 @@ class Taking(_End):
 
     def __init__(self) -> None:
         super().__init__()
-        self._chunks: list[Any] = []
+        self._chunks: list[object] = []
         self.is_over = False  # no more will come
         self.error: RostraError | None = None
 
@@ -158,7 +158,7 @@ class Taking(_End):
         """Grant credit for another chunk after one was consumed."""
         raise NotImplementedError
 
-    def _feed(self, chunk: Any) -> None:
+    def _feed(self, chunk: object) -> None:
         self._chunks.append(chunk)
         self._wake()
 
@@ -243,7 +243,7 @@ class RpcClient:
     def __init__(
         self,
         connection: FrameConnection,
-        hello: Mapping[str, Any] | None = None,
+        hello: Mapping[str, object] | None = None,
         *,
         request_bytes_max: int = RPC_FRAME_BYTES_MAX,
     ) -> None:
@@ -266,7 +266,7 @@ class RpcClient:
         self.call_for(future, verb, *arguments)
         return future
 
-    def call_for(self, outcome: Outcome, verb: str, *arguments: Any) -> None:
+    def call_for(self, outcome: Outcome, verb: str, *arguments: object) -> None:
         """Send a request like `call`, but deliver the response directly to an `Outcome`."""
         if not self._connection.open:
             outcome.set_exception(Lost(was_sent=False))
@@ -285,11 +285,11 @@ class RpcClient:
         self._next_id += 1
         return self._open(Stream(self, self._next_id), verb, arguments)
 
-    def byte_stream(self, verb: str, *arguments: Any) -> ByteStream:
+    def byte_stream(self, verb: str, *arguments: object) -> ByteStream:
         self._next_id += 1
         return self._open(ByteStream(self, self._next_id), verb, arguments)
 
-    def _open(self, stream: S, verb: str, arguments: Sequence[Any]) -> S:
+    def _open(self, stream: S, verb: str, arguments: Sequence[object]) -> S:
         if not self._connection.open:
             stream._end(Lost())
             return stream
@@ -297,7 +297,7 @@ class RpcClient:
         self._connection.send(pack((stream.id, verb, *arguments)))
         return stream
 
-    def notify(self, request_id: int, verb: str, *arguments: Any) -> None:
+    def notify(self, request_id: int, verb: str, *arguments: object) -> None:
         self._connection.send(pack((request_id, verb, *arguments)))
 
     def on_frame(self, payload: bytes) -> None:
@@ -372,7 +372,7 @@ class ServedStream(Sending):
     def __init__(self, served: Served, request_id: int) -> None:
         super().__init__(CREDIT_CHUNKS)
         self._served, self.id = served, request_id
-        self.on_cancel: Callable[[], Any] | None = None
+        self.on_cancel: Callable[[], object] | None = None
 
     @property
     def served(self) -> Served:
@@ -438,7 +438,7 @@ class ServedBytes(ServedStream):
         """Return the caller's next bytes, or None after the last. Raises Timeout if none arrive for STALL_S."""
         return await _soon(self.taken.next(), "the bytes of a stream did not come")
 
-    def end(self, value: Any) -> None:
+    def end(self, value: object) -> None:
         """End the stream with its result."""
         if not self.cancelled:
             self._over()
@@ -494,12 +494,12 @@ class _Taken(Taking):
         return True
 
 
-def pack_rows(flags: int, index: int, watch_keys: Any, rows: Any, removed: Any) -> bytes:
+def pack_rows(flags: int, index: int, watch_keys: object, rows: object, removed: object) -> bytes:
     """Encode the elements of a `rows` frame after its id."""
     return b"".join((pack("rows"), pack(flags), pack(index), pack(watch_keys), pack(rows), pack(removed)))
 
 
-def join_rows(flags: int, index: int, watch_keys: Any, rows: Sequence[bytes], removed: Any) -> bytes:
+def join_rows(flags: int, index: int, watch_keys: object, rows: Sequence[bytes], removed: object) -> bytes:
     """Encode a `rows` frame like `pack_rows`, from fewer than 65,536 rows that are already encoded."""
     head = b"\xdc" + len(rows).to_bytes(2, "big")
     return b"".join((pack("rows"), pack(flags), pack(index), pack(watch_keys), head, *rows, pack(removed)))
@@ -588,7 +588,7 @@ class Served:
                 raise
             self.fail(request_id, self._unforeseen(verb, e))
 
-    def _take_bytes(self, request_id: int, arguments: Sequence[Any]) -> None:
+    def _take_bytes(self, request_id: int, arguments: Sequence[object]) -> None:
         """Accept an uploaded chunk for an open stream, or for one that ended while the chunk was in flight."""
         (data,) = arguments if len(arguments) == 1 else (None,)
         if type(data) is bytes and len(data) <= CHUNK_BYTES:

@@ -12,7 +12,6 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import Any
 from weakref import WeakKeyDictionary
 
 #: Budgets per turn: for all readers, for readers queued in an earlier turn, and for one reader while others wait.
@@ -37,7 +36,7 @@ class Scheduler:
 
     def __init__(
         self,
-        call_soon: Callable[[Callable[[], None]], Any],
+        call_soon: Callable[[Callable[[], None]], object],
         clock: Callable[[], float] = time.perf_counter,
         *,
         turn_s: float = TURN_BUDGET_S,
@@ -45,7 +44,7 @@ class Scheduler:
         slice_s: float = SLICE_S,
         backlog_every_turns: int = BACKLOG_EVERY_TURNS,
         pause_s: float = 0.0,
-        call_later: Callable[[float, Callable[[], None]], Any] | None = None,
+        call_later: Callable[[float, Callable[[], None]], object] | None = None,
     ) -> None:
         self._call_soon = call_soon
         self._call_later = call_later

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
-from typing import Any, Generic, TypeVar
+from typing import Generic, TypeVar
 
 from rostra.wire.errors import NoLeader, RostraError
 
@@ -21,13 +21,13 @@ class SingleFlight(Generic[T]):
     def __init__(
         self,
         run: Callable[[float], Awaitable[T]],
-        spawn: Callable[..., asyncio.Task[Any]],
+        spawn: Callable[..., asyncio.Task[object]],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._run, self._spawn, self._clock = run, spawn, clock
         self._next: list[asyncio.Future[T]] = []  # who waits for the next round
         self._since = 0.0
-        self._task: asyncio.Task[Any] | None = None
+        self._task: asyncio.Task[object] | None = None
 
     def join(self) -> asyncio.Future[T]:
         """Return a future of the next round's result. It raises the round's RostraError, or NoLeader for other

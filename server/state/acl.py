@@ -667,7 +667,7 @@ def _row(tx: Tx, table: Table[str, Any], of: Any, row_id: str, given: dict[str, 
     return decode_row(of, given, what, **fields), old
 
 
-def _check_identities(given: dict[str, Any]) -> None:
+def _check_identities(given: dict[str, object]) -> None:
     """Validate a token's or role's identities before logging: later versions may know more. Raises BadRequest."""
     identities = decode_row(RoleRow, {"identities": given.get("identities", ())}, "role", id="", name="").identities
     for template, name, _ in identities:

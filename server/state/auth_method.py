@@ -173,7 +173,7 @@ class SetBinding:
     since: ClassVar[int] = 3
     maps: ClassVar[dict[str, type]] = {"binding": BindingRow}
     id: str
-    binding: dict[str, Any]
+    binding: dict[str, object]
     exists: bool = False
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:

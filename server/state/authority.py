@@ -118,7 +118,7 @@ class SetAuthority(OfServers):
     roots: tuple[dict[str, Any], ...]
     config: dict[str, Any]
     rotation: dict[str, Any]
-    formers: tuple[dict[str, Any], ...]
+    formers: tuple[dict[str, object], ...]
     secrets: dict[str, str]
 
     def apply(self, tx: Tx) -> None:

@@ -32,7 +32,7 @@ class SetRoot(OfServers):
 
     kind: ClassVar[str] = "ca.set-root"
     maps: ClassVar[dict[str, type]] = {"root": RootRow}
-    root: dict[str, Any]
+    root: dict[str, object]
     private_key_pem: str = ""
     expected_active: str | None = None
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.permission import written_action
@@ -43,7 +43,7 @@ class ChangeEntries:
 
     kind: ClassVar[str] = "config.change"
     since: ClassVar[int] = 3
-    writes: tuple[dict[str, Any], ...] = ()
+    writes: tuple[dict[str, object], ...] = ()
     deletes: tuple[str, ...] = ()
     cas: dict[str, int] | None = None
 

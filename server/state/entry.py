@@ -18,7 +18,7 @@ import msgpack
 FORMAT = 1
 
 #: Encodes the tuple of an entry's parts.
-pack_entry: Callable[[tuple[Any, ...]], bytes] = msgpack.Packer(use_bin_type=True).pack
+pack_entry: Callable[[tuple[object, ...]], bytes] = msgpack.Packer(use_bin_type=True).pack
 _unpack = msgpack.unpackb
 
 

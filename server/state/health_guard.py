@@ -150,7 +150,7 @@ class GuardState:
             return tables.guard.get("", DEFAULTS)
         return tables.losses.rows[key] if key in tables.held else None
 
-    def visible(self, can: Authorizer, key: Any, row: GuardRow | LossRow) -> bool:
+    def visible(self, can: Authorizer, key: object, row: GuardRow | LossRow) -> bool:
         return isinstance(row, GuardRow) or (can.service_read(row.service) and can.node_read(row.node))
 
 

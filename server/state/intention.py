@@ -67,7 +67,7 @@ class SetIntention:
     meta: dict[str, str] = field(default_factory=dict)
     id: str = ""
     #: In place of an action.
-    permissions: Annotated[tuple[dict[str, Any], ...], Since(3)] = ()
+    permissions: Annotated[tuple[dict[str, object], ...], Since(3)] = ()
     drain_ms: Annotated[int, Since(3)] = 0
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:

@@ -12,7 +12,7 @@ from rostra.wire.errors import BadRequest
 
 STATUSES = ("passing", "warning", "critical")
 
-_EMPTY: dict[str, Any] = {}
+_EMPTY: dict[str, object] = {}
 #: The limits of the cache of shared strings: their number, and their length.
 _SHARED_MAX, _SHARED_CHARS_MAX = 4096, 64
 
@@ -93,7 +93,7 @@ def shared_fields(fields: dict[str, Any]) -> dict[str, Any]:
     return fields
 
 
-def _shared(value: Any) -> Any:
+def _shared(value: object) -> object:
     return _first_of(value) if type(value) is str and len(value) <= _SHARED_CHARS_MAX else value
 
 

@@ -8,7 +8,7 @@ session is deleted with it.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated, Any, ClassVar, NamedTuple
+from typing import Annotated, ClassVar, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.acl import HIDDEN
@@ -58,7 +58,7 @@ class SetQuery:
     since: ClassVar[int] = 3
     maps: ClassVar[dict[str, type]] = {"query": QueryRow}
     id: str
-    query: dict[str, Any]
+    query: dict[str, object]
     exists: bool = False
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:

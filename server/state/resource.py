@@ -132,7 +132,7 @@ class Table(Generic[K, R]):
                 self.put(self.key(row), row)
 
 
-def _nothing(key: Any, old: Any, new: Any) -> None:
+def _nothing(key: object, old: object, new: object) -> None:
     """Follows from the rows of most tables."""
 
 

@@ -50,7 +50,7 @@ def capture(store: State) -> Iterator[bytes | None]:
     """Yield the chunks of a snapshot of the store as of the first step, with None for each copying step."""
     index, history = store.index, store.history
     copies = yield from _copied(store, lambda table: table.rows)
-    clients: list[tuple[str, int, int, list[Any]]] = []
+    clients: list[tuple[str, int, int, list[object]]] = []
     copied_rows = 0
     for client_id, client in store.clients.rows.items():
         clients.append(
@@ -127,7 +127,7 @@ def _used_up(rows: list[R]) -> Iterator[R]:
         yield rows.pop()
 
 
-def _parts(clients: Iterator[tuple[str, int, int, list[Any]]]) -> Iterator[tuple[str, int, int, list[Any]]]:
+def _parts(clients: Iterator[tuple[str, int, int, list[object]]]) -> Iterator[tuple[str, int, int, list[object]]]:
     """Split clients into parts of at most CHUNK_ROWS results, each with the client's id."""
     for client_id, first, used, results in clients:
         for at in range(0, max(1, len(results)), 2 * CHUNK_ROWS):
@@ -157,7 +157,7 @@ class Loader:
         self.tables = tables
         self.clients = Clients()
         self.index = self.history = 0
-        self._by_name: dict[str, Table[Any, Any]] = {table.name: table for table in self.tables.all}
+        self._by_name: dict[str, Table[object, object]] = {table.name: table for table in self.tables.all}
         self._has_ended = False
 
     def feed(self, chunk: bytes) -> None:

@@ -105,7 +105,7 @@ class Store:
         self.cluster_id = ""  # as the bootstrap has named it
         #: The invalidations of the entries being applied, and their effects on this server's timers.
         self._touches: list[Invalidations] = []
-        self._effects: list[tuple[Any, ...]] = []
+        self._effects: list[tuple[object, ...]] = []
         self._ring: deque[Invalidations] = deque()
         self._ring_touches = 0
         self._ring_after = 1  # the ring has every invalidation after this index
@@ -152,7 +152,7 @@ class Store:
         """Return True while a command is partly applied."""
         return self._tx.left is not None
 
-    def expect(self, data: bytes, *known: Any) -> None:
+    def expect(self, data: bytes, *known: object) -> None:
         """Cache the decoded form of an entry that this server proposes, so that applying it needs no decoding.
 
         `known` is the cluster id, client, at_ms, actor, kind and the command itself.

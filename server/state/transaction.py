@@ -77,7 +77,7 @@ class Undivided:
 
     __slots__ = ()
 
-    def visible(self, can: Authorizer, key: Any, row: Any) -> bool:
+    def visible(self, can: Authorizer, key: object, row: object) -> bool:
         return True
 
 
@@ -104,7 +104,7 @@ class Tx:
         self.touched: list[tuple[str, Key | None]] = []
         #: Changed KV keys. Each invalidates its own watch key and those of its parent directories.
         self.keys: list[str] = []
-        self.effects: list[tuple[Any, ...]] = []
+        self.effects: list[tuple[object, ...]] = []
         self.replacement: tuple[Tables, int] | None = None
         #: The resume state of a partly applied command, which is then applied again at the same index. None: finished.
         self.left: Any = None
@@ -141,7 +141,7 @@ class Tx:
         """Invalidate the results that depend on `watch_key`: only their row `key`, or all rows if it is None."""
         self.touched.append((watch_key, key))
 
-    def effect(self, *effect: Any) -> None:
+    def effect(self, *effect: object) -> None:
         """Record a side effect for each server's timers. Effects are not part of the state."""
         self.effects.append(effect)
 

@@ -145,7 +145,7 @@ class Transact:
     kind: ClassVar[str] = "txn.apply"
     since: ClassVar[int] = 3
     made_of: ClassVar[str] = "parts"
-    parts: tuple[tuple[str, dict[str, Any]], ...]
+    parts: tuple[tuple[str, dict[str, object]], ...]
     is_aborted: Annotated[bool, Since(4)] = False
     is_large: Annotated[bool, Since(4)] = False
 
@@ -170,13 +170,13 @@ class Transact:
         return _read(_PARTS, self.parts, PARTS_MAX if self.is_large else SMALL_PARTS_MAX)
 
 
-def transact(parts: Iterable[Any], *, is_aborted: bool = False) -> Transact:
+def transact(parts: Iterable[object], *, is_aborted: bool = False) -> Transact:
     """Return the transaction command made of these parts."""
     encoded = tuple(map(encode_value, parts))
     return Transact(encoded, is_aborted, is_large=len(encoded) > SMALL_PARTS_MAX)
 
 
-def denied_parts(parts: Any, can: Authorizer, who: str, tables: Tables) -> tuple[tuple[int, str], ...]:
+def denied_parts(parts: object, can: Authorizer, who: str, tables: Tables) -> tuple[tuple[int, str], ...]:
     """Return (position, message) for each encoded part that the caller lacks a permission for. Raises BadRequest."""
     return _denied(enumerate(_read(_PARTS, parts)), can, who, tables)
 
@@ -224,7 +224,7 @@ class Looks:
             self.is_filtered = True
 
 
-def _is_check(part: Any) -> bool:
+def _is_check(part: object) -> bool:
     return isinstance(part, LookAtKey) and part != LookAtKey(part.key, or_empty=part.or_empty)
 
 
