@@ -25,7 +25,7 @@ LEVELS = ("read", "list", "write", "deny")
 PREFIX = "_prefix"
 _KEYWORDS = (*SINGLE, *NAMED, *(name + PREFIX for name in NAMED))
 
-Block = Mapping[str, Any] | tuple[Mapping[str, Any], ...]
+Block = Mapping[str, object] | tuple[Mapping[str, object], ...]
 
 
 class Grant(NamedTuple):
@@ -64,7 +64,7 @@ class Rules(NamedTuple):
 class BadRule(ValueError):
     """A rule has a missing or unknown policy level."""
 
-    def __init__(self, container: Any, key: str, text: str) -> None:
+    def __init__(self, container: object, key: str, text: str) -> None:
         super().__init__(text)
         self.container, self.key = container, key
 

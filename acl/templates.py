@@ -7,7 +7,7 @@
 from __future__ import annotations
 
 import re
-from typing import Any
+from collections.abc import Mapping
 
 from rostra.acl.rules import Grant, read_rules
 
@@ -21,7 +21,7 @@ _NOMAD_SERVER = {
 }
 NAME = re.compile(r"[a-z0-9]([a-z0-9_-]{0,254}[a-z0-9])?")
 #: The templates that take no name.
-NAMELESS: dict[str, dict[str, Any]] = {"builtin/dns": _DNS, "builtin/nomad-server": _NOMAD_SERVER}
+NAMELESS: dict[str, Mapping[str, object]] = {"builtin/dns": _DNS, "builtin/nomad-server": _NOMAD_SERVER}
 WITH_NAME = ("builtin/service", "builtin/node", "builtin/api-gateway", "builtin/nomad-client")
 #: The template that defines each type of identity.
 IDENTITIES = {"service": "builtin/service", "node": "builtin/node"}
@@ -36,7 +36,7 @@ DESCRIPTIONS = {
 }
 
 
-def rules_of(template: str, name: str = "") -> dict[str, Any]:
+def rules_of(template: str, name: str = "") -> Mapping[str, object]:
     """Return the rules of an identity or templated policy, in the form of a parsed policy."""
     template = IDENTITIES.get(template, template)
     write = {"policy": "write"}

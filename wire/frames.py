@@ -113,7 +113,7 @@ def _new_pack() -> Any:
 _pack, _KEPT_BYTES = _new_pack(), 1 << 20
 
 
-def pack(message: Any) -> bytes:
+def pack(message: object) -> bytes:
     """Encode a message as msgpack. str and bytes stay distinct, and tuples become arrays."""
     global _pack
     packed: bytes = _pack(message)

@@ -204,13 +204,13 @@ class _Json(_Scanner):
         kind, word, at = self.next()
         if word != "{":
             raise self.fail(at, f"expected an object that starts with '{{', found {_show(kind, word)}")
-        found = self.object(depth=1)
+        found = self.mapping(depth=1)
         kind, word, at = self.next()
         if kind:
             raise self.fail(at, f"nothing may follow the object, found {_show(kind, word)}")
         return found
 
-    def put(self, found: dict[str, Any], name: str, value: Any, at: int) -> None:
+    def put(self, found: dict[str, object], name: str, value: object, at: int) -> None:
         if name in found:
             self.document.repeated.append((found, name))
         self.offsets[id(found), name] = at
@@ -219,8 +219,8 @@ class _Json(_Scanner):
     def odd_escape(self, code: str, at: int) -> str:
         return "/" if code == "/" else super().odd_escape(code, at)
 
-    def object(self, depth: int) -> dict[str, Any]:
-        found: dict[str, Any] = {}
+    def mapping(self, depth: int) -> dict[str, object]:
+        found: dict[str, object] = {}
         kind, word, at = self.next()
         if word == "}" and kind == "mark":
             return found
@@ -244,8 +244,8 @@ class _Json(_Scanner):
                     return found
                 raise self.fail(comma_at, "a comma after the last entry is not JSON")
 
-    def array(self, depth: int) -> list[Any]:
-        found: list[Any] = []
+    def array(self, depth: int) -> list[object]:
+        found: list[object] = []
         while True:
             before = self.position
             kind, word, at = self.next()
@@ -260,7 +260,7 @@ class _Json(_Scanner):
             if kind != "mark" or word != ",":
                 raise self.fail(at, f"expected ',' or ']' in the list, found {_show(kind, word)}")
 
-    def value(self, depth: int) -> Any:
+    def value(self, depth: int) -> object:
         kind, word, at = self.next()
         if kind == "string":
             return self.unquote(word, at)
@@ -269,7 +269,7 @@ class _Json(_Scanner):
         if kind == "name":
             return _CONSTANTS.get(word)
         if word == "{":
-            return self.object(self.deeper(depth, at))
+            return self.mapping(self.deeper(depth, at))
         if word == "[":
             return self.array(self.deeper(depth, at))
         raise self.fail(at, f"expected a value, found {_show(kind, word)}")
@@ -308,9 +308,9 @@ class _Hcl(_Scanner):
             at += 1
         raise self.fail(start, "string not closed: '\"' is missing at the end of the line")
 
-    def items(self, closing: str, depth: int, opened_at: int = 0) -> dict[str, Any]:
+    def items(self, closing: str, depth: int, opened_at: int = 0) -> dict[str, object]:
         """Parse the entries of a block up to its `}`, or of the file up to its end."""
-        found: dict[str, Any] = {}
+        found: dict[str, object] = {}
         while True:
             kind, word, at = self.next()
             if kind == "mark" and word == ",":
@@ -324,7 +324,7 @@ class _Hcl(_Scanner):
                 raise self.fail(at, f"expected a key, found {_show(kind, word)}")
             self.entry(found, kind, word, at, depth)
 
-    def entry(self, found: dict[str, Any], kind: str, word: str, at: int, depth: int) -> None:
+    def entry(self, found: dict[str, object], kind: str, word: str, at: int, depth: int) -> None:
         keys = [(word if kind == "name" else self.unquote(word, at), at)]
         while (token := self.next())[0] in ("name", "string"):
             kind, word, here = token
@@ -332,7 +332,7 @@ class _Hcl(_Scanner):
         kind, word, here = token
         name = keys[0][0]
         if kind == "mark" and word == "{":
-            value: Any = self.items("}", self.deeper(depth + len(keys), here), here)
+            value: object = self.items("}", self.deeper(depth + len(keys), here), here)
             for label, label_at in reversed(keys[1:]):
                 labelled = {label: value}
                 self.offsets[id(labelled), label] = label_at
@@ -345,7 +345,7 @@ class _Hcl(_Scanner):
             raise self.fail(here, f"expected '=' or '{{' after {keys[-1][0]!r}, found {_show(kind, word)}")
         self.put(found, name, value, at)
 
-    def put(self, found: dict[str, Any], name: str, value: Any, at: int) -> None:
+    def put(self, found: dict[str, object], name: str, value: Any, at: int) -> None:
         """Store an entry. Repeated blocks are collected in a list; of repeated scalars, the last one wins."""
         old = found.get(name)
         if name in found and _is_blocks(old) and _is_blocks(value):
@@ -362,7 +362,7 @@ class _Hcl(_Scanner):
         self.offsets[id(found), name] = at
         found[name] = value
 
-    def value(self, depth: int, name: str) -> Any:
+    def value(self, depth: int, name: str) -> object:
         start = self.position
         kind, word, at = self.next()
         if kind == "string":
@@ -380,11 +380,11 @@ class _Hcl(_Scanner):
         if word == "{":
             return self.items("}", self.deeper(depth, at), at)
         if word == "[":
-            return self.list(self.deeper(depth, at), name, at)
+            return self.list_items(self.deeper(depth, at), name, at)
         raise self.fail(at, f"expected a value for {name!r}, found {_show(kind, word)}")
 
-    def list(self, depth: int, name: str, opened_at: int) -> list[Any]:
-        found: list[Any] = []
+    def list_items(self, depth: int, name: str, opened_at: int) -> list[object]:
+        found: list[object] = []
         while True:
             before = self.position
             kind, word, at = self.next()
@@ -421,7 +421,7 @@ class _Hcl(_Scanner):
 class _KeepsEntries(_Scanner):
     """Stores each entry of a block under its position, so that no entry replaces or joins another."""
 
-    def put(self, found: dict[Any, Any], name: str, value: Any, at: int) -> None:
+    def put(self, found: dict[Any, Any], name: str, value: object, at: int) -> None:
         entry = found[len(found)] = {name: value}
         self.offsets[id(entry), name] = at
 
@@ -432,8 +432,8 @@ class _KeepsEntries(_Scanner):
 class _JsonEntries(_KeepsEntries, _Json):
     allows_trailing_comma = True
 
-    def object(self, depth: int) -> Any:
-        return tuple(super().object(depth).values())
+    def mapping(self, depth: int) -> Any:
+        return tuple(super().mapping(depth).values())
 
 
 class _HclEntries(_KeepsEntries, _Hcl):

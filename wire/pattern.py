@@ -34,7 +34,7 @@ def whole_pattern(text: str) -> Callable[[str], bool]:
     return _bounded(text, _compiled(text).fullmatch)
 
 
-def _bounded(text: str, search: Callable[[str], Any]) -> Callable[[str], bool]:
+def _bounded(text: str, search: Callable[[str], object]) -> Callable[[str], bool]:
     chars_max = WORK_MAX // _compiled(text).programsize
 
     def fits(given: str) -> bool:

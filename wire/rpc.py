@@ -260,7 +260,7 @@ class RpcClient:
     def open(self) -> bool:
         return self._connection.open
 
-    def call(self, verb: str, *arguments: Any) -> asyncio.Future[Any]:
+    def call(self, verb: str, *arguments: object) -> asyncio.Future[Any]:
         """Send a request and return a future of its response, which raises the server's error, or Lost."""
         future: asyncio.Future[Any] = self._loop.create_future()
         self.call_for(future, verb, *arguments)
@@ -281,7 +281,7 @@ class RpcClient:
         self._calls[self._next_id] = outcome
         self._connection.send(request)
 
-    def stream(self, verb: str, *arguments: Any) -> Stream:
+    def stream(self, verb: str, *arguments: object) -> Stream:
         self._next_id += 1
         return self._open(Stream(self, self._next_id), verb, arguments)
 
@@ -621,7 +621,7 @@ class Served:
         stream = self.streams[request_id] = ServedBytes(self, request_id)
         return stream
 
-    def reply(self, request_id: int, value: Any) -> None:
+    def reply(self, request_id: int, value: object) -> None:
         self._open -= 1
         self.connection.send(pack((request_id, "ok", value)))
 

@@ -7,6 +7,7 @@ included in snapshots. `Store.apply_all` uses it for every entry.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 #: Results that a client may leave unacknowledged; further writes are refused until it reports progress.
@@ -81,7 +82,7 @@ class Clients:
         if len(self.rows) > clients_max(level):
             del self.rows[next(iter(self.rows))]
 
-    def load(self, client_id: str, first: int, used: int, results: Any) -> None:
+    def load(self, client_id: str, first: int, used: int, results: Iterable[tuple[int, Result]]) -> None:
         """Load a client from a snapshot. One client's results may arrive in several calls."""
         client = self.rows.get(client_id)
         if client is None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 from hashlib import blake2b
-from typing import Annotated, Any, ClassVar
+from typing import Annotated, ClassVar
 
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.intention import ANY, precedence
@@ -88,7 +88,7 @@ class SetIntention:
         return found
 
     @property
-    def entry(self) -> dict[str, Any]:
+    def entry(self) -> dict[str, object]:
         """Return a service-intentions entry with only this source."""
         source = {"Name": self.source, "Action": self.action, "Permissions": self.permissions}
         source["OpenConnections"] = open_connections(self.drain_ms)

@@ -6,8 +6,9 @@ secret. A use is counted per node key, not per address or request, so the same k
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar, NamedTuple
+from typing import ClassVar, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.cluster import ROLES
@@ -50,7 +51,7 @@ class SetJoinToken(OfServers):
     since: ClassVar[int] = 3
     maps: ClassVar[dict[str, type]] = {"token": JoinTokenRow}
     id: str
-    token: dict[str, Any]
+    token: Mapping[str, object]
 
     def apply(self, tx: Tx) -> None:
         table = tx.tables.join_tokens

@@ -6,17 +6,17 @@ newly acquired. A plain write ignores the lock. Writing what is there already ch
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from sortedcontainers import SortedList
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.lock import DELETED, Ending, begin_hold, end_hold
 from rostra.server.state.resource import Deletions, Resource, Table
-from rostra.server.state.rows import KVRow
+from rostra.server.state.rows import KVRow, WireRow
 from rostra.server.state.transaction import PART_ROWS, Leader, Tables, Tx, Undivided, View
 from rostra.server.state.watch_keys import after_prefix, directory_of, parent_directories
 from rostra.wire.errors import BadRequest
@@ -291,7 +291,7 @@ class KVResource(Resource, commands=(SetKey, DeleteKey, DeleteTree), queries=(Ge
                 if highest.get(directory) == old:
                     del highest[directory]
 
-    def _load_keys(self, rows: Any) -> None:
+    def _load_keys(self, rows: Sequence[WireRow[KVRow]]) -> None:
         """Load KV rows like `put`, but sort their keys in one batch, which is much faster. Raises ValueError."""
         filled = self.kv.rows
         count = len(filled) + len(rows)
@@ -306,7 +306,7 @@ class KVResource(Resource, commands=(SetKey, DeleteKey, DeleteTree), queries=(Ge
         if len(filled) < count:  # its name would stay when it is deleted, and every list that has it would fail
             raise ValueError("a key is there twice")
 
-    def _load_tombstones(self, rows: Any) -> None:
+    def _load_tombstones(self, rows: Sequence[tuple[str, int]]) -> None:
         keys, tombstones = self.kv.rows, self.tombstones.rows
         self.kv_names.update([key for key in dict(rows) if key not in keys and key not in tombstones])
         for key, index in rows:

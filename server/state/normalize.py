@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any
 
@@ -17,7 +18,7 @@ _EMPTY: dict[str, object] = {}
 _SHARED_MAX, _SHARED_CHARS_MAX = 4096, 64
 
 
-def service_fields(node: str, given: dict[str, Any]) -> dict[str, Any]:
+def service_fields(node: str, given: Mapping[str, object]) -> dict[str, Any]:
     """Validate a service's fields and return those of its ServiceRow, without the indexes. Raises BadRequest."""
     name, service_id = given.get("name"), given.get("id")
     if not name:
@@ -42,7 +43,7 @@ def service_fields(node: str, given: dict[str, Any]) -> dict[str, Any]:
     return shared_fields(fields)
 
 
-def check_fields(tables: Tables, node: str, given: dict[str, Any]) -> dict[str, Any]:
+def check_fields(tables: Tables, node: str, given: Mapping[str, object]) -> dict[str, Any]:
     """Validate a check's fields and return those of its CheckRow, without the indexes. Raises BadRequest.
 
     The service's name and tags come from the catalog, as does the status if none is given.

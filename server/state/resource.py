@@ -217,7 +217,7 @@ class Resource:
             if name not in things:
                 gone.add((index, watch_key))
 
-    def _load_watch_keys(self, rows: Any) -> None:
+    def _load_watch_keys(self, rows: Iterable[tuple[str, int]]) -> None:
         known, spelling = self.watch_keys.rows, self.spelling
         for watch_key, index in rows:
             family = watch_key.partition(":")[0]
@@ -225,7 +225,7 @@ class Resource:
             if index > known.get(spelled, 0):
                 self.touched(spelled, index)
 
-    def _load_floors(self, rows: Any) -> None:
+    def _load_floors(self, rows: Iterable[tuple[str, int]]) -> None:
         """Load the floors, skipping those that no resource declares any more."""
         for floor, index in rows:
             if floor in self.deletions:

@@ -114,7 +114,7 @@ class Store:
         #: A checksum over every change and result from the beginning: servers that differ in it have applied the log
         #: differently. Carried by snapshots, since it does not follow from rows.
         self.history = 0
-        self._done: list[Any] = []  # changes and results not yet in `history`
+        self._done: list[object] = []  # changes and results not yet in `history`
         #: Commands that this server has decoded already, when it proposed them; see `expect`.
         self._expected: dict[bytes, tuple[Any, ...]] = {}
 

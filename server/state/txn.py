@@ -18,7 +18,8 @@ from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.acl.refusal import refusal
 from rostra.server.state.catalog import Deregister, Register, find
 from rostra.server.state.kv import NEVER, DeleteKey, DeleteTree, SetKey, delayed
-from rostra.server.state.resource import Resource
+from rostra.server.state.protocols import Command
+from rostra.server.state.resource import R, Resource
 from rostra.server.state.rows import KVRow, ServiceRow
 from rostra.server.state.transaction import Leader, Tables, Tx
 from rostra.wire.codec import Unknown, Vocabulary, encode_value
@@ -166,7 +167,7 @@ class Transact:
             tx.rollback()
         return outcome
 
-    def _decoded(self) -> list[Any]:
+    def _decoded(self) -> list[Command[object]]:
         return _read(_PARTS, self.parts, PARTS_MAX if self.is_large else SMALL_PARTS_MAX)
 
 
@@ -181,8 +182,10 @@ def denied_parts(parts: object, can: Authorizer, who: str, tables: Tables) -> tu
     return _denied(enumerate(_read(_PARTS, parts)), can, who, tables)
 
 
-def _denied(parts: Iterable[tuple[int, Any]], can: Authorizer, who: str, tables: Tables) -> tuple[tuple[int, str], ...]:
-    def message(part: Any) -> str:
+def _denied(
+    parts: Iterable[tuple[int, Command[object]]], can: Authorizer, who: str, tables: Tables
+) -> tuple[tuple[int, str], ...]:
+    def message(part: Command[object]) -> str:
         return refusal(who, can, lambda can: part.allowed(can, tables), repr(encode_value(part)[1]))
 
     return tuple((at, message(part)) for at, part in parts if not part.allowed(can, tables))
@@ -208,7 +211,7 @@ class Looks:
             return denied, ()
         return _run(self._parts, Tx(tables), lambda part, tx: self._readable_rows(part, tx, can))
 
-    def _readable_rows(self, part: Any, tx: Tx, can: Authorizer) -> Iterator[Row]:
+    def _readable_rows(self, part: Command[Iterable[Row]], tx: Tx, can: Authorizer) -> Iterator[Row]:
         if part.allowed(can, tx.tables):
             yield from part.apply(tx)
         elif isinstance(part, LookAtTree):
@@ -238,7 +241,7 @@ def _read(known: Vocabulary, parts: Any, limit: int = PARTS_MAX) -> list[Any]:
     return [known.decode(kind, fields) for kind, fields in parts]
 
 
-def _run(parts: Iterable[Any], tx: Tx, do: Callable[[Any, Tx], Iterable[Row]]) -> Outcome:
+def _run(parts: Iterable[R], tx: Tx, do: Callable[[R, Tx], Iterable[Row]]) -> Outcome:
     """Run all parts in order, continuing after errors, and return their errors or their rows."""
     errors: list[tuple[int, str]] = []
     shown: list[tuple[int, Row]] = []
