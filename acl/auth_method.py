@@ -33,7 +33,7 @@ class BadMethod(ValueError):
     """Invalid auth method settings or an invalid name. The message is Consul's."""
 
 
-class NotBelieved(Exception):
+class LoginRejected(Exception):
     """The credentials of a login were rejected. The message says why."""
 
 
@@ -135,7 +135,7 @@ def check_claims(settings: Settings, claims: Mapping[str, Any], now_s: float) ->
     """Raise NotBelieved, with Consul's message, if a JWT's validity period, issuer or audience does not match."""
     issued, begins, ends = (_time(claims, name) for name in ("iat", "nbf", "exp"))
     if not (issued or begins or ends):
-        raise NotBelieved("no issue time, notbefore, or expiration time encoded in token")
+        raise LoginRejected("no issue time, notbefore, or expiration time encoded in token")
     ends = ends or max(issued, begins) + _leeway(settings.expiration_leeway_s, _LEEWAY_S)
     begins = begins or issued or ends - _leeway(settings.not_before_leeway_s, _LEEWAY_S)
     skew_s = _leeway(settings.clock_skew_s, _SKEW_S)
@@ -156,7 +156,7 @@ def check_claims(settings: Settings, claims: Mapping[str, Any], now_s: float) ->
         elif named and not settings.audiences:
             wrong = "audience claim found in JWT but no audiences are bound"
     if wrong:
-        raise NotBelieved(f"error validating claims: {wrong}")
+        raise LoginRejected(f"error validating claims: {wrong}")
 
 
 def _leeway(given_s: float, default_s: float) -> float:
@@ -169,7 +169,7 @@ def _time(claims: Mapping[str, object], name: str) -> float:
     if value is None:
         return 0.0
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value < 1e12:
-        raise NotBelieved(f"error validating claims: {name} is not a time")
+        raise LoginRejected(f"error validating claims: {name} is not a time")
     return float(value)
 
 
@@ -215,7 +215,7 @@ def _text(claim: str, value: object) -> str:
         value = int(value)
     if isinstance(value, str | int | float):
         return str(value)
-    raise NotBelieved(f'error converting claim "{claim}" to string from unknown type')
+    raise LoginRejected(f'error converting claim "{claim}" to string from unknown type')
 
 
 # -- the names of binding rules ----------------------------------------------------------------------------------------

@@ -93,13 +93,13 @@ def decide_request(
 def _of_path(winner: HttpIntention, request: HttpRequest, default_allow: bool) -> Verdict:
     passed: list[str] = []
     for permission in winner.permissions:
-        if not (why := _misfit(permission, request)):
+        if not (why := _mismatch(permission, request)):
             return Verdict(permission["Action"] == "allow", winner, request.path, tuple(passed))
         passed.append(why)
     return Verdict(default_allow, winner, request.path, tuple(passed))
 
 
-def _misfit(permission: Json, request: HttpRequest) -> str:
+def _mismatch(permission: Json, request: HttpRequest) -> str:
     """Return why a permission does not match the request, or "" if it does."""
     match, path = permission["HTTP"], request.path
     if "PathExact" in match and path != plain_path(match["PathExact"]):

@@ -9,7 +9,7 @@ from rostra.acl.authorizer import DENIED, Authorizer
 from rostra.acl.rules import SINGLE, Grant
 
 
-class _Listening:
+class _RecordingAuthorizer:
     """An authorizer wrapper that records the first denied check."""
 
     def __init__(self, can: Authorizer) -> None:
@@ -34,10 +34,10 @@ def refusal(who: str, can: Authorizer, allowed: Callable[[Authorizer], bool], as
     `who` names the caller, such as "anonymous token". A resource's name is revealed only if it occurs in `asked`, the
     text of the request, because the caller may not be allowed to know it.
     """
-    listening = _Listening(can)
-    if allowed(listening) or listening.refused is None:  # nobody may, or it has just been granted
+    recorder = _RecordingAuthorizer(can)
+    if allowed(recorder) or recorder.refused is None:  # nobody may, or it has just been granted
         return DENIED
-    question, name = listening.refused
+    question, name = recorder.refused
     resource, verb, *all_below = question.split("_")
     is_told = name in asked
     on = f' on "{name}"' if is_told and resource not in SINGLE else ""

@@ -50,18 +50,18 @@ class Scheduler:
         self._call_later = call_later
         self._pause_s = pause_s if call_later else 0.0
         self._paused_until = 0.0
-        self._parts = 0  # consecutive rounds with unfinished readers
+        self._rounds = 0  # consecutive rounds with unfinished readers
         self._wakes = False  # whether a timer is set to resume unfinished readers
         self._clock = clock
         self._turn_s = turn_s
-        self._rest_s = backlog_s
+        self._backlog_s = backlog_s
         self._slice_s = slice_s
-        self._turns_of_a_rest = self._turns_left = backlog_every_turns
-        self._late: deque[Callable[[], None]] = deque()  # readers that have not run yet
-        self._again: deque[Callable[[], None]] = deque()  # readers that used a slice and did not finish
+        self._backlog_every_turns = self._turns_left = backlog_every_turns
+        self._waiting: deque[Callable[[], None]] = deque()  # readers that have not run yet
+        self._unfinished: deque[Callable[[], None]] = deque()  # readers that used a slice and did not finish
         self._had_some = False  # whether the reader that is being called has had a slice
         self._armed = False
-        self._turn_ends = self._rest_ends = 0.0
+        self._turn_ends = self._backlog_ends = 0.0
         self._slice_ends = self._ends = 0.0  # the current reader's deadlines: if others wait, and if none do
 
     def begin(self) -> bool:
@@ -87,16 +87,16 @@ class Scheduler:
 
         If no reader waits, it may use the rest of the turn: input that arrives together is best handled together.
         """
-        return self._clock() < (self._slice_ends if self._late or self._again else self._ends)
+        return self._clock() < (self._slice_ends if self._waiting or self._unfinished else self._ends)
 
-    def queue(self, go_on: Callable[[], None], *, of_many: bool = False) -> None:
-        """Call `go_on` after the readers already queued. It may use `has_budget` at once, and queue again.
+    def queue(self, resume: Callable[[], None], *, of_many: bool = False) -> None:
+        """Call `resume` after the readers already queued. It may use `has_budget` at once, and queue again.
 
         Queue right after `begin` or `has_budget` returned False, and only once at a time, which limits the queues'
         length. Set `of_many` if the remaining input is from other senders than the input handled so far, as with
         datagrams.
         """
-        (self._again if self._had_some and not of_many else self._late).append(go_on)
+        (self._unfinished if self._had_some and not of_many else self._waiting).append(resume)
         if not self._armed:
             self._armed = True
             self._turn_ends = 0.0
@@ -109,47 +109,47 @@ class Scheduler:
 
     async def yield_to_waiting(self) -> None:
         """Wait until every queued reader that has not run yet has run. Call this before starting expensive work."""
-        if self._late:
+        if self._waiting:
             await self._in_line()
 
     async def _in_line(self) -> None:
         mine: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
-        def go_on() -> None:
+        def resume() -> None:
             if not mine.done():
-                self._rest_ends -= self._slice_s  # the task runs a little later, so charge its slice now
+                self._backlog_ends -= self._slice_s  # the task runs a little later, so charge its slice now
                 mine.set_result(None)
 
-        self.queue(go_on, of_many=True)
+        self.queue(resume, of_many=True)
         await mine
 
     def _next_turn(self) -> None:
         now = self._clock()
-        if not self._again:
-            self._parts = 0
-        if not self._late and (not self._again or now < self._paused_until):
+        if not self._unfinished:
+            self._rounds = 0
+        if not self._waiting and (not self._unfinished or now < self._paused_until):
             self._armed = False
-            if self._again and not self._wakes and self._call_later:
+            if self._unfinished and not self._wakes and self._call_later:
                 self._wakes = True
                 self._call_later(self._paused_until - now, self._wake)
             return
         self._call_soon(self._next_turn)  # first, so that a reader that raises stops nobody
         self._turn_ends = now + self._turn_s
-        self._rest_ends = now + self._rest_s
-        queue = self._late
+        self._backlog_ends = now + self._backlog_s
+        queue = self._waiting
         self._turns_left -= 1
-        if self._turns_left <= 0 and self._again and now >= self._paused_until:
-            self._turns_left = self._turns_of_a_rest
-            self._parts += 1
-            if self._pause_s and self._parts > BURST_ROUNDS:
-                self._paused_until = now + self._rest_s + self._pause_s
-            queue = self._again
+        if self._turns_left <= 0 and self._unfinished and now >= self._paused_until:
+            self._turns_left = self._backlog_every_turns
+            self._rounds += 1
+            if self._pause_s and self._rounds > BURST_ROUNDS:
+                self._paused_until = now + self._backlog_s + self._pause_s
+            queue = self._unfinished
         for _ in range(len(queue)):
-            if now >= self._rest_ends:
+            if now >= self._backlog_ends:
                 return
             self._had_some = True
-            self._ends = self._rest_ends
-            self._slice_ends = min(now + self._slice_s, self._rest_ends)
+            self._ends = self._backlog_ends
+            self._slice_ends = min(now + self._slice_s, self._backlog_ends)
             queue.popleft()()
             now = self._clock()
 

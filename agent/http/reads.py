@@ -24,7 +24,7 @@ from rostra.agent.http.routing import JSON_TYPE, Request, Response
 from rostra.agent.views.api_json import filtered
 from rostra.agent.views.near import OF_NODES, apart, nearest_first, nearness, pieces_in
 from rostra.runtime.filter import Fields, Test, compiled, conditions
-from rostra.server.state.transaction import Undivided
+from rostra.server.state.transaction import UnfilteredQuery
 from rostra.wire.durations import SECOND, parse_duration
 from rostra.wire.errors import BadRequest
 
@@ -158,7 +158,7 @@ async def answer(
         if source is live and not age_s:
             fast_path = FastRead(Moment(live, has_acls=has_acls), "rights" if has_acls else None)
     out = consistency_headers(options.mode, index, barrier) | acl_filtered_header(request, source.hides)
-    if not isinstance(query, Undivided):
+    if not isinstance(query, UnfilteredQuery):
         out |= anonymous(request, agent)
     if hit is not None:
         out["X-Cache"] = "HIT" if hit else "MISS"

@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 from urllib.parse import quote_plus, urlencode
 
-from rostra.acl.auth_method import BadMethod, NotBelieved, Settings, check_claims
+from rostra.acl.auth_method import BadMethod, LoginRejected, Settings, check_claims
 from rostra.runtime.log import RateLimited, get
 from rostra.server.http_client import Unreachable, fetch
 
@@ -95,7 +95,7 @@ class Providers:
         check_claims(settings, claims, now_s)
         # Issuers may share their keys, so the signature does not tell which of them issued the token.
         if settings.discovery_url and claims.get("iss") != self.discovery(settings, deadline)["issuer"]:
-            raise NotBelieved("error validating claims: validation failed, invalid issuer claim (iss)")
+            raise LoginRejected("error validating claims: validation failed, invalid issuer claim (iss)")
         return claims
 
     def exchange(
@@ -111,12 +111,12 @@ class Providers:
             settings = replace(settings, audiences=(settings.client_id,))
         claims = self.verify(settings, str(tokens.get("id_token") or ""), wall(), deadline)
         if claims.get("nonce") != nonce:
-            raise NotBelieved("error validating claims: the token belongs to another login")
+            raise LoginRejected("error validating claims: the token belongs to another login")
         if not provider.get("userinfo_endpoint"):
             return User(claims)
         try:
             more = self._userinfo(settings, provider, str(tokens.get("access_token") or ""), deadline)
-        except (Unreachable, NotBelieved) as e:
+        except (Unreachable, LoginRejected) as e:
             return User(claims, str(e))
         if not more.get("sub") or more["sub"] != claims.get("sub"):  # Core 5.3.2: these claims must not be used
             return User(claims, "the userinfo response does not have the ID token's subject (sub)")
@@ -178,7 +178,7 @@ class Providers:
         audience = claims.get("aud", settings.client_id)
         is_for_us = settings.client_id in (audience if isinstance(audience, list) else [audience])
         if not is_for_us or claims.get("iss", provider["issuer"]) != provider["issuer"]:
-            raise NotBelieved("the signed userinfo response is of another issuer (iss) or client (aud)")
+            raise LoginRejected("the signed userinfo response is of another issuer (iss) or client (aud)")
         return claims
 
     # -- keys -----------------------------------------------------------------------------------------------------
@@ -188,17 +188,17 @@ class Providers:
         import jwt
 
         if not token:
-            raise NotBelieved("missing jwt")
+            raise LoginRejected("missing jwt")
         try:
             key_id = str(jwt.get_unverified_header(token).get("kid", ""))
         except jwt.PyJWTError as e:
-            raise NotBelieved(f"error parsing token: {e}") from None
+            raise LoginRejected(f"error parsing token: {e}") from None
         algorithms = list(settings.algorithms or ("RS256",))
         for refetch in (False,) if settings.keys else (False, True):
             for key in self._keys(settings, key_id, deadline, refetch=refetch):
                 with suppress(jwt.PyJWTError, TypeError, ValueError):
                     return dict(jwt.decode(token, key, algorithms, _SIGNATURE_ONLY))  # type: ignore[arg-type]
-        raise NotBelieved("no known key successfully validated the token signature")
+        raise LoginRejected("no known key successfully validated the token signature")
 
     def _keys(self, settings: Settings, key_id: str, deadline: float, *, refetch: bool = False) -> list[Any]:
         """Return the keys with this ID, or all keys if none has it."""

@@ -22,7 +22,7 @@ from urllib.parse import urlencode
 
 from rostra.acl.auth_method import (
     BadMethod,
-    NotBelieved,
+    LoginRejected,
     Settings,
     attributes,
     bind_variables,
@@ -224,7 +224,7 @@ class Logins:
             raise Denied(
                 f"too many logins are waiting for the identity provider of {method.name}: try again later"
             ) from None
-        except (NotBelieved, BadMethod) as e:
+        except (LoginRejected, BadMethod) as e:
             self._refusals.warn("a login was refused", key=method.name, method=method.name, reason=str(e))
             raise Denied(str(e)) from None
         except ErrorResponse as e:
@@ -246,7 +246,7 @@ class Logins:
     ) -> NewToken:
         try:
             mapped = attributes(settings, claims)
-        except NotBelieved as e:
+        except LoginRejected as e:
             raise Denied(str(e)) from None
         withheld, reason = _withheld(settings, claims, mapped, userinfo_error)
         missing = ",".join(withheld.values())

@@ -182,7 +182,12 @@ class SharedWatch:
             return  # the watch was dropped meanwhile
         if self._sending is not None:
             self._is_due = True
-        elif self._filled and not self._dirty_all and len(self._dirty) <= SLICE_ROWS and not self._hub.store.is_partly:
+        elif (
+            self._filled
+            and not self._dirty_all
+            and len(self._dirty) <= SLICE_ROWS
+            and not self._hub.store.is_partly_applied
+        ):
             keys, self._dirty = self._dirty, set()
             try:
                 changed, removed = self._look_again(keys)
@@ -200,7 +205,7 @@ class SharedWatch:
         before: dict[Any, Any] = {}  # changed key -> published row, or None
         first = not self._filled
         try:
-            while self.subscribers and (self._dirty_all or self._dirty or self._hub.store.is_partly):
+            while self.subscribers and (self._dirty_all or self._dirty or self._hub.store.is_partly_applied):
                 await self._hub.until_whole()
                 if self._dirty_all:
                     self._dirty_all = False
@@ -510,14 +515,14 @@ class Watches:
 
     async def until_whole(self) -> None:
         """Wait until no command is partly applied, because readers must never see that state."""
-        while self.store.is_partly:
+        while self.store.is_partly_applied:
             waiter = asyncio.get_running_loop().create_future()
             self._until_whole.append(waiter)
             await waiter
 
     def applied(self, touches: Iterable[Invalidations]) -> None:
         """Notify the watches of the keys that applied entries have invalidated, in log order."""
-        if self._until_whole and not self.store.is_partly:
+        if self._until_whole and not self.store.is_partly_applied:
             for waiter in self._until_whole:
                 if not waiter.done():
                     waiter.set_result(None)

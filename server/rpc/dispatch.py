@@ -184,8 +184,10 @@ class Dispatcher:
         `can` is None if the server is still behind, because it may not know the token yet.
         """
         store = self._node.store
-        if can is None or store.is_partly:
-            self._spawn(self._later(max(min_index, store.index + store.is_partly), answer, query, stream, may_see))
+        if can is None or store.is_partly_applied:
+            self._spawn(
+                self._later(max(min_index, store.index + store.is_partly_applied), answer, query, stream, may_see)
+            )
         else:
             answer(query, stream, can)
 

@@ -20,7 +20,7 @@ from rostra.acl import templates
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.resource import R, Resource, Table, regroup
 from rostra.server.state.rows import WireRow, wire_row
-from rostra.server.state.transaction import Leader, OfServers, Tables, Tx, Undivided, View
+from rostra.server.state.transaction import Leader, ServerCommand, Tables, Tx, UnfilteredQuery, View
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Conflict, Denied
 from rostra.wire.feature_level import Since
@@ -107,7 +107,7 @@ class AclRow(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class BeginAcls(OfServers):
+class BeginAcls(ServerCommand):
     """Initialize ACLs with the hash key, the built-in policies and the anonymous token. The leader proposes it once."""
 
     kind: ClassVar[str] = "acl.begin"
@@ -401,7 +401,7 @@ class DeleteToken:
 
 
 @dataclass(frozen=True, slots=True)
-class DeleteTokens(OfServers):
+class DeleteTokens(ServerCommand):
     """Delete expired or logged-out tokens in one batch, because each deletion invalidates the agents' caches."""
 
     kind: ClassVar[str] = "acl.delete-tokens"
@@ -415,7 +415,7 @@ class DeleteTokens(OfServers):
 
 
 @dataclass(frozen=True, slots=True)
-class AddTokenKey(OfServers):
+class AddTokenKey(ServerCommand):
     """Add a key for the secrets of tokens. While there is one, the leader seals the secret of each new token."""
 
     kind: ClassVar[str] = "acl.add-token-key"
@@ -428,7 +428,7 @@ class AddTokenKey(OfServers):
 
 
 @dataclass(frozen=True, slots=True)
-class EraseTokenSecrets(OfServers):
+class EraseTokenSecrets(ServerCommand):
     """Remove all sealed secrets and their keys. The tokens keep working, by their hashes."""
 
     kind: ClassVar[str] = "acl.erase-token-secrets"
@@ -441,7 +441,7 @@ class EraseTokenSecrets(OfServers):
             tx.delete(tx.tables.token_keys, key_id)
 
 
-class AclQuery(Undivided):
+class AclQuery(UnfilteredQuery):
     """A query for ACL objects of one type: all of them, unless one of its fields narrows the answer.
 
     Older servers ignore the fields and send all objects, so the caller filters the rows, too.

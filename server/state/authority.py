@@ -12,7 +12,7 @@ from rostra.server.state.ca import ROOT_KEY
 from rostra.server.state.normalize import canonical
 from rostra.server.state.resource import R, Resource, Table
 from rostra.server.state.rows import CaRow, RootRow
-from rostra.server.state.transaction import OfServers, Tables, Tx
+from rostra.server.state.transaction import ServerCommand, Tables, Tx
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Conflict
 
@@ -107,7 +107,7 @@ def signing_key_name(root: RootRow) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class SetAuthority(OfServers):
+class SetAuthority(ServerCommand):
     """Replace the mesh CA, which was read at index `cas`. Raises Conflict if it has changed since."""
 
     kind: ClassVar[str] = "ca.set"
@@ -151,7 +151,7 @@ class SetAuthority(OfServers):
 
 
 @dataclass(frozen=True, slots=True)
-class ReportBundles(OfServers):
+class ReportBundles(ServerCommand):
     """Store a node's report of its trust bundles, each with the fields of `Holder`."""
 
     kind: ClassVar[str] = "ca.bundles"

@@ -13,7 +13,7 @@ from rostra.acl.authorizer import Authorizer
 from rostra.server.state.normalize import canonical
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.rows import CaRow, RootRow
-from rostra.server.state.transaction import OfServers, OpenToAll, Tables, Tx, Undivided, View
+from rostra.server.state.transaction import PublicQuery, ServerCommand, Tables, Tx, UnfilteredQuery, View
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Conflict
 
@@ -23,7 +23,7 @@ ROOT_KEY = "root:"
 
 
 @dataclass(frozen=True, slots=True)
-class SetRoot(OfServers):
+class SetRoot(ServerCommand):
     """Add or change a root; an active one becomes the only active one.
 
     `expected_active`: only if that is the active root's id now ("": none), so that two leaders cannot both make a first
@@ -72,7 +72,7 @@ class SetRoot(OfServers):
 
 
 @dataclass(frozen=True, slots=True)
-class DropRoot(OfServers):
+class DropRoot(ServerCommand):
     """Delete an inactive root and its key. The result is True even if there is no such root."""
 
     kind: ClassVar[str] = "ca.drop-root"
@@ -90,7 +90,7 @@ class DropRoot(OfServers):
 
 
 @dataclass(frozen=True, slots=True)
-class SetCaConfig(OfServers):
+class SetCaConfig(ServerCommand):
     """Replace the CA's configuration. `cas`: only if its `config_index` is this."""
 
     kind: ClassVar[str] = "ca.config"
@@ -110,7 +110,7 @@ class SetCaConfig(OfServers):
 
 
 @dataclass(frozen=True, slots=True)
-class NextSerial(OfServers):
+class NextSerial(ServerCommand):
     """Reserve `count` certificate serial numbers and return the first. They are unique across all servers."""
 
     kind: ClassVar[str] = "ca.next-serial"
@@ -125,7 +125,7 @@ class NextSerial(OfServers):
 
 
 @dataclass(frozen=True, slots=True)
-class Roots(OpenToAll, Undivided):
+class Roots(PublicQuery, UnfilteredQuery):
     """{root id: RootRow, "": (trust domain, active root id)}; empty before the CA exists."""
 
     kind: ClassVar[str] = "ca.roots"
@@ -143,7 +143,7 @@ class Roots(OpenToAll, Undivided):
 
 
 @dataclass(frozen=True, slots=True)
-class CaConfig(Undivided):
+class CaConfig(UnfilteredQuery):
     """Query {"config": (config, its index)}, empty before it was ever set."""
 
     kind: ClassVar[str] = "ca.config"

@@ -21,7 +21,7 @@ from rostra.server.state.normalize import canonical, check_fields, service_field
 from rostra.server.state.resource import Pair, Resource, Table, add, discard, move, take
 from rostra.server.state.rows import PROXY_PROBLEM, SERVICE_MAINTENANCE, CheckRow, NodeRow, ServiceRow, is_maintenance
 from rostra.server.state.session import end_session, end_sessions_of_check
-from rostra.server.state.transaction import OpenToAll, Tables, Tx, View
+from rostra.server.state.transaction import PublicQuery, Tables, Tx, View
 from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.feature_level import Since
 
@@ -222,7 +222,7 @@ class Deregister:
 
 
 @dataclass(frozen=True, slots=True)
-class Nodes(OpenToAll):
+class Nodes(PublicQuery):
     """Query {name: NodeRow} of all nodes."""
 
     kind: ClassVar[str] = "catalog.nodes"
@@ -239,7 +239,7 @@ class Nodes(OpenToAll):
 
 
 @dataclass(frozen=True, slots=True)
-class ServiceNames(OpenToAll):
+class ServiceNames(PublicQuery):
     """{service name: (its tags over all instances, sorted,)}. An older server gives the tags in any case."""
 
     kind: ClassVar[str] = "catalog.services"
@@ -262,7 +262,7 @@ BARE_SERVICE_NAMES = ServiceNames(with_tags=False)
 
 
 @dataclass(frozen=True, slots=True)
-class ServiceAddresses(OpenToAll):
+class ServiceAddresses(PublicQuery):
     """Query {(node, service id): (address, service name)} of the instances that have an address of their own."""
 
     kind: ClassVar[str] = "catalog.addresses"
@@ -280,7 +280,7 @@ class ServiceAddresses(OpenToAll):
 
 
 @dataclass(frozen=True, slots=True)
-class NodeServices(OpenToAll):
+class NodeServices(PublicQuery):
     """Query {("",): NodeRow, ("s", service id): ServiceRow}, empty when there is no such node."""
 
     kind: ClassVar[str] = "catalog.node"
@@ -313,7 +313,7 @@ SERVICES_SINCE = 3
 
 
 @dataclass(frozen=True, slots=True)
-class Services(OpenToAll):
+class Services(PublicQuery):
     """Query {(node, service id): ServiceRow} of all services."""
 
     kind: ClassVar[str] = "catalog.instances"

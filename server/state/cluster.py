@@ -15,7 +15,7 @@ from rostra.acl.authorizer import Authorizer
 from rostra.server.state.normalize import shared_fields
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.rows import ClusterRow, MemberRow
-from rostra.server.state.transaction import PART_ROWS, OfServers, OpenToAll, Tx, View
+from rostra.server.state.transaction import PART_ROWS, PublicQuery, ServerCommand, Tx, View
 from rostra.wire.codec import Unknown
 from rostra.wire.errors import BadRequest, Conflict, NotFound
 from rostra.wire.feature_level import FIRST_LEVEL, LEVEL, Since, width_at
@@ -27,7 +27,7 @@ ROLES = ("server", "client")
 
 
 @dataclass(frozen=True, slots=True)
-class Bootstrap(OfServers):
+class Bootstrap(ServerCommand):
     """Create the cluster: the first command of every log. Each of `members` is (node id, name, address, key hash)."""
 
     kind: ClassVar[str] = "cluster.bootstrap"
@@ -59,7 +59,7 @@ class Bootstrap(OfServers):
 
 
 @dataclass(frozen=True, slots=True)
-class BindNode(OfServers):
+class BindNode(ServerCommand):
     """Bind a node's name to its key, or update a member that presents the same key again."""
 
     kind: ClassVar[str] = "cluster.join-node"
@@ -112,7 +112,7 @@ class BindNode(OfServers):
 
 
 @dataclass(frozen=True, slots=True)
-class SetMemberStatus(OfServers):
+class SetMemberStatus(ServerCommand):
     """Mark a member as alive, failed or left. With `key_hash`, only if the name still belongs to that key."""
 
     kind: ClassVar[str] = "cluster.member-status"
@@ -134,7 +134,7 @@ class SetMemberStatus(OfServers):
 
 
 @dataclass(frozen=True, slots=True)
-class SetVoter(OfServers):
+class SetVoter(ServerCommand):
     """Record whether a server is a Raft voter."""
 
     kind: ClassVar[str] = "cluster.set-voter"
@@ -152,7 +152,7 @@ class SetVoter(OfServers):
 
 
 @dataclass(frozen=True, slots=True)
-class ForgetNode(OfServers):
+class ForgetNode(ServerCommand):
     """Free a node's name. A voting server has to be removed from the cluster first."""
 
     kind: ClassVar[str] = "cluster.forget-node"
@@ -169,7 +169,7 @@ class ForgetNode(OfServers):
 
 
 @dataclass(frozen=True, slots=True)
-class NodeReports(OfServers):
+class NodeReports(ServerCommand):
     """Store the members' reports of themselves: (name, version, hashes of their trust anchors).
 
     `issuers` has, for each report, the hash of the CA that issued the node's current certificate.
@@ -188,7 +188,7 @@ class NodeReports(OfServers):
 
 
 @dataclass(frozen=True, slots=True)
-class StateHash(OfServers):
+class StateHash(ServerCommand):
     """Log the leader's history checksum at `index` (see `Store.checkpoint`). Each store reports if its own differs."""
 
     kind: ClassVar[str] = "cluster.state-hash"
@@ -201,7 +201,7 @@ class StateHash(OfServers):
 
 
 @dataclass(frozen=True, slots=True)
-class ReapTombstones(OfServers):
+class ReapTombstones(ServerCommand):
     """Drop the tombstones below an index. It becomes the floor for absent things, so that no index decreases."""
 
     kind: ClassVar[str] = "cluster.reap-tombstones"
@@ -231,7 +231,7 @@ class ReapTombstones(OfServers):
 
 
 @dataclass(frozen=True, slots=True)
-class RaiseLevel(OfServers):
+class RaiseLevel(ServerCommand):
     """Raise the cluster's feature level, so that the log may hold commands that need it. The level never decreases.
 
     This is the only command proposed above the current level, and only once every server announces support for it.
@@ -254,7 +254,7 @@ class RaiseLevel(OfServers):
 
 
 @dataclass(frozen=True, slots=True)
-class Members(OpenToAll):
+class Members(PublicQuery):
     """Query {name: MemberRow} of all nodes that ever enrolled and were not forgotten."""
 
     kind: ClassVar[str] = "cluster.members"

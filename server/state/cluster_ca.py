@@ -17,7 +17,7 @@ from typing import ClassVar, NamedTuple
 from rostra.server.state.cluster import CLUSTER_CA_KEY, FORMER_CA_KEY, NEXT_CA_KEY
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.rows import MemberRow
-from rostra.server.state.transaction import OfServers, OpenToAll, Tables, Tx, Undivided, View
+from rostra.server.state.transaction import PublicQuery, ServerCommand, Tables, Tx, UnfilteredQuery, View
 from rostra.wire.errors import Conflict
 
 WATCH_KEY = "table:cluster-ca"
@@ -76,7 +76,7 @@ def awaited(tables: Tables, among: Iterable[MemberRow]) -> list[MemberRow]:
 
 
 @dataclass(frozen=True, slots=True)
-class BeginClusterCa(OfServers):
+class BeginClusterCa(ServerCommand):
     """Start a rotation of the cluster CA by distributing the new CA."""
 
     kind: ClassVar[str] = "cluster-ca.begin"
@@ -94,7 +94,7 @@ class BeginClusterCa(OfServers):
 
 
 @dataclass(frozen=True, slots=True)
-class GoOnWithClusterCa(OfServers):
+class GoOnWithClusterCa(ServerCommand):
     """Take the rotation's next step, unless another server did. `used`: the new CA issues already; drop the old one."""
 
     kind: ClassVar[str] = "cluster-ca.go-on"
@@ -121,7 +121,7 @@ class GoOnWithClusterCa(OfServers):
 
 
 @dataclass(frozen=True, slots=True)
-class TrustSecret(OfServers):
+class TrustSecret(ServerCommand):
     """Set whether nodes may join with `encrypt`. It can be switched off once no node needs it."""
 
     kind: ClassVar[str] = "cluster-ca.trust-secret"
@@ -145,7 +145,7 @@ def _put(tx: Tx, row: ClusterCaRow) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Trust(OpenToAll, Undivided):
+class Trust(PublicQuery, UnfilteredQuery):
     """Query {"": TrustRow}: the CAs that nodes must trust. It is public, since every TLS handshake shows as much."""
 
     kind: ClassVar[str] = "cluster-ca.trust"

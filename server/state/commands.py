@@ -1,6 +1,6 @@
 """The decoders of every command and query that a resource declares.
 
-Only servers propose `OfServers` commands, which concern the cluster itself. Agents may send the others,
+Only servers propose `ServerCommand` commands, which concern the cluster itself. Agents may send the others,
 `EDGE_COMMANDS`.
 """
 

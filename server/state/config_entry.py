@@ -25,7 +25,7 @@ from rostra.server.state.intention import DeleteIntention, SetIntention, invalid
 from rostra.server.state.normalize import canonical
 from rostra.server.state.resource import Resource, Table, add, take
 from rostra.server.state.rows import ConfigEntryRow, IntentionRow
-from rostra.server.state.transaction import Leader, OpenToAll, Tables, Tx, Undivided, View, watch_key_index
+from rostra.server.state.transaction import Leader, PublicQuery, Tables, Tx, UnfilteredQuery, View, watch_key_index
 from rostra.wire.errors import BadRequest, Conflict
 
 #: The watch key of all gateway entries. It is invalidated without a row key: one entry can bind or unbind others.
@@ -128,7 +128,7 @@ class ConfigEntries:
 
 
 @dataclass(frozen=True, slots=True)
-class ChainEntries(OpenToAll):
+class ChainEntries(PublicQuery):
     """Query {(kind, name in lower case): ConfigEntryRow} of what the discovery chain of a service is compiled from.
 
     A row has only what chains read, and no indexes. So other changes reach no proxy, and stay unseen.
@@ -157,7 +157,7 @@ class ChainEntries(OpenToAll):
 
 
 @dataclass(frozen=True, slots=True)
-class ProxyEntries(Undivided):
+class ProxyEntries(UnfilteredQuery):
     """Query {(kind, lower-case name): ConfigEntryRow} of the entries, besides chains, that configure a proxy or
     gateway.
 

@@ -11,7 +11,7 @@ from typing import ClassVar, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.resource import Resource, Table
-from rostra.server.state.transaction import OfServers, OpenToAll, Tx, View
+from rostra.server.state.transaction import PublicQuery, ServerCommand, Tx, View
 
 
 class CoordinateRow(NamedTuple):
@@ -25,7 +25,7 @@ class CoordinateRow(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class UpdateCoordinates(OfServers):
+class UpdateCoordinates(ServerCommand):
     """Store a batch of coordinates, each with the fields of CoordinateRow. Those of unknown nodes are skipped."""
 
     kind: ClassVar[str] = "coordinate.update"
@@ -43,7 +43,7 @@ class UpdateCoordinates(OfServers):
 
 
 @dataclass(frozen=True, slots=True)
-class Coordinates(OpenToAll):
+class Coordinates(PublicQuery):
     """Query {node in lower case: CoordinateRow}."""
 
     kind: ClassVar[str] = "coordinate.list"

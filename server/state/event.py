@@ -10,7 +10,7 @@ from typing import ClassVar, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.resource import Resource, Table
-from rostra.server.state.transaction import OpenToAll, Tables, Tx, View
+from rostra.server.state.transaction import PublicQuery, Tables, Tx, View
 from rostra.wire.errors import BadRequest
 
 EVENTS_KEPT = 256
@@ -64,7 +64,7 @@ def add_event(tx: Tx, row: EventRow) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Events(OpenToAll):
+class Events(PublicQuery):
     """Query {order: EventRow} of those that are kept, the oldest first."""
 
     kind: ClassVar[str] = "event.list"

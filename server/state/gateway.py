@@ -18,11 +18,11 @@ from rostra.mesh.gateways import API, GATEWAYS, INGRESS, ROUTES, TERMINATING, be
 from rostra.server.state.config_entry import OF_ALL_GATEWAYS, entries_of, find_entry, gateway_named
 from rostra.server.state.health import Instance, ServiceInstances, sees_instance
 from rostra.server.state.resource import Pair, Resource
-from rostra.server.state.transaction import OpenToAll, Tables, View
+from rostra.server.state.transaction import PublicQuery, Tables, View
 
 
 @dataclass(frozen=True, slots=True)
-class GatewayInstances(OpenToAll):
+class GatewayInstances(PublicQuery):
     """Query {(node, service id): Instance} of a service's terminating gateways, or of its ingress gateways."""
 
     kind: ClassVar[str] = "gateway.instances"

@@ -16,13 +16,13 @@ from rostra.server.state.catalog import mesh_destination, note_odd, other_spelli
 from rostra.server.state.health_guard_decision import as_last_good
 from rostra.server.state.resource import Pair, Resource, Table, add, move, take
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow
-from rostra.server.state.transaction import OpenToAll, Tables, View
+from rostra.server.state.transaction import PublicQuery, Tables, View
 
 Instance = tuple[NodeRow, ServiceRow, tuple[CheckRow, ...]]
 
 
 @dataclass(frozen=True, slots=True)
-class ServiceInstances(OpenToAll):
+class ServiceInstances(PublicQuery):
     """Query {(node, service id): Instance} of the services called `name`."""
 
     kind: ClassVar[str] = "health.service"
@@ -45,7 +45,7 @@ class ServiceInstances(OpenToAll):
 
 
 @dataclass(frozen=True, slots=True)
-class ConnectInstances(OpenToAll):
+class ConnectInstances(PublicQuery):
     """Query {(node, service id): Instance} of the instances that accept mesh connections for the service `name`."""
 
     kind: ClassVar[str] = "health.connect"
@@ -68,7 +68,7 @@ class ConnectInstances(OpenToAll):
 
 
 @dataclass(frozen=True, slots=True)
-class NodeChecks(OpenToAll):
+class NodeChecks(PublicQuery):
     """{check id: CheckRow} of all checks on a node, those of its services included."""
 
     kind: ClassVar[str] = "health.node"
@@ -88,7 +88,7 @@ class NodeChecks(OpenToAll):
 
 
 @dataclass(frozen=True, slots=True)
-class Checks(OpenToAll):
+class Checks(PublicQuery):
     """Query {(node, check id): CheckRow} of all checks."""
 
     kind: ClassVar[str] = "health.state"
@@ -106,7 +106,7 @@ class Checks(OpenToAll):
 
 
 @dataclass(frozen=True, slots=True)
-class AilingChecks(OpenToAll):
+class AilingChecks(PublicQuery):
     """Query {(node, check id): CheckRow} of the checks that do not pass."""
 
     kind: ClassVar[str] = "health.ailing"

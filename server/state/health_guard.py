@@ -21,7 +21,7 @@ from rostra.server.state.catalog import invalidate_instance
 from rostra.server.state.health_guard_decision import DEFAULTS, GUARD_SINCE, GuardRow, LossRow
 from rostra.server.state.resource import K, Pair, R, Resource, Table
 from rostra.server.state.rows import CheckRow, ServiceRow
-from rostra.server.state.transaction import OfServers, Tables, Tx, View
+from rostra.server.state.transaction import ServerCommand, Tables, Tx, View
 from rostra.wire.errors import BadRequest
 
 WINDOW_MS_MIN, WINDOW_MS_MAX = 1000, 3_600_000
@@ -105,7 +105,7 @@ class ReleaseGuard:
 
 
 @dataclass(frozen=True, slots=True)
-class AgeLosses(OfServers):
+class AgeLosses(ServerCommand):
     """Expire the losses up to this index: held instances are released, and the other losses no longer count."""
 
     kind: ClassVar[str] = "guard.age"

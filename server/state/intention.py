@@ -20,7 +20,7 @@ from rostra.mesh.kinds.intentions import SOURCES_MAX, open_connections
 from rostra.server.state.normalize import canonical
 from rostra.server.state.resource import Pair, Resource, Table, add, move, take
 from rostra.server.state.rows import IntentionRow
-from rostra.server.state.transaction import Leader, OpenToAll, Tables, Tx, Undivided, View
+from rostra.server.state.transaction import Leader, PublicQuery, Tables, Tx, UnfilteredQuery, View
 from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.feature_level import Since
 
@@ -193,7 +193,7 @@ class DeleteIntention:
 
 
 @dataclass(frozen=True, slots=True)
-class Intentions(OpenToAll):
+class Intentions(PublicQuery):
     """Query {(source, destination): IntentionRow} of all intentions.
 
     One of the fields may narrow the answer. Older servers ignore them, so the caller filters the rows, too.
@@ -233,7 +233,7 @@ class Intentions(OpenToAll):
 
 
 @dataclass(frozen=True, slots=True)
-class IntentionsFor(Undivided):
+class IntentionsFor(UnfilteredQuery):
     """Query {(source, destination): IntentionRow} of those that can decide about connections to `destination`.
 
     With `source`, only those that can decide about connections from it. Older servers ignore that field, so the caller

@@ -14,7 +14,7 @@ from rostra.acl.authorizer import Authorizer
 from rostra.server.state.cluster import ROLES
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.rows import WireRow, wire_row
-from rostra.server.state.transaction import OfServers, Tables, Tx, Undivided, View
+from rostra.server.state.transaction import ServerCommand, Tables, Tx, UnfilteredQuery, View
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Denied
 
@@ -44,7 +44,7 @@ class JoinTokenRow(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class SetJoinToken(OfServers):
+class SetJoinToken(ServerCommand):
     """Create a join token. `token` has the fields of JoinTokenRow by name, without id and indexes."""
 
     kind: ClassVar[str] = "join-token.set"
@@ -73,7 +73,7 @@ class SetJoinToken(OfServers):
 
 
 @dataclass(frozen=True, slots=True)
-class UseJoinToken(OfServers):
+class UseJoinToken(ServerCommand):
     """Record that a node with this key and name joins by the token. The same key may repeat this until it expires."""
 
     kind: ClassVar[str] = "join-token.use"
@@ -145,7 +145,7 @@ class RevokeJoinToken:
 
 
 @dataclass(frozen=True, slots=True)
-class JoinTokens(Undivided):
+class JoinTokens(UnfilteredQuery):
     """Query {id: JoinTokenRow} of all join tokens."""
 
     kind: ClassVar[str] = "join-token.list"

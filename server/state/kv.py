@@ -17,7 +17,7 @@ from rostra.acl.authorizer import Authorizer
 from rostra.server.state.lock import DELETED, Ending, begin_hold, end_hold
 from rostra.server.state.resource import Deletions, Resource, Table
 from rostra.server.state.rows import KVRow, WireRow
-from rostra.server.state.transaction import PART_ROWS, Leader, Tables, Tx, Undivided, View
+from rostra.server.state.transaction import PART_ROWS, Leader, Tables, Tx, UnfilteredQuery, View
 from rostra.server.state.watch_keys import after_prefix, directory_of, parent_directories
 from rostra.wire.errors import BadRequest
 
@@ -139,7 +139,7 @@ class DeleteTree:
 
 
 @dataclass(frozen=True, slots=True)
-class GetKey(Undivided):
+class GetKey(UnfilteredQuery):
     """Query {key: KVRow}, empty when there is no such key."""
 
     kind: ClassVar[str] = "kv.get"

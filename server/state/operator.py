@@ -11,7 +11,7 @@ from typing import ClassVar
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.rows import AutopilotRow
-from rostra.server.state.transaction import Tables, Tx, Undivided, View
+from rostra.server.state.transaction import Tables, Tx, UnfilteredQuery, View
 from rostra.wire.errors import BadRequest, Denied
 
 #: The upper limit of times and counts: a day, or more servers or entries than there will be.
@@ -79,7 +79,7 @@ class SetAutopilot:
 
 
 @dataclass(frozen=True, slots=True)
-class Autopilot(Undivided):
+class Autopilot(UnfilteredQuery):
     """Query {"": AutopilotRow}: the defaults, with index 0, while nothing was set."""
 
     kind: ClassVar[str] = "operator.autopilot"

@@ -13,7 +13,7 @@ from typing import Annotated, ClassVar, NamedTuple
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.acl import HIDDEN
 from rostra.server.state.resource import Resource, Table, add, take
-from rostra.server.state.transaction import OpenToAll, Tables, Tx, View
+from rostra.server.state.transaction import PublicQuery, Tables, Tx, View
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest
 from rostra.wire.feature_level import Since
@@ -100,7 +100,7 @@ class DeleteQuery:
 
 
 @dataclass(frozen=True, slots=True)
-class Queries(OpenToAll):
+class Queries(PublicQuery):
     """Query {id: QueryRow} of all prepared queries."""
 
     kind: ClassVar[str] = "query.list"
@@ -119,7 +119,7 @@ class Queries(OpenToAll):
 
 
 @dataclass(frozen=True, slots=True)
-class QueriesToRun(OpenToAll):
+class QueriesToRun(PublicQuery):
     """Query {id: QueryRow} without tokens, for agents to execute. The instances found need their own permission."""
 
     kind: ClassVar[str] = "query.run"

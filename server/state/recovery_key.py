@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from rostra.server.state.resource import Resource, Table
-from rostra.server.state.transaction import OfServers, Tx
+from rostra.server.state.transaction import ServerCommand, Tx
 from rostra.wire.errors import Conflict
 
 
@@ -21,7 +21,7 @@ class RecoveryKeyRow(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class SetRecoveryKey(OfServers):
+class SetRecoveryKey(ServerCommand):
     """Set the recovery key. `replaces` is the ID of the current key, or "" if the cluster must not have one yet."""
 
     kind: ClassVar[str] = "recovery-key.set"

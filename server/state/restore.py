@@ -13,7 +13,7 @@ from typing import Any, ClassVar
 
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.snapshot import Loader
-from rostra.server.state.transaction import OfServers, Tables, Tx
+from rostra.server.state.transaction import ServerCommand, Tables, Tx
 from rostra.wire.errors import BadRequest, Conflict
 
 #: Of chunks with 256 KiB: 1 GiB.
@@ -22,7 +22,7 @@ _OTHER = "another state was sent meanwhile, or this one too slowly: nothing was 
 
 
 @dataclass(frozen=True, slots=True)
-class StageState(OfServers):
+class StageState(ServerCommand):
     """Stage chunk `number` of a snapshot to restore (see `snapshot.py`). Chunk 0 discards what was staged before."""
 
     kind: ClassVar[str] = "state.stage"
@@ -51,7 +51,7 @@ class StageState(OfServers):
 
 
 @dataclass(frozen=True, slots=True)
-class ReplaceState(OfServers):
+class ReplaceState(ServerCommand):
     """Replace the state with the staged snapshot, once all chunks are sent. The new index is at least `index`."""
 
     kind: ClassVar[str] = "state.replace"
@@ -75,7 +75,7 @@ class ReplaceState(OfServers):
 
 
 @dataclass(frozen=True, slots=True)
-class DropStagedState(OfServers):
+class DropStagedState(ServerCommand):
     """Discard the staged chunks of an abandoned restore."""
 
     kind: ClassVar[str] = "state.unstage"

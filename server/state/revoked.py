@@ -7,7 +7,7 @@ from typing import ClassVar, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.resource import Resource, Table
-from rostra.server.state.transaction import OfServers, Tables, Tx, Undivided, View
+from rostra.server.state.transaction import ServerCommand, Tables, Tx, UnfilteredQuery, View
 from rostra.wire.errors import Conflict
 
 KEYS_MAX = 65_536
@@ -20,7 +20,7 @@ class RevokedRow(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class RevokeKey(OfServers):
+class RevokeKey(ServerCommand):
     """Revoke a node's key. A voting server must be removed first."""
 
     kind: ClassVar[str] = "node.revoke"
@@ -60,7 +60,7 @@ class RestoreKey:
 
 
 @dataclass(frozen=True, slots=True)
-class RevokedKeys(Undivided):
+class RevokedKeys(UnfilteredQuery):
     """{key hash: RevokedRow}."""
 
     kind: ClassVar[str] = "node.revoked"

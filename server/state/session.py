@@ -18,7 +18,7 @@ from rostra.server.state.lock import Ending, end_hold
 from rostra.server.state.prepared_query import end_queries_of
 from rostra.server.state.resource import Pair, Resource, Table, add, take
 from rostra.server.state.rows import SessionRow, session_row
-from rostra.server.state.transaction import OfServers, OpenToAll, Tables, Tx, View
+from rostra.server.state.transaction import PublicQuery, ServerCommand, Tables, Tx, View
 from rostra.wire.errors import BadRequest, Conflict
 
 LOCK_DELAY_MS_MAX = 60_000
@@ -106,7 +106,7 @@ class DestroySession:
 
 
 @dataclass(frozen=True, slots=True)
-class ExpireSession(OfServers):
+class ExpireSession(ServerCommand):
     """End a session unless it has been renewed after `seen_index` (see `seen_index()` below)."""
 
     kind: ClassVar[str] = "session.expire"
@@ -122,7 +122,7 @@ class ExpireSession(OfServers):
 
 
 @dataclass(frozen=True, slots=True)
-class RenewSessions(OfServers):
+class RenewSessions(ServerCommand):
     """Restart the TTL timers of these sessions on every server. No query result changes."""
 
     kind: ClassVar[str] = "session.renewed"
@@ -136,7 +136,7 @@ class RenewSessions(OfServers):
 
 
 @dataclass(frozen=True, slots=True)
-class SessionInfo(OpenToAll):
+class SessionInfo(PublicQuery):
     """Query {id: SessionRow}, empty when there is no such session."""
 
     kind: ClassVar[str] = "session.info"
@@ -154,7 +154,7 @@ class SessionInfo(OpenToAll):
 
 
 @dataclass(frozen=True, slots=True)
-class Sessions(OpenToAll):
+class Sessions(PublicQuery):
     """Query {id: SessionRow} of all sessions."""
 
     kind: ClassVar[str] = "session.list"
@@ -171,7 +171,7 @@ class Sessions(OpenToAll):
 
 
 @dataclass(frozen=True, slots=True)
-class NodeSessions(OpenToAll):
+class NodeSessions(PublicQuery):
     """Query {id: SessionRow} of the sessions that live on a node."""
 
     kind: ClassVar[str] = "session.node"

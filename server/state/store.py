@@ -39,7 +39,7 @@ _EXPECTED_BYTES_MAX, _EXPECTED_MAX = 4096, 8192
 
 #: The size of the ring of recent invalidations that barriers report, in entries and in invalidations.
 _RING_ENTRIES = 4096
-_RING_TOUCHES = 16384
+_RING_INVALIDATIONS = 16384
 _INTERNAL_TEXTS = 100
 
 R = TypeVar("R")
@@ -104,10 +104,10 @@ class Store:
         self._tx = Tx(self.tables)
         self.cluster_id = ""  # as the bootstrap has named it
         #: The invalidations of the entries being applied, and their effects on this server's timers.
-        self._touches: list[Invalidations] = []
+        self._invalidations: list[Invalidations] = []
         self._effects: list[tuple[object, ...]] = []
         self._ring: deque[Invalidations] = deque()
-        self._ring_touches = 0
+        self._ring_size = 0
         self._ring_after = 1  # the ring has every invalidation after this index
         self.recent: deque[recent.Change] = deque(maxlen=recent.KEPT_MAX)
         self._checkpoints: dict[int, int] = {}
@@ -124,7 +124,7 @@ class Store:
         """Apply log entries in order. Return their results, their invalidations and their effects.
 
         Fewer results than entries mean that the next entry is partly applied: let the event loop run, then pass it
-        again. Until then `is_partly` is True, and the state must not be read. Raises only errors that must stop the
+        again. Until then `is_partly_applied` is True, and the state must not be read. Raises only errors that must stop the
         process (UnknownEntry, MemoryError, ...).
         """
         apply = self._apply
@@ -133,22 +133,22 @@ class Store:
             if (result := apply(data)) is None:
                 break
             results.append(result)
-        touches, effects = self._touches, self._effects
-        if touches:
-            self._touches = []
+        invalidations, effects = self._invalidations, self._effects
+        if invalidations:
+            self._invalidations = []
             ring = self._ring
-            ring.extend(touches)
-            self._ring_touches += sum([len(touched) + len(keys) for _, touched, keys in touches])
-            while len(ring) > _RING_ENTRIES or self._ring_touches > _RING_TOUCHES:
+            ring.extend(invalidations)
+            self._ring_size += sum([len(touched) + len(keys) for _, touched, keys in invalidations])
+            while len(ring) > _RING_ENTRIES or self._ring_size > _RING_INVALIDATIONS:
                 self._ring_after, touched, keys = ring.popleft()
-                self._ring_touches -= len(touched) + len(keys)
+                self._ring_size -= len(touched) + len(keys)
         if effects:
             self._effects = []
         self._fold()
-        return results, touches, effects
+        return results, invalidations, effects
 
     @property
-    def is_partly(self) -> bool:
+    def is_partly_applied(self) -> bool:
         """Return True while a command is partly applied."""
         return self._tx.left is not None
 
@@ -215,7 +215,7 @@ class Store:
             result = ("err", "internal", self._note(kind, e))
         else:
             if tx.keys or tx.touched:
-                self._touch(tx)
+                self._commit_invalidations(tx)
             if tx.effects:
                 self._effects += self._real_effects(tx.effects)
                 tx.effects.clear()
@@ -241,13 +241,13 @@ class Store:
         self._effects.append(("replaced", self.tables))
         self.tables = self._tx.tables = tables
         self.index = index - 1
-        self._forget_touches(index)
+        self._forget_invalidations(index)
 
-    def _forget_touches(self, index: int) -> None:
+    def _forget_invalidations(self, index: int) -> None:
         """Drop all recorded invalidations before `index`."""
-        self._touches.clear()
+        self._invalidations.clear()
         self._ring.clear()
-        self._ring_touches = 0
+        self._ring_size = 0
         self._ring_after = index
 
     def _note_changes(self, changes: list[Any], at_ms: int) -> None:
@@ -268,7 +268,7 @@ class Store:
             self._note_checkpoint()
         return result
 
-    def _touch(self, tx: Tx) -> None:
+    def _commit_invalidations(self, tx: Tx) -> None:
         """Raise the indexes of the watch keys that the command invalidated, and record the invalidations."""
         index, tables, keys = tx.index, self.tables, tx.keys
         touched: tuple[tuple[str, Key | None], ...] = ()
@@ -283,7 +283,7 @@ class Store:
         for key in keys:
             for directory in parent_directories(key):
                 highest[directory] = index
-        self._touches.append((index, touched, tuple(keys)))
+        self._invalidations.append((index, touched, tuple(keys)))
         tx.keys.clear()
 
     def _real_effects(self, effects: list[tuple[Any, ...]]) -> Iterator[tuple[Any, ...]]:
@@ -400,7 +400,7 @@ class Store:
         self._tx = Tx(self.tables)
         row = self.tables.cluster.rows.get("")
         self.cluster_id = row.cluster_id if row is not None else ""
-        self._forget_touches(self.index)
+        self._forget_invalidations(self.index)
         self._checkpoints.clear()
 
 

@@ -53,7 +53,7 @@ class Leader(Protocol):
     def wall_ms(self) -> int: ...
 
 
-class OfServers:
+class ServerCommand:
     """A command about the cluster itself: servers propose it, and never agents."""
 
     __slots__ = ()
@@ -63,7 +63,7 @@ class OfServers:
         return can.operator_write()
 
 
-class OpenToAll:
+class PublicQuery:
     """A query that needs no permission to run; `visible` filters its rows."""
 
     __slots__ = ()
@@ -72,7 +72,7 @@ class OpenToAll:
         return True
 
 
-class Undivided:
+class UnfilteredQuery:
     """A query whose rows are not filtered: a caller who is `allowed` sees them all."""
 
     __slots__ = ()

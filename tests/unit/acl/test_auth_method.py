@@ -8,7 +8,7 @@ import pytest
 
 from rostra.acl.auth_method import (
     BadMethod,
-    NotBelieved,
+    LoginRejected,
     Settings,
     attributes,
     bound_name,
@@ -41,7 +41,7 @@ def test_a_token_counts_in_its_time_alone(claims: dict[str, Any], why: str) -> N
     if not why:
         check_claims(Settings(), claims, NOW)
         return
-    with pytest.raises(NotBelieved, match=why):
+    with pytest.raises(LoginRejected, match=why):
         check_claims(Settings(), claims, NOW)
 
 
@@ -62,7 +62,7 @@ def test_a_token_for_somebody_else_does_not_count(audience: Any, bound: tuple[st
     if not why:
         check_claims(Settings(audiences=bound), claims, NOW)
         return
-    with pytest.raises(NotBelieved, match=why):
+    with pytest.raises(LoginRejected, match=why):
         check_claims(Settings(audiences=bound), claims, NOW)
 
 
@@ -76,7 +76,7 @@ def test_claims_are_found_by_name_or_by_pointer_and_become_texts() -> None:
         "value": {"team": "ops", "deep": "1", "second": "2", "number": "7", "on": "true"},
         "list": {"groups": ["x", "3"], "one": ["ops"]},
     }
-    with pytest.raises(NotBelieved, match="unknown type"):
+    with pytest.raises(LoginRejected, match="unknown type"):
         attributes(Settings(claims={"a": "a"}), {"a": {"b": 1}})
 
 

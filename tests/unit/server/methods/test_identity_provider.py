@@ -14,7 +14,7 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from rostra.acl.auth_method import BadMethod, NotBelieved, Settings
+from rostra.acl.auth_method import BadMethod, LoginRejected, Settings
 from rostra.runtime import log
 from rostra.server.http_client import Unreachable
 from rostra.server.methods.identity_provider import (
@@ -71,7 +71,7 @@ def test_keys_are_cached_and_a_new_key_is_fetched_at_once(provider, server):
 def test_unknown_keys_cause_a_limited_rate_of_fetches(provider, server):
     server.verify(provider.signed("1"))
     for n in range(20):
-        with pytest.raises(NotBelieved):
+        with pytest.raises(LoginRejected):
             server.verify(jwt.encode({}, ec.generate_private_key(ec.SECP256R1()), "ES256", {"kid": f"x{n}"}))
     assert provider.count("/jwks") == 1 + REFETCH_BURST
     provider.add_key("2")
@@ -108,7 +108,7 @@ def test_withdrawn_key_is_rejected_when_the_cache_expires(provider, server, othe
     for key_id in others:
         provider.add_key(key_id)
     server.now += KEYS_FRESH_S
-    with pytest.raises(NotBelieved):
+    with pytest.raises(LoginRejected):
         server.verify(token)
 
 
@@ -126,7 +126,7 @@ def test_issuers_that_share_their_keys_are_told_apart(provider, server):
     settings = Settings(discovery_url=f"{provider.url}/ours", algorithms=("ES256",))
     assert server.verify(provider.signed(iss=f"{provider.url}/ours"), settings)
     for claims in ({"iss": f"{provider.url}/others"}, {"iss": ""}, {}):
-        with pytest.raises(NotBelieved, match="invalid issuer"):
+        with pytest.raises(LoginRejected, match="invalid issuer"):
             server.verify(provider.signed(**claims), settings)
 
 
@@ -141,9 +141,9 @@ def test_unsigned_forged_and_altered_tokens_are_rejected(provider, server):
     by_public_key = urlsafe_b64encode(hmac.digest(pem, b".".join(parts), "sha256")).rstrip(b"=")
     confused = b".".join((*parts, by_public_key)).decode()
     for token in (forged, ".".join(changed), jwt.encode(claims, "", "none"), confused, "a.b.c", "x" * 9, ""):
-        with pytest.raises(NotBelieved):
+        with pytest.raises(LoginRejected):
             server.verify(token)
-        with pytest.raises(NotBelieved):
+        with pytest.raises(LoginRejected):
             server.verify(token, Settings(keys=(pem.decode(),), algorithms=("ES256",)))
 
 
@@ -156,7 +156,7 @@ def test_unsigned_forged_and_altered_tokens_are_rejected(provider, server):
 )
 def test_malformed_key_set_admits_nobody(provider, server, body):
     provider.responses = {"/jwks": (200, body)}
-    with pytest.raises((Unreachable, NotBelieved)):
+    with pytest.raises((Unreachable, LoginRejected)):
         server.verify(provider.signed())
     with pytest.raises(Unreachable):
         server.check(server.jwks)
@@ -222,7 +222,7 @@ def test_error_with_status_200_is_shown(provider, server):
 def test_id_token_of_another_login_is_rejected(provider, server, claims):
     token = provider.signed(**{"iss": provider.url, "aud": CLIENT_ID, "nonce": "n", **claims})
     provider.responses = {"/token": (200, {"id_token": token})}
-    with pytest.raises(NotBelieved):
+    with pytest.raises(LoginRejected):
         server.log_in()
 
 

@@ -336,7 +336,7 @@ def test_no_step_removes_more_than_a_slice_of_a_tree_of_100000_keys(log):
         before = len(rows)
         results = log.store.apply_all([entry])[0]
         assert 0 < before - len(rows) <= 256
-    assert (len(rows), log.store.is_partly) == (0, False)
+    assert (len(rows), log.store.is_partly_applied) == (0, False)
 
 
 def test_a_command_that_is_half_done_ends_before_another_begins(log):
@@ -345,9 +345,9 @@ def test_a_command_that_is_half_done_ends_before_another_begins(log):
     index = log.store.index
     entries = [encode_entry(command, cluster_id=CLUSTER) for command in (DeleteTree("many/"), SetKey("many/9", b"new"))]
     parts = [len(log.store.apply_all(entries)[0]) for _ in range(2)]
-    assert (parts, log.store.is_partly, log.store.index) == ([0, 0], True, index)
+    assert (parts, log.store.is_partly_applied, log.store.index) == ([0, 0], True, index)
     assert len(log.store.apply_all(entries)[0]) == 2
-    assert (log.store.is_partly, log.store.index) == (False, index + 2)
+    assert (log.store.is_partly_applied, log.store.index) == (False, index + 2)
     assert set(log.ask(ListKeys(""))) == {"many/9"}
 
 
