@@ -132,7 +132,7 @@ def _are_texts(values: Iterable[object]) -> bool:
 
 
 def check_claims(settings: Settings, claims: Mapping[str, Any], now_s: float) -> None:
-    """Raise NotBelieved, with Consul's message, if a JWT's validity period, issuer or audience does not match."""
+    """Raise LoginRejected, with Consul's message, if a JWT's validity period, issuer or audience does not match."""
     issued, begins, ends = (_time(claims, name) for name in ("iat", "nbf", "exp"))
     if not (issued or begins or ends):
         raise LoginRejected("no issue time, notbefore, or expiration time encoded in token")
@@ -177,7 +177,7 @@ def attributes(settings: Settings, claims: Mapping[str, Any]) -> dict[str, dict[
     """Return the mapped claims as selectors see them: {value: {name: text}, list: {name: [text]}}.
 
     A claim that is absent or null has no entry, so that a selector can tell it from an empty one. As in Consul, a list
-    omits empty strings. Raises NotBelieved for a claim that is of another type than its mapping says.
+    omits empty strings. Raises LoginRejected for a claim that is of another type than its mapping says.
     """
     values: dict[str, Any] = {}
     lists: dict[str, Any] = {}

@@ -90,7 +90,7 @@ class Providers:
         return found
 
     def verify(self, settings: Settings, token: str, now_s: float, deadline: float) -> dict[str, object]:
-        """Return the claims of a JWT that is valid at `now_s`. Raises NotBelieved, Unreachable, BadMethod."""
+        """Return the claims of a JWT that is valid at `now_s`. Raises LoginRejected, Unreachable, BadMethod."""
         claims = self._signed_claims(settings, token, deadline)
         check_claims(settings, claims, now_s)
         # Issuers may share their keys, so the signature does not tell which of them issued the token.
@@ -101,7 +101,7 @@ class Providers:
     def exchange(
         self, settings: Settings, grant: Mapping[str, str], nonce: str, wall: Callable[[], float], deadline: float
     ) -> User:
-        """Exchange an authorization code for the user's claims. Raises NotBelieved, Unreachable, BadMethod.
+        """Exchange an authorization code for the user's claims. Raises LoginRejected, Unreachable, BadMethod.
 
         As in Consul, a failure of the userinfo endpoint does not fail the login. The caller must log it.
         """

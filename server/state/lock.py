@@ -7,7 +7,7 @@ upgraded.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from sortedcontainers import SortedList
 
@@ -106,7 +106,7 @@ def end_hold(tx: Tx, key: str, session_id: str, ending: Ending) -> None:
         tx.delete(tables.past_holds, tables.past_holds_by_age[0][1])
 
 
-def about_lock(tables: Tables, key: str) -> dict[str, object]:
+def about_lock(tables: Tables, key: str) -> dict[str, Any]:
     """Return all rows about the lock on `key`, or None. `checks` has (id, status) of its session's checks."""
     row = tables.kv.get(key)
     session = tables.sessions.get(row.session) if row is not None else None

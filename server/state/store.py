@@ -124,7 +124,7 @@ class Store:
         """Apply log entries in order. Return their results, their invalidations and their effects.
 
         Fewer results than entries mean that the next entry is partly applied: let the event loop run, then pass it
-        again. Until then `is_partly_applied` is True, and the state must not be read. Raises only errors that must stop the
+        again. Meanwhile `is_partly_applied` is True: do not read the state. Raises only errors that must stop the
         process (UnknownEntry, MemoryError, ...).
         """
         apply = self._apply

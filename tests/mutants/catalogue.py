@@ -609,7 +609,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a frame of any length is waited for",
         "wire/frames.py",
         ("if length > self._bytes_max:", "if False:"),
-        by="tests/unit/wire/test_frames.py test_an_announced_length_above_the_bound_is_refused_before_its_bytes_come",
+        by="tests/unit/wire/test_frames.py test_oversized_length_is_refused_before_the_payload",
     ),
     _mutant(
         "H20.7",
@@ -1436,7 +1436,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "an entry that comes twice is applied twice",
         "server/state/store.py",
         ("if client is not None and (earlier := client.results.get(sequence)) is not None:", "if earlier := None:"),
-        by="tests/unit/server/state/test_store.py test_an_entry_that_comes_twice_is_applied_once_and_gives_the_same_result",
+        by="tests/unit/server/state/test_store.py test_duplicate_entry_is_applied_once_with_the_same_result",
         seeds=SEEDS,
     ),
     _mutant(
@@ -1467,8 +1467,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "watches show what a half-done command has left",
         "server/node/watches.py",
         ("                await self._hub.until_whole()\n", ""),
-        ("self._dirty or self._hub.store.is_partly)", "self._dirty)"),
-        ("<= SLICE_ROWS and not self._hub.store.is_partly:", "<= SLICE_ROWS:"),
+        ("self._dirty or self._hub.store.is_partly_applied)", "self._dirty)"),
+        ("<= SLICE_ROWS and not self._hub.store.is_partly_applied:", "<= SLICE_ROWS:"),
         by="tests/unit/server/node/test_watches.py test_nobody_is_shown_a_tree_that_is_half_deleted",
     ),
 )

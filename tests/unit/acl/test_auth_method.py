@@ -1,4 +1,4 @@
-"""What a signed token has to say, and what its claims are called. The words are compared with Consul's in tests/e2e."""
+"""Validation and mapping of JWT claims. tests/e2e compares the messages with Consul's."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ NOW = 1_800_000_000
         ({"exp": 1e300}, "exp is not a time"),
     ],
 )
-def test_a_token_counts_in_its_time_alone(claims: dict[str, Any], why: str) -> None:
+def test_jwt_is_valid_only_within_its_lifetime(claims: dict[str, Any], why: str) -> None:
     if not why:
         check_claims(Settings(), claims, NOW)
         return
@@ -57,7 +57,7 @@ def test_a_token_counts_in_its_time_alone(claims: dict[str, Any], why: str) -> N
         ([{"a": 1}], ("a",), "does not match"),
     ],
 )
-def test_a_token_for_somebody_else_does_not_count(audience: Any, bound: tuple[str, ...], why: str) -> None:
+def test_jwt_of_another_issuer_or_audience_is_rejected(audience: Any, bound: tuple[str, ...], why: str) -> None:
     claims = {"exp": NOW, "aud": audience}
     if not why:
         check_claims(Settings(audiences=bound), claims, NOW)
@@ -80,7 +80,7 @@ def test_claims_are_found_by_name_or_by_pointer_and_become_texts() -> None:
         attributes(Settings(claims={"a": "a"}), {"a": {"b": 1}})
 
 
-def test_what_a_claim_says_is_no_variable_again() -> None:
+def test_claim_values_are_not_interpolated_again() -> None:
     assert bound_name("${value.a}-$${value.b}", {"a": "${value.b}", "b": "x"}) == "${value.b}-${value.b}"
 
 
@@ -95,7 +95,7 @@ def test_what_a_claim_says_is_no_variable_again() -> None:
         ("user", "x", 'unknown BindType "user"'),
     ],
 )
-def test_a_rule_whose_name_no_login_could_get_is_refused(bind_type: str, name: str, why: str) -> None:
+def test_unsatisfiable_bind_name_is_refused(bind_type: str, name: str, why: str) -> None:
     settings = Settings(claims={"team": "team"})
     if not why:
         check_binding(settings, bind_type, name, {})

@@ -71,7 +71,7 @@ def test_an_identity_is_parsed_and_formatted(uri, identity):
         "spiffe://" + "a" * 256,
     ],
 )
-def test_a_uri_that_could_be_read_in_two_ways_is_no_identity(uri):
+def test_ambiguous_uri_is_refused(uri):
     with pytest.raises(BadIdentity):
         parse(uri)
 
@@ -83,7 +83,7 @@ def test_a_name_that_cannot_be_written_is_not_formatted(service):
 
 
 @given(st.text(max_size=260))
-def test_what_is_formatted_is_parsed_to_the_same(service):
+def test_format_and_parse_round_trip(service):
     identity = ServiceIdentity(TD, "dc1", service)
     try:
         uri = identity.uri
@@ -93,7 +93,7 @@ def test_what_is_formatted_is_parsed_to_the_same(service):
 
 
 @given(st.text(alphabet="spiffe:/ndcv%2F?#@.a", max_size=60).map(lambda tail: f"spiffe://{TD}/ns/d/dc/d/svc/{tail}"))
-def test_whatever_is_parsed_is_spelt_in_that_one_way(uri):
+def test_parsed_uri_is_canonical(uri):
     try:
         identity = parse(uri)
     except BadIdentity:

@@ -27,7 +27,7 @@ LADDER = [Rule("web", "db", "allow"), Rule("*", "db", "deny"), Rule("web", "*", 
 
 
 @pytest.mark.parametrize("top", range(4))
-def test_the_highest_match_decides_in_whatever_order_they_come(top):
+def test_highest_precedence_wins_in_any_order(top):
     for rules in permutations(LADDER[top:]):
         decision = decide("web", "db", rules, default_allow=False)
         assert decision.winner == LADDER[top]

@@ -35,7 +35,7 @@ def test_no_spelling_of_a_path_passes_its_deny(denied: Any) -> None:
 @pytest.mark.parametrize(
     "path", ["/open/../a", "/open/%2e%2e/a", "/open/..;/a", "/a/../open/", "/open/%252e%252e/a", "*"]
 )
-def test_no_spelling_leads_out_of_what_is_allowed(path: str) -> None:
+def test_no_path_spelling_escapes_an_allowed_prefix(path: str) -> None:
     assert not allows(permission("allow", PathPrefix="/open/"), path=path)
 
 
@@ -44,12 +44,12 @@ def test_harmless_spellings_are_allowed(path: str) -> None:
     assert allows(permission("allow", PathPrefix="/caf%C3%A9/"), path=path)
 
 
-def test_a_line_break_does_not_pass_a_pattern_and_a_pattern_that_would_take_long_denies() -> None:
+def test_line_break_or_slow_regex_cannot_bypass_a_deny() -> None:
     assert not allows(permission("deny", PathRegex="/admin/.*"), default=True, path="/admin/%0a")
     assert not allows(permission("deny", PathRegex="/(b|c){500}"), default=True, path="/" + "a" * 8000)
 
 
-def test_the_first_permission_that_fits_decides_and_then_the_default_not_the_next_intention() -> None:
+def test_first_matching_permission_decides_then_the_default() -> None:
     rules = permission("deny", Methods=("PUT",)), permission("allow", PathPrefix="/a")
     assert (allows(*rules, path="/a"), allows(*rules, method="PUT", path="/a")) == (True, False)
     assert (allows(*rules, path="/b"), allows(*rules, default=True, path="/b")) == (False, True)

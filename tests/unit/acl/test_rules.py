@@ -1,4 +1,4 @@
-"""What the text of a policy grants, and what is said of a text that grants nothing."""
+"""The grants of policy rules, and the warnings about rules that have no effect."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_rules_are_read_as_hcl_and_as_json() -> None:
     assert grants("") == set()
 
 
-def test_what_grants_nothing_is_told_with_its_place() -> None:
+def test_ineffective_rules_are_reported_with_their_position() -> None:
     document = parse_hcl('keys "a" { policy = "read" }\nnode "n" { policy = "read" intentions = "read" }', "p")
     remarks = read_rules(document.value).remarks
     assert [document.where(one.container, one.key) for one in remarks] == ["p:1:1", "p:2:28"]
@@ -77,20 +77,20 @@ def test_the_order_of_rules_means_nothing(found: list[Grant], name: str, chance:
 
 
 @given(st.lists(GRANTS, max_size=8), st.text("ab/", max_size=2), st.lists(st.text("ab/", max_size=4), max_size=8))
-def test_who_may_write_a_tree_may_write_each_key_in_it(found: list[Grant], prefix: str, more: list[str]) -> None:
+def test_prefix_write_allows_each_key_under_it(found: list[Grant], prefix: str, more: list[str]) -> None:
     rights = PolicyAuthorizer(frozenset(found))
     if rights.key_write_all(prefix):
         assert all(rights.key_write(prefix + rest) for rest in more if prefix + rest)
 
 
-def test_a_service_or_node_is_protected_in_whatever_case_it_is_written() -> None:
+def test_service_and_node_rules_ignore_case() -> None:
     rights = PolicyAuthorizer(frozenset([Grant("service", "", True, "write"), Grant("service", "DB", False, "deny")]))
     assert rights.service_write("web")
     assert not rights.service_write("db")
     assert not rights.service_write("Db")
 
 
-def test_identities_may_what_consuls_may() -> None:
+def test_identities_have_consuls_permissions() -> None:
     api = PolicyAuthorizer(frozenset(grants_of("service", "api")))
     assert api.service_write("api")
     assert api.service_write("api-sidecar-proxy")
@@ -105,7 +105,7 @@ def test_identities_may_what_consuls_may() -> None:
         assert problem(template, name)
 
 
-def test_a_refusal_names_the_missing_right_and_nothing_that_was_not_asked_for() -> None:
+def test_denial_names_the_missing_permission_without_leaking_names() -> None:
     nobody = PolicyAuthorizer(frozenset())
     told = refusal("anonymous token", nobody, lambda can: can.key_write("app/x"), "{'key': 'app/x'}")
     assert told == (

@@ -31,7 +31,7 @@ def read(data: bytes) -> tuple[Origin, bytes]:
 
 
 def made_up(files: dict[str, bytes]) -> bytes:
-    """What somebody else writes, with a seal that fits."""
+    """Build a forged archive with a valid seal."""
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w:gz") as tar:
         for name, data in files.items():
@@ -46,11 +46,11 @@ def meta(**changed: Any) -> bytes:
     return json.dumps({"Version": archive.FORMAT, "Rostra": {**ORIGIN._asdict(), **changed}}).encode()
 
 
-def test_what_was_written_is_read() -> None:
+def test_archive_round_trip() -> None:
     assert read(written()) == (ORIGIN, STATE)
 
 
-def test_tar_reads_it_and_finds_the_sums_right() -> None:
+def test_tar_extracts_it_with_valid_checksums() -> None:
     with tarfile.open(fileobj=io.BytesIO(written()), mode="r:gz") as tar:
         files = {name: tar.extractfile(name).read() for name in tar.getnames()}  # type: ignore[union-attr]
         assert {member.mode for member in tar.getmembers()} == {0o600}
@@ -70,7 +70,7 @@ def test_any_flipped_byte_is_refused() -> None:
             Archive(io.BytesIO(data))
 
 
-def test_what_is_not_whole_or_has_more_is_refused() -> None:
+def test_truncated_or_extended_archive_is_refused() -> None:
     whole = written()
     for size in range(len(whole)):
         with pytest.raises(BadRequest):
@@ -93,7 +93,7 @@ def test_what_is_not_whole_or_has_more_is_refused() -> None:
         ({"meta.json": meta()}, "not a snapshot"),
     ],
 )
-def test_what_somebody_made_up_is_refused_with_the_reason(files: dict[str, bytes], why: str) -> None:
+def test_forged_archive_is_refused_with_a_reason(files: dict[str, bytes], why: str) -> None:
     with pytest.raises(BadRequest, match=why):
         read(made_up(files))
 
@@ -104,7 +104,7 @@ def test_other_files_are_no_snapshots() -> None:
             Archive(io.BytesIO(data))
 
 
-def test_a_state_has_a_bound_and_the_size_that_was_said() -> None:
+def test_state_size_is_limited_and_must_match_the_metadata() -> None:
     with pytest.raises(TooLarge):
         Archive(io.BytesIO(made_up({"meta.json": meta(size=archive.STATE_BYTES_MAX + 1)})))
     with pytest.raises(Internal):

@@ -1,4 +1,4 @@
-"""Who asks, on the wire."""
+"""The wire form of a request's caller."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ def test_a_caller_crosses_the_wire_unchanged(caller: Caller) -> None:
 
 
 @pytest.mark.parametrize("value", [None, "", {}, {"token": ""}])
-def test_who_says_nothing_is_anonymous(value: Any) -> None:
+def test_empty_caller_is_anonymous(value: Any) -> None:
     assert read_caller(value) == ANONYMOUS
 
 
-def test_the_text_of_older_agents_is_their_token() -> None:
+def test_plain_string_of_older_agents_is_a_token() -> None:
     assert read_caller("secret") == Caller("secret")
 
 
-def test_what_a_newer_peer_says_besides_is_ignored() -> None:
+def test_unknown_keys_are_ignored() -> None:
     assert read_caller({"token": "a", "datacenter": "dc2", "deadline": 17}) == Caller("a")
 
 
@@ -46,10 +46,10 @@ def test_what_a_newer_peer_says_besides_is_ignored() -> None:
         {str(n): n for n in range(33)},
     ],
 )
-def test_what_is_no_caller_is_refused(value: Any) -> None:
+def test_invalid_caller_is_refused(value: Any) -> None:
     with pytest.raises(BadRequest):
         read_caller(value)
 
 
-def test_a_secret_is_in_no_log() -> None:
+def test_repr_hides_the_token() -> None:
     assert "secret" not in f"{Caller('secret')!r} {Caller('secret')}"

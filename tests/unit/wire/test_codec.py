@@ -129,7 +129,7 @@ def test_two_types_cannot_share_a_kind():
         Vocabulary([Ask, Ask])
 
 
-def test_a_vocabulary_tells_what_it_knows():
+def test_vocabulary_lists_its_kinds():
     assert "test.ask" in VOCABULARY
     assert list(VOCABULARY) == ["test.write", "test.ask"]
     assert "other" not in VOCABULARY

@@ -66,7 +66,7 @@ def run(request: pytest.FixtureRequest) -> Callable[[Any], Any]:
     return run
 
 
-def test_a_flood_comes_in_its_order_and_other_work_goes_on_meanwhile(run: Callable[[Any], Any]) -> None:
+def test_flood_keeps_its_order_and_does_not_block_other_work(run: Callable[[Any], Any]) -> None:
     async def main() -> None:
         ends = await Ends().open()
         sent = ends.flood(2000)
@@ -82,7 +82,7 @@ def test_a_flood_comes_in_its_order_and_other_work_goes_on_meanwhile(run: Callab
     run(main)
 
 
-def test_what_came_before_the_end_is_handled_before_the_end_is_told_and_that_once(run: Callable[[Any], Any]) -> None:
+def test_on_lost_runs_once_after_the_last_frame(run: Callable[[Any], Any]) -> None:
     async def main() -> None:
         ends = await Ends().open()
         seen_at_the_end: list[int] = []
@@ -104,7 +104,7 @@ def test_what_came_before_the_end_is_handled_before_the_end_is_told_and_that_onc
 
 
 @pytest.mark.parametrize("end", ["close", "abort"])
-def test_who_ends_it_gets_nothing_more_and_is_told_once(run: Callable[[Any], Any], end: str) -> None:
+def test_closing_stops_frames_and_calls_on_lost_once(run: Callable[[Any], Any], end: str) -> None:
     async def main() -> None:
         ends = await Ends().open()
         ends.flood(500)
@@ -121,7 +121,7 @@ def test_who_ends_it_gets_nothing_more_and_is_told_once(run: Callable[[Any], Any
     run(main)
 
 
-def test_a_peer_whose_frames_wait_for_their_turn_counts_as_heard(run: Callable[[Any], Any]) -> None:
+def test_throttled_peer_is_not_considered_silent(run: Callable[[Any], Any]) -> None:
     async def main() -> None:
         ends = await Ends().open()
         ends.flood(3000)
@@ -137,7 +137,7 @@ def test_a_peer_whose_frames_wait_for_their_turn_counts_as_heard(run: Callable[[
     run(main)
 
 
-def test_the_cluster_s_own_frames_wait_for_nobody_else_s(run: Callable[[Any], Any]) -> None:
+def test_cluster_frames_have_their_own_budget(run: Callable[[Any], Any]) -> None:
     async def main() -> None:
         floods = [await Ends().open() for _ in range(40)]
         member = await Ends().open()
@@ -185,7 +185,7 @@ def test_a_frame_that_fails_ends_its_connection_and_no_other(run: Callable[[Any]
     run(main)
 
 
-def test_a_frame_above_the_bound_behind_a_flood_ends_the_connection_after_the_flood(run: Callable[[Any], Any]) -> None:
+def test_oversized_frame_closes_the_connection_after_earlier_frames(run: Callable[[Any], Any]) -> None:
     async def main() -> None:
         ends = await Ends().open()
         sent = ends.flood(300)

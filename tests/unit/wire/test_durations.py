@@ -64,5 +64,5 @@ def test_durations_are_written_as_go_writes_them(ns, text):
 
 
 @given(st.integers(-(2**62), 2**62))
-def test_what_is_written_is_read_back(ns):
+def test_durations_round_trip(ns):
     assert parse_duration(format_duration(ns)) == ns

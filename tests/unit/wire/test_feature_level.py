@@ -1,4 +1,4 @@
-"""What of commands and rows needs a newer version than the first."""
+"""The minimum feature levels of commands and rows."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_a_command_needs_the_level_of_the_newest_thing_that_it_uses() -> None:
     assert [level(c) for c in (Grown(ttl_ms=1), New(rest="x"))] == [4, 5]
 
 
-def test_a_field_of_a_row_counts_where_a_command_carries_the_row_as_a_map() -> None:
+def test_row_fields_in_a_command_raise_its_level() -> None:
     assert level(Grown(row={"name": "a", "port": 1})) == FIRST_LEVEL
     assert level(Grown(row={"zone": "a"})) == 4
     assert level(Grown(rows=({"zone": "a"}, {"weight": 2}))) == 5
@@ -70,7 +70,7 @@ def test_nothing_is_newer_than_what_this_version_announces() -> None:
     assert max(levels) <= LEVEL
 
 
-def test_a_field_that_older_versions_do_not_have_has_a_default_and_stands_behind_all_others_of_its_row() -> None:
+def test_newer_fields_have_defaults_and_come_last() -> None:
     for row in (table.make for table in Tables().all if isinstance(table.make, type)):
         newer = newer_fields(row)
         levels = [newer.get(field, 0) for field in row._fields]  # type: ignore[attr-defined]
@@ -81,7 +81,7 @@ def test_a_field_that_older_versions_do_not_have_has_a_default_and_stands_behind
         assert not without_default & newer_fields(command).keys(), command
 
 
-def test_what_a_hello_announces_is_bounded() -> None:
+def test_level_and_version_in_a_hello_are_validated() -> None:
     assert (level_in({}), level_in({"level": "9"}), level_in({"level": 9})) == (1, 1, 9)
     assert [version_in(h) for h in ({}, {"version": 2}, {"version": "\n"}, {"version": "x" * 65})] == [""] * 4
     assert version_in({"version": "0.1.0"}) == "0.1.0"

@@ -42,14 +42,14 @@ def test_a_frame_that_is_not_complete_waits():
     assert decoder.payloads(b"c") == [b"abc"]
 
 
-def test_an_announced_length_above_the_bound_is_refused_before_its_bytes_come():
+def test_oversized_length_is_refused_before_the_payload():
     decoder = FrameDecoder(10)
     assert decoder.payloads(frame(b"x" * 10)) == [b"x" * 10]
     with pytest.raises(FrameTooLarge, match="11 bytes, at most 10"):
         decoder.payloads(b"\x00\x00\x00\x0b")
 
 
-def test_the_bound_can_be_raised_after_the_hello():
+def test_size_limit_can_be_raised_after_the_hello():
     decoder = FrameDecoder(1)
     decoder.raise_bound(100)
     assert decoder.payloads(frame(b"x" * 100)) == [b"x" * 100]
@@ -76,7 +76,7 @@ def test_hostile_bytes_raise_nothing_else(payload):
         pass
 
 
-def test_a_large_request_has_few_arrays_and_maps_and_a_small_one_as_many_as_fit():
+def test_only_large_requests_have_a_container_limit():
     few: list[Any] = [{}] * CONTAINERS_MAX
     many: list[Any] = [[]] * (CONTAINERS_MAX * 2)
     assert unpack_request(pack([1, "write", b"x" * (1 << 19)]))[1] == "write"
@@ -90,7 +90,7 @@ def test_a_large_request_has_few_arrays_and_maps_and_a_small_one_as_many_as_fit(
         unpack_request(pack(many))
 
 
-def test_a_large_request_has_few_items_however_they_are_nested():
+def test_item_limit_applies_at_any_nesting():
     texts = ["x"] * (ITEMS_MAX - 1)
     assert len(unpack_request(pack(texts))) == ITEMS_MAX - 1
     with pytest.raises(ValueError, match="items in them"):
@@ -108,7 +108,7 @@ def of_equal_hashes(count: int) -> bytes:
 
 
 @pytest.mark.parametrize("count", [2, 1000, 5000])
-def test_a_peer_that_may_mean_harm_names_what_is_in_its_maps_by_text_only(count):
+def test_untrusted_map_keys_must_be_strings(count):
     for inside in (of_equal_hashes(count), pack({1: 0})):
         payload = b"\x93\x01" + pack("act") + inside
         with pytest.raises(ValueError, match=r"map key|items|arrays"):
@@ -120,7 +120,7 @@ def test_a_peer_that_may_mean_harm_names_what_is_in_its_maps_by_text_only(count)
     assert unpack_request(pack({"a": {b"b": 1}})) == {"a": {b"b": 1}}
 
 
-def test_what_was_not_taken_stays_in_its_order_when_more_comes():
+def test_buffered_frames_keep_their_order():
     decoder = FrameDecoder()
     decoder.feed(frame(b"a") + frame(b"b") + frame(b"c")[:5])
     assert decoder.take() == b"a"

@@ -128,7 +128,7 @@ def test_json_errors_name_line_and_column(text: str, message: str) -> None:
     assert str(e.value) == message
 
 
-def test_keys_and_items_know_where_they_stand() -> None:
+def test_keys_and_items_have_positions() -> None:
     document = parse_hcl('a = 1\nservice {\n  name = "x"\n}\n  service { tags = ["p",\n "q"] }\n', "f.hcl")
     first, second = document.value["service"]
     assert document.where(document.value, "a") == "f.hcl:1:1"

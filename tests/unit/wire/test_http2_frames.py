@@ -1,4 +1,4 @@
-"""Where frames of HTTP/2 end."""
+"""Splitting input at HTTP/2 frame boundaries."""
 
 from __future__ import annotations
 

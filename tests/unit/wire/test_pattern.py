@@ -1,4 +1,4 @@
-"""Patterns of strangers are run on the loop that serves everybody: none of them may take long."""
+"""Regular expressions of untrusted clients run on the shared event loop, so none may take long."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from rostra.wire.pattern import pattern
         ("(", "missing"),
     ],
 )
-def test_a_pattern_that_takes_long_to_read_is_refused(text, reason):
+def test_regex_that_compiles_slowly_is_refused(text, reason):
     with pytest.raises(BadRequest, match=reason):
         pattern(text)
 
 
-def test_a_pattern_that_would_take_long_in_a_text_is_refused_there():
+def test_regex_is_refused_for_a_text_that_would_take_too_long():
     fits = pattern("(?:a?b?){900}c")  # it takes RE2 0.1 s to find that it does not fit
     assert fits("abc")
     with pytest.raises(BadRequest, match="too long in a text of 4096 characters"):
@@ -35,5 +35,5 @@ def test_a_pattern_that_would_take_long_in_a_text_is_refused_there():
     "text",
     ["|".join(f"host-{n:03}" for n in range(400)), r"(?i)refused|timed? ?out", r"^\d+\.\d+ ms$", "^[^/]+/[^/]+$"],
 )
-def test_ordinary_patterns_meet_the_longest_output_of_a_check(text):
+def test_ordinary_regex_works_on_the_longest_check_output(text):
     assert not pattern(text)("." * 4096)

@@ -1,4 +1,4 @@
-"""Which answers are whole, and whether their connection can carry another. What checks make of them: test_probes.py."""
+"""Completeness of HTTP responses, and reuse of their connection. test_probes.py tests how checks use them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ CHUNKED = OK + b"Transfer-Encoding: chunked\r\n\r\n"
 
 
 def read(stream: bytes, *, piece: int = 1, body_bytes_max: int = 100) -> Response:
-    """What becomes of `stream`, after which the other side hangs up."""
+    """Parse `stream` as a response after which the peer closes the connection."""
     response = Response(body_bytes_max, body_bytes_max=body_bytes_max, also=("x-own",))
     for at in range(0, len(stream), piece):
         response.feed(stream[at : at + piece])
@@ -41,12 +41,12 @@ def read(stream: bytes, *, piece: int = 1, body_bytes_max: int = 100) -> Respons
         (OK + b"\r\n" + b"x" * 101, False, False),
     ],
 )
-def test_an_answer_is_whole_when_it_ends_as_its_head_says(stream, is_whole, leaves_open, piece):
+def test_response_is_complete_when_it_ends_as_announced(stream, is_whole, leaves_open, piece):
     response = read(stream, piece=piece)
     assert (response.is_whole, response.leaves_open) == (is_whole, leaves_open)
 
 
-def test_a_connection_on_which_more_came_than_was_asked_for_carries_nothing_more():
+def test_connection_with_surplus_bytes_is_not_reused():
     assert not read(OK + b"Content-Length: 4\r\n\r\nbodyHTTP/1.1 200 OK\r\n").leaves_open
 
 

@@ -51,7 +51,7 @@ async def connected(handle: Any) -> tuple[RpcClient, Served]:
     return caller, served
 
 
-async def test_an_answer_finds_its_call_whatever_the_order() -> None:
+async def test_responses_match_their_calls_in_any_order() -> None:
     waiting: list[tuple[int, str]] = []
 
     def handle(served: Served, request_id: int, verb: str, arguments: tuple[Any, ...]) -> None:
@@ -73,7 +73,7 @@ async def test_a_refusal_arrives_as_the_error_that_was_raised() -> None:
         await caller.call("write")
 
 
-async def test_wrong_arguments_are_told_to_the_peer_and_do_not_end_the_connection() -> None:
+async def test_wrong_arguments_return_an_error_and_keep_the_connection() -> None:
     def handle(served: Served, request_id: int, verb: str, arguments: tuple[Any, ...]) -> None:
         (only,) = arguments
         served.reply(request_id, only)
@@ -84,7 +84,7 @@ async def test_wrong_arguments_are_told_to_the_peer_and_do_not_end_the_connectio
     assert await caller.call("one", 1) == 1
 
 
-async def test_a_lost_connection_fails_what_was_under_way_as_lost() -> None:
+async def test_lost_connection_fails_pending_calls() -> None:
     caller, served = await connected(lambda *_: None)
     call = caller.call("never answered")
     stream = caller.stream("watch")
@@ -140,7 +140,7 @@ async def test_a_closed_stream_is_cancelled_at_the_server() -> None:
     assert served.streams == {}
 
 
-async def test_an_id_that_is_taken_ends_the_connection_and_every_stream_of_it() -> None:
+async def test_reused_id_closes_the_connection_and_its_streams() -> None:
     cancelled: list[int] = []
 
     def handle(served: Served, request_id: int, verb: str, arguments: tuple[Any, ...]) -> None:
@@ -219,7 +219,7 @@ async def flooded(frames: list[Any]) -> tuple[Served, list[str]]:
         [(1, "take", 2), (1, "cancel"), (1, "bytes", b"x"), (1, "bytes", b"")],  # they meet on their way
     ],
 )
-async def test_what_an_honest_caller_may_send_is_taken(frames: list[Any]) -> None:
+async def test_legitimate_control_frames_are_accepted(frames: list[Any]) -> None:
     _, lost = await flooded(frames)
     assert lost == ["closed by the peer"]
 
@@ -247,7 +247,7 @@ async def test_what_an_honest_caller_may_send_is_taken(frames: list[Any]) -> Non
         ([(1, "stream", 3), (1, "bytes", b"x")], "malformed bytes"),
     ],
 )
-async def test_who_sends_more_that_costs_nothing_than_a_caller_could_is_dropped(frames: list[Any], reason: str) -> None:
+async def test_peer_flooding_control_frames_is_dropped(frames: list[Any], reason: str) -> None:
     _, lost = await flooded(frames)
     assert len(lost) == 1
     assert lost[0].startswith(reason)
@@ -264,7 +264,7 @@ def test_a_refused_hello_raises_the_servers_reason() -> None:
 
 
 @pytest.mark.parametrize("payload", [b"", b"\x80", b"\x93\x01\x02\x03", pack("hello"), pack({"rostra": "1"})])
-def test_what_is_no_hello_is_refused(payload: bytes) -> None:
+def test_invalid_hello_is_refused(payload: bytes) -> None:
     with pytest.raises(BadRequest):
         check_hello(payload)
 
@@ -352,7 +352,7 @@ async def test_bytes_go_both_ways_and_a_value_ends_them() -> None:
     assert (served.streams, served.byte_streams, served.strays_left) == ({}, 0, 0)
 
 
-async def test_who_sends_bytes_waits_until_the_other_end_takes_them() -> None:
+async def test_byte_sender_waits_for_credit() -> None:
     taken: list[ServedBytes] = []
     caller, _ = await connected(lambda served, request_id, verb, arguments: taken.append(served.open_bytes(request_id)))
     stream = caller.byte_stream("stream")
@@ -379,7 +379,7 @@ async def test_who_sends_bytes_waits_until_the_other_end_takes_them() -> None:
         await taken[0].take_bytes()
 
 
-async def test_a_refusal_in_the_middle_stops_who_sends_and_is_told() -> None:
+async def test_error_during_upload_stops_the_sender() -> None:
     def handle(served: Served, request_id: int, verb: str, arguments: tuple[Any, ...]) -> None:
         stream = served.open_bytes(request_id)
 
@@ -400,7 +400,7 @@ async def test_a_refusal_in_the_middle_stops_who_sends_and_is_told() -> None:
     assert served.strays_left <= CREDIT_CHUNKS
 
 
-async def test_bytes_that_nobody_takes_or_sends_end_their_stream(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stalled_byte_stream_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rpc, "STALL_S", 0.05)
     streams: list[ServedBytes] = []
     caller, _ = await connected(

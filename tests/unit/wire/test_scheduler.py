@@ -120,7 +120,7 @@ def test_many_floods_together_take_no_more_of_a_turn_than_one(loop: Loop, shared
         assert loop.now - before <= TURN_BUDGET_S + UNIT_S
 
 
-def test_who_comes_with_little_waits_for_no_flood_that_has_waited_already(loop: Loop, shared: Scheduler) -> None:
+def test_light_reader_does_not_wait_behind_a_queued_flood(loop: Loop, shared: Scheduler) -> None:
     floods = [Reader(loop, shared) for _ in range(20)]
     for flood in floods:
         flood.receive(1000)
@@ -134,7 +134,7 @@ def test_who_comes_with_little_waits_for_no_flood_that_has_waited_already(loop: 
     assert sum(flood.handled for flood in floods) >= 10 * BACKLOG_BUDGET_S / UNIT_S  # nor do those who come starve them
 
 
-def test_those_who_come_all_the_time_leave_their_part_to_those_that_wait(loop: Loop, shared: Scheduler) -> None:
+def test_new_readers_do_not_starve_queued_ones(loop: Loop, shared: Scheduler) -> None:
     flood = Reader(loop, shared)
     flood.receive(1000)
     for _ in range(10):
@@ -148,7 +148,7 @@ def test_those_who_come_all_the_time_leave_their_part_to_those_that_wait(loop: L
         assert flood.handled - handled >= SLICE_S / UNIT_S
 
 
-def test_who_came_too_late_for_a_turn_waits_for_no_flood(loop: Loop, shared: Scheduler) -> None:
+def test_late_reader_runs_before_floods(loop: Loop, shared: Scheduler) -> None:
     floods = [Reader(loop, shared) for _ in range(20)]
     for flood in floods:
         flood.receive(1000)
@@ -173,7 +173,7 @@ def test_a_reader_that_is_alone_may_use_the_whole_turn(loop: Loop, shared: Sched
     assert reader.left == 0
 
 
-def test_a_flood_leaves_the_processor_to_others_between_its_parts(loop: Loop) -> None:
+def test_flood_pauses_between_rounds(loop: Loop) -> None:
     shared = Scheduler(
         lambda call: loop.soon.append(call),
         lambda: loop.now,
@@ -218,7 +218,7 @@ def test_readers_that_wait_are_served_in_turn(loop: Loop, shared: Scheduler) -> 
     assert max(handled) - min(handled) <= (TURN_BUDGET_S + 2 * SLICE_S) / UNIT_S
 
 
-def test_a_reader_that_raises_stops_nobody(loop: Loop, shared: Scheduler) -> None:
+def test_exception_in_one_reader_does_not_stop_others(loop: Loop, shared: Scheduler) -> None:
     def bad() -> None:
         raise ValueError("a reader's fault")
 
@@ -249,7 +249,7 @@ def test_a_task_waits_for_its_turn_on_a_real_loop(new_loop: Callable[[], asyncio
         assert runner.run(run()) == [1000] * 5
 
 
-def test_tasks_that_wait_together_hold_a_turn_no_longer_than_readers_do() -> None:
+def test_waiting_tasks_share_the_turn_budget() -> None:
     async def run() -> int:
         mine, working = get_scheduler(), 0
         most = in_this_turn = 0

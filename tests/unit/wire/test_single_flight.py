@@ -54,7 +54,7 @@ async def test_a_request_never_joins_a_round_that_has_begun() -> None:
 
 
 @pytest.mark.parametrize("error", [NoLeader(), ZeroDivisionError()])
-async def test_who_waits_for_a_round_that_fails_is_told(error: Any) -> None:
+async def test_failed_round_fails_its_waiters(error: Any) -> None:
     rounds = SingleFlight()
     request = rounds.join()
     await rounds.turns()

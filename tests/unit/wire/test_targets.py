@@ -1,4 +1,4 @@
-"""Where checks and proxies may connect, however an address is written."""
+"""The addresses that checks and proxies may connect to, in every notation."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from rostra.wire.targets import ANYWHERE, Targets
         "100.100.100.200",
     ],
 )
-def test_where_clouds_keep_credentials_is_out_until_its_own_network_is_named(address: str) -> None:
+def test_cloud_metadata_is_refused_unless_configured(address: str) -> None:
     assert "check_targets" in ANYWHERE.refusal(address)
     assert "check_targets" in Targets(["0.0.0.0/0", "::/0"]).refusal(address)
     assert not Targets(
@@ -41,5 +41,5 @@ def test_with_networks_nothing_else_may_be_reached() -> None:
         assert "is outside this agent's check_targets" in targets.refusal(address)
 
 
-def test_what_is_no_address_is_none_to_connect_to() -> None:
+def test_invalid_address_is_refused() -> None:
     assert ANYWHERE.refusal("metadata.google.internal")

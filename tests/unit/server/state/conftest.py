@@ -65,7 +65,7 @@ class Log:
 
 
 def loaded(chunks: Iterable[bytes | None]) -> Store:
-    """What another server has after it installed a snapshot."""
+    """Return the store that another server has after installing a snapshot."""
     loader = Loader(Tables())
     for chunk in chunks:
         if chunk is not None:

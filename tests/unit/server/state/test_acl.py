@@ -45,18 +45,18 @@ def rights(log, *, wall=lambda: 0.0, **settings):
     return TokenAuthorizers(lambda: log.store, AclSettings(False, **settings), "dc1", wall)
 
 
-def test_acls_begin_once_with_what_is_built_in(acls):
+def test_acls_are_initialized_once_with_built_ins(acls):
     assert acls.do(BeginAcls("cd" * 32)) is False
     assert [row.name for row in acls.ask(Policies()).values()] == ["global-management", "builtin/global-read-only"]
     assert list(acls.ask(Tokens())) == [ANONYMOUS]
 
 
-def test_before_that_there_is_nothing_to_set(log):
+def test_writes_are_refused_before_acls_are_initialized(log):
     with pytest.raises(Conflict, match=r"acl\.enabled"):
         log.do(SetPolicy("p", {"name": "web"}))
 
 
-def test_the_first_token_is_made_once_and_again_by_an_operators_word(acls):
+def test_bootstrap_works_once_and_after_a_reset(acls):
     acls.do(BootstrapAcls("a1", "", "hash-1"))
     index = acls.store.tables.acl.rows[""].bootstrapped
     with pytest.raises(Denied, match=rf"ACL bootstrap no longer allowed \(reset index: {index}\)"):
@@ -91,7 +91,7 @@ def test_no_query_shows_the_hash_of_a_secret(acls):
         (DeleteToken(ANONYMOUS), "not permitted on the anonymous token"),
     ],
 )
-def test_what_cannot_be_is_refused_with_its_reason(acls, command, said):
+def test_invalid_acl_writes_are_refused_with_a_reason(acls, command, said):
     acls.do(SetPolicy("p1", {"name": "web", "rules": WEB}))
     token(acls, "a1")
     with pytest.raises(BadRequest, match=said):
@@ -111,7 +111,7 @@ LATER = ("builtin/later", "x", ())
         (SetBinding("b", {"method": "jwt", "bind_type": "later", "bind_name": "x"}), "unknown BindType"),
     ],
 )
-def test_what_a_later_version_may_know_is_judged_before_the_log_and_applied_by_all(acls, command, said):
+def test_version_dependent_validation_happens_before_logging(acls, command, said):
     jwt = SetMethod("jwt", {"type": "jwt", "config": {"JWKSURL": "https://ci.test/jwks"}})
     leader = SimpleNamespace(tables=acls.store.tables, hash_of=lambda secret: secret)
     acls.do(jwt.before_log(leader))
@@ -126,7 +126,7 @@ def test_an_identity_of_a_later_version_grants_nothing_here(acls):
     assert (can.service_write("x"), can.service_read("x"), can.node_write("x")) == (False, False, False)
 
 
-def test_a_token_may_what_its_policies_roles_and_identities_say_here(acls):
+def test_token_has_the_permissions_of_its_policies_roles_and_identities(acls):
     acls.do(SetPolicy("p1", {"name": "web", "rules": WEB}))
     acls.do(SetPolicy("p2", {"name": "there", "rules": 'key_prefix "" { policy = "write" }', "datacenters": ("dc2",)}))
     acls.do(SetRole("r1", {"name": "ops", "policies": ("p1", "p2"), "identities": (("node", "n1", ("dc1",)),)}))
@@ -136,7 +136,7 @@ def test_a_token_may_what_its_policies_roles_and_identities_say_here(acls):
     assert (can.key_write("a"), can.service_write("api"), can.acl_read()) == (False, False, False)
 
 
-def test_a_right_that_is_taken_back_is_gone_with_the_next_question(acls):
+def test_revoked_permission_takes_effect_at_once(acls):
     acls.do(SetPolicy("p1", {"name": "web", "rules": WEB}))
     token(acls, "a1", policies=("p1",))
     of = rights(acls)
@@ -151,7 +151,7 @@ def test_a_right_that_is_taken_back_is_gone_with_the_next_question(acls):
         of(Caller("a1"))
 
 
-def test_what_is_new_changes_nobodys_rights(acls):
+def test_creating_acl_objects_invalidates_no_permissions(acls):
     acls.do(SetPolicy("p1", {"name": "web", "rules": WEB}))
     acls.do(SetRole("r1", {"name": "ops"}))
     token(acls, "a1")
@@ -160,7 +160,7 @@ def test_what_is_new_changes_nobodys_rights(acls):
     assert acls.do(DeleteRole("r1")) is False
 
 
-def test_a_token_whose_time_is_over_says_since_when(acls):
+def test_expired_token_reports_its_expiry(acls):
     token(acls, "a1", expires_ms=5_000)
     now = 4.0
     of = rights(acls, wall=lambda: now)
@@ -190,7 +190,7 @@ def test_acls_come_back_with_a_snapshot(acls, reloaded):
     assert list(copy.tables.ends) == [(9, "a1")]
 
 
-def test_the_token_of_a_prepared_query_is_hidden_and_stays_when_it_is_written_back(acls):
+def test_prepared_query_token_is_redacted_and_survives_a_write_back(acls):
     acls.do(SetQuery("q1", {"name": "q", "service": "web", "token": "secret"}))
     (shown,) = acls.ask(Queries()).values()
     assert shown.token == HIDDEN

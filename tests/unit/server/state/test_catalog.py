@@ -47,7 +47,7 @@ def test_a_registration_creates_node_service_and_checks(log):
     )
 
 
-def test_rows_share_the_texts_that_they_repeat(log):
+def test_rows_share_repeated_strings(log):
     for node in ("n1", "n2"):
         log.register(node, {"name": "web", "tags": ("blue",), "meta": {"zone": "north"}}, UP)
     (node, one, (check,)), (_, other, (other_check,)) = log.ask(ServiceInstances("web")).values()
@@ -208,7 +208,7 @@ def test_service_names_show_the_tags_of_all_instances(log):
     assert log.ask(ServiceNames())["web"] == (("a", "c"),)
 
 
-def test_service_names_are_touched_by_names_and_tags_only(log):
+def test_only_names_and_tags_invalidate_service_names(log):
     log.register("n1", {"name": "web", "tags": ("a",)})
     log.register("n2", {"name": "web", "tags": ("a",)})
     assert "table:service-names" not in log.touched()
@@ -220,7 +220,7 @@ def test_service_names_are_touched_by_names_and_tags_only(log):
     assert "table:service-names" in log.touched()
 
 
-def test_addresses_of_services_are_touched_by_addresses_and_names_only(log):
+def test_only_addresses_and_names_invalidate_service_addresses(log):
     log.register("n1", {"name": "web", "address": "10.9.9.9"}, {"id": "c", "service_id": "web"})
     log.register("n2", {"name": "web"})
     assert log.ask(ServiceAddresses()) == {("n1", "web"): ("10.9.9.9", "web")}
@@ -242,7 +242,7 @@ def test_addresses_of_services_are_touched_by_addresses_and_names_only(log):
     assert log.index_of(ServiceAddresses()) == log.store.index
 
 
-def test_a_change_on_a_node_touches_each_instance_on_it_and_no_other(log):
+def test_node_change_invalidates_only_its_instances(log):
     log.register("n1", "web", UP)
     log.register("n1", "db")
     log.register("n2", "web")
@@ -254,7 +254,7 @@ def test_a_change_on_a_node_touches_each_instance_on_it_and_no_other(log):
     assert "table:nodes" not in log.touched()
 
 
-def test_a_check_of_a_service_touches_that_service_only(log):
+def test_service_check_invalidates_only_its_service(log):
     log.register("n1", "web")
     log.register("n1", "db")
     log.register("n1", None, {"id": "c", "service_id": "web"})
@@ -275,7 +275,7 @@ def test_connect_answers_with_proxies_and_native_instances(log):
     assert ConnectInstances("web").row(log.store.view(), ("n2", "web")) is None
 
 
-def test_queries_that_share_a_granule_have_no_row_for_each_others_keys(log):
+def test_queries_sharing_a_watch_key_ignore_each_others_keys(log):
     log.register("n1", "web", UP)
     view = log.store.view()
     assert NodeServices("n1").row(view, "serfHealth") is None  # type: ignore[arg-type]  # the other query's key
@@ -323,7 +323,7 @@ def test_a_new_spelling_of_an_id_takes_the_checks_along_and_keeps_the_sessions(l
     assert log.ask(Sessions()) == {}
 
 
-def test_instances_that_an_older_version_kept_apart_become_one(log, reloaded):
+def test_case_duplicates_of_older_versions_are_merged(log, reloaded):
     log.register("n1", {"id": "App", "name": "app"}, {"id": "c1", "service_id": "App"})
     services = log.store.tables.services
     for service_id in ("app", "aPP"):
@@ -334,7 +334,7 @@ def test_instances_that_an_older_version_kept_apart_become_one(log, reloaded):
     assert log.ask(NodeChecks("n1"))["c1"].service_id == "app"
 
 
-def test_a_proxy_takes_the_right_to_write_the_service_as_which_it_is_found(log):
+def test_proxy_needs_write_permission_on_its_destination(log):
     log.register("n1")
     proxy = {"name": "mine", "kind": "connect-proxy", "port": 1, "proxy": {"destination_service_name": "db"}}
     may = [

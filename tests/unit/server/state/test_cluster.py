@@ -31,7 +31,7 @@ def member(log, name):
     return log.ask(Members()).get(name)
 
 
-def test_bootstrap_founds_the_cluster_with_voting_servers(log):
+def test_bootstrap_creates_the_cluster_with_voting_servers(log):
     assert log.store.cluster_id
     row = member(log, "s1")
     assert (row.role, row.voter, row.key_hash, row.status) == ("server", True, "key-1", "alive")
@@ -58,7 +58,7 @@ def test_a_name_is_bound_to_the_first_key_that_shows_it(log):
     assert member(log, "c1").key_hash == "k1"
 
 
-def test_a_change_of_a_member_is_no_news_to_the_agents_that_watch_whom_to_trust(log):
+def test_member_change_does_not_affect_trust_watches(log):
     before = log.ask(Trust())
     log.do(BindNode("c1", "k1", "client", "10.0.0.9"))
     looked_at = {"", *(key for _, key in log.last.touched)}  # as a watch does after that entry
@@ -143,7 +143,7 @@ def test_reaping_sessions_forgets_dead_ones_only(log):
     assert "session:dead" not in log.store.tables.watch_keys.rows
 
 
-def test_the_oldest_deletions_are_reaped_first_and_so_many_at_a_time(log):
+def test_oldest_tombstones_are_reaped_first_in_batches(log):
     for i in range(10):
         log.do(SetKey(f"k{i}", b""))
         log.do(DeleteKey(f"k{i}"))
@@ -161,7 +161,7 @@ def test_the_oldest_deletions_are_reaped_first_and_so_many_at_a_time(log):
     assert list(tombstones) == []
 
 
-def test_a_tree_that_was_deleted_at_once_is_forgotten_at_once(log):
+def test_deleted_tree_is_reaped_at_once(log):
     for i in range(10):
         log.do(SetKey(f"t/{i}", b""))
     log.do(DeleteTree("t/"))
@@ -176,7 +176,7 @@ def test_deletions_keep_their_order_in_a_snapshot(log, reloaded):
 
 
 def gone_of_every_kind(log, name):
-    """Things of every kind that has granules, which came and went."""
+    """Create and delete things of every kind that has watch keys."""
     log.register(name, {"id": "i", "name": name, "native": True})
     log.do(CreateSession(name, name, node_checks=()))
     log.do(SetKey(f"{name}/lock", b"", acquire=name))
@@ -187,7 +187,7 @@ def gone_of_every_kind(log, name):
 
 
 def reap(log, at_most=256):
-    """What the leader's duty does: the number of entries that it took."""
+    """Reap tombstones as the leader does, and return the number of log entries needed."""
     entries = 0
     for floor in log.store.tables.deletions:
         while below := log.store.reapable(floor, log.store.index + 1, at_most):
@@ -196,7 +196,7 @@ def reap(log, at_most=256):
     return entries
 
 
-def test_what_is_gone_is_forgotten_and_no_index_falls(log, reloaded):
+def test_reaping_never_lowers_an_index(log, reloaded):
     log.register("n1", "web")
     gone_of_every_kind(log, "first")
     reap(log)
@@ -225,7 +225,7 @@ def test_what_is_gone_is_forgotten_and_no_index_falls(log, reloaded):
     assert (copy.hash(), copy.history) == (log.store.hash(), log.store.history)
 
 
-def test_what_came_back_is_not_forgotten(log):
+def test_recreated_things_are_not_reaped(log):
     gone_of_every_kind(log, "x")
     log.register("x", {"id": "i", "name": "x"})
     log.do(CreateSession("x", "x", node_checks=()))
@@ -236,7 +236,7 @@ def test_what_came_back_is_not_forgotten(log):
     assert {"session:x", "node:x", "service:x"} <= log.store.tables.watch_keys.rows.keys()
 
 
-def test_sessions_that_come_and_go_take_no_room(log):
+def test_ended_sessions_leave_no_rows_after_reaping(log):
     sizes = []
     for batch in range(10):
         log.register("gone")
@@ -250,20 +250,20 @@ def test_sessions_that_come_and_go_take_no_room(log):
     assert max(sizes) <= sizes[0] + 50  # indexes take more bytes as they grow
 
 
-def test_what_has_not_happened_cannot_be_reaped(log):
+def test_future_index_cannot_be_reaped(log):
     with pytest.raises(BadRequest, match="not been reached"):
         log.do(ReapTombstones("kv", 1 << 40))
     with pytest.raises(BadRequest, match="none of"):
         log.do(ReapTombstones("zork", 1))
 
 
-def test_the_level_in_force_rises_and_never_falls(early_log):
+def test_feature_level_never_decreases(early_log):
     assert early_log.store.tables.level == FIRST_LEVEL
     assert [early_log.do(RaiseLevel(level)) for level in (3, 2, 3)] == [3, 3, 3]
     assert early_log.store.tables.level == 3
 
 
-def test_a_level_that_this_version_does_not_know_stops_it(log):
+def test_unknown_feature_level_stops_the_server(log):
     with pytest.raises(UnknownEntry, match=f"at level {LEVEL + 1}, this version knows {LEVEL}"):
         log.apply(RaiseLevel(LEVEL + 1))
 
@@ -290,7 +290,7 @@ def test_an_empty_store_belongs_to_no_cluster():
     assert Store().index == 1
 
 
-def test_members_are_found_by_name_in_any_case_by_key_and_by_id_while_they_have_them(log):
+def test_members_are_found_by_name_key_and_id(log):
     def like(*marks):
         return [one.name for one in log.store.tables.members_like(*marks)]
 

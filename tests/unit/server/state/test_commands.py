@@ -87,7 +87,7 @@ def test_everything_crosses_the_wire_unchanged(cls):
 
 
 @pytest.mark.parametrize("cls", QUERIES, ids=lambda cls: cls.__name__)
-def test_queries_can_name_a_cached_answer(cls):
+def test_queries_are_usable_as_cache_keys(cls):
     assert hash(sample(cls)) == hash(sample(cls))
     assert sample(cls).allowed(EVERYTHING, Tables()) is True
     assert callable(cls.visible)
@@ -97,6 +97,6 @@ def test_agents_can_ask_for_these_commands_and_no_others():
     assert {cls.kind for cls in EDGE_COMMANDS} == EDGE
 
 
-def test_every_query_reads_at_most_sixteen_granules(log):
+def test_every_query_reads_at_most_sixteen_watch_keys(log):
     for cls in QUERIES:
         assert 1 <= len(log.store.evaluate(sample(cls)).watch_keys) <= 16

@@ -46,7 +46,7 @@ PROVIDER = entry("jwt-provider", "sso", JSONWebKeySet={"Local": {"Filename": "ke
 GUARDED = intentions("db", thief="deny", web="allow") | {"JWT": {"Providers": ({"Name": "sso"},)}}
 
 
-def test_a_set_is_written_and_deleted_in_any_order_and_a_part_of_it_is_refused(log: Any) -> None:
+def test_consistent_set_applies_in_any_order_and_a_partial_one_is_refused(log: Any) -> None:
     for entries in permutations(CANARY):
         assert log.do(ChangeEntries(entries))
         with pytest.raises(BadRequest, match="does not have a subset"):
@@ -56,7 +56,7 @@ def test_a_set_is_written_and_deleted_in_any_order_and_a_part_of_it_is_refused(l
         assert not log.store.tables.entries_needing
 
 
-def test_a_look_at_what_a_change_reaches_refuses_just_what_a_look_at_all_does(log: Any, reloaded: Any) -> None:
+def test_incremental_validation_equals_full_validation(log: Any, reloaded: Any) -> None:
     chance, entries, refused = Random(2), by_key(), 0
     for _ in range(600):
         one = some_routing(chance)
@@ -76,14 +76,14 @@ def test_a_look_at_what_a_change_reaches_refuses_just_what_a_look_at_all_does(lo
     assert 50 < refused < 500
 
 
-def test_a_chain_is_not_touched_by_other_services_nor_by_a_write_that_changes_nothing(log: Any) -> None:
+def test_unrelated_or_unchanged_writes_do_not_invalidate_a_chain(log: Any) -> None:
     log.do(ChangeEntries(CANARY))
     index = log.index_of(ChainEntries("web"))
     log.do(ChangeEntries((*CANARY, entry("service-defaults", "db"), intentions("web", a="deny"))))
     assert log.index_of(ChainEntries("web")) == index
 
 
-def test_a_deletion_by_the_older_api_fails_a_write_that_has_not_seen_it(log: Any) -> None:
+def test_legacy_api_deletion_fails_a_stale_cas(log: Any) -> None:
     for source in ("a", "b"):
         log.do(SetIntention(source, "db", "allow", meta={"by": "hand"}))
     (seen,) = log.ask(ConfigEntries(INTENTIONS, "DB")).values()
@@ -97,7 +97,7 @@ def test_a_deletion_by_the_older_api_fails_a_write_that_has_not_seen_it(log: Any
     assert (after.action, after.id, after.meta) == ("deny", before.id, {"by": "hand"})
 
 
-def test_whoever_cannot_look_into_requests_denies_all_sources_of_an_entry_that_asks_for_tokens(log: Any) -> None:
+def test_l4_proxies_deny_all_sources_of_an_entry_with_jwt(log: Any) -> None:
     with pytest.raises(BadRequest, match="JWT Provider does not exist"):
         log.do(ChangeEntries((GUARDED,)))
     log.do(ChangeEntries((GUARDED, PROVIDER)))
@@ -108,7 +108,7 @@ def test_whoever_cannot_look_into_requests_denies_all_sources_of_an_entry_that_a
         log.do(ChangeEntries(deletes=("jwt-provider/sso",)))
 
 
-def test_the_leader_judges_what_an_agent_sends(log: Any) -> None:
+def test_leader_validates_entries_from_agents(log: Any) -> None:
     with pytest.raises(BadRequest, match="no splits configured"):
         ChangeEntries(({"Kind": "service-splitter", "Name": "web"},)).before_log(log.store)
     with pytest.raises(BadRequest, match="HTTP is required"):
@@ -117,7 +117,7 @@ def test_the_leader_judges_what_an_agent_sends(log: Any) -> None:
     assert not ChangeEntries(CANARY[1:2], cas={"service-defaults/db": 0}).allowed(only_web, log.store.tables)
 
 
-def test_a_saved_state_has_the_entries_and_one_with_a_faulty_entry_is_refused(log: Any) -> None:
+def test_snapshot_has_entries_and_an_invalid_one_is_refused(log: Any) -> None:
     entries = (*CANARY, GUARDED, PROVIDER, intentions("x", a=[permission("deny", Methods=["GET"])]))
     log.do(ChangeEntries(entries))
     log.do(SetIntention("no\tname", "db", "allow"))

@@ -6,7 +6,7 @@ from rostra.server.state.coordinate import Coordinates, UpdateCoordinates
 VEC = (0.1, *7 * (0.0,))
 
 
-def test_a_coordinate_is_that_of_its_node_and_goes_with_it(log, reloaded):
+def test_coordinate_is_deleted_with_its_node(log, reloaded):
     log.register("N1")
     log.register("n2")
     before = log.index_of(Coordinates())

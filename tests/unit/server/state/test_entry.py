@@ -193,7 +193,7 @@ def test_every_entry_ever_written_can_still_be_read(path):
         assert command == SAMPLES[entry.kind]
 
 
-def test_a_log_of_one_entry_of_each_kind_applies_and_files_each_row_under_its_key():
+def test_each_command_kind_applies_and_stores_rows_under_their_keys():
     store = Store()
     results = {}
     for sequence, (kind, command) in enumerate(SAMPLES.items()):
@@ -204,7 +204,7 @@ def test_a_log_of_one_entry_of_each_kind_applies_and_files_each_row_under_its_ke
     assert {kind: result for kind, result in results.items() if result[0] != "ok"} == {}
 
 
-def test_fields_that_hold_their_default_take_no_room():
+def test_default_fields_are_omitted():
     entry = decode_entry(encode_entry(kv.SetKey("a", b"1"), cluster_id=CLUSTER))
     assert entry.args == {"key": "a", "value": b"1"}
 

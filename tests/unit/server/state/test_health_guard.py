@@ -53,7 +53,7 @@ def test_a_service_loses_half_of_its_instances_and_at_least_three(log: Log, inst
     assert bool(log.store.tables.losses.rows) == bool(left)  # small services cost no further entry
 
 
-def test_instances_that_are_long_dead_make_no_room(log: Log) -> None:
+def test_long_dead_instances_do_not_raise_the_limit(log: Log) -> None:
     outage(log, 20, 10)
     log.do(AgeLosses(log.store.index))
     assert not log.last.touched
@@ -61,7 +61,7 @@ def test_instances_that_are_long_dead_make_no_room(log: Log) -> None:
     assert served(log) == set(range(15, 20))
 
 
-def test_the_check_of_a_held_instance_is_true_elsewhere_and_ends_its_sessions(log: Log) -> None:
+def test_held_instances_check_keeps_its_status_and_ends_sessions(log: Log) -> None:
     outage(log, 4, 3)
     log.do(CreateSession("s", "n3", node_checks=("up",)))
     log.do(report(3, check="up", of=""))
@@ -80,19 +80,19 @@ def test_the_check_of_a_held_instance_is_true_elsewhere_and_ends_its_sessions(lo
     ],
 )
 @pytest.mark.parametrize("failing", [3, 4])
-def test_what_is_done_on_purpose_counts_at_once(log: Log, command: Any, failing: int) -> None:
+def test_deliberate_removal_takes_effect_at_once(log: Log, command: Any, failing: int) -> None:
     outage(log, 4, failing)
     log.do(command)
     assert (served(log), log.store.tables.held) == (set(), set())
 
 
-def test_a_check_that_is_registered_as_failing_ends_a_hold_and_makes_no_room(log: Log) -> None:
+def test_check_registered_as_failing_ends_a_hold_without_raising_the_limit(log: Log) -> None:
     outage(log, 6, 5)
     do(log, [report(0, check="new"), report(3, check="new"), report(5)])
     assert served(log) == {4, 5}
 
 
-def test_the_release_of_a_service_is_that_of_its_sidecars_too(log: Log) -> None:
+def test_releasing_a_service_releases_its_sidecars(log: Log) -> None:
     sidecar = {"id": "p", "name": "side", "kind": "connect-proxy", "port": 1}
     sidecar["proxy"] = {"destination_service_name": "Web"}
     do(log, [Register(f"n{n}", "10.0.0.1", service=sidecar) for n in range(4)])
@@ -102,7 +102,7 @@ def test_the_release_of_a_service_is_that_of_its_sidecars_too(log: Log) -> None:
     assert (served(log, ConnectInstances("web")), log.store.tables.held) == (set(), {("n3", "db")})
 
 
-def test_nothing_is_held_while_a_server_of_the_first_release_may_apply_the_log(early_log: Log) -> None:
+def test_nothing_is_held_at_the_first_feature_level(early_log: Log) -> None:
     outage(early_log, 12, 8)
     assert (served(early_log), early_log.store.tables.losses.rows) == ({8, 9, 10, 11}, {})
     do(early_log, [RaiseLevel(LEVEL), *map(report, range(8, 12))])
@@ -110,14 +110,14 @@ def test_nothing_is_held_while_a_server_of_the_first_release_may_apply_the_log(e
 
 
 @pytest.mark.parametrize("end", [ReleaseGuard("WEB"), ReleaseGuard(), AgeLosses(1 << 40)])
-def test_a_hold_of_more_instances_than_one_part_has_ends_by_one_command(log: Log, end: Any) -> None:
+def test_one_command_ends_a_large_hold_in_parts(log: Log, end: Any) -> None:
     outage(log, 250, 250)
     assert log.do(ReleaseGuard("other")) == 0
     assert log.do(end) == (125 if isinstance(end, ReleaseGuard) else None)
     assert (served(log), list(log.ask(GuardState()))) == (set(), [("",)])
 
 
-def test_a_command_fires_one_event_and_those_of_the_guard_leave_room_for_others(log: Log) -> None:
+def test_guard_events_are_batched_and_limited(log: Log) -> None:
     log.do(FireEvent("id", "deploy"))
     do(log, [instance(n, name, name) for n in range(5) for name in ("a", "b")])
     for _ in range(20):
@@ -231,9 +231,7 @@ class Watcher:
 
 
 @pytest.mark.parametrize("seed", [*range(8), 105, 134, 164, 191])
-def test_never_below_the_floor_by_health_alone_and_never_stale_for_longer_than_the_window(
-    log: Log, reloaded: Any, seed: int
-) -> None:
+def test_guard_keeps_the_minimum_and_holds_for_at_most_a_window(log: Log, reloaded: Any, seed: int) -> None:
     chance = random.Random(seed)
     percent, at_least, window_s = ((50, 3, 10), (0, 1, 2), (25, 2, 5))[seed % 3]
     do(log, [SetGuard(percent, at_least, window_s * 1000)])

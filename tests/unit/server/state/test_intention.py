@@ -18,7 +18,7 @@ def test_an_intention_is_created_and_changed_under_one_id(log):
     assert (row.create_index, row.modify_index) == (created, log.store.index)
 
 
-def test_an_id_that_nobody_chose_is_the_same_on_every_server(log):
+def test_generated_id_is_deterministic(log):
     chosen = log.do(SetIntention("web", "db", "allow"))
     assert len(chosen) == 36
     rows = log.replayed().evaluate(Intentions()).rows()
@@ -47,7 +47,7 @@ def test_a_wrong_intention_is_refused(log, source, destination, action, text):
         log.do(SetIntention(source, destination, action))
 
 
-def test_those_for_a_destination_include_the_ones_for_any(log):
+def test_intentions_for_a_destination_include_wildcards(log):
     for source, destination in (("web", "db"), ("*", "db"), ("web", "*"), ("*", "*"), ("web", "api")):
         log.do(SetIntention(source, destination, "allow"))
     assert list(log.ask(IntentionsFor("db"))) == [("*", "*"), ("*", "db"), ("web", "*"), ("web", "db")]
@@ -99,8 +99,8 @@ def test_an_update_by_id_moves_the_intention_and_never_takes_the_place_of_anothe
     assert log.ask(Intentions())["U3", "UD"].create_index == created
 
 
-def test_intentions_that_an_older_version_kept_apart_are_all_found_and_replaced_by_one(log, reloaded):
-    """What its snapshot holds: rows and the index of a destination, each as they were spelled."""
+def test_case_duplicates_of_older_versions_are_merged(log, reloaded):
+    """Build an older version's state: rows and destination indexes in their original spelling."""
     log.do(SetIntention("web", "DB", "deny", id="x"))
     table, watch_keys = log.store.tables.intentions, log.store.tables.watch_keys
     table.put(("web", "db"), table.rows["web", "DB"]._replace(destination="db", action="allow", id="y"))
@@ -114,7 +114,7 @@ def test_intentions_that_an_older_version_kept_apart_are_all_found_and_replaced_
 
 
 @pytest.mark.parametrize(("count", "description"), [(2048, ""), (477, "d" * 512)])
-def test_a_destination_has_no_more_than_its_entry_can_hold_and_each_can_still_be_changed(log, count, description):
+def test_destination_limit_refuses_additions_but_allows_updates(log, count, description):
     for n in range(count):
         log.do(SetIntention(f"s{n:04}", "db", "allow", description, id=f"id{n}"))
     leader = SimpleNamespace(tables=log.store.tables)

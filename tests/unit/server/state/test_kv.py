@@ -183,12 +183,12 @@ def test_a_prefix_of_very_many_keys_takes_the_index_of_its_directory(log):
         highest = log.index_of(ListKeys("d/key-"))
 
 
-def test_a_write_touches_its_key_and_every_directory_around_it(log):
+def test_write_invalidates_its_key_and_parent_directories(log):
     log.do(SetKey("a/b/c", b""))
     assert set(log.last.touched) == {(g, "a/b/c") for g in ("kv:a/b/c", "kvdir:", "kvdir:a/", "kvdir:a/b/")}
 
 
-def test_a_deep_key_touches_sixteen_directories_and_a_deep_prefix_reads_one_of_them(log):
+def test_directory_watch_keys_stop_at_sixteen_levels(log):
     key = "/".join("abcdefghijklmnopqrstuvwxyz")
     log.do(SetKey(key, b""))
     touched = log.touched()
@@ -198,7 +198,7 @@ def test_a_deep_key_touches_sixteen_directories_and_a_deep_prefix_reads_one_of_t
         assert log.index_of(ListKeys(key[:depth])) == log.store.index
 
 
-def test_a_touched_key_outside_of_the_prefix_has_no_row_in_its_answer(log):
+def test_invalidated_key_outside_the_prefix_has_no_row(log):
     log.do(SetKey("a/x", b""))
     assert ListKeys("a/y").row(log.store.view(), "a/x") is None
     assert KeyNames("a/y").row(log.store.view(), "a/x") is None

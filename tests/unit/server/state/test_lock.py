@@ -27,7 +27,7 @@ def last(log):
     return past.session, past.since_ms, past.until_ms, past.why, past.about, past.lock_delay_ms
 
 
-def test_a_hold_has_its_beginning_and_its_session(locked):
+def test_hold_records_its_start_and_session(locked):
     index = locked.last.index
     locked.do(SetKey("l", b"2", acquire="s"), at_ms=2000)  # it goes on
     locked.do(SetKey("l", b"3"), at_ms=3000)
@@ -49,13 +49,13 @@ def test_a_hold_has_its_beginning_and_its_session(locked):
         (Deregister("n1"), ("check-gone", "c", 500)),
     ],
 )
-def test_what_ended_the_last_hold_is_known(locked, command, ending):
+def test_reason_for_the_last_holds_end_is_recorded(locked, command, ending):
     locked.do(command, at_ms=2000)
     assert last(locked) == ("s", 1000, 2000, *ending)
     assert about_lock(locked.store.tables, "l")["hold"] is None
 
 
-def test_a_check_that_becomes_critical_ends_a_hold_and_so_does_the_end_of_a_node_without_checks(locked):
+def test_critical_check_or_removed_node_ends_a_hold(locked):
     locked.register("n1", None, {"id": "c", "status": "critical"})
     assert last(locked)[3:] == ("check-critical", "c", 500)
     locked.register("n2")
@@ -76,7 +76,7 @@ def test_the_newest_endings_are_kept(locked, monkeypatch):
     assert set(locked.store.tables.holds.rows) == {"l"}
 
 
-def test_nothing_is_noted_while_an_older_server_could_not_apply_it(early_log):
+def test_no_lock_history_at_the_first_feature_level(early_log):
     early_log.register("n1")
     early_log.do(CreateSession("s", "n1", node_checks=()))
     early_log.do(SetKey("l", b"", acquire="s"))

@@ -44,6 +44,6 @@ def test_setting_the_same_again_moves_no_index_and_wakes_nobody(log):
 
 
 @pytest.mark.parametrize("bad", [{"min_quorum": -1}, {"last_contact_threshold_ms": 1 << 40}, {"max_trailing_logs": -5}])
-def test_numbers_that_cannot_be_meant_are_refused(log, bad):
+def test_out_of_range_numbers_are_refused(log, bad):
     with pytest.raises(BadRequest, match=next(iter(bad))):
         log.do(SetAutopilot(**bad))

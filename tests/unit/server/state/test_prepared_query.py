@@ -44,7 +44,7 @@ def test_names_are_unique_whatever_their_case(log):
     assert names(log.store) == {"WEB", "other", ""}
 
 
-def test_the_queries_of_a_session_go_with_it(log):
+def test_queries_are_deleted_with_their_session(log):
     with pytest.raises(BadRequest, match='invalid session "s"'):
         log.do(SetQuery("1", {"service": "x", "session": "s"}))
     log.register("n1")
@@ -68,7 +68,7 @@ def test_the_queries_of_a_session_go_with_it(log):
         (SetQuery("9", {"name": 5, "service": "x"}), "name"),
     ],
 )
-def test_what_cannot_be_a_query_is_refused(log, command, why):
+def test_invalid_query_is_refused(log, command, why):
     log.do(SetQuery("1", {"name": "q", "service": "x"}))
     before = log.ask(Queries())
     with pytest.raises(BadRequest, match=why):

@@ -315,7 +315,7 @@ def test_keys_sessions_and_locks_do_what_the_naive_model_does(make_log, commands
 
 @settings(deadline=None, max_examples=200)
 @given(histories(all_commands, FURNITURE))
-def test_tracked_reads_keep_their_promises(make_log, commands):
+def test_watch_keys_cover_every_change_of_a_result(make_log, commands):
     log = make_log()
     seen = {query: log.store.evaluate(query) for query in QUERIES}
     answers = {query: dict(evaluation.rows()) for query, evaluation in seen.items()}

@@ -92,7 +92,7 @@ def test_no_index_of_an_answer_falls(log) -> None:
     assert log.index_of(GetKey("dir/b")) == index
 
 
-def test_a_state_that_was_further_takes_its_index_along(log, make_log) -> None:
+def test_restore_adopts_a_higher_snapshot_index(log, make_log) -> None:
     other = make_log()
     for i in range(50):
         other.do(SetKey("a", b"%d" % i))
@@ -103,7 +103,7 @@ def test_a_state_that_was_further_takes_its_index_along(log, make_log) -> None:
     assert log.ask(GetKey("a"))["a"].modify_index == index + 1
 
 
-def test_what_belongs_to_the_cluster_stays(log, make_log) -> None:
+def test_restore_keeps_the_clusters_own_rows(log, make_log) -> None:
     other = make_log()
     fill(other)
     log.do(BindNode("c1", "key", "client", "10.0.0.9"))
@@ -123,13 +123,13 @@ def test_a_dump_has_nothing_of_the_cluster_itself(log) -> None:
     assert b"CA CERT" not in b"".join(dump(log.store))
 
 
-def test_who_adds_a_table_says_whether_it_belongs_to_the_cluster_itself() -> None:
+def test_every_table_declares_whether_a_restore_keeps_it() -> None:
     stay = {table.name for table in Tables().all if table.stays}
     of_the_cluster = {"cluster", "cluster_ca", "members", "join_tokens", "revoked", "secrets", "bundles"}
     assert stay == of_the_cluster | {"counters", "staged", "replaced", "guard-trips", "recovery-key"}
 
 
-def test_the_meshs_ca_comes_with_its_key_and_that_of_the_cluster_stays(log, make_log) -> None:
+def test_restore_replaces_the_mesh_ca_but_keeps_the_cluster_ca(log, make_log) -> None:
     other = make_log()
     other.do(SetRoot(root("theirs", trust_domain="theirs.consul"), "KEY theirs"))
     log.do(SetRoot(root("ours"), "KEY ours"))
@@ -138,7 +138,7 @@ def test_the_meshs_ca_comes_with_its_key_and_that_of_the_cluster_stays(log, make
     assert log.store.tables.secrets.rows == {"root:theirs": "KEY theirs", "cluster-ca": "CA KEY"}
 
 
-def test_a_part_of_which_nothing_comes_stays(log, make_log) -> None:
+def test_part_missing_from_the_snapshot_is_kept(log, make_log) -> None:
     """Such as the CA of a state that was saved without it."""
     other = make_log()
     fill(other)
@@ -163,7 +163,7 @@ def test_a_node_that_is_there_keeps_its_id_so_that_its_agent_can_register_it(log
     assert log.ask(ServiceInstances("web"))
 
 
-def test_the_index_goes_on_where_the_server_says_that_others_have_been(log) -> None:
+def test_restore_honours_the_requested_minimum_index(log) -> None:
     fill(log)
     chunks = dump(log.store)
     stage(log, chunks)
@@ -171,7 +171,7 @@ def test_the_index_goes_on_where_the_server_says_that_others_have_been(log) -> N
     assert log.index_of(GetKey("never")) == 10_000
 
 
-def test_a_lock_that_is_taken_after_a_replacement_has_a_higher_index_than_ever(log) -> None:
+def test_lock_index_rises_after_a_restore(log) -> None:
     """It is a fencing token: what the lock protects has seen those of the state that is gone."""
     fill(log)
     chunks = dump(log.store)
@@ -185,7 +185,7 @@ def test_a_lock_that_is_taken_after_a_replacement_has_a_higher_index_than_ever(l
     assert log.ask(GetKey("a"))["a"].lock_index > seen
 
 
-def test_whoever_replays_the_log_or_was_sent_a_snapshot_in_the_middle_has_the_same(log, reloaded) -> None:
+def test_log_replay_and_snapshot_during_a_restore_give_the_same_state(log, reloaded) -> None:
     fill(log)
     chunks = dump(log.store)
     log.do(DeleteKey("a"))
@@ -200,7 +200,7 @@ def test_whoever_replays_the_log_or_was_sent_a_snapshot_in_the_middle_has_the_sa
     assert log.store.tables.staged.rows == {}
 
 
-def test_nothing_is_replaced_by_a_part_or_by_another_upload(log) -> None:
+def test_incomplete_or_other_upload_replaces_nothing(log) -> None:
     fill(log)
     before, chunks = rows(log), dump(log.store)
     log.do(StageState("u1", 0, chunks[0]))
@@ -229,7 +229,7 @@ def test_a_chunk_that_cannot_be_read_ends_the_upload_on_every_server(log, reload
     assert log.store.hash() == log.replayed().hash() == reloaded(log.store).hash()
 
 
-def test_what_agents_have_cached_is_forgotten(log) -> None:
+def test_restore_invalidates_agent_caches(log) -> None:
     fill(log)
     index = log.store.index
     assert log.store.invalidated_since(index) == frozenset()
@@ -239,7 +239,7 @@ def test_what_agents_have_cached_is_forgotten(log) -> None:
     assert log.effects("replaced") != []
 
 
-def test_registering_goes_on_where_the_state_was_replaced(log) -> None:
+def test_registration_works_after_a_restore(log) -> None:
     fill(log)
     replace(log, dump(log.store))
     log.do(Register("n1", "10.1.0.2"))
@@ -248,13 +248,13 @@ def test_registering_goes_on_where_the_state_was_replaced(log) -> None:
     assert len(log.ask(ServiceInstances("web2"))) == 1
 
 
-def test_a_state_with_a_key_that_is_there_twice_is_not_taken(log) -> None:
+def test_snapshot_with_a_duplicate_key_is_refused(log) -> None:
     key = ("a", b"", 0, 0, "", 1, 1)
     assert log.do(StageState("u1", 0, pack(("state", 1, 9, 0)))) is True
     assert log.do(StageState("u1", 1, pack(("kv", (key, key))))) is False
 
 
-def test_a_key_that_is_there_and_deleted_as_well_can_be_deleted_and_listed(log) -> None:
+def test_key_with_a_tombstone_can_be_deleted_and_listed(log) -> None:
     """A dump comes from a file. Where one query fails so, each server that is asked it ends."""
     key, deleted = ("a", b"", 0, 0, "", 1, 1), ("a", 2)
     replace(

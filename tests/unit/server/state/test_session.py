@@ -191,12 +191,12 @@ def test_checks_are_relied_on_beside_those_of_the_node(node):
     assert node.ask(Sessions()) == {}
 
 
-def test_what_is_shown_of_a_session_is_what_was_given(node):
+def test_session_shows_its_settings_as_requested(node):
     node.do(CreateSession("s", "n1", lock_delay_ms=1, ttl_ms=3600_000, ttl="1h", lock_delay_ns=1000))
     assert node.ask(SessionInfo("s"))["s"][-2:] == ("1h", 1000)
 
 
-def test_an_ordinary_session_has_the_fields_that_older_versions_read_and_others_survive_a_snapshot(node, reloaded):
+def test_only_sessions_that_need_them_have_trailing_fields(node, reloaded):
     node.do(CreateSession("s", "n1", ttl_ms=15000))
     node.do(CreateSession("t", "n1", checks=("web:1",)))
     assert {key: len(row) for key, row in node.ask(Sessions()).items()} == {"s": 10, "t": 13}

@@ -101,7 +101,7 @@ def test_an_unexpected_exception_becomes_a_result_and_is_counted(explosive):
 
 
 @pytest.mark.parametrize(("how", "error"), [("memory", MemoryError), ("io", OSError)])
-def test_what_the_machine_could_not_do_stops_the_process(explosive, how, error):
+def test_resource_exhaustion_stops_the_process(explosive, how, error):
     with pytest.raises(error):
         explosive.apply(Explode(how))
 
@@ -155,7 +155,7 @@ def results(store):
 # -- exactly once -------------------------------------------------------------------------------------------------
 
 
-def test_an_entry_that_comes_twice_is_applied_once_and_gives_the_same_result(log):
+def test_duplicate_entry_is_applied_once_with_the_same_result(log):
     first = log.apply(SetKey("a", b"1", cas=0), client=("c", 1, 1))
     index = log.store.index
     again = log.apply(SetKey("a", b"1", cas=0), client=("c", 1, 1))
@@ -224,7 +224,7 @@ def test_the_client_that_wrote_least_recently_is_forgotten_first(log, reloaded, 
     assert copy.hash() == log.store.hash()
 
 
-def test_more_clients_than_the_first_release_are_remembered_only_when_all_servers_do_so(early_log, reloaded):
+def test_dedup_table_grows_only_with_the_feature_level(early_log, reloaded):
     def write(client: int) -> bool:
         """Whether it was applied."""
         index = log.store.index
@@ -291,7 +291,7 @@ def test_every_change_changes_the_hash(log):
     assert len(seen) == 6
 
 
-def test_the_history_does_not_depend_on_how_entries_were_handed_over(log):
+def test_history_does_not_depend_on_batching(log):
     fill(log)
     for i in range(500):
         log.do(SetKey(f"many/{i}", b"%d" % i))
@@ -309,7 +309,7 @@ def apply_entries(store: Store, entries: list[bytes], at_once: int) -> None:
         done += len(store.apply_all(entries[done : done + at_once])[0])
 
 
-def test_what_is_done_in_parts_is_the_same_as_what_is_done_at_once(log, monkeypatch):
+def test_applying_in_parts_equals_applying_at_once(log, monkeypatch):
     for i in range(600):
         log.do(SetKey(f"many/{i}", b"%d" % i))
     log.do(DeleteTree("many/1"))
@@ -352,7 +352,7 @@ def test_a_command_that_is_half_done_ends_before_another_begins(log):
 
 
 @pytest.mark.parametrize("other", [SetKey("a", b"2"), SetKey("b", b"1"), DeleteKey("a")])
-def test_servers_that_applied_another_change_or_had_another_result_differ_in_their_history(make_log, other):
+def test_diverged_servers_differ_in_their_history(make_log, other):
     one, two = make_log(), make_log()
     one.do(SetKey("a", b"1"))
     two.do(other)
@@ -362,7 +362,7 @@ def test_servers_that_applied_another_change_or_had_another_result_differ_in_the
     assert one.store.history != two.store.history
 
 
-def test_what_was_proposed_here_is_applied_as_everywhere_else(log, reloaded):
+def test_cached_proposal_applies_like_a_decoded_entry(log, reloaded):
     fill(log)
     copy = reloaded(log.store)
     commands: tuple[Any, ...] = (SetKey("k", b"1"), SetKey("k", b"2", acquire="nobody"), DeleteKey("k"))
@@ -445,7 +445,7 @@ def test_a_snapshot_has_the_fields_of_the_level_in_force(early_log, loaded):
     assert loaded(before).tables.level == FIRST_LEVEL
 
 
-def test_what_a_newer_version_adds_to_rows_is_left_out_while_the_level_is_known(log, loaded):
+def test_newer_row_fields_are_dropped_at_a_known_level(log, loaded):
     fill(log)
     longer = []
     for chunk in captured(log.store):
@@ -464,7 +464,7 @@ def test_a_snapshot_of_a_level_that_this_version_does_not_know_is_refused(log, l
         loaded(captured(log.store))
 
 
-def test_a_store_becomes_what_was_loaded_and_goes_on_from_there(log, make_log):
+def test_store_continues_from_a_loaded_snapshot(log, make_log):
     fill(log)
     other = make_log()
     other.do(SetKey("other", b""))
@@ -483,7 +483,7 @@ def test_a_store_becomes_what_was_loaded_and_goes_on_from_there(log, make_log):
 # -- what others ask ----------------------------------------------------------------------------------------------
 
 
-def test_barriers_learn_which_granules_were_touched(log):
+def test_barriers_report_invalidated_watch_keys(log):
     start = log.store.index
     assert log.store.invalidated_since(start) == frozenset()
     log.do(SetKey("a", b""))
@@ -496,7 +496,7 @@ def test_barriers_learn_which_granules_were_touched(log):
     assert log.store.invalidated_since(log.store.index) == frozenset()
 
 
-def test_barriers_from_another_time_have_to_forget_everything(log, reloaded, monkeypatch):
+def test_barriers_outside_the_ring_invalidate_everything(log, reloaded, monkeypatch):
     assert log.store.invalidated_since(log.store.index + 1) is None
     assert reloaded(log.store).invalidated_since(log.store.index - 1) is None
     assert reloaded(log.store).invalidated_since(log.store.index) == frozenset()
@@ -536,6 +536,6 @@ def test_a_step_is_empty_only_at_the_end(log):
     assert evaluation.done
 
 
-def test_a_touch_is_reported_once(log):
+def test_invalidation_is_reported_once(log):
     log.register("n1", "web", {"id": "a"}, {"id": "b"})
     assert len(log.last.touched) == len(set(log.last.touched))

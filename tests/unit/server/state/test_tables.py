@@ -1,4 +1,4 @@
-"""What a resource must say of itself: a server does not start without it."""
+"""The declarations that a resource must make for a server to start."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ class Namesake(Resource):
         self.other_nodes: Table[str, int] = Table("nodes")
 
 
-def test_a_table_that_does_not_say_the_key_of_a_row_does_not_start() -> None:
+def test_table_without_a_key_function_is_refused() -> None:
     with pytest.raises(TypeError, match=r"table 'things': .* must say the key of a row"):
         type("State", (Tables, Keyless), {})()
 
 
-def test_two_tables_of_one_name_do_not_start() -> None:
+def test_duplicate_table_name_is_refused() -> None:
     with pytest.raises(TypeError, match="two tables have the same name"):
         type("State", (Tables, Namesake), {})()
 

@@ -46,13 +46,13 @@ def shown(log, *parts):
     return rows
 
 
-def test_each_part_meets_what_those_before_it_have_done(log):
+def test_each_part_sees_earlier_changes(log):
     rows = shown(log, SetKey("a", b"1"), LookAtKey("a"), SetKey("a", b"2", cas=log.store.index + 1), DeleteKey("a"))
     assert [(at, row.key, row.value) for at, row in rows] == [(0, "a", b""), (1, "a", b"1"), (2, "a", b"")]
     assert log.ask(KeyNames("")) == {}
 
 
-def test_where_one_part_fails_nothing_is_done_and_every_failure_is_told(log):
+def test_failed_part_rolls_back_and_all_errors_are_reported(log):
     log.do(SetKey("old", b"1"))
     told = errors(
         log, SetKey("a", b"1"), LookAtKey("no"), DeleteTree(""), DeleteKey("a", cas=1), SetKey("b", b"", cas=5)
@@ -61,7 +61,7 @@ def test_where_one_part_fails_nothing_is_done_and_every_failure_is_told(log):
     assert list(log.ask(KeyNames(""))) == ["old"]
 
 
-def test_a_look_may_expect_a_version_a_holder_or_nothing(log):
+def test_read_can_require_an_index_a_session_or_absence(log):
     log.do(SetKey("a", b"1"))
     index = log.last.index
     assert shown(log, LookAtKey("a", index=index), LookAtKey("a", session=""), LookAtKey("b", is_absent=True)) == (
@@ -84,7 +84,7 @@ def test_a_look_may_expect_a_version_a_holder_or_nothing(log):
     ]
 
 
-def test_what_is_named_in_the_catalog_is_changed_only_in_the_version_that_was_seen(log):
+def test_catalog_operations_honour_cas(log):
     web, check = {"id": "w1", "name": "web"}, {"id": "c1", "status": "passing"}
     new = [
         Register("n1", "10.0.0.1", cas=0),
@@ -121,7 +121,7 @@ def test_a_service_or_check_needs_a_node_that_is_there(log):
     assert len(shown(log, Register("n1", "10.0.0.1"), service)) == 2
 
 
-def test_the_catalog_is_looked_at_by_names_in_any_case_and_nodes_by_their_ids(log):
+def test_catalog_reads_ignore_case_and_find_nodes_by_id(log):
     node_id = "aaaaaaaa-0000-4000-8000-000000000001"
     log.register("n1", "web", {"id": "c1"}, node_id=node_id)
     rows = shown(
@@ -140,7 +140,7 @@ def test_the_catalog_is_looked_at_by_names_in_any_case_and_nodes_by_their_ids(lo
     ]
 
 
-def test_a_lock_whose_holder_ends_in_the_same_transaction_stays_closed_for_its_delay(log):
+def test_lock_delay_applies_within_the_transaction(log):
     log.register("n1")
     log.register("n2")
     for session, node in (("s1", "n1"), ("s2", "n2")):
@@ -160,7 +160,7 @@ def closing(*keys: str) -> Any:
     return SimpleNamespace(is_lock_delayed=keys.__contains__)
 
 
-def test_the_leader_asks_each_part_what_comes_before_the_log():
+def test_before_log_runs_for_each_part():
     free, locking = SetKey("a", b"", acquire="s1"), SetKey("l", b"", acquire="s1")
     assert transact([free]).before_log(closing("l")) == transact([free])
     assert transact([free, locking]).before_log(closing("l")) == transact([free, SetKey("l", b"", cas=NEVER)])
@@ -176,12 +176,12 @@ def test_the_leader_asks_each_part_what_comes_before_the_log():
         (("kv.delete", {"key": "a"}),) * (PARTS_MAX + 1),
     ],
 )
-def test_what_servers_could_not_apply_does_not_get_into_the_log(parts):
+def test_invalid_transaction_is_not_logged(parts):
     with pytest.raises(BadRequest):
         Transact(parts).before_log(closing())
 
 
-def test_looks_alone_see_one_moment_and_no_command_is_among_them(log):
+def test_read_only_transaction_is_consistent_and_refuses_commands(log):
     log.do(SetKey("a", b"1"))
     looks = Looks([encode_value(LookAtKey("a")), encode_value(LookAtTree(""))])
     assert [row[1] for _, row in looks.outcome(log.store.tables)[1]] == [b"1", b"1"]
@@ -189,7 +189,7 @@ def test_looks_alone_see_one_moment_and_no_command_is_among_them(log):
         Looks([encode_value(DeleteKey("a"))])
 
 
-def test_what_a_transaction_shows_is_bounded(log):
+def test_transaction_results_are_limited(log):
     for at in range(SHOWN_ROWS_MAX + 1):
         log.do(SetKey(f"many/{at:04}", b""))
     log.do(SetKey("large", bytes(SHOWN_BYTES_MAX // 2)))
@@ -200,7 +200,7 @@ def test_what_a_transaction_shows_is_bounded(log):
         assert "2048 rows" in told[1]
 
 
-def test_what_a_transaction_must_not_show_costs_nothing(log, monkeypatch):
+def test_rows_beyond_the_limit_are_not_read(log, monkeypatch):
     packed = []
 
     def pack(value):
@@ -215,7 +215,7 @@ def test_what_a_transaction_must_not_show_costs_nothing(log, monkeypatch):
     assert sum(map(len, packed)) <= 2 * SHOWN_BYTES_MAX
 
 
-def test_a_right_is_needed_for_each_part(log):
+def test_each_part_needs_its_permission(log):
     log.register("n1", "web")
     mine = [SetKey("my", b""), LookAtKey("my"), LookAtTree("my")]
     assert transact(mine).allowed(Only("my"), log.store.tables)

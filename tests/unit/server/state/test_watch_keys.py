@@ -32,7 +32,7 @@ def test_a_prefix_reads_the_directory_that_it_is_cut_to(prefix, expected):
 
 
 @given(paths, paths)
-def test_every_key_under_a_prefix_touches_the_directory_that_the_prefix_reads(prefix, rest):
+def test_key_under_a_prefix_invalidates_the_prefixs_directory(prefix, rest):
     assert directory_of(prefix) in directories(prefix + rest)
 
 
@@ -42,6 +42,6 @@ def test_the_range_of_a_prefix_is_exactly_what_begins_with_it(prefix, key):
     assert (prefix <= key and (end is None or key < end)) == key.startswith(prefix)
 
 
-def test_the_hash_of_a_granule_is_the_same_everywhere():
+def test_watch_key_hash_is_stable():
     assert watch_key_hash("service:web") == 0x61D3186788214B99
     assert watch_key_hash("service:web") != watch_key_hash("service:web2")
