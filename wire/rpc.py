@@ -602,7 +602,7 @@ class Served:
         self.connection.abort("malformed bytes: more than there was room for")
 
     def count_question(self) -> None:
-        """Count a ping or barrier against its limit. Its response is cheap, and a well-behaved peer waits for it."""
+        """Count a ping or barrier, and drop a peer that sends too many without waiting for their responses."""
         arrivals = self.connection.arrivals
         if self._asked_in != arrivals:
             self._asked_in, self._asked_at_once = arrivals, 0

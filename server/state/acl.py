@@ -226,7 +226,7 @@ class SetPolicy:
                 f"Invalid Policy: its rules have more than {RULES_CHARS_MAX} characters, or its description"
             )
         tx.put(table, row.id, row)
-        permissions_changed(tx, rights=old is not None)
+        permissions_changed(tx, permissions=old is not None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -249,7 +249,7 @@ class DeletePolicy:
             name = old.name if old is not None else ""
             raise BadRequest(f"Delete operation not permitted on the builtin {name} policy")
         tx.delete(tx.tables.policies, self.id)
-        permissions_changed(tx, rights=old is not None)
+        permissions_changed(tx, permissions=old is not None)
         return old is not None
 
 
@@ -284,7 +284,7 @@ class SetRole:
             raise BadRequest(f'Invalid Role: A Role with Name "{row.name}" already exists')
         _check_links(tx.tables, row)
         tx.put(table, row.id, row)
-        permissions_changed(tx, rights=old is not None)
+        permissions_changed(tx, permissions=old is not None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -303,7 +303,7 @@ class DeleteRole:
         """Return True if the role existed."""
         _check_index(tx.tables.roles.get(self.id), self.cas)
         was_there = tx.delete(tx.tables.roles, self.id) is not None
-        permissions_changed(tx, rights=was_there)
+        permissions_changed(tx, permissions=was_there)
         return was_there
 
 
@@ -374,7 +374,7 @@ class SetToken:
         tx.put(tables.tokens, row.accessor, row)
         if old is None or old.hash == self.token.get("hash"):  # another token may have taken its place meanwhile
             _keep_secret(tx, row.accessor, self.sealed)
-        permissions_changed(tx, rights=old is not None)
+        permissions_changed(tx, permissions=old is not None)
         return _as_result(tables, row)
 
 
@@ -396,7 +396,7 @@ class DeleteToken:
         if self.accessor == ANONYMOUS:
             raise BadRequest("Delete operation not permitted on the anonymous token")
         was_there = delete_token(tx, self.accessor)
-        permissions_changed(tx, rights=was_there)
+        permissions_changed(tx, permissions=was_there)
         return was_there
 
 
@@ -603,12 +603,10 @@ class AclResource(
                 self.ends.add((new.expires_ms, key))
 
 
-def permissions_changed(tx: Tx, *, rights: bool = True) -> None:
-    """Invalidate the ACL queries, and the cached results of all tokens if an existing token's permissions may
-    differ.
-    """
+def permissions_changed(tx: Tx, *, permissions: bool = True) -> None:
+    """Invalidate the ACL queries. Set `permissions` if an existing token's permissions may have changed."""
     tx.invalidate("table:acl")
-    if rights:
+    if permissions:
         tx.invalidate(PERMISSIONS_KEY)
         tx.effect("rights-changed")
 
@@ -676,7 +674,7 @@ def _check_identities(given: dict[str, object]) -> None:
 
 
 def _check_links(tables: Tables, row: RoleRow | TokenRow) -> None:
-    """Raise BadRequest if the row has an invalid link, such as to a missing policy or role."""
+    """Raise BadRequest if the row links to a missing policy or role, or exceeds a size limit."""
     roles = row.roles if isinstance(row, TokenRow) else ()
     if len(row.policies) + len(roles) + len(row.identities) > LINKS_MAX or len(row.description) > TEXT_CHARS_MAX:
         raise BadRequest(f"at most {LINKS_MAX} policies, roles and identities, and {TEXT_CHARS_MAX} characters of text")

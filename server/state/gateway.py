@@ -83,7 +83,7 @@ class GatewayServices:
         )
 
     def visible(self, can: Authorizer, key: Pair, row: tuple[Json, ...]) -> bool:
-        """Show the gateway's own entry to a caller who may read the gateway. Its routes need their own permission."""
+        """Always show the gateway's own entry. Show a route only if the caller may read all its services."""
         return key[0] in GATEWAYS or all(can.service_read(one["Service"]["Name"]) for one in row)
 
 

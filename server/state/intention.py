@@ -314,7 +314,7 @@ class IntentionResource(Resource, commands=(SetIntention, DeleteIntention), quer
 
 
 def duplicate(row: IntentionRow) -> str:
-    """Return the error for a duplicate intention, in the words that clients match."""
+    """Return the error message for a duplicate intention, in the words that clients match."""
     return (
         f"{DUPLICATE} {row.action.upper()} default/{row.source} => default/{row.destination} "
         f"(ID: {row.id}, Precedence: {row.precedence})"

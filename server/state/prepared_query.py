@@ -194,7 +194,7 @@ def _is_named(row: QueryRow) -> bool:
 
 
 def _in_order(meta: dict[str, str] | None) -> dict[str, str] | None:
-    """Normalize the order of a query's maps, so that equal states serialize to equal bytes."""
+    """Return the map sorted by key, so that equal states serialize to equal bytes."""
     return meta and dict(sorted(meta.items()))
 
 

@@ -119,7 +119,7 @@ class ReplacementResource(Resource, commands=(StageState, ReplaceState, DropStag
 
     def declare(self) -> None:
         self.staged: Table[tuple[str, int], bytes] = Table("staged", load=self._load_staged, stays=True)
-        self.coming: Any = None  # a `Loader`: what the staged chunks make; no snapshot has it
+        self.coming: Any = None  # the `Loader` of the staged chunks; not part of snapshots
         self.replaced: Table[str, int] = Table("replaced", stays=True)  # one row
 
     def _load_staged(self, rows: Any) -> None:

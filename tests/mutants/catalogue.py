@@ -1468,7 +1468,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "server/node/watches.py",
         ("                await self._hub.until_whole()\n", ""),
         ("self._dirty or self._hub.store.is_partly_applied)", "self._dirty)"),
-        ("<= SLICE_ROWS and not self._hub.store.is_partly_applied:", "<= SLICE_ROWS:"),
+        ("            and not self._hub.store.is_partly_applied\n", ""),
         by="tests/unit/server/node/test_watches.py test_nobody_is_shown_a_tree_that_is_half_deleted",
     ),
 )
