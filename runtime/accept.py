@@ -1,4 +1,4 @@
-"""Accepting by hand, for the ports at which `Handshakes` and not the loop says when TLS begins."""
+"""Accepts plain connections for the listeners on which `Handshakes` decides when TLS starts."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ _limited = _log.RateLimited(_log.get("accept"), 10.0)
 
 
 async def accept(listener: socket.socket) -> tuple[socket.socket, str]:
-    """The next connection and its peer's host, "" at a unix socket. Neither socket blocks, and TCP does not delay.
+    """Return the next connection, non-blocking with TCP_NODELAY, and its peer's host ("" on a Unix socket).
 
-    Waits while there are no file descriptors. Raises OSError once `listener` is closed.
+    Waits while no file descriptor is free. Raises OSError once `listener` is closed.
     """
     while True:
         try:

@@ -16,7 +16,7 @@ _CHANGED_IN = (1, 15)
 
 
 def is_called_consul() -> bool:
-    """Whether this program was started by the name `consul`, through a link or as a copy."""
+    """Return whether this program was started under the name `consul`, through a link or as a copy."""
     return os.path.basename(sys.argv[0]) == "consul"
 
 

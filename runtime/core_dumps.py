@@ -1,8 +1,8 @@
-"""No core dumps of processes that hold keys: the agent, the core, the proxies, and what they start.
+"""Disables core dumps for the processes that hold keys: the agent, the server, the proxies, and their children.
 
-A limit of 1 byte, not of 0: it is too little for a file, and at this value alone Linux starts no helper either. A
-core_pattern that is a pipe takes no notice of 0. PR_SET_DUMPABLE would also hide /proc/self from the process's own
-user, and debuggers with it, and is gone with every exec. The hard limit stays, for who needs a dump once.
+The limit is 1 byte, not 0, because a core_pattern that is a pipe ignores 0, and Linux skips its helper only at 1.
+PR_SET_DUMPABLE would also hide /proc/self from the process's own user and from debuggers, and is reset by every exec.
+The hard limit stays, so that an operator can still enable a dump.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import resource
 
 
 def disable() -> None:
-    """For this process and all that it starts."""
+    """Disable core dumps for this process and its children."""
     _, hard = resource.getrlimit(resource.RLIMIT_CORE)
     with contextlib.suppress(OSError, ValueError):
         resource.setrlimit(resource.RLIMIT_CORE, (0 if hard == 0 else 1, hard))

@@ -1,6 +1,6 @@
-"""The data directory of a process: nobody else uses it, this program can read its format, and its files are ours.
+"""Locks a data directory, and checks its format version and the ownership of its files.
 
-<data_dir>/format            which version of the directory this is
+<data_dir>/format    the format version of the directory
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ log = _log.get("identity")
 
 #: The version of the data directory that this program writes.
 FORMAT = 1
-#: Of each directory at a start; a node may have registered thousands of services.
+#: Entries checked per directory at startup; a node may have thousands of registered services.
 ENTRIES_LOOKED_AT = 200
 
 
 class UnusableData(Conflict):
-    """No start is possible from this data directory: a person has to look at it (exit status 78)."""
+    """The data directory cannot be used until an operator repairs it (exit status 78)."""
 
 
 class NewerFormat(UnusableData):
@@ -35,7 +35,7 @@ class NewerFormat(UnusableData):
 
 
 class DataDirectory:
-    """A data directory that this process holds the lock of. Released by `release`, `with`, or the process's end."""
+    """A data directory that this process has locked, until `release`, the end of a `with` block, or process exit."""
 
     def __init__(self, path: Path, fd: int) -> None:
         self.path = path
@@ -43,10 +43,10 @@ class DataDirectory:
 
     @classmethod
     def lock(cls, path: str | os.PathLike[str], holder: str = "lock") -> DataDirectory:
-        """Take `path` for this process; make it when absent.
+        """Lock `path` for this process, creating it if necessary. `holder` is the name of the lock file.
 
-        `holder`: the lock's file name. The core and the agent of one host share a directory and lock different files.
-        Raises Conflict when another process holds it, BadRequest when it cannot be used.
+        The agent and the server process share a directory and lock different files. Raises Conflict if another process
+        holds the lock, and BadRequest if the directory cannot be used.
         """
         directory = Path(path)
         _check_format(directory)  # before anything is touched
@@ -83,7 +83,7 @@ class DataDirectory:
         return cls(directory, fd)
 
     def release(self) -> None:
-        """Let others have it. The lock's file stays: removing it would let two processes hold two of them."""
+        """Release the lock. The file stays, because two processes could otherwise lock different files of that name."""
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
@@ -96,7 +96,7 @@ class DataDirectory:
 
 
 def is_locked(directory: Path, holder: str) -> bool:
-    """Whether a process holds this lock of `DataDirectory.lock`."""
+    """Return whether a process holds this lock of `DataDirectory.lock`."""
     try:
         with open(directory / holder, "rb") as file:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -128,7 +128,7 @@ def _check_format(directory: Path) -> None:
 
 
 def _check_access(directory: Path) -> None:
-    """Tells of files of somebody else and of a file system that is read-only now, before they are in the way."""
+    """Report files of another user and a read-only file system now, instead of at a later write."""
     for path in (directory, *_entries(directory, 2)):
         wanted = os.R_OK | os.W_OK | (os.X_OK if path.is_dir() else 0)
         if os.access(path, wanted, effective_ids=True) or not os.path.lexists(path):
@@ -148,7 +148,7 @@ def _check_access(directory: Path) -> None:
 
 
 def _entries(directory: Path, depth: int) -> Iterator[Path]:
-    """Some of each directory, in no order: where one was made by another user, so were others."""
+    """Yield a sample of each directory's entries. If another user created one file, it usually created more."""
     try:
         found = [Path(entry.path) for entry in islice(os.scandir(directory), ENTRIES_LOOKED_AT)]
     except OSError:

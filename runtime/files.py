@@ -1,4 +1,4 @@
-"""Files that are whole and on the disk, or as they were: how everything below a data directory is written."""
+"""Atomic and durable file writes, for everything in a data directory."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from typing import IO
 
 @contextmanager
 def atomic_file(path: Path, *, mode: int = 0o600, put: Callable[[str, Path], None] = os.replace) -> Iterator[IO[bytes]]:
-    """A file to be filled, which takes the place of `path` when the block ends, whole and on the disk.
+    """Yield a temporary file that atomically and durably replaces `path` when the block ends.
 
-    Where the block fails, `path` is as it was, and nothing lies beside it. `put` gives the file its name.
+    If the block fails, `path` is unchanged and the file is removed. `put` gives the file its name.
     """
     fd, name = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
     try:
@@ -32,13 +32,13 @@ def atomic_file(path: Path, *, mode: int = 0o600, put: Callable[[str, Path], Non
 
 
 def write_durably(path: Path, data: bytes, *, mode: int = 0o600) -> None:
-    """Replace `path` by a file of `mode` that is on the disk, whole, when this returns; or leave it as it was."""
+    """Replace `path` atomically and durably with a file of this content and mode."""
     with atomic_file(path, mode=mode) as file:
         file.write(data)
 
 
 def write_if_changed(path: Path, data: bytes, *, mode: int = 0o600) -> bool:
-    """`write_durably` unless `path` holds `data` already. True when it was written."""
+    """Call `write_durably` unless `path` already holds `data`. Return whether the file was written."""
     try:
         if path.read_bytes() == data:
             return False
@@ -49,7 +49,7 @@ def write_if_changed(path: Path, data: bytes, *, mode: int = 0o600) -> bool:
 
 
 def sync(path: Path) -> None:
-    """Make what is in the file `path` durable, or the names in the directory."""
+    """Make the content of a file, or the entries of a directory, durable (fsync)."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         os.fsync(fd)
@@ -58,16 +58,16 @@ def sync(path: Path) -> None:
 
 
 def write_once(path: Path, data: bytes) -> None:
-    """Make `path` with `data` and mode 0600 in one step; a second writer leaves the first one's."""
+    """Create `path` atomically with mode 0600, unless it already exists."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     with suppress(FileExistsError), atomic_file(path, put=os.link) as file:
         file.write(data)
-    sync(path.parent)  # also where it was there: the first writer may not have come so far
+    sync(path.parent)  # even if it existed: its creator may not have synced yet
 
 
 @contextmanager
 def exclusive(directory: Path) -> Iterator[None]:
-    """One process at a time: the agent and the core of a host open the same identity at first start."""
+    """Lock a directory for the block. The agent and the server process open the same identity at first start."""
     fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX)

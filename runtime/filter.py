@@ -1,12 +1,11 @@
-"""`?filter=`: an expression that says which objects of the API are meant, in the language of Consul's filters.
+"""Compiles `?filter=` expressions, which select API objects in Consul's filter language.
 
     Service.Port == 80 and ("v2" in Service.Tags or not Node.Meta.rack is empty)
     "/Service/Port" == 80 and all Checks as check { check.Status == passing }
 
-`compiled` makes a test of an expression. `Fields` say what the objects may be asked for. Expressions come from
-strangers: length and depth are bounded, and patterns take linear time (RE2). Language and rules are those of
-https://developer.hashicorp.com/consul/api-docs/features/filtering; docs/reference/differences.md says where they
-differ.
+`compiled` turns an expression into a predicate, and `Fields` describes what it may select. Expressions are untrusted,
+so length and depth are limited, and regular expressions take linear time (RE2). The language is that of
+https://developer.hashicorp.com/consul/api-docs/features/filtering; docs/reference/differences.md has the differences.
 """
 
 from __future__ import annotations
@@ -26,11 +25,11 @@ from rostra.wire.pattern import pattern
 if TYPE_CHECKING:
     import lark
 
-#: To read so many takes 4 ms.
+#: Parsing an expression of this length takes 4 ms.
 EXPRESSION_CHARS_MAX = 2048
-#: Of parentheses and `not`s around each other.
+#: Maximum nesting of parentheses and `not`.
 DEPTH_MAX = 32
-#: For one object. An instance may have a thousand checks, and somebody may have made their outputs for a pattern.
+#: Time limit per object. An instance may have a thousand checks, with outputs crafted to be slow to match.
 OBJECT_S = 0.03
 
 Test = Callable[[Any], bool]
@@ -39,7 +38,7 @@ Paths = frozenset[tuple[str, ...]]
 
 
 class Kind(Enum):
-    """What a field holds."""
+    """The type of a field's value."""
 
     TEXT = auto()
     WHOLE = auto()
@@ -59,31 +58,31 @@ class Fields:
 
 @dataclass(frozen=True, eq=False)
 class Each:
-    """A list of objects: one that fits is enough."""
+    """A list of objects. A comparison matches if any of them does."""
 
     fields: Fields
 
 
 @dataclass(frozen=True, eq=False)
 class ByName:
-    """A map with names that nobody knows beforehand."""
+    """A map with arbitrary keys."""
 
     value: Kind | Fields
 
 
 @functools.lru_cache(maxsize=512)
 def compiled(expression: str, fields: Fields, unknown: Paths = frozenset()) -> Test:
-    """The test of an object, which may lack fields that are empty. Raises BadRequest with the reason and its place.
+    """Compile an expression into a predicate on objects, which may omit empty fields. Raises BadRequest.
 
-    A comparison of an `unknown` field is neither true nor false, as with SQL's NULL: the object matches only if the
-    other fields decide that it does.
+    A comparison of an `unknown` field is neither true nor false, like SQL's NULL: the object matches only if the other
+    fields decide that it does.
     """
     tests = tuple(test for _, test in conditions(expression, fields, unknown))
     return tests[0] if len(tests) == 1 else lambda row: all(test(row) for test in tests)
 
 
 class _Clock:
-    """How long the present object has taken, in time of this thread's processor: others may need it meanwhile."""
+    """Measures this thread's CPU time for the current object, so that other load does not count."""
 
     until = 0.0
 
@@ -95,7 +94,7 @@ class _Clock:
         return test
 
     def check(self) -> None:
-        """Raises BadRequest."""
+        """Raise BadRequest if the time limit is exceeded."""
         if time.thread_time() > self.until:
             raise BadRequest(
                 "the filter takes too long: use regular expressions with fewer repetitions, or fewer nested loops"
@@ -103,9 +102,9 @@ class _Clock:
 
 
 def conditions(expression: str, fields: Fields, unknown: Paths = frozenset()) -> list[tuple[str, Test]]:
-    """What has to be so, all of it: the parts that `and` joins, each in its words and as a test. Raises BadRequest.
+    """Split an expression at its top-level `and`s, into the text and predicate of each part. Raises BadRequest.
 
-    The first is asked first of each object: its test starts the clock.
+    Evaluate the first predicate first for each object, because it starts the clock.
     """
     if len(expression) > EXPRESSION_CHARS_MAX:
         raise BadRequest(f"the expression is longer than {EXPRESSION_CHARS_MAX} characters")
@@ -159,7 +158,7 @@ _GRAMMAR = r"""
 
 @functools.cache
 def _parser() -> lark.Lark:
-    """Made when the first filter comes: the library takes longer to load than most agents need to start."""
+    """Build the parser on first use, because loading its library takes longer than most agents need to start."""
     import lark
 
     return lark.Lark(_GRAMMAR, parser="lalr", maybe_placeholders=False, propagate_positions=True)
@@ -301,7 +300,7 @@ def _names(operand: Any) -> Iterator[str]:
 
 
 def _text(operand: Any) -> str:
-    """What an operand says as a value: a bare name is a text as well."""
+    """Return the value of an operand. A bare name counts as a string."""
     if getattr(operand, "data", "") == "selector":
         return ".".join(_names(operand))
     if operand.type == "RAW":
@@ -320,7 +319,7 @@ def _text(operand: Any) -> str:
 
 @dataclass(frozen=True)
 class _Leaf:
-    """What is asked of the field that `selector` names."""
+    """One comparison of the field that `selector` names."""
 
     match: _Match
     selector: str
@@ -328,7 +327,7 @@ class _Leaf:
     clock: _Clock
 
     def test(self, kind: Kind | ByName | Each | Fields) -> Test:
-        """Raises BadRequest where such a field cannot be asked for this."""
+        """Return the predicate for a field of this kind. Raises BadRequest if the operator does not apply to it."""
         operator, wanted = self.match.operator, self.wanted
         allowed = _OPERATORS.get(kind if isinstance(kind, Kind) else type(kind), ())
         if operator not in allowed:
@@ -397,7 +396,7 @@ def _has(wanted: str, value: Any) -> bool:
 
 
 def _reach(path: tuple[str, ...], place: Any, leaf: _Leaf, at: int = 0) -> Test:
-    """The test of `leaf`, for a value that is `place`, of which the rest of the path names a part."""
+    """Return the predicate that follows the rest of `path` from a value of type `place`, and applies `leaf`."""
     if at == len(path):
         return leaf.test(place)
     name = path[at]

@@ -1,7 +1,7 @@
-"""The grammar of every command line of ours, which is Go's: one dash or two, `-f=v` or `-f v`, none after an argument.
+"""Parses command-line flags as Go does: one or two dashes, `-f=v` or `-f v`, and no flag after an argument.
 
-The programs and the CLI take their flags from here. Each knows its own names, and what it says of any other. Imports
-nothing: it is on the way of every command.
+Used by all programs and the CLI, which each handle their own names and errors. Every command imports this module, so it
+imports nothing.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ BOOLEANS = {
 
 
 def take_flags(words: list[str], is_switch: Callable[[str], bool | None]) -> Iterator[tuple[str, str | None]]:
-    """Take the flags off the front of `words`: the name of each, and its text or None where that is missing.
+    """Remove the leading flags from `words`, and give each as its name and its value, or None without a value.
 
-    `is_switch` says of a name whether it can stand alone. It says None of an unknown one: the next word is most likely
-    its text, unless that is a flag.
+    `is_switch(name)` says whether a flag needs no value. It returns None for an unknown flag, which then takes the next
+    word unless that is a flag.
     """
     while words and words[0].startswith("-") and words[0] != "-":
         word = words.pop(0)

@@ -1,9 +1,8 @@
-"""A child process that dies with its parent: both hold an end of one socketpair.
+"""A child process that exits with its parent. The *lifeline* is a socketpair of which each holds one end.
 
-The socket carries a few messages at start (config down, readiness up); after that its only meaning is that it is open.
-End of file at the child means that the parent is gone, however it went. A thread of its own then ends the process,
-since the loop may be busy. The parent makes no session and no process group; the child ignores SIGINT, because the
-parent stops it in order. Messages are frames of `wire/frames.py`.
+It carries a few frames (`wire/frames.py`) at startup: configuration down, readiness up. After that, end of file tells
+the child that the parent is gone. A dedicated thread then ends the child, because its loop may be busy. The child has
+no session or process group of its own. It ignores SIGINT, because the parent stops it in order.
 """
 
 from __future__ import annotations
@@ -22,12 +21,12 @@ from typing import Any
 
 from rostra.wire.frames import RPC_FRAME_BYTES_MAX, FrameDecoder, FrameTooLarge, frame, pack, unpack
 
-#: How a child is told its end of the socketpair.
+#: The flag that passes the child its end of the socketpair.
 FLAG = "-lifeline-fd"
 
 
 class LifelineClosed(Exception):
-    """The other side is gone."""
+    """The process at the other end of the lifeline is gone."""
 
 
 # -- the child's side ------------------------------------------------------------------------------------------------
@@ -48,7 +47,7 @@ class Lifeline:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
 
     def receive(self, timeout_s: float | None = 30.0) -> Any:
-        """The parent's next message. Raises LifelineClosed, TimeoutError."""
+        """Return the parent's next message. Raises LifelineClosed or TimeoutError."""
         self._socket.settimeout(timeout_s)
         try:
             while not self._received:
@@ -63,17 +62,17 @@ class Lifeline:
         return unpack(self._received.popleft())
 
     def send(self, message: Any) -> None:
-        """Tell the parent something. A parent that is gone is not an error here: `watch` will notice."""
+        """Send a message to the parent. A missing parent is not an error here: `watch` notices it."""
         try:
             self._socket.sendall(frame(pack(message)))
         except OSError:
             pass
 
     def watch(self, on_end: Callable[[], None] | None = None, *, grace_s: float = 5.0) -> None:
-        """From now on the process ends when the parent is gone. Without `on_end` at once, with status 0.
+        """End this process when the parent is gone: at once with status 0, unless there is an `on_end`.
 
-        `on_end` runs on a thread (use `loop.call_soon_threadsafe` inside) and has `grace_s` to end the process in
-        order; then it is ended anyway. Later messages are dropped.
+        `on_end` runs on a thread (use `loop.call_soon_threadsafe`), and has `grace_s` for an orderly exit. Later
+        messages from the parent are dropped.
         """
 
         def wait() -> None:
@@ -94,7 +93,7 @@ class Lifeline:
 
 
 class Child:
-    """A running child. Its life hangs on `self`: `close` (or the end of this process) ends it."""
+    """A running child process. It exits on `close`, or when this process ends."""
 
     def __init__(self, process: subprocess.Popen[bytes], end: socket.socket, pidfd: int) -> None:
         self._process = process
@@ -113,14 +112,14 @@ class Child:
         return self._process.poll() is not None
 
     async def send(self, message: Any) -> None:
-        """Raises LifelineClosed."""
+        """Send a message to the child. Raises LifelineClosed."""
         try:
             await asyncio.get_running_loop().sock_sendall(self._socket, frame(pack(message)))
         except OSError as e:
             raise LifelineClosed(f"child {self.pid}: {e}") from None
 
     async def receive(self) -> Any:
-        """The child's next message. Raises LifelineClosed when it ended first."""
+        """Return the child's next message. Raises LifelineClosed if it has exited."""
         loop = asyncio.get_running_loop()
         while not self._received:
             try:
@@ -133,7 +132,7 @@ class Child:
         return unpack(self._received.popleft())
 
     async def wait(self) -> int:
-        """The exit status, when it has one. Any number of tasks may wait."""
+        """Wait for the child to exit, and return its status. Any number of tasks may wait."""
         if self._exited is None:
             # A pidfd works on every loop and in every thread; child watchers need the main one.
             loop = asyncio.get_running_loop()
@@ -153,7 +152,7 @@ class Child:
         self._process.send_signal(number)
 
     async def stop(self, grace_s: float = 10.0) -> int:
-        """SIGTERM, then after `grace_s` SIGKILL. The exit status."""
+        """Send SIGTERM, and SIGKILL after `grace_s`. Return the exit status."""
         self.signal(signal.SIGTERM)
         # In a task that is being cancelled, `asyncio.timeout` of Python 3.11.2 (Debian 12) raises no TimeoutError.
         killing = asyncio.get_running_loop().call_later(grace_s, self.signal, signal.SIGKILL)
@@ -163,7 +162,7 @@ class Child:
         return status
 
     def close(self) -> None:
-        """Let go of the lifeline: a child that still runs ends itself."""
+        """Close the lifeline, which makes a running child exit."""
         self._socket.close()
 
 
@@ -174,9 +173,9 @@ def spawn(
     cwd: str | None = None,
     pass_fds: Sequence[int] = (),
 ) -> Child:
-    """Start `argv` with `-lifeline-fd N` added. stdout and stderr are ours, stdin is empty. It has `pass_fds`, too.
+    """Start `argv` with `-lifeline-fd N` added. It inherits stdout, stderr and `pass_fds`; stdin is empty.
 
-    Raises OSError, and then nothing runs: a child that exists can be waited for, whatever runs out later.
+    Raises OSError, and then no child runs. A returned child can always be waited for, even without free descriptors.
     """
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
     # SIGINT stays blocked in the child until it ignores it: Ctrl-C during its imports must not kill it.
@@ -209,7 +208,7 @@ def spawn(
 async def child_process(
     argv: Sequence[str], stop_within_s: float, pass_fds: Sequence[int] = ()
 ) -> AsyncIterator[Child]:
-    """A child for the time of this block. Whatever ends it, the process has ended when that goes on."""
+    """Run a child process for the duration of the block, and wait for its exit however the block ends."""
     # Starting a process can take longer than a step of the loop may; the lifeline does not depend on the thread.
     starting = asyncio.get_running_loop().run_in_executor(None, partial(spawn, argv, pass_fds=pass_fds))
     try:

@@ -34,7 +34,7 @@ _SECRET_NAMES = ("secret", "secretid", "token", "encrypt", "key_pem", "password"
 _PUBLIC_NAMES = frozenset({"token_accessor", "accessor", "token_name"})
 _HIDDEN = "***"
 
-_threshold = LEVELS["info"]  # of the most curious: our own stream, or a follower
+_threshold = LEVELS["info"]  # the lowest level of our own stream and all followers
 _own_threshold = LEVELS["info"]
 _followers: tuple[_Follower, ...] = ()
 _copies: tuple[Callable[[str, str], None], ...] = ()
@@ -44,7 +44,7 @@ _stream: TextIO | None = None  # None: whatever sys.stderr is when the line is w
 
 
 def parse_level(name: str) -> str:
-    """The level that the operator means. Raises ValueError with the list of levels."""
+    """Return the canonical name of a log level. Raises ValueError with the list of levels."""
     level = _ALIASES.get(name.lower(), name.lower())
     if level not in LEVELS:
         raise ValueError(f"log level {name!r} is not one of {', '.join(LEVELS)}")
@@ -62,7 +62,7 @@ def configure(level: str = "info", *, as_json: bool = False, stream: TextIO | No
     root = logging.getLogger()
     root.handlers[:] = [_Foreign()]
     root.setLevel(logging.WARNING)
-    logging.getLogger("grpclib").setLevel(logging.CRITICAL)  # it has a traceback for each odd request of a stranger
+    logging.getLogger("grpclib").setLevel(logging.CRITICAL)  # it logs a traceback for each malformed request
 
 
 def copy_to(copies: Sequence[Callable[[str, str], None]]) -> None:
@@ -73,7 +73,7 @@ def copy_to(copies: Sequence[Callable[[str, str], None]]) -> None:
 
 @contextmanager
 def only(level: str) -> Iterator[None]:
-    """For a command that is part of no agent: no line below `level` while the block runs. Then all is as it was."""
+    """Log nothing below `level` during the block, and then restore the settings. For CLI commands."""
     global _own_threshold, _json, _stream, _bound
     root = logging.getLogger()
     before, handlers, root_level = (_own_threshold, _json, _stream), root.handlers[:], root.level
@@ -88,9 +88,9 @@ def only(level: str) -> Iterator[None]:
 
 
 def follow(take: Callable[[str], None], level: str, *, as_json: bool = False) -> Callable[[], None]:
-    """`take(line)` gets every line from now on, until the function returned is called. Raises ValueError for the level.
+    """Pass every further line to `take`, until the returned function is called. Raises ValueError for a bad level.
 
-    `take` is called on whatever thread writes: it must be quick, and must not log.
+    `take` runs on the thread that logs. It must be quick, and must not log.
     """
     global _followers
     follower = _Follower(LEVELS[parse_level(level)], as_json, take)
@@ -106,7 +106,7 @@ def follow(take: Callable[[str], None], level: str, *, as_json: bool = False) ->
 
 
 def followers() -> int:
-    """How many follow."""
+    """Return the number of followers of the log."""
     return len(_followers)
 
 
@@ -123,12 +123,12 @@ def _settle_threshold() -> None:
 
 
 def get(name: str) -> Log:
-    """The logger of a part of the program."""
+    """Return the logger for a part of the program."""
     return Log(name)
 
 
 class Log:
-    """Writes events of one part. Cheap to make and, below the level, cheap to call."""
+    """The logger of one part. It is cheap to create, and cheap to call below the log level."""
 
     __slots__ = ("name",)
 
@@ -152,7 +152,7 @@ class Log:
             self.write("warn", event, fields)
 
     def err(self, event: str, **fields: Any) -> None:
-        """`exc_info=True` or an exception adds its traceback."""
+        """Log an error. `exc_info=True`, or an exception, adds the traceback."""
         self.write("err", event, fields)
 
     def write(self, level: str, event: str, fields: Mapping[str, Any]) -> None:
@@ -168,9 +168,9 @@ class Log:
 
 
 class RateLimited:
-    """Lets one line per `interval_s` through for each key, and says on the next how many it held back.
+    """A rate-limited logger: one line per `interval_s` for each event and key, with the number of suppressed lines.
 
-    For events that a stranger can cause as often as he likes: rejected handshakes, bad frames, unreachable peers.
+    Use it for events that an untrusted client can cause at will: rejected handshakes, bad frames, unreachable peers.
     """
 
     KEYS_MAX = 256
@@ -185,7 +185,7 @@ class RateLimited:
         return self.write("info", event, key, fields)
 
     def warn(self, event: str, *, key: str = "", **fields: Any) -> bool:
-        """True when the line was written."""
+        """Log a warning unless it is suppressed. Return whether it was written."""
         return self.write("warn", event, key, fields)
 
     def err(self, event: str, *, key: str = "", **fields: Any) -> bool:
@@ -209,7 +209,7 @@ class RateLimited:
 
 
 def redact(value: Any, name: str = "") -> Any:
-    """`value` without secrets: by the field's name, or because it is a private key."""
+    """Return `value` with its secrets hidden: fields that are named like secrets, and private keys."""
     if name and _is_secret(name):
         return _HIDDEN if value not in ("", None, b"") else value
     if isinstance(value, str):
@@ -248,7 +248,7 @@ def _structlog() -> Any:
             stream.flush()
 
     def tell(_logger: Any, _method: str, fields: MutableMapping[str, Any]) -> str:
-        """The line for our own stream; each follower gets one as it wants it."""
+        """Pass the line to the followers in their formats, and return it for our own stream."""
         level, lines = LEVELS[fields["level"]], dict[bool, str]()
         for follower in _followers:
             if level >= follower.threshold:
@@ -284,7 +284,7 @@ def _bound_fields(_logger: Any, _method: str, fields: MutableMapping[str, Any]) 
 
 
 def _cut(value: Any, chars_max: int) -> Any:
-    """`value`, or beginning and end of its text where that is longer: errors quote strangers."""
+    """Shorten a long value to its start and end, because errors may quote untrusted input."""
     if isinstance(value, (dict, list, tuple, bytes)):
         text = str(value) if len(str(value)) > chars_max else ""
     else:
@@ -329,7 +329,7 @@ def _text(value: Any) -> str:
 
 
 def _one_line(text: str) -> str:
-    """`text` without anything that could fake a second line or drive a terminal."""
+    """Escape the characters that could forge a second line or control a terminal."""
     return text if text.isprintable() else "".join(c if c.isprintable() else repr(c)[1:-1] for c in text)
 
 
@@ -338,7 +338,7 @@ def _plain(value: Any) -> str:
 
 
 class _Foreign(logging.Handler):
-    """Warnings of asyncio, aiohttp and others, in our format."""
+    """Routes the warnings of asyncio, aiohttp and other libraries into our log."""
 
     def emit(self, record: logging.LogRecord) -> None:
         level = "err" if record.levelno >= logging.ERROR else "warn" if record.levelno >= logging.WARNING else "info"

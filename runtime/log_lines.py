@@ -1,6 +1,6 @@
-"""The lines of a log on their way to somebody who follows it, over HTTP or from a core to its agent.
+"""Buffers process log lines for a follower: an HTTP client, or the agent of a server process.
 
-A reader that is slower than the log loses lines, and the log says how many: nothing waits for it.
+Logging never waits for a slow reader. The reader loses lines instead, and is told how many.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from rostra.wire.errors import Conflict
 log = logging.get("log")
 
 LINES_MAX, BYTES_MAX = 1024, 1 << 20
-#: Who follows the log of a process: each costs it something for every line.
+#: Maximum number of followers, because each adds work to every line.
 FOLLOWERS_MAX = 8
 
 
 class LogLines:
-    """What has come and was not taken yet."""
+    """The lines that are logged but not yet read."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -30,7 +30,7 @@ class LogLines:
         self._came = asyncio.Event()
 
     def add(self, lines: bytes) -> None:
-        """On any thread. One or more lines, each with its newline."""
+        """Add one or more lines, each with its newline. Safe on any thread."""
         if len(self._waiting) >= LINES_MAX or self._waiting_bytes > BYTES_MAX:
             self._lost += 1
             return
@@ -41,7 +41,7 @@ class LogLines:
                 self._loop.call_soon_threadsafe(self._came.set)
 
     async def take(self) -> bytes:
-        """All that have come, at least one."""
+        """Wait for at least one line, and return all buffered lines."""
         while not self._waiting:
             self._came.clear()
             if not self._waiting:  # a thread may have added one in between
@@ -49,14 +49,14 @@ class LogLines:
         taken = b"".join([self._waiting.popleft() for _ in range(len(self._waiting))])
         self._waiting_bytes = 0  # a line that a thread adds just now may not count
         lost, self._lost = self._lost, 0
-        if lost:  # who follows reads this line, too
+        if lost:  # the follower reads this line, too
             log.warn("a log reader was too slow; lines were dropped", lines=lost)
         return taken
 
 
 @contextmanager
 def follow_log(level: str, *, as_json: bool) -> Iterator[LogLines]:
-    """The lines of this process from now on. Raises ValueError for the level, and Conflict where too many follow."""
+    """Follow the log of this process. Raises ValueError for a bad level, and Conflict for too many followers."""
     if logging.followers() >= FOLLOWERS_MAX:
         raise Conflict(f"the log already has {FOLLOWERS_MAX} readers: stop one of them first")
     lines = LogLines()

@@ -46,7 +46,7 @@ _SEVERITIES = {"trace": 7, "debug": 6, "info": 5, "warn": 4, "err": 3}
 
 
 class LogOutputs(NamedTuple):
-    """`max_files`: how many rotated files are kept; 0 keeps all, and -1 none. `syslog_facility` "" is no syslog."""
+    """The extra log outputs. `max_files` rotated files are kept (0: all, -1: none). An empty facility is no syslog."""
 
     file: str = ""
     rotate_bytes: int = 0
@@ -66,7 +66,7 @@ def open_outputs(outputs: LogOutputs) -> None:
 
 
 class _Output:
-    """Called with the level and text of each line, on any thread."""
+    """A log output, which is called with the level and text of each line, on any thread."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now, self._lock = now, threading.RLock()
@@ -93,7 +93,7 @@ class _Output:
 
 
 class LogFile(_Output):
-    """`NAME.log` is the current file, and `NAME-NANOSECONDS.log` are the rotated ones."""
+    """A rotated log file: `NAME.log` is the current one, and `NAME-NANOSECONDS.log` are the older ones."""
 
     def __init__(self, outputs: LogOutputs, now: Callable[[], float] = time.monotonic) -> None:
         super().__init__(now)

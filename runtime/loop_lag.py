@@ -21,7 +21,7 @@ TICK_S = float(os.environ.get("ROSTRA_LOOP_TICK_MS") or 100) / 1000
 
 
 class LoopSteps:
-    """Counts steps by length while started, in the histogram `seen`: a registry's, or its own."""
+    """Records the duration of event loop steps in the histogram `seen`, between `start` and `stop`."""
 
     def __init__(self, seen: Histogram | None = None, *, tick_s: float = TICK_S) -> None:
         self.seen = seen or Histogram()
@@ -64,5 +64,5 @@ class LoopSteps:
         self._arm()
 
     def _waited_ns(self) -> int:
-        """How long this thread has stood in a processor's queue: the second number of its schedstat. Costs 1 µs."""
+        """Return this thread's total wait for a CPU, the second number of its schedstat. Costs 1 µs."""
         return int(os.pread(self._schedstat, 96, 0).split()[1]) if self._schedstat >= 0 else 0

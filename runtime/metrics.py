@@ -1,8 +1,8 @@
-"""The numbers of agent, core and proxy: counters, gauges and histograms, and how they are shown.
+"""Counters, gauges and histograms, and their JSON and Prometheus formats.
 
-An agent counts by name, `metrics.count("http.hot")`; names are dotted words, labels are few and bounded by the caller.
-Calls cost a dictionary look-up each and never raise. A core and a proxy count in fields of a dataclass, which costs
-less; `counters_to_map` makes a nested map of it, and `Metrics.take` reads such a map.
+An agent counts by name, as in `metrics.count("http.hot")`; the caller keeps the number of labels small. A call costs a
+dictionary lookup and never raises. The server process and the proxy count in dataclass fields, which is cheaper:
+`counters_to_map` turns those into a nested map, and `Metrics.take` imports such a map.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from typing import Any, TypeVar
 
 #: Upper bounds in milliseconds. A loop step has its limit at 2, hence the fine grain around it.
 BUCKETS_MS = (0.25, 0.5, 1.0, 2.0, 3.0, 5.0, 10.0, 25.0, 50.0, 100.0, 250.0, 500.0, 1000.0, 2500.0, 5000.0, 10000.0)
-#: Of a disk or a log, in seconds.
+#: Upper bounds in seconds, for disk and Raft latencies.
 BUCKETS_S = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0)
 
-#: What a summary says, and of how many seconds at least: since the start says nothing about now.
+#: The quantiles of a summary, and the minimum window that they cover. Totals since startup would hide the present.
 QUANTILES, RECENT_S = (0.5, 0.9, 0.99), 10.0
 
 Labels = tuple[tuple[str, str], ...]
@@ -42,7 +42,7 @@ class Histogram:
         self.squares = 0.0
         self.low = math.inf
         self.high = 0.0
-        #: The buckets when somebody looked last, and the time before.
+        #: The buckets at the last two reads of the quantiles.
         self._looked, self._looked_at, self._before = self.buckets[:], -math.inf, self.buckets[:]
 
     def add(self, value: float) -> None:
@@ -56,13 +56,15 @@ class Histogram:
             self.low = value
 
     def add_instants(self, n: int) -> None:
-        """So many that were too short to be worth a look at the clock."""
+        """Count `n` events that were too short to be worth timing."""
         self.buckets[0] += n
         self.count += n
         self.low = 0.0
 
     def follow(self, told: Mapping[str, Any], *, times: float = 1) -> None:
-        """Be as another process has it, from `counters_to_map`. `times`: its unit in that of `bounds`."""
+        """Copy a histogram of another process, from `counters_to_map`. `times` converts its unit to that of
+        `bounds`.
+        """
         self.buckets = list(told["buckets"].values())
         if sum(self.buckets) < self.count:  # that process has begun anew
             self._looked = self._before = [0] * len(self.buckets)
@@ -82,7 +84,7 @@ class Histogram:
         return math.sqrt(max(0.0, variance))
 
     def quantiles(self, now: float | None = None) -> dict[float, float]:
-        """Of what came since somebody asked for them, ten seconds ago or more. NaN where nothing came."""
+        """Return the quantiles of the values since an earlier call, at least RECENT_S ago. NaN if there are none."""
         now = time.monotonic() if now is None else now
         if now - self._looked_at >= RECENT_S:
             self._before, self._looked, self._looked_at = self._looked, self.buckets[:], now
@@ -90,7 +92,7 @@ class Histogram:
         return {quantile: self._quantile(quantile, recent) for quantile in QUANTILES}
 
     def _quantile(self, quantile: float, buckets: list[int]) -> float:
-        """As if values were spread evenly over their bucket."""
+        """Estimate a quantile by linear interpolation within its bucket."""
         left, low = quantile * sum(buckets), 0.0
         for high, n in zip((*self.bounds, self.high), buckets):
             if n and left <= n:
@@ -99,17 +101,17 @@ class Histogram:
         return math.nan
 
     def by_bound(self) -> dict[str, int]:
-        """The counts, not added up, by the upper bound of each bucket."""
+        """Return the non-cumulative counts by the upper bound of each bucket."""
         return dict(zip((*map(str, self.bounds), "inf"), self.buckets))
 
 
 def durations() -> Histogram:
-    """In seconds."""
+    """Return a new histogram for durations in seconds."""
     return Histogram(BUCKETS_S)
 
 
 def counters_to_map(counted: Any) -> dict[str, Any]:
-    """The fields of a dataclass of counters, as plain values and maps."""
+    """Return the fields of a dataclass of counters as plain values and maps."""
     return {field.name: plain(getattr(counted, field.name)) for field in fields(counted)}
 
 
@@ -121,7 +123,9 @@ def plain(value: Any) -> Any:
 
 class Metrics:
     def __init__(self, prefix: str = "consul", rules: Iterable[str] = (), shows_others: bool = True) -> None:
-        """`rules` are `+name` and `-name`. The longest with which a dotted name begins says whether it is shown."""
+        """Create a registry. `rules` are `+prefix` and `-prefix`; the longest match decides whether a metric is
+        shown.
+        """
         self._prefix = f"{prefix}." if prefix else ""
         self._rules = sorted([*rules, "+" if shows_others else "-"], key=lambda rule: (len(rule), rule), reverse=True)
         self._totals: dict[Series, Callable[[], float]] = {}
@@ -135,15 +139,15 @@ class Metrics:
         self._counters[series] = self._counters.get(series, 0) + n
 
     def total(self, name: str, read: Callable[[], float]) -> None:
-        """A counter that a part keeps by itself."""
+        """Register a counter whose value is kept elsewhere, and returned by `read`."""
         self._totals[name, ()] = read
 
     def gauge(self, name: str, value: float | Callable[[], float], labels: Mapping[str, str] | None = None) -> None:
-        """Set a gauge, or the function that is asked for it when somebody looks."""
+        """Set a gauge to a value, or to a function that is called whenever the metrics are read."""
         self._gauges[name, _labels(labels)] = value
 
     def histogram(self, name: str, labels: Mapping[str, str] | None = None) -> Histogram:
-        """The histogram of that name, made on first use: hot loops keep it and call `add`."""
+        """Return the named histogram, creating it on first use. Fast paths keep it and call `add`."""
         series = (name, _labels(labels))
         found = self._histograms.get(series)
         if found is None:
@@ -151,7 +155,7 @@ class Metrics:
         return found
 
     def summary(self, name: str, labels: Mapping[str, str] | None = None) -> Histogram:
-        """As `histogram`, shown to Prometheus by its latest quantiles, as Consul's dashboards expect some."""
+        """Return a histogram that Prometheus sees as a summary of recent quantiles, as Consul's dashboards expect."""
         self._summaries.add(name)
         return self.histogram(name, labels)
 
@@ -164,15 +168,17 @@ class Metrics:
         return self._counters.get((name, _labels(labels)), 0)
 
     def include(self, other: Metrics) -> None:
-        """Asks the functions of `other` now, so that a thread may show the result."""
+        """Copy the metrics of `other`, evaluating its functions now so that a thread can format the result."""
         self._gauges |= other._read_gauges()
         self._counters |= other._read_counters()
         self._histograms |= other._histograms
         self._summaries |= other._summaries
 
     def take(self, name: str, value: Any, *, counters: Container[str] = (), grows: bool = False) -> None:
-        """Numbers of a nested map under dotted names. A map with `buckets` is a histogram. What is called as one of
-        `counters` only grows, and all that is in it; all else are gauges."""
+        """Import a nested map as metrics with dotted names.
+
+        A map with `buckets` is a histogram. Values at or below a key in `counters` are counters, and all others gauges.
+        """
         if isinstance(value, dict):
             rest = self._take_histogram(name, value) if isinstance(value.get("buckets"), dict) else value
             for key, inner in rest.items():
@@ -184,7 +190,7 @@ class Metrics:
                 self.gauge(name, float(value))
 
     def _take_histogram(self, name: str, value: dict[str, Any]) -> dict[str, Any]:
-        """What is left: numbers that a histogram does not have."""
+        """Import a histogram, and return the other values of its map."""
         found = self._histograms[name, ()] = Histogram(tuple(float(b) for b in value["buckets"] if b != "inf"))
         found.follow(value)
         return {key: inner for key, inner in value.items() if key not in ("buckets", "count", "sum_s", "sum_ms")}
@@ -201,7 +207,7 @@ class Metrics:
         return self._shown(self._histograms)
 
     def to_json(self, now: datetime | None = None) -> dict[str, Any]:
-        """The object of `GET /v1/agent/metrics`. Counters and samples are totals since the start of the agent."""
+        """Return the body of `GET /v1/agent/metrics`. Counters and samples are totals since the start of the agent."""
         at = (now or datetime.now(UTC)).strftime("%Y-%m-%d %H:%M:%S +0000 UTC")
         return {
             "Timestamp": at,
@@ -240,7 +246,7 @@ class Metrics:
         }
 
     def to_prometheus(self) -> str:
-        """The text exposition format, version 0.0.4. Summaries cannot be added up, so each is a histogram too."""
+        """Return the text format 0.0.4. Summaries cannot be aggregated, so each is also given as a histogram."""
         families: dict[str, list[str]] = {}
 
         def add(name: str, kind: str, samples: Iterable[tuple[str, Labels, float]]) -> None:
@@ -262,7 +268,7 @@ class Metrics:
         return "".join(line for lines in families.values() for line in lines)
 
     def _shown(self, values: Mapping[Series, T]) -> list[tuple[Series, T]]:
-        """In order, with their whole names."""
+        """Return the series that the rules allow, sorted and with the prefix added."""
         named = (((self._prefix + name, labels), values[name, labels]) for name, labels in sorted(values))
         return [one for one in named if next(r for r in self._rules if one[0][0].startswith(r[1:]))[0] == "+"]
 

@@ -9,7 +9,7 @@ OUTSIDE = "its address is not in serf_lan_allowed_cidrs"
 
 
 class Networks:
-    """`host in networks` for the address of a peer. An empty list allows every address."""
+    """A set of CIDR ranges, tested with `host in networks`. An empty list allows every address."""
 
     def __init__(self, cidrs: Iterable[str] = ()) -> None:
         self._networks = [ipaddress.ip_network(cidr, strict=False) for cidr in cidrs]

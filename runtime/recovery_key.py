@@ -37,7 +37,7 @@ class RecoveryKey:
 
     @classmethod
     def parse(cls, text: str) -> RecoveryKey:
-        """Raises BadRequest, which does not repeat the text."""
+        """Parse the line of a key file. Raises BadRequest, which does not repeat the text."""
         if (found := _LINE.fullmatch(text.strip())) is None:
             raise BadRequest(f"not a recovery key, or a damaged one: expected one line that starts with {PREFIX}")
         key = cls(found[1], X25519PrivateKey.from_private_bytes(base64.urlsafe_b64decode(found[3] + "=")))
@@ -63,7 +63,7 @@ class RecoveryKey:
             file.write(f"{PREFIX}.{self.cluster_id}.{self.id}.{secret}\n".encode())
 
     def decrypt(self, data: bytes) -> bytes:
-        """Raises BadRequest."""
+        """Decrypt what `encrypt` produced for this key. Raises BadRequest."""
         try:
             return bytes(_suite().decrypt(data, self.private_key, info=_INFO))
         except (InvalidTag, ValueError):
@@ -75,7 +75,7 @@ def key_id(public_key: bytes) -> str:
 
 
 def encrypt(public_key: bytes, data: bytes) -> bytes:
-    """Raises BadRequest if `public_key` is not usable."""
+    """Encrypt to a recovery key. Raises BadRequest if `public_key` is not usable."""
     try:
         return bytes(_suite().encrypt(data, X25519PublicKey.from_public_bytes(public_key), info=_INFO))
     except (ValueError, TypeError):

@@ -1,9 +1,9 @@
-"""What systemd is told of this program: that it is ready, reads its files, stops, and still lives (sd_notify(3)).
+"""Notifies systemd of readiness, reloads, shutdown and liveness (sd_notify(3)), and stores listening sockets.
 
-A unit with `Type=notify` counts as started once it is ready. With `WatchdogSec=` systemd ends a program whose loop
-stands still. With `FileDescriptorStoreMax=` it keeps listening sockets while the program is restarted: what comes
-meanwhile waits, and is not refused. Elsewhere all this does nothing. What systemd says in the environment is taken out
-of it here, so that no child speaks for its parent: a program imports this before it starts any.
+A unit with `Type=notify` counts as started once it is ready. With `WatchdogSec=`, systemd ends a program whose loop
+hangs. With `FileDescriptorStoreMax=`, it keeps listening sockets open across a restart, so clients wait instead of
+being refused. Without systemd, all of this does nothing. Importing this module removes systemd's variables from the
+environment, so that children cannot use them; import it before starting any.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _FIRST_FD = 3  # sd_listen_fds(3)
 
 
 def _given() -> dict[str, int]:
-    """The sockets that systemd has kept, by name."""
+    """Return the file descriptors that systemd has passed, by name."""
     names, count, pid = (os.environ.pop(f"LISTEN_{each}", "") for each in ("FDNAMES", "FDS", "PID"))
     if pid != str(os.getpid()) or not count.isdecimal():
         return {}
@@ -30,17 +30,17 @@ def _given() -> dict[str, int]:
 
 
 _kept = _given()
-#: Whether somebody may have asked while this program was restarted, and wait.
+#: True if sockets were kept across a restart, so that clients may already be waiting.
 IS_AWAITED = bool(_kept)
 
 
 def ready(status: str = "") -> None:
-    """It serves; `status` is what `systemctl status` shows."""
+    """Report that the program is serving. `systemctl status` shows `status`."""
     _tell(f"READY=1\nSTATUS={status}" if status else "READY=1")
 
 
 def reloading() -> None:
-    """It reads its configuration anew; `ready` follows."""
+    """Report that the configuration is being reloaded. Call `ready` afterwards."""
     _tell(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}")
 
 
@@ -49,19 +49,19 @@ def stopping() -> None:
 
 
 def stored_socket(what: str, host: str, port: int) -> socket.socket | None:
-    """The one that this program had there before its restart; `what`: "http", "dns/udp"."""
+    """Return the socket that was stored before the restart, or None. `what` is for example "http" or "dns/udp"."""
     fd = _kept.pop(_name(what, host, port), -1)
     return socket.socket(fileno=fd) if fd >= 0 else None
 
 
 def store_socket(what: str, host: str, port: int, fd: int) -> None:
-    """Have a listening socket at the next start, too. A port of 0 is another one each time."""
+    """Store a listening socket for the next start, unless its port is 0, which differs each time."""
     if port:
         _tell(f"FDSTORE=1\nFDNAME={_name(what, host, port)}", fd)
 
 
 def forget_sockets() -> None:
-    """Those that nobody has asked for: this program listens elsewhere now."""
+    """Close and remove the stored sockets that were not claimed, because the program listens elsewhere now."""
     while _kept:
         name, fd = _kept.popitem()
         os.close(fd)
@@ -73,8 +73,8 @@ def _name(what: str, host: str, port: int) -> str:
 
 
 async def run_watchdog() -> None:
-    """Say again and again that the loop turns, as often as the unit wants it. Ends only by cancellation."""
-    import asyncio  # which proxies do without
+    """Ping systemd's watchdog at half the unit's interval, until cancelled."""
+    import asyncio  # here, because proxies do not load asyncio
 
     every_s = int(_watchdog_us) / 1e6 / 2 if _watchdog_us.isdecimal() and _watchdog_pid in ("", str(os.getpid())) else 0
     while every_s:

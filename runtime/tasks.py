@@ -1,10 +1,9 @@
-"""Tasks with an owner, a name and an end, and the delays between attempts.
+"""Owned and supervised background tasks, and exponential backoff.
 
-Every part that runs something in the background owns a `Tasks`. `start` is for work that ends: where it ends by an
-exception, that is logged with its name and told to the owner. `supervise` is for work that must not end while its owner
-lives: it is started again with back-off, or the owner's `on_crash` ends the process. Nothing fails silently, nothing
-outlives `stop`, and no task is made anywhere else (tests/unit/test_owners.py). Threads have no owner: one that dies by
-an exception ends the process (`exit_on_thread_crash`).
+Every part with background work owns a `Tasks`. `start` runs work that ends; an exception is logged and reported to the
+owner. `supervise` runs work that must not end: it is restarted with backoff, or the owner's `on_crash` ends the
+process. No task fails silently, outlives `stop`, or is created elsewhere (tests/unit/test_owners.py). Threads have no
+owner: an uncaught exception in one ends the process (`exit_on_thread_crash`).
 """
 
 from __future__ import annotations
@@ -20,16 +19,16 @@ from rostra.runtime import log as _log
 from rostra.wire.errors import RostraError
 
 AGAIN_MIN_S, AGAIN_MAX_S = 0.2, 10.0
-#: Work that ran this long before it ended begins its back-off anew, and its end is said again.
+#: A task that ran this long before it exited resets its backoff, and its exit is logged again.
 STEADY_S = 30.0
-#: The same end of the same work is said once in this time.
+#: Repeated exits of a task for the same reason are logged once in this time.
 SAY_AGAIN_S = 600.0
-#: A thread died, or a promise cannot be kept: the supervisor of this process starts it again.
+#: Exit status after a thread crash or a failure that threatens durability. The supervisor restarts the process.
 EXIT_FAIL_STOP = 70
 
 
 class TaskExited(Exception):
-    """How work that must not end ended, in words for the log. No traceback: it is not a defect of ours."""
+    """A supervised task exited for an expected reason, which is logged without a traceback."""
 
 
 class Tasks:
@@ -61,7 +60,7 @@ class Tasks:
         most_s: float = AGAIN_MAX_S,
         steady_s: float = STEADY_S,
     ) -> asyncio.Task[None]:
-        """Run `work()` for as long as this owner lives: whenever it ends, in whatever way, it is said and run again."""
+        """Run `work()` until this owner stops. Whenever it returns or raises, log that and restart it with backoff."""
         return self.start(name, self._again(name, work, lambda: backoff(first_s, most_s), steady_s))
 
     def __len__(self) -> int:
@@ -72,7 +71,7 @@ class Tasks:
         return self._stopped
 
     async def stop(self, grace_s: float = 5.0) -> None:
-        """Cancel all, last started first, and wait. One that ignores it for `grace_s` is named in the log and left."""
+        """Cancel all tasks, newest first, and wait. A task that runs on after `grace_s` is logged and abandoned."""
         self._stopped = True
         current = asyncio.current_task()
         tasks = [t for t in reversed(self._running) if t is not current]
@@ -137,7 +136,7 @@ class Tasks:
 
 
 def exit_on_thread_crash() -> None:
-    """From now on a thread that dies by an exception ends this process with status 70: nobody else would see it."""
+    """Make an uncaught exception in any thread end this process with status 70, so that it cannot go unnoticed."""
 
     def died(args: threading.ExceptHookArgs) -> None:
         if args.exc_type is SystemExit:
@@ -152,13 +151,13 @@ def exit_on_thread_crash() -> None:
 
 
 def describe_os_error(error: OSError) -> str:
-    """What the system refused, in words for an operator: the file comes first."""
+    """Describe an OSError for an operator, as `file: reason`."""
     what = error.strerror or str(error)
     return f"{os.fsdecode(error.filename)}: {what}" if isinstance(error.filename, str | bytes) else what
 
 
 def _is_wanted_end() -> bool:
-    """Whether somebody asked the current task to end."""
+    """Return whether the current task was asked to cancel."""
     task = asyncio.current_task()
     return task is None or task.cancelling() > 0
 
@@ -166,9 +165,9 @@ def _is_wanted_end() -> bool:
 def backoff(
     first_s: float, most_s: float, *, factor: float = 2.0, random: Callable[[], float] = _random.random
 ) -> Iterator[float]:
-    """Delays that grow from `first_s` to `most_s`, each shortened by up to half at random so that peers spread out.
+    """Yield delays that grow from `first_s` to `most_s`, each shortened by up to half at random (jitter).
 
-    Endless; start a new one after a success.
+    It never ends; create a new one after a success.
     """
     delay_s = first_s
     while True:

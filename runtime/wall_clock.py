@@ -1,7 +1,6 @@
-"""Waiting for a moment of the wall clock, which can be set in both directions and stands while a machine is suspended.
+"""Waits for a wall-clock time, such as a certificate's renewal, even if the clock is set or the machine suspended.
 
-Timers of the loop count monotonic time, which knows nothing of that. So tasks wait here for a time that is written down
-somewhere (in a certificate). The clock is looked at every few seconds, once for all of them.
+The loop's timers use monotonic time, which notices neither. So one timer polls the wall clock for all waiters.
 """
 
 from __future__ import annotations
@@ -24,9 +23,9 @@ class WallClock:
         self._timer: asyncio.TimerHandle | None = None
 
     async def until(self, end: float, unless: asyncio.Event, *, begin: float = -math.inf) -> bool:
-        """True once the clock shows `end`, or a time before `begin`, by a few seconds late; False when `unless` is set.
+        """Wait until the clock reaches `end` and return True, or return False when `unless` is set.
 
-        `begin` is for what was made at that time: a clock that was set back to before it.
+        It may return a few seconds late. It also returns True if the clock is set back to before `begin`.
         """
         if not begin <= self.now() < end:
             return True
@@ -58,5 +57,5 @@ class WallClock:
 
 
 def show_time(at: float) -> str:
-    """A time as the logs and the API write it, to the second."""
+    """Format a time as the logs and the API do, in UTC to the second."""
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(at))

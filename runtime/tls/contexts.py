@@ -1,9 +1,9 @@
-"""TLS 1.3 contexts from the node's identity, and what a peer's certificate says.
+"""TLS contexts for nodes and HTTPS listeners, admission of handshakes, and access to the peer's certificate.
 
-Both sides must show a certificate that stands under a trust anchor. Names are not compared, because a peer is known by
-the hash of its key. The contexts read the newest certificate and anchors at each handshake. So they are made once and
-given to asyncio or uvloop for the life of the process. `Handshakes` brings accepted sockets through TLS without letting
-strangers keep others out. Knows neither who is a server nor what a peer may do.
+Between nodes, both sides use TLS 1.3 and present a certificate that chains to a trust anchor. Names are not compared,
+because the hash of its key identifies a peer. The contexts use the newest certificate and anchors at each handshake, so
+they are created once per process. `Handshakes` keeps untrusted clients from locking others out. Nothing here knows
+which peer is a server, or what a peer may do.
 """
 
 from __future__ import annotations
@@ -37,15 +37,15 @@ NODE_URI = "rostra://node/"
 #: Each handshake costs the loop a millisecond, so few run at once (1,700 agents that reconnect: 13 ms pauses, not 597).
 HANDSHAKES_AT_ONCE = 16
 HANDSHAKE_S = 3.0
-#: Most take less. A peer that dawdles goes on, but makes room for the next: 800 a second get their turn.
+#: Most handshakes are faster. A stalled one continues but frees its slot, so 800 a second can start.
 PLACE_S = 0.02
-#: So long at most each waits for peers that are connected: it may be a server that comes back, or a probe.
+#: Maximum time that a handshake yields to established connections: it may be a returning server, or a probe.
 GIVE_WAY_S = 0.1
-#: That many may have begun and dawdle; each costs 50 KiB. One more, and one of the oldest must go.
+#: Limit on stalled handshakes, which cost 50 KiB each. Above it, one of the oldest is evicted.
 STALLED_MAX = 256
-#: Strangers that are connected at a time. One more, and one of the oldest must go.
+#: Limit on unauthenticated connections. Above it, one of the oldest is evicted.
 PENDING_MAX = 4096
-#: Who must go is chosen among so many.
+#: The connection to evict is chosen among this many of the oldest.
 _OLDEST = 64
 RECORD_BYTES_MAX = (16 << 10) + 256
 #: X509_V_FLAG_NO_CHECK_TIME of OpenSSL, which Python has no name for.
@@ -73,7 +73,7 @@ _WHY_NOT = (
 
 
 class Identity(Protocol):
-    """What contexts need; `runtime.identity.NodeIdentity` has it."""
+    """The part of `NodeIdentity` that the contexts need."""
 
     key_path: Path
     cert_path: Path
@@ -83,23 +83,20 @@ class Identity(Protocol):
 
 
 def server_context(identity: Identity) -> Reloading:
-    """For listeners: TLS 1.3, a certificate is demanded of the client."""
+    """Return a context for listeners: TLS 1.3, with a client certificate required."""
     return Reloading(ssl.PROTOCOL_TLS_SERVER, identity)
 
 
 def client_context(identity: Identity) -> ssl.SSLContext:
-    """For connecting: TLS 1.3, our certificate is shown, the server's verified; compare `peer_key_hash` afterwards.
+    """Return a context for outbound mutual TLS 1.3. The caller must check `peer_key_hash` after the handshake.
 
-    In TLS 1.3 a client learns only by its first read that the server refused its certificate.
+    In TLS 1.3 a client learns only from its first read that the server refused its certificate.
     """
     return Reloading(ssl.PROTOCOL_TLS_CLIENT, identity)
 
 
 class _Handing(ssl.SSLContext):
-    """Hands each handshake to the newest context.
-
-    A certificate could be loaded into a living context, but an anchor cannot be taken out of one.
-    """
+    """A context that delegates each handshake to the newest one, because anchors cannot be removed from a context."""
 
     _current: ssl.SSLContext
 
@@ -114,7 +111,7 @@ class _Handing(ssl.SSLContext):
 
 
 class Reloading(_Handing):
-    """The newest is made of the identity's present version."""
+    """A context that is rebuilt whenever the identity's version changes."""
 
     _identity: Identity
     _version: int
@@ -134,7 +131,7 @@ class Reloading(_Handing):
         pass
 
     def renew(self) -> None:
-        """Make the newest now: for who is not on the loop."""
+        """Rebuild the context now. Call it from a thread, to keep that work off the loop."""
         with self._making:
             version = self._identity.version
             self._current, self._version = self._make(self.protocol, self._identity), version
@@ -146,7 +143,7 @@ class Reloading(_Handing):
 
 
 def min_tls_version(wanted: str) -> ssl.TLSVersion:
-    """For `tls_min_version`, as Consul spells it now or did before. Nothing leads below 1.2."""
+    """Parse `tls_min_version`, in Consul's current or older spelling. The result is never below TLS 1.2."""
     return ssl.TLSVersion.TLSv1_3 if wanted in ("TLSv1_3", "tls13") else ssl.TLSVersion.TLSv1_2
 
 
@@ -170,7 +167,7 @@ class HttpsFiles(NamedTuple):
     ciphers: str = ""
 
     def context(self, now: datetime | None, oldest: ssl.TLSVersion = ssl.TLSVersion.TLSv1_2) -> ssl.SSLContext:
-        """Raises ValueError with what is wrong with a file, and if the certificate has expired by `now`."""
+        """Build the context. Raises ValueError if a file is unusable, or the certificate has expired by `now`."""
         if expired := self.expiry(now):
             raise ValueError(expired)
         _read_pem(self.key)
@@ -244,7 +241,7 @@ class HttpsFiles(NamedTuple):
 
 
 def _read_pem(path: str) -> str:
-    """Raises ValueError for a file that cannot be read, or that every user may change."""
+    """Read a PEM file. Raises ValueError if it is unreadable or world-writable."""
     try:
         mode = os.stat(path).st_mode
     except OSError as e:
@@ -259,10 +256,10 @@ def _read_pem(path: str) -> str:
 def own_https_context(
     identity: Identity, *, verify: bool, oldest: ssl.TLSVersion, files: HttpsFiles | None = None
 ) -> ssl.SSLContext:
-    """For listeners that serve the node's own certificate; their clients trust the cluster CA.
+    """Return a context for listeners that serve the node's own certificate to clients that trust the cluster CA.
 
     With `verify`, clients must present a certificate from the CAs of `files`, or from the cluster CA if there are none.
-    Raises ValueError with what is wrong with a file.
+    Raises ValueError if a file is unusable.
     """
     settings = (files or HttpsFiles("", ""))._replace(verify=verify)
     anchors_pem = settings.anchors() if verify else ""
@@ -276,7 +273,7 @@ def own_https_context(
 
 
 class HttpsContext(_Handing):
-    """For listeners of HTTPS, whose files may be others after a reload."""
+    """The context of an HTTPS listener, which `follow` replaces after a reload."""
 
     def __new__(cls, first: ssl.SSLContext) -> HttpsContext:
         self = super().__new__(cls, ssl.PROTOCOL_TLS_SERVER)
@@ -298,7 +295,7 @@ def _context(protocol: int, identity: Identity) -> ssl.SSLContext:
     context.verify_flags |= _NO_CHECK_TIME  # see `peer_public_key`
     context.load_cert_chain(identity.cert_path, identity.key_path)
     context.load_verify_locations(cadata=identity.anchors_pem)
-    if protocol == ssl.PROTOCOL_TLS_SERVER:  # none of them is a server, for whom a client looks
+    if protocol == ssl.PROTOCOL_TLS_SERVER:  # clients need not trust them: they certify no servers
         for guest_pem in split_pem(identity.join_token_cas_pem):  # one by one: each holds up the other threads
             context.load_verify_locations(cadata=guest_pem)
     context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_COMPRESSION
@@ -309,7 +306,7 @@ def _context(protocol: int, identity: Identity) -> ssl.SSLContext:
     return context
 
 
-# -- the door --------------------------------------------------------------------------------------------------------
+# -- handshakes ------------------------------------------------------------------------------------------------------
 
 
 class NotTls(OSError):
@@ -317,27 +314,26 @@ class NotTls(OSError):
 
 
 class ClosedWithoutData(ConnectionResetError):
-    """The peer has opened a connection and closed it: it wanted to know whether, or how fast, it is let in."""
+    """The peer connected and closed without sending data, as health checks and latency probes do."""
 
 
 class Pace(NamedTuple):
-    """How handshakes begin at a door. `gives_way`: each lets the peers that are connected go first."""
+    """A listener's limits on starting handshakes. With `gives_way`, established connections are served first."""
 
     at_once: int
     place_s: float
     gives_way: bool
 
 
-#: Nodes give way: else agents whose pings wait behind handshakes would leave, and come back with more handshakes.
+#: Node handshakes yield. Otherwise agents whose pings wait behind them would reconnect, and add more handshakes.
 OF_NODES = Pace(HANDSHAKES_AT_ONCE, PLACE_S, gives_way=True)
 
 
 class Handshakes:
-    """Brings accepted connections through TLS: few at a time, each in bounded time, no matter who is at the other end.
+    """Runs the TLS handshakes of accepted connections, a few at a time and with a timeout, whatever the peer does.
 
-    TLS begins when a whole first record has arrived, and a place among the few is lent for a moment only. So silence,
-    half a greeting or a stalled handshake cost a file descriptor for HANDSHAKE_S and nothing else. The time in line is
-    as long at most, and counts apart.
+    A handshake starts when a whole first record has arrived, and holds its slot only briefly. So a silent or stalled
+    peer costs only a file descriptor for HANDSHAKE_S. The wait for a slot has a separate timeout of the same length.
     """
 
     def __init__(
@@ -364,14 +360,16 @@ class Handshakes:
         return len(self._pending)
 
     def evict_one(self) -> bool:
-        """Send away one of those who have been at the door longest. False: nobody is there."""
+        """Evict one of the oldest unauthenticated connections. Return False if there is none."""
         if not self._pending:
             return False
         self._end_oldest(self._pending)
         return True
 
     def _end_oldest(self, limits: dict[socket.socket, asyncio.Timeout]) -> None:
-        """Of the group that has the most among the oldest: a young handshake is never ended for its neighbour."""
+        """Evict from the group with the most among the oldest, so that a new handshake never pays for its
+        neighbours.
+        """
         old = {one: self._groups.get(one) for one in islice(limits, _OLDEST)}
         largest = Counter(old.values()).most_common(1)[0][0]
         oldest = next(one for one, group in old.items() if group is largest)
@@ -381,10 +379,10 @@ class Handshakes:
     async def handshake(
         self, accepted: socket.socket, protocol: Callable[[], asyncio.Protocol], group: asyncio.Lock | None = None
     ) -> None:
-        """Returns when TLS stands; only then is `protocol` made. Raises OSError, SSLError or TimeoutError, and closes.
+        """Complete the handshake, and then create `protocol`. On OSError, SSLError or TimeoutError, close and raise.
 
-        Only one of a `group` stands in the line at a time, so others do not wait for all of it, and the largest
-        group makes room.
+        Only one connection of a `group` queues at a time, so others do not wait for all of it. Eviction hits the
+        largest group.
         """
         loop = asyncio.get_running_loop()
         if len(self._pending) >= self._strangers_max:
@@ -434,7 +432,7 @@ class Handshakes:
 
 
 async def yield_to_established() -> None:
-    """Returns when the readers that wait now have had their turn, or after GIVE_WAY_S."""
+    """Wait until the readers that are now queued have had their turn, or for GIVE_WAY_S."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(GIVE_WAY_S):
             await get_scheduler().yield_to_waiting()
@@ -487,15 +485,15 @@ async def _readable(sock: socket.socket) -> None:
 
 
 def peer_key_hash(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> str:
-    """Hex SHA-256 of the SubjectPublicKeyInfo of the peer's certificate. Raises ValueError when it showed none."""
+    """Return the hex SHA-256 of the peer's SubjectPublicKeyInfo. Raises ValueError without a certificate."""
     return hashlib.sha256(peer_public_key(ssl_object)).hexdigest()
 
 
 def peer_public_key(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> bytes:
-    """The peer's SubjectPublicKeyInfo as DER; the handshake has proved that it holds the private key.
+    """Return the peer's SubjectPublicKeyInfo as DER. The handshake has proved that it holds the private key.
 
-    Raises ValueError where it showed no certificate, or one that ended more than LAPSED_S ago. OpenSSL does not look at
-    times here, so that a node which was off or has a wrong clock finds its way back.
+    Raises ValueError without a certificate, or if it expired more than LAPSED_S ago. OpenSSL's own time check is off,
+    so that a node which was down or has a wrong clock can rejoin.
     """
     der = ssl_object.getpeercert(True) if ssl_object is not None else None
     if ssl_object is None or not der:
@@ -510,9 +508,9 @@ def peer_public_key(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> bytes:
 
 
 def peer_node(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> tuple[str, str]:
-    """(node id, node name) in the peer's certificate. Raises ValueError if it is not a node's.
+    """Return (node ID, node name) from the peer's certificate. Raises ValueError if it is not a node's.
 
-    Under the enrolment CA a peer writes there what it likes: bind it to the key's hash before believing it.
+    Under the enrolment CA a peer chooses both itself, so bind them to its key hash before trusting them.
     """
     found: dict[str, Any] = (ssl_object.getpeercert() if ssl_object is not None else None) or {}
     ids = [v[len(NODE_URI) :] for k, v in found.get("subjectAltName", ()) if k == "URI" and v.startswith(NODE_URI)]
@@ -523,10 +521,10 @@ def peer_node(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> tuple[str, st
 
 
 def peer_join_token(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> str:
-    """The id of the join token whose CA vouches for the peer, "" where it is another one.
+    """Return the ID of the join token whose CA certified the peer, or "" for any other CA.
 
-    The anchor decides that OpenSSL has found, byte for byte ours. The name that a certificate gives its issuer says
-    little: OpenSSL takes it in any case and with any spaces.
+    This uses the trust anchor that OpenSSL verified. The issuer name in the certificate is unreliable, because OpenSSL
+    ignores its case and spaces.
     """
     chain = ssl_object._sslobj.get_verified_chain() if ssl_object is not None else None  # type: ignore[union-attr]
     if not chain:
@@ -536,14 +534,13 @@ def peer_join_token(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> str:
 
 
 def peer_ca_key(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> bytes:
-    """The public key (DER) of the CA that has issued the peer's certificate, where this node knows that CA only by the
-    word of the enrolment CA; b"" where it trusts the issuer itself."""
+    """Return the public key (DER) of the peer's issuer if only the enrolment CA vouches for it, or else b""."""
     chain = ssl_object._sslobj.get_verified_chain() if ssl_object is not None else None  # type: ignore[union-attr]
     return public_key_of(chain[1].public_bytes(_ENCODING_DER)) if chain and len(chain) > 2 else b""
 
 
 def explain(error: BaseException) -> str:
-    """What a failed handshake or connection means to an operator."""
+    """Explain a failed handshake or connection to an operator."""
     text = str(error)
     reason = (getattr(error, "reason", None) or text).upper().replace(" ", "_")
     if "CERTIFICATE_HAS_EXPIRED" in text.upper().replace(" ", "_"):
@@ -578,7 +575,7 @@ def explain(error: BaseException) -> str:
 
 
 def public_key_of(certificate_der: bytes) -> bytes:
-    """The SubjectPublicKeyInfo inside a certificate: seventh element of the TBSCertificate (RFC 5280 §4.1)."""
+    """Extract the SubjectPublicKeyInfo, the seventh element of the TBSCertificate (RFC 5280 §4.1)."""
     try:
         at, _ = _enter(certificate_der, 0)  # Certificate
         at, end = _enter(certificate_der, at)  # TBSCertificate
@@ -595,7 +592,7 @@ def public_key_of(certificate_der: bytes) -> bytes:
 
 
 def _enter(der: bytes, at: int) -> tuple[int, int]:
-    """Start and end of what the element at `at` holds."""
+    """Return the start and end of the content of the DER element at `at`."""
     length = der[at + 1]
     if length < 0x80:
         start = at + 2
@@ -618,9 +615,9 @@ def _skip(der: bytes, at: int) -> int:
 
 
 def create_csr(uri: str) -> tuple[str, str]:
-    """A new P-256 key and a request for a leaf certificate for the SPIFFE id `uri`: (key PEM, CSR PEM).
+    """Create a P-256 key and a certificate signing request for the SPIFFE ID `uri`. Return (key PEM, CSR PEM).
 
-    The key is in the `EC PRIVATE KEY` form, which clients of Consul's API know.
+    The key is in the `EC PRIVATE KEY` form, which clients of Consul's API expect.
     """
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization

@@ -1,7 +1,7 @@
-"""The enrolment CA: what every holder of the cluster secret can make of it, byte for byte the same.
+"""The enrolment CA, which every holder of the cluster secret derives identically.
 
 HKDF(secret) yields an Ed25519 key; `server/ca/sealing.py` derives another one, under its own label. `cryptography` is
-imported inside the functions that need it, so that `rostra keygen` does not pay for it.
+imported inside the functions that need it, to keep `rostra keygen` fast.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ if TYPE_CHECKING:
 
 
 NODE_URI = "rostra://node/"
-#: A node that was away when its certificate ended is let in with it for so long, and gets a new one at once.
+#: Grace period in which a node is still admitted with an expired certificate, so that it can renew it.
 LAPSED_S = 30 * 86_400
-#: How a server refuses a node that was away while the cluster CA was changed.
+#: The error for a node that was down during a rotation of the cluster CA.
 OF_PREVIOUS_CA = "the certificate of this node is of a former cluster CA"
 
-#: What the key of a certificate may be used for (RFC 5280 §4.2.1.3); and what that of a CA is.
+#: The key usages of RFC 5280 §4.2.1.3, and those of a CA.
 _KEY_USES = (
     *("digital_signature", "content_commitment", "key_encipherment", "data_encipherment", "key_agreement"),
     *("key_cert_sign", "crl_sign", "encipher_only", "decipher_only"),
@@ -34,7 +34,7 @@ CA_USES = ("digital_signature", "key_cert_sign", "crl_sign")
 
 _HKDF_INFO = b"rostra enrolment CA v1"
 _JOIN_INFO = b"rostra join token v1"
-#: How the CA of a join token is called, before the token's id.
+#: The name of a join token's CA is this prefix and the token's ID.
 JOIN_NAME = "Rostra join token "
 # Every holder of the secret can issue these certificates for itself, so dates protect nothing. A machine whose clock is
 # wrong at boot must be able to enrol. RFC 5280 §4.1.2.5: the latter date means "no well-defined expiration date".
@@ -46,12 +46,12 @@ if TYPE_CHECKING:
 
 
 def enrolment_authority(secret: Secret) -> Authority:
-    """The enrolment CA of a secret, byte for byte the same on every holder (Ed25519 signatures are deterministic)."""
+    """Derive the enrolment CA of a secret. It is identical on every holder: Ed25519 signatures are deterministic."""
     return _authority(secret.value, _HKDF_INFO, "Rostra enrolment CA {:.8}", path_length=1)
 
 
 def join_authority(secret: bytes) -> Authority:
-    """The CA of a join token. It vouches for nodes alone, so that its name in a certificate says which token it was."""
+    """Derive the CA of a join token. It can certify only nodes, so the issuer's name identifies the token."""
     return _authority(secret, _JOIN_INFO, JOIN_NAME + "{:.16}", path_length=0)
 
 
@@ -86,7 +86,7 @@ def _authority(secret: bytes, info: bytes, title: str, *, path_length: int) -> A
 def issue_enrolment(
     authority: Authority, key: ec.EllipticCurvePrivateKey, node_id: str, node_name: str
 ) -> x509.Certificate:
-    """The certificate that this node issues to itself; always the same for the same input."""
+    """Issue this node's own enrolment certificate. The same input gives the same certificate."""
     from cryptography import x509
     from cryptography.x509.oid import ExtendedKeyUsageOID
 
@@ -109,7 +109,7 @@ def issue_enrolment(
 
 
 def cross_certify(authority: Authority, anchor_pem: str) -> x509.Certificate:
-    """The CA in `anchor_pem` with its own name and key, but certified by `authority`."""
+    """Return a certificate by `authority` for the name and key of the CA in `anchor_pem`."""
     from cryptography import x509
 
     anchor = x509.load_pem_x509_certificate(anchor_pem.encode())
@@ -142,7 +142,7 @@ def _sign(authority: Authority, serial: int, builder: x509.CertificateBuilder) -
 
 
 def key_usage(*granted: str) -> x509.KeyUsage:
-    """These, and nothing else."""
+    """Return a KeyUsage extension that allows only these uses."""
     from cryptography import x509
 
     return x509.KeyUsage(**{use: use in granted for use in _KEY_USES})
@@ -162,17 +162,17 @@ def pem(certificate: x509.Certificate) -> str:
 
 
 def split_pem(text: str) -> list[str]:
-    """The certificates in `text`, each as PEM of its own."""
+    """Split `text` into one PEM string per certificate."""
     return [block.rstrip("\n") + "\n" for block in _PEM_BLOCK.findall(text)]
 
 
 def pem_to_der(text: str) -> list[bytes]:
-    """The certificates in `text` as DER."""
+    """Return the certificates in `text` as DER."""
     return [base64.b64decode("".join(block.splitlines()[1:-1])) for block in split_pem(text)]
 
 
 def key_hash_of(holder: ec.EllipticCurvePrivateKey | x509.Certificate) -> str:
-    """SHA-256 of its public key, in hex: what servers know a node by."""
+    """Return the hex SHA-256 of the public key, by which servers identify a node."""
     from cryptography.hazmat.primitives import serialization
 
     der = holder.public_key().public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)

@@ -1,4 +1,4 @@
-"""The group for the key exchange that nodes and proxies offer when they connect; "": those of the host."""
+"""The TLS key exchange group that nodes and proxies offer when they connect; "" means the host's default."""
 
 import ssl
 

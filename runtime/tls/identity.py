@@ -1,16 +1,15 @@
-"""Who this node is: its key, its certificates and trust anchors.
+"""A node's identity: its key, certificate and trust anchors.
 
-Every node makes its own P-256 key at first start and never shares it; its hash is the identity that servers remember.
-Until the cluster has issued a certificate, the enrolment CA of the cluster's secret (`enrolment_ca.py`) vouches for it.
-The first leader makes a random cluster CA; `install_certificate` takes the certificate that it issued. Called by the
-composition roots; knows no sockets. `cryptography` is imported inside the functions that need it.
+Every node creates its own P-256 key at first start and never shares it; servers identify the node by its hash. Until
+the cluster CA, which the first leader creates, has issued a certificate (`install_certificate`), the node uses one from
+the enrolment CA (`enrolment_ca.py`). No network I/O here. `cryptography` is imported inside functions.
 
     <data_dir>/node-id           UUID
     <data_dir>/tls/node.key      PKCS#8, 0600
     <data_dir>/tls/trust.json    anchors of the cluster and whether the enrolment CA is still one
     <data_dir>/tls/issued.pem    certificate issued by the cluster CA, when there is one
-    <data_dir>/tls/node.pem, anchors.pem   what TLS uses; made anew from the above at each start
-    <data_dir>/tls/lived.json    that a server has run with this key, see server/members/incarnation.py
+    <data_dir>/tls/node.pem, anchors.pem   what TLS uses; rebuilt from the above at each start
+    <data_dir>/tls/lived.json    marks that a server has run with this key, see server/members/incarnation.py
 """
 
 from __future__ import annotations
@@ -71,9 +70,9 @@ class NodeIdentity:
         self.version = 0
         self._directory = directory
         self._secrets = secrets
-        #: The certificates that peers may stand under.
+        #: The trust anchors for peers' certificates.
         self.anchors_pem = ""
-        #: Of a server: those of join tokens, under which nodes may ask to be let in, and nothing else.
+        #: On a server: the CAs of join tokens, whose certificates allow only a request to join.
         self.join_token_cas_pem = ""
         self._chain_pem = ""
         #: Hex SHA-256 of the CA that issued what this node shows, "" while it is not the cluster's.
@@ -94,10 +93,10 @@ class NodeIdentity:
         *,
         node_id: str = "",
     ) -> NodeIdentity:
-        """The identity in `data_dir`, made at first use. Agent and core may open it at the same time.
+        """Load or create the identity in `data_dir`. The agent and the server process may do so at the same time.
 
-        `node_id`: the configured one, if any; replaces the one on disk. Without secrets the cluster CA must have issued
-        a certificate before. Raises BadRequest.
+        A configured `node_id` replaces the one on disk. Without secrets, the cluster CA must already have issued a
+        certificate. Raises BadRequest.
         """
         if not is_node_name(node_name):
             raise BadRequest(f"node name {node_name!r}: {NODE_NAME_RULE}")
@@ -118,8 +117,10 @@ class NodeIdentity:
     def joining(
         cls, data_dir: str | os.PathLike[str], node_name: str, token: JoinToken, *, node_id: str = ""
     ) -> NodeIdentity:
-        """As `open`, of a node that the cluster does not know yet: it shows a certificate that its join token vouches
-        for, and trusts the cluster CA alone. `joined` takes what the servers answer. Raises BadRequest."""
+        """Open the identity of a node that joins with a token. Pass the servers' response to `joined`.
+
+        It presents a certificate from the token's CA, and trusts only the cluster CA. Raises BadRequest.
+        """
         if not is_node_name(node_name):
             raise BadRequest(f"node name {node_name!r}: {NODE_NAME_RULE}")
         root = Path(data_dir)
@@ -139,13 +140,13 @@ class NodeIdentity:
         return identity
 
     def joined(self, pem_chain: str, anchors_pem: str, *, trust_enrolment: bool = True) -> None:
-        """The cluster has let this node in. Raises as `install_certificate`."""
+        """Install the certificate that the cluster issued on admitting this node. Raises like `install_certificate`."""
         joining, self.cert_path = self.cert_path, self._directory / "node.pem"
         self.install_certificate(pem_chain, anchors_pem, trust_enrolment=trust_enrolment)
         joining.unlink(missing_ok=True)
 
     def set_join_token_cas(self, join_token_cas_pem: str) -> None:
-        """Nodes that show a certificate under these may ask to be let in. Takes 0.14 ms for each: not for the loop."""
+        """Accept join requests with certificates from these CAs. Takes 0.14 ms per CA, so call it off the loop."""
         if join_token_cas_pem != self.join_token_cas_pem:
             self.join_token_cas_pem = join_token_cas_pem
             if self._server_context is not None:
@@ -153,11 +154,11 @@ class NodeIdentity:
 
     @property
     def anchor_hashes(self) -> tuple[str, ...]:
-        """Hex SHA-256 of each anchor, sorted: what this node reports, so that a leader knows whom a change reached."""
+        """The sorted hex SHA-256 of each anchor, which the node reports so that the leader can track a CA rotation."""
         return tuple(sorted(map(_hash_of, split_pem(self.anchors_pem))))
 
     def trusts(self, ca_pem: str, anchors: Sequence[str], trusts_secret: bool) -> bool:
-        """Whether it trusts just these, and its certificate is of the first one."""
+        """Return whether this node trusts exactly `anchors` and the secret as given, and is certified by `ca_pem`."""
         is_known = sorted(self._cluster_pem) == sorted(pem for one in anchors for pem in split_pem(one))
         return is_known and self.issuer == _hash_of(ca_pem) and self._trusts_secret == trusts_secret
 
@@ -168,7 +169,7 @@ class NodeIdentity:
 
     @property
     def expires_at(self) -> float:
-        """When the certificate that it shows ends, in seconds since 1970."""
+        """The expiry of the presented certificate, in seconds since 1970."""
         from cryptography import x509
 
         return x509.load_pem_x509_certificate(self._chain_pem.encode()).not_valid_after_utc.timestamp()
@@ -185,7 +186,7 @@ class NodeIdentity:
         )
 
     def server_context(self) -> ssl.SSLContext:
-        """The context for listeners; the same one at each call, it follows `version` by itself."""
+        """Return the shared context for listeners, which follows changes of the identity."""
         if self._server_context is None:
             from rostra.runtime.tls import contexts
 
@@ -193,7 +194,7 @@ class NodeIdentity:
         return self._server_context
 
     def client_context(self) -> ssl.SSLContext:
-        """The context for connecting to other nodes; the same one at each call."""
+        """Return the shared context for connecting to other nodes."""
         if self._client_context is None:
             from rostra.runtime.tls import contexts
 
@@ -212,17 +213,17 @@ class NodeIdentity:
                 raise BadRequest(f"certificate from the cluster CA: {problem}")
             trust = {"format": 1, "anchors_pem": split_pem(anchors_pem), "enrolment": trust_enrolment}
             write_durably(self._directory / "issued.pem", pem_chain.encode())
-            # Not indented: that encoder leaves cycles behind, which a core never collects.
+            # Not indented: that encoder leaves reference cycles, which the server process rarely collects.
             write_durably(self._directory / "trust.json", json.dumps(trust).encode() + b"\n")
             self._refresh(key)
 
     def reload(self) -> None:
-        """Take over what another process of this node has installed since (agent and core share the directory)."""
+        """Load what another process has installed; the agent and the server process share the directory."""
         with exclusive(self._directory):
             self._refresh(_node_key(self.key_path))
 
     def _refresh(self, key: ec.EllipticCurvePrivateKey) -> None:
-        """Work out chain and anchors from what is on disk, write them where TLS reads them."""
+        """Rebuild the chain and anchors from the files on disk, and write them where TLS reads them."""
         trust = _read_trust(self._directory / "trust.json")
         enrolment = [enrolment_authority(s) for s in self._secrets] if trust["enrolment"] else []
         cluster_pem: list[str] = trust["anchors_pem"]
@@ -251,8 +252,7 @@ class NodeIdentity:
         self.renew_at = renew_at
 
     def discard_certificate(self) -> None:
-        """Let go of the certificate, which no server takes any more. Raises BadRequest where there is no secret to get
-        another one by."""
+        """Discard a certificate that servers no longer accept, to enrol again. Raises BadRequest without a secret."""
         with exclusive(self._directory):
             if not self._secrets or not _read_trust(self._directory / "trust.json")["enrolment"]:
                 raise BadRequest(f"node {self.node_name} needs a join token: set `join_token` and start it again")
@@ -260,8 +260,7 @@ class NodeIdentity:
             self._refresh(_node_key(self.key_path))
 
     def _issued_chain(self, cluster_pem: list[str], enrolment: list[Authority]) -> tuple[str, float, str]:
-        """What to present of the cluster CA's, when it should be renewed, and the hash of its issuer; ("", 0, "") where
-        there is nothing of use."""
+        """Return the chain from the cluster CA, its renewal time and its issuer's hash, or ("", 0, "") if unusable."""
         from cryptography import x509
 
         try:
@@ -274,7 +273,7 @@ class NodeIdentity:
             return "", 0.0, ""
         certificate = x509.load_pem_x509_certificate(chain.encode())
         if enrolment and certificate.not_valid_after_utc < datetime.datetime.now(datetime.UTC):
-            return "", 0.0, ""  # the secret opens every door; an ended one does so at servers that know of LAPSED_S
+            return "", 0.0, ""  # all servers accept the secret; only newer ones an expired certificate
         anchors = x509.load_pem_x509_certificates("".join(cluster_pem).encode())
         issuer = _issuer_of(certificate, anchors)
         # A node that is only now enrolling knows the secret but not the cluster CA. So the chain goes on with the
@@ -321,8 +320,10 @@ def _issuer_of(certificate: x509.Certificate, anchors: Sequence[x509.Certificate
 
 
 def _renew_at(chain_pem: str) -> float:
-    """After 60 to 90 % of its life, each certificate at another time: a cluster that was founded in one go must not ask
-    in one go. What is left is for mending a renewal that fails."""
+    """Return the renewal time: after 60 to 90% of the lifetime, spread so that nodes do not all renew at once.
+
+    The rest of the lifetime leaves time to fix a failing renewal.
+    """
     from cryptography import x509
 
     certificate = x509.load_pem_x509_certificate(chain_pem.encode())
@@ -331,7 +332,7 @@ def _renew_at(chain_pem: str) -> float:
 
 
 def read_node_id(data_dir: str | os.PathLike[str]) -> str:
-    """The node id in `data_dir`, "" before the first start."""
+    """Return the node ID in `data_dir`, or "" before the first start."""
     try:
         return (Path(data_dir) / "node-id").read_text("ascii").strip()
     except (FileNotFoundError, NotADirectoryError):
@@ -341,7 +342,7 @@ def read_node_id(data_dir: str | os.PathLike[str]) -> str:
 
 
 def read_key_hash(data_dir: str | os.PathLike[str]) -> str:
-    """What others know this node by, "" before the first start. Raises BadRequest for a key that cannot be used."""
+    """Return the hash of the node's key, or "" before the first start. Raises BadRequest for an unusable key."""
     path = Path(data_dir) / "tls" / "node.key"
     try:
         data = path.read_bytes()
@@ -353,7 +354,7 @@ def read_key_hash(data_dir: str | os.PathLike[str]) -> str:
 
 
 def has_certificate(data_dir: str | os.PathLike[str]) -> bool:
-    """Whether this node has a certificate of the cluster CA that is good now: then it needs no secret any more."""
+    """Return whether this node has a usable certificate from the cluster CA, and so needs no secret."""
     directory = Path(data_dir) / "tls"
     if not (directory / "issued.pem").exists() or not (directory / "trust.json").exists():
         return False
@@ -367,13 +368,13 @@ def has_certificate(data_dir: str | os.PathLike[str]) -> bool:
 
 
 def _has_lapsed(certificate: x509.Certificate) -> bool:
-    """Whether nobody takes it any more. It does not matter when it begins: a host may start with the clock at zero."""
+    """Return whether the grace period after expiry is over. The start is ignored: a host's clock may be unset."""
     now = datetime.datetime.now(datetime.UTC)
     return now > certificate.not_valid_after_utc + datetime.timedelta(seconds=LAPSED_S)
 
 
 def is_of_newer_ca(data_dir: str | os.PathLike[str], ca_pem: str) -> bool:
-    """Whether the cluster has another CA by now than all that this node trusts: its certificate opens no door then."""
+    """Return whether `ca_pem` is newer than every CA that this node trusts, so that its certificate is useless."""
     from cryptography import x509
 
     try:
@@ -400,7 +401,7 @@ def _node_id(path: Path, configured: str, key: ec.EllipticCurvePrivateKey) -> st
 
 
 def _certified_id(path: Path, key: ec.EllipticCurvePrivateKey) -> str:
-    """The node id that the cluster CA has certified for `key`, "" where it has not."""
+    """Return the node ID that the cluster CA has certified for `key`, or ""."""
     from cryptography import x509
 
     try:

@@ -1,10 +1,9 @@
-"""A join token: all that a new node needs to become one of a cluster, in one line.
+"""The join token: one line with everything that a new node needs to join a cluster.
 
     rostra1.BASE64URL(msgpack [secret, certificate of the cluster CA as DER, [[host:port, key] of a server, …]])
 
-Of the secret both sides make a CA of its own (`enrolment_ca.py`); servers keep the certificate of that, and not the
-secret, which never leaves the node. The node trusts the cluster CA alone, and of all nodes that it vouches for only
-these servers: `key` is how the hash of a server's key begins.
+Both sides derive a CA from the secret (`enrolment_ca.py`). Servers store only its certificate, and the node never sends
+the secret. The node trusts only the cluster CA, and only the listed servers: `key` is a prefix of a server's key hash.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ SECRET_BYTES, KEY_BYTES, CHARS_MAX, SERVERS_MAX = 32, 16, 4096, 7
 
 @dataclass(frozen=True, slots=True)
 class JoinToken:
-    """`ca_pem`: the cluster CA. `servers`: ("host:port" of the RPC, how the hexadecimal hash of its key begins)."""
+    """A parsed join token. `ca_pem` is the cluster CA; `servers` has (RPC "host:port", hex prefix of the key hash)."""
 
     secret: bytes = field(repr=False)
     ca_pem: str = field(repr=False)
@@ -36,7 +35,7 @@ class JoinToken:
 
 
 def parse_join_token(text: str) -> JoinToken:
-    """Raises BadRequest, which does not repeat the text."""
+    """Parse a join token. Raises BadRequest, which does not repeat the text."""
     text = "".join(text.split())  # a terminal may have broken the line
     body = text.removeprefix(PREFIX)
     if body == text or len(text) > CHARS_MAX:

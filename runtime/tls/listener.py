@@ -1,7 +1,7 @@
-"""Ports with TLS at which anybody may knock: HTTPS, and gRPC for Envoy. Only an agent that has one imports this.
+"""TLS listeners for untrusted clients: HTTPS, and gRPC for Envoy. Imported only by an agent that has one.
 
-The loops' own servers handle all greetings that have come in one turn, and keep any number of stalled handshakes. Here
-`Handshakes` says when one may begin, and the clients' addresses take turns.
+The servers of asyncio and uvloop process all pending ClientHellos in one turn, and keep any number of stalled
+handshakes. Here `Handshakes` limits them, and client addresses take turns.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ from rostra.runtime.accept import accept
 from rostra.runtime.tasks import Tasks
 from rostra.runtime.tls.contexts import Handshakes, Pace
 
-#: A stranger who says nothing holds a connection for as long.
+#: Maximum time for which a silent client holds a connection.
 HANDSHAKE_S = 10.0
-#: The next handshake begins when this one is done, or after 2 ms: a stranger who stalls holds the line no longer. One
-#: at a time takes no more of the loop than any reader, so it waits for none.
+#: The next handshake starts when this one is done, or after 2 ms if it stalls. One at a time uses no more of the loop
+#: than any reader, so it need not yield.
 PACE = Pace(at_once=1, place_s=0.002, gives_way=False)
-#: A client has so long to take the end of an answer after which the connection is closed.
+#: Time that a client has to read the last response before its connection is closed.
 CLOSING_S = 30.0
 
 
 def listen(what: str, host: str, port: int, backlog: int) -> socket.socket:
-    """A listener that systemd keeps over a restart. Raises OSError."""
+    """Open a listening socket, and store it with systemd across restarts. Raises OSError."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     listener = socket.create_server((host, port), family=family, backlog=backlog)
     systemd.store_socket(what, host, port, listener.fileno())
@@ -38,7 +38,7 @@ def listen(what: str, host: str, port: int, backlog: int) -> socket.socket:
 async def serve(
     listener: socket.socket, context: ssl.SSLContext, protocol: Callable[[], asyncio.Protocol], handshake_s: float = 0.0
 ) -> None:
-    """Accepts until it is cancelled, and then ends the unfinished handshakes. The listener stays the caller's.
+    """Accept connections until cancelled, and then abort unfinished handshakes. The caller closes `listener`.
 
     `handshake_s` replaces HANDSHAKE_S.
     """

@@ -1,6 +1,6 @@
-"""A node's proof that it lives: it signs a number that the leader has just drawn, with its name and its node key.
+"""A node's proof of liveness: its signature over its name and a fresh nonce from the leader.
 
-Other agents carry the number there and the proof back. They cannot make one, so nobody has to believe them.
+Other agents relay the nonce and the proof. They cannot forge a proof, so they need not be trusted.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from cryptography.hazmat.primitives.asymmetric import ec
 NONCE_BYTES = 16
 #: A public key of P-256 has 91 bytes, and a signature 72 at most.
 _KEY_BYTES, PROOF_BYTES_MAX = 91, 91 + 72
-#: A probe waits so long for its answer: as long as the trial that it is part of.
+#: Timeout of a probe, equal to that of the failure check that it is part of.
 PROBE_S = 2.5
 
 
 class Prover:
-    """Raises OSError and ValueError where the node key cannot be read."""
+    """Signs liveness proofs. Raises OSError or ValueError if the node key cannot be read."""
 
     def __init__(self, key_path: Path, name: str) -> None:
         key = serialization.load_pem_private_key(key_path.read_bytes(), None)
@@ -36,7 +36,7 @@ class Prover:
 
 
 def is_proof(proof: Any, name: str, key_hash: str, nonce: bytes) -> bool:
-    """Whether the node of that name and key has made it, of this number."""
+    """Return whether `proof` is a signature of `nonce` by the node with this name and key."""
     if type(proof) is not bytes or hashlib.sha256(proof[:_KEY_BYTES]).hexdigest() != key_hash:
         return False
     try:
@@ -50,5 +50,5 @@ def is_proof(proof: Any, name: str, key_hash: str, nonce: bytes) -> bool:
 
 
 def _signed(name: str, nonce: bytes) -> bytes:
-    """Nothing else that a node key signs begins so: no handshake, and no line of the audit chain."""
+    """Return the bytes to sign. The prefix separates them from handshakes and lines of the audit chain."""
     return b"rostra: this node lives\0" + name.encode() + b"\0" + nonce

@@ -1,6 +1,6 @@
-"""The cluster secret (`encrypt`): how it is written, made, judged and found.
+"""Generates, parses, validates and locates the cluster secret (`encrypt`).
 
-It proves that a node may enrol, and nothing else. `rostra keygen` prints one.
+The secret only proves that a node may enrol. `rostra keygen` prints one.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from rostra.wire.errors import BadRequest, Internal
 log = _log.get("identity")
 
 SECRET_BYTES = (16, 24, 32)
-#: One in use and one that is coming or going.
+#: The current secret, and a second one during a rotation.
 SECRETS_MAX = 2
 
 
@@ -45,12 +45,12 @@ class Secret:
 
 
 def generate_secret() -> str:
-    """A new cluster secret as `rostra keygen` prints it: 32 random bytes in base64."""
+    """Return a new cluster secret, as `rostra keygen` prints it: 32 random bytes in base64."""
     return base64.b64encode(os.urandom(32)).decode()
 
 
 def parse_secret(text: str) -> Secret:
-    """The secret in one value of `encrypt`. Raises BadRequest for anything that a person could have thought up."""
+    """Parse one value of `encrypt`. Raises BadRequest for a value that looks chosen by a person."""
     text = text.strip()
     try:
         raw = base64.b64decode(text, validate=True)
@@ -64,7 +64,7 @@ def parse_secret(text: str) -> Secret:
 
 
 def parse_secrets(encrypt: str | Sequence[str] | None) -> tuple[Secret, ...]:
-    """The secrets of the configuration: none, one, or two while the secret is changed (the first one is used)."""
+    """Parse the configured secrets: none, one, or two during a rotation, of which the first is used."""
     texts = [encrypt] if isinstance(encrypt, str) else list(encrypt or ())
     secrets = tuple(dict.fromkeys(parse_secret(t) for t in texts if t.strip()))
     if len(secrets) > SECRETS_MAX:
@@ -81,12 +81,12 @@ def _warn_guessable() -> None:
 
 
 def _is_guessable(raw: bytes) -> bool:
-    """Few different bytes, or printable ones only. Fewer than one random secret in a million is like that."""
+    """Return whether the bytes are all printable or barely vary, as in under one in a million random secrets."""
     return len(set(raw)) * 2 <= len(raw) or all(0x20 <= b < 0x7F for b in raw)
 
 
 def _is_thought_up(text: str, raw: bytes) -> bool:
-    """A passphrase or a mere pattern: so are fewer than one in a million random secrets."""
+    """Return whether this looks like a passphrase or a sequence, as do under one in a million random secrets."""
     if len(set(raw)) * 4 <= len(raw):
         return True
     steps = len({(b - a) % 256 for a, b in itertools.pairwise(raw)})
@@ -99,7 +99,7 @@ def _is_thought_up(text: str, raw: bytes) -> bool:
 
 
 def local_secret_path(environ: Mapping[str, str] | None = None) -> Path:
-    """Where this user's key for clusters on loopback lies."""
+    """Return the path of this user's secret for clusters on loopback."""
     env = os.environ if environ is None else environ
     state = env.get("XDG_STATE_HOME", "")
     if not state.startswith("/"):  # the specification: a relative one is to be ignored
@@ -109,7 +109,7 @@ def local_secret_path(environ: Mapping[str, str] | None = None) -> Path:
 
 
 def local_secret(path: Path) -> Secret:
-    """The random secret in `path`, made there when absent. Raises BadRequest if others could have read or made it."""
+    """Read or create the random secret in `path`. Raises BadRequest if other users could have read or written it."""
     for _ in range(3):
         try:
             with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC), encoding="ascii") as file:
@@ -139,9 +139,9 @@ def resolve_secrets(
     local_key: Path | None = None,
     environ: Mapping[str, str] | None = None,
 ) -> tuple[Secret, ...]:
-    """The secrets to enrol with. Without `encrypt` this user's own on this machine, if every address is loopback.
+    """Return the secrets to enrol with. Without `encrypt`, use this user's local one if all addresses are loopback.
 
-    `addresses`: all that this node binds, advertises or joins. `local_key`: another file than the user's, for -dev.
+    `addresses` are all that this node binds, advertises or joins. `local_key` replaces the user's file, for -dev.
     """
     if secrets := parse_secrets(encrypt):
         if any(_is_guessable(s.value) for s in secrets):
@@ -158,7 +158,7 @@ def resolve_secrets(
 
 
 def is_loopback(address: str) -> bool:
-    """True for an address of this machine only; `host:port` and `[v6]:port` are understood. Names: only localhost."""
+    """Return whether an address, `host:port` or `[v6]:port` is loopback. The only such name is localhost."""
     host = address.strip()
     if host.startswith("["):
         host = host[1:].partition("]")[0]

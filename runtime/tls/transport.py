@@ -1,9 +1,9 @@
-"""TLS for accepted connections that costs little while they rest: a server holds one for each agent.
+"""A TLS transport for accepted connections that uses little memory while idle: a server has one per agent.
 
-The loops' own TLS gives each connection 256 KiB to read into, and two buffers that stay as large as they ever were:
-after one large answer a connection holds 570 kB there, and 34 kB here. No setting of theirs changes that.
-Here all connections of a door share two buffers. Each is empty again before the loop goes on, so nothing of one
-connection can reach another. Half a record waits inside OpenSSL, and bytes to be sent in the plain transport below.
+The TLS of asyncio and uvloop gives each connection a 256 KiB read buffer and two buffers that never shrink. After one
+large response a connection holds 570 kB there, and 34 kB here; no setting changes that. Here all connections of a
+listener share two buffers. Each is emptied before the loop continues, so no data can leak between connections. A
+partial record waits inside OpenSSL, and outgoing bytes in the plain transport below.
 """
 
 from __future__ import annotations
@@ -18,28 +18,28 @@ from typing import Any
 from rostra.wire.connection import FrameConnection
 from rostra.wire.scheduler import HANDSHAKES, Scheduler, get_scheduler
 
-#: A peer that does not end its side after ours is cut off then.
+#: A peer that does not close its side within this time after ours is disconnected.
 CLOSING_S = 1.0
-#: The most that a record holds, and how much is encrypted before it is handed on.
+#: Maximum size of a TLS record, and how much is encrypted before it is written.
 _RECORD_BYTES, _WRITE_BYTES = 16 << 10, 256 << 10
-#: A peer may send records of one byte, or ones that only change the keys: ten thousand in one read. So the layer looks
-#: at the time after each piece of this size, and what is left waits for its turn.
+#: One read may hold ten thousand one-byte or key-update records. So the time budget is checked after each piece of this
+#: size, and the rest waits for the next turn.
 _PIECE_BYTES = 8 << 10
-#: So little is decrypted at once: a ping counts as heard when it comes, however many wait.
+#: Input up to this size is decrypted without waiting for a turn, so that pings are not delayed by other traffic.
 _SMALL_BYTES = 1 << 10
-#: What comes after our end is dropped with such pauses: a peer could send gigabytes in a second.
+#: Input after our close is discarded with these pauses, because a peer could send gigabytes per second.
 _DROPPING_S = 0.05
 
 
 class Buffers:
-    """Of all connections of one door, on one loop."""
+    """The buffers that all connections of one listener share, on one loop."""
 
     def __init__(self) -> None:
         self.incoming, self.outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
 
 
 class TlsLayer(asyncio.Protocol):
-    """The protocol of a plain transport, and the transport of what `above` makes once `shaken` is done."""
+    """A TLS layer: the protocol of a plain transport, and after the handshake the transport of `above()`."""
 
     __slots__ = (
         "_above",
@@ -65,7 +65,7 @@ class TlsLayer(asyncio.Protocol):
     ) -> None:
         self._tls = context.wrap_bio(buffers.incoming, buffers.outgoing, server_side=True)
         self._buffers, self._closing_s = buffers, CLOSING_S if closing_s is None else closing_s
-        self._above: Any = above  # from the end of the handshake on: what it has made
+        self._above: Any = above  # a factory until the handshake ends, then its protocol
         self._below: Any = None
         self._shaken: asyncio.Future[None] | None = shaken
         self._is_open = self._is_closing = self._is_paused = self._has_rest = False
@@ -91,7 +91,9 @@ class TlsLayer(asyncio.Protocol):
             self._below.resume_reading()
 
     def _turns(self) -> Scheduler:
-        """Handshakes have their own, for peers that have dawdled may all go on at once. Then those of `above` count."""
+        """Return the scheduler budget: that of handshakes, as stalled ones may all resume at once, then the
+        protocol's.
+        """
         if not self._is_open:
             return get_scheduler(HANDSHAKES)
         return self._above.turns if isinstance(self._above, FrameConnection) else get_scheduler()
@@ -112,7 +114,7 @@ class TlsLayer(asyncio.Protocol):
         except ssl.SSLZeroReturnError:
             is_ended = True
         except ssl.SSLError as e:
-            self._error = e.with_traceback(None)  # that holds this frame, and a core collects no cycles
+            self._error = e.with_traceback(None)  # the traceback is a cycle, which a server rarely collects
         finally:
             if incoming.pending:
                 incoming.read()
@@ -136,7 +138,7 @@ class TlsLayer(asyncio.Protocol):
             self._turns().queue(partial(self._go_on, rest))
 
     def _decrypt(self, plain: list[bytes]) -> bool:
-        """Add what has come to `plain`. Whether the peer has ended its side. Raises SSLError."""
+        """Append the decrypted input to `plain`. Return whether the peer has closed its side. Raises SSLError."""
         try:
             if not self._is_open:
                 self._tls.do_handshake()
@@ -160,7 +162,7 @@ class TlsLayer(asyncio.Protocol):
             self.resume_reading()
 
     def eof_received(self) -> bool:
-        """A plain transport that closes by itself waits for ever for a peer that takes nothing."""
+        """Close here, because a plain transport that closes itself waits for ever for a peer that does not read."""
         if not self._below.get_write_buffer_size():
             return False
         self.close()
@@ -216,7 +218,7 @@ class TlsLayer(asyncio.Protocol):
         self.write(b"".join(pieces))
 
     def close(self) -> None:
-        """What the peer still sends is read and dropped: a reset could take our last words from it."""
+        """Close our side, and discard further input: a reset could make the peer lose our last data."""
         if self.is_closing():
             return
         self._is_closing = True

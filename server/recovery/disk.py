@@ -1,9 +1,8 @@
-"""The data directories of a recovery: reading them without a trace, and writing the new members into one of them.
+"""File access for quorum recovery: inspect data directories, and write a new member list into one of them.
 
-`look` reads what a server would find at its start, without locking or changing anything, so that copies from other
-hosts and read-only ones will do. `write` is the only writer. It holds the locks that a running server would hold, and
-keeps a copy of what it changes. It uses the real journal, so that the result is what a server itself would have
-written. `plan.py` decides what to write.
+`look` reads what a server would find at startup, without locking or changing anything, so it also works on copies and
+read-only directories. `write` is the only writer. It takes the locks of a running server, and backs up what it changes.
+It uses the real journal, so the result is what a server would have written. `plan.py` decides what to write.
 """
 
 from __future__ import annotations
@@ -30,40 +29,40 @@ from rostra.server.raft.snapshots import newest
 from rostra.server.recovery.plan import Change, Found, SnapshotFound, effective
 from rostra.wire.errors import BadRequest, Conflict, Internal, RostraError
 
-#: Where a list of servers may have been put, as with Consul. A server does not start while one is there.
+#: Where an operator may have put Consul's peers.json. A server refuses to start while one exists.
 PEERS_FILES = ("server/raft/peers.json", "raft/peers.json")
 
 
 @dataclass(frozen=True, slots=True)
-class Position:
-    """Where the parts of a data directory are. `data` is what the operator named, or what is above it."""
+class DataPaths:
+    """The paths within a data directory. `data` is the directory that the operator named, or a parent of it."""
 
     data: Path
     raft: Path
 
     @property
     def locks(self) -> tuple[Path, ...]:
-        """What the agent, the core and its journal lock."""
+        """The lock files of the agent, the server process and the journal."""
         return self.data / "agent.lock", self.data / "server" / "lock", self.raft / "lock"
 
 
-def find(directory: Path) -> Position:
-    """A data directory, its server/ or its server/raft/. Raises BadRequest."""
+def find(directory: Path) -> DataPaths:
+    """Locate a data directory, given itself, its server/ or its server/raft/. Raises BadRequest."""
     directory = Path(os.path.abspath(directory))
     if not directory.is_dir():
         raise BadRequest(f"{directory}: {'not a directory' if directory.exists() else 'no such directory'}")
     if (directory / "server" / "raft").is_dir() or (directory / "node-id").exists():
-        return Position(directory, directory / "server" / "raft")
+        return DataPaths(directory, directory / "server" / "raft")
     if (directory / "raft").is_dir():
-        return Position(directory.parent, directory / "raft")
+        return DataPaths(directory.parent, directory / "raft")
     if any(directory.glob("journal-*")) or any(directory.glob("snapshot-*")):
         inside = directory.name == "raft" and directory.parent.name == "server"
-        return Position(directory.parents[1] if inside else directory, directory)
+        return DataPaths(directory.parents[1] if inside else directory, directory)
     raise BadRequest(f"{directory} is no data directory of a server: there is no server/raft in it")
 
 
 def look(directory: Path) -> Found:
-    """What is in a data directory, damage and all. Raises BadRequest where there is none, or it may not be read."""
+    """Inspect a data directory, including any damage. Raises BadRequest if it is missing or unreadable."""
     place = find(directory)
     try:
         return _look(place)
@@ -71,7 +70,7 @@ def look(directory: Path) -> Found:
         raise BadRequest(f"{e.filename or place.data}: {e.strerror}") from None
 
 
-def _look(place: Position) -> Found:
+def _look(place: DataPaths) -> Found:
     node_id = read_node_id(place.data)
     if not place.raft.is_dir():
         return Found(str(place.data), node_id, "")
@@ -113,8 +112,8 @@ def _look(place: Position) -> Found:
     )
 
 
-def _identity(place: Position, cluster_id: str, node_id: str) -> tuple[Membership | None, list[str]]:
-    """The cluster as it was founded, and why a server would not start with this identity."""
+def _identity(place: DataPaths, cluster_id: str, node_id: str) -> tuple[Membership | None, list[str]]:
+    """Return the bootstrap record of the cluster, and the reasons why a server would not start with this identity."""
     wrong = []
     path = place.data / "server" / FILE_NAME
     founded = None
@@ -140,7 +139,7 @@ def _founding(founded: Membership | None) -> Members:
     )
 
 
-def _in_use(place: Position) -> str:
+def _in_use(place: DataPaths) -> str:
     for path in place.locks:
         try:
             fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -159,7 +158,7 @@ def _in_use(place: Position) -> str:
 
 
 def peers_files(data: Path) -> Iterator[Path]:
-    """Lists of servers that lie in a data directory."""
+    """Return the peers.json files in a data directory."""
     return (path for name in PEERS_FILES if (path := data / name).exists())
 
 
@@ -167,10 +166,10 @@ def peers_files(data: Path) -> Iterator[Path]:
 
 
 def write(change: Change) -> Path:
-    """Make it so. Returns the directory in which everything is as it was before.
+    """Write a membership change into the kept directory. Return the path of the backup.
 
-    Raises Conflict (a process has the directory, or it changed since it was looked at), BadRequest, Internal: nothing
-    was changed then, unless the message says so.
+    Raises Conflict (the directory is in use, or has changed since `look`), BadRequest or Internal. Nothing was changed
+    then, unless the message says so.
     """
     keep = change.keep
     place = find(Path(keep.path))
@@ -180,8 +179,8 @@ def write(change: Change) -> Path:
             f"{place.raft} belongs to user {owner}: run this as that user, or the server cannot open what is written"
         )
     with ExitStack() as held:
-        # As at a start, so that neither agent nor core can start meanwhile.
-        if (place.data / "agent.lock").exists():  # the core tells by that file whether this host has an agent
+        # Take the same locks as at startup, so that neither the agent nor the server process can start meanwhile.
+        if (place.data / "agent.lock").exists():  # this file tells the server that the host has an agent
             held.enter_context(DataDirectory.lock(place.data, "agent.lock"))
         held.enter_context(DataDirectory.lock(place.data / "server"))
         disk = DirectoryDisk(place.raft, inline=True)
@@ -205,7 +204,7 @@ def write(change: Change) -> Path:
     return backup
 
 
-def _check_unchanged(keep: Found, entries: list[tuple[bytes, int, int]], place: Position) -> None:
+def _check_unchanged(keep: Found, entries: list[tuple[bytes, int, int]], place: DataPaths) -> None:
     now = (entries[-1][1:] if entries else None, len(entries))
     then = effective(entries, keep.commit_index, keep.snapshot, None, ())["entries"]
     if tuple(then) != tuple(keep.entries):
@@ -213,8 +212,10 @@ def _check_unchanged(keep: Found, entries: list[tuple[bytes, int, int]], place: 
 
 
 def _append(disk: DirectoryDisk, change: Change) -> tuple[int, int]:
-    """All in one write: a crash leaves the directory as it was, or a list that the kept server completes itself. Where
-    the journal ends then."""
+    """Append the change to the journal, and return the journal's new position.
+
+    It is one write, so a crash leaves either the old state or a member list that the kept server commits itself.
+    """
     keep, failures = change.keep, list[str]()
     journal = Journal.open(disk, cluster_id=keep.cluster_id, node_id=keep.node_id)
     try:
@@ -242,8 +243,8 @@ def _check_written(change: Change, disk: DirectoryDisk, backup: Path) -> None:
         raise Internal(f"{disk.path} does not read back as it was written. Put back what is in {backup}")
 
 
-def _backup(place: Position) -> Path:
-    """A copy of what is changed here, or removed when the server runs again; of snapshots another link."""
+def _backup(place: DataPaths) -> Path:
+    """Copy the files that recovery changes, or that the server later removes. Snapshots are hard-linked."""
     server = place.data / "server"
     backup = server / time.strftime("before-recovery-%Y%m%dT%H%M%SZ", time.gmtime())
     for number in range(2, 1000):

@@ -1,14 +1,14 @@
-"""Recovery after a majority of the servers is lost: which data directory to go on from, and what that costs. Pure.
+"""Plans the recovery from quorum loss: which data directory to continue from, and which entries that loses.
 
-`plan_recovery` compares what `disk.py` has read; `choose` checks a choice and says what has to be written. It
-knows no files. What it rests on:
+`plan_recovery` compares what `disk.py` has read; `choose` validates a choice and returns what to write. No I/O.
 
+The reasoning:
 - Two logs with an entry of the same index and term are equal up to there (Raft's log matching).
-- A majority of the voters has every acknowledged entry. Each of them keeps for ever an entry of the term in which it
-  was committed, or of a later one. Take the logs that hold all that is *known* to be committed. The one of them that
-  Raft would elect (last term, then last index) holds all that any server here has helped to acknowledge.
-- What the missing servers acknowledged without those here, nobody here can know. That is possible only if the missing
-  ones are a majority themselves.
+- A majority of the voters has every acknowledged entry, and each of them always keeps an entry of the term in which
+  it was committed, or of a later one. Among the logs that hold all entries *known* to be committed, the one that
+  Raft would elect (last term, then last index) holds every entry that a surviving server helped to acknowledge.
+- Entries that only the missing servers acknowledged cannot be detected. They can exist only if the missing servers
+  are a majority themselves.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ from rostra.wire.errors import BadRequest, Conflict
 #: (command, index, term), as in the journal.
 Entry = tuple[bytes, int, int]
 
-# First bytes of entries: commands, nothing.
+# First bytes of a batch of commands and of a no-op.
 _BATCH, _NO_OP = b"\x00", b"\x01"
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotFound:
-    """A snapshot that is whole: everything up to `index` is in it."""
+    """An intact snapshot that covers all entries up to `index`."""
 
     index: int
     term: int
@@ -47,7 +47,7 @@ class SnapshotFound:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Found:
-    """What one data directory holds. With `problems` a server would not start on it, or not with all it had."""
+    """The content of one data directory. With `problems`, a server would not start on it, or would lack data."""
 
     path: str
     node_id: str
@@ -58,15 +58,15 @@ class Found:
     snapshot: SnapshotFound | None = None
     members: Members = ()
     members_index: int = 0
-    founding: bool = False  # the members are those of the founding: neither log nor snapshot say otherwise
+    founding: bool = False  # the members are from bootstrap; neither log nor snapshot has a list
     torn_bytes: int = 0
     problems: tuple[str, ...] = ()
-    notes: tuple[str, ...] = ()  # what is wrong and does not matter for a start
+    notes: tuple[str, ...] = ()  # problems that do not prevent a start
     in_use: str = ""
 
     @property
     def name(self) -> str:
-        """The server's, or the beginning of its node id where no list of members has it."""
+        """The server's name, or a prefix of its node ID if no member list names it."""
         return next((m.name for m in self.members if m.id == self.node_id), self.node_id[:8] or "?")
 
     @property
@@ -97,16 +97,16 @@ class Found:
 
     @property
     def order(self) -> tuple[int, int]:
-        """Raft's: a server votes only for one whose log is not below its own."""
+        """The key by which Raft compares logs in an election: (last term, last index)."""
         return self.last_term, self.last_index
 
     @property
     def committed(self) -> int:
-        """Everything up to here is known here to be committed."""
+        """The highest index that this directory shows to be committed."""
         return max(self.commit_index, self.snapshot.index if self.snapshot else 0)
 
     def entries_between(self, first: int, last: int) -> Sequence[Entry]:
-        """Of those that the log still has."""
+        """Return the entries in this range that are not compacted."""
         if not self.entries:
             return ()
         start = self.entries[0][1]
@@ -120,9 +120,9 @@ def effective(
     logged: tuple[int, Members] | None,
     founding: Members,
 ) -> dict[str, Any]:
-    """The fields of `Found` that a server would start with: a snapshot may be ahead of its log, or of another leader.
+    """Return the fields of `Found` as a server would see them after it reconciles the snapshot with the log.
 
-    `logged`: the last list of members in the log, with its index.
+    The snapshot may be ahead of the log, or conflict with it. `logged` is the log's last member list, with its index.
     """
     problems: tuple[str, ...] = ()
     if snapshot is not None:
@@ -151,8 +151,11 @@ def effective(
 
 @dataclass(frozen=True, slots=True)
 class Shared:
-    """Two logs are equal up to entry `up_to`. Up to `unknown_to` they could not be compared: one of them has only a
-    snapshot of it. `contradiction`: an entry with the same index and term, but not the same content."""
+    """The common prefix of two logs, which ends at entry `up_to`.
+
+    Up to `unknown_to` they could not be compared, because one has only a snapshot. `contradiction` is an entry with the
+    same index and term but different content.
+    """
 
     up_to: int
     unknown_to: int
@@ -160,7 +163,7 @@ class Shared:
 
 
 def compare(a: Found, b: Found) -> Shared:
-    """Entry by entry: index, term and command."""
+    """Compare two logs entry by entry, by index, term and command."""
     low, high = max(a.first_index, b.first_index), min(a.last_index, b.last_index)
     known = min(a.committed, b.committed, low - 1)  # committed on both: equal by Raft's promise
     if a.is_empty or b.is_empty:
@@ -185,7 +188,7 @@ def compare(a: Found, b: Found) -> Shared:
 
 @dataclass(slots=True)
 class Contents:
-    """The commands in some entries, without their values."""
+    """A summary of the commands in some entries, without their values."""
 
     commands: int = 0
     kinds: Counter[str] = field(default_factory=Counter)
@@ -222,7 +225,7 @@ def contents_of(entries: Iterable[Entry]) -> Contents:
 
 
 def newest_command_ms(found: Found) -> int:
-    """When the newest command in the log was written (ms since 1970), 0 where the log's end has none."""
+    """Return the time of the newest command in the log (ms since 1970), or 0 if the end of the log has none."""
     for entry in list(found.entries[-200:])[::-1]:
         if at := contents_of([entry]).newest_ms:
             return at
@@ -234,7 +237,7 @@ def newest_command_ms(found: Found) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Loss:
-    """Entries `first` to `last` of a directory that a choice gives up, counted by what is known of them."""
+    """The entries `first` to `last` that a choice discards from one directory, counted by their commit status."""
 
     of: Found
     first: int
@@ -252,7 +255,7 @@ class Loss:
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """To go on from this directory alone. `followers`: directories whose log is a part of its log."""
+    """The option to continue from one directory. `followers` are the directories whose log is a prefix of its log."""
 
     keep: Found
     losses: tuple[Loss, ...]
@@ -260,13 +263,13 @@ class Choice:
 
     @property
     def loses_known(self) -> int:
-        """Entries that are known to be committed."""
+        """The discarded entries that are known to be committed."""
         return max((loss.committed for loss in self.losses), default=0)
 
 
 @dataclass(frozen=True, slots=True)
 class RecoveryPlan:
-    """One cluster's directories and what can be done with them."""
+    """The directories of one cluster, and the options for recovering from them."""
 
     cluster_id: str
     found: tuple[Found, ...]  # all that was given of this cluster
@@ -275,14 +278,14 @@ class RecoveryPlan:
     choices: tuple[Choice, ...]  # the best first
     best: Choice | None  # safe to keep; None where there is none, or no need
     startable: tuple[Found, ...]  # a majority is here: start these, nothing else is needed
-    members: Members  # in force, by the best log
-    missing: tuple[Member, ...]  # voters that no sound directory is here of
+    members: Members  # the current list, according to the best log
+    missing: tuple[Member, ...]  # voters without an intact directory here
     unseen: bool  # the missing may have acknowledged writes that no directory here has
     contradictions: tuple[str, ...]
 
     @property
     def term(self) -> int:
-        """The highest that anyone here has seen. A snapshot may be on the disk before the term that it came in."""
+        """The highest term in any directory. Snapshots count, because one may be durable before its term is."""
         return max((max(f.term, f.last_term) for f in self.found), default=0)
 
     def choice(self, keep: Found) -> Choice | None:
@@ -290,13 +293,13 @@ class RecoveryPlan:
 
 
 def plan_recovery(found: Sequence[Found]) -> list[RecoveryPlan]:
-    """One plan for each cluster among the directories, in the order given. A directory without any log is in none."""
+    """Return one plan for each cluster among the directories, in order. Directories without a log are left out."""
     clusters = dict.fromkeys(f.cluster_id for f in found if f.cluster_id and not f.is_empty)
     return [_Cluster([f for f in found if f.cluster_id == c and not f.is_empty]).plan(c) for c in clusters]
 
 
 def name_of(found: Found, others: Iterable[Found]) -> str:
-    """The server's name, by whichever directory knows it."""
+    """Return a server's name, from any directory that knows it."""
     for each in (found, *others):
         for member in each.members:
             if member.id == found.node_id:
@@ -319,7 +322,7 @@ class _Cluster:
                 newest[f.node_id] = f
         self.newest = {node_id: f for node_id, f in newest.items() if f.is_sound}
         self.older = tuple(f for f in found if newest[f.node_id] is not f)
-        # Lists of voters that may count; not those before one that is known to be committed.
+        # The voter lists that may apply: none that precede a list that is known to be committed.
         floor = max((f.members_index for f in found if f.members_index <= f.committed), default=0)
         self.lists = list(dict.fromkeys(voters(f.members) for f in found if f.members and f.members_index >= floor))
         self.contradictions = self._contradictions()
@@ -355,7 +358,7 @@ class _Cluster:
         return len(voting - self.newest.keys())
 
     def _contradictions(self) -> tuple[str, ...]:
-        """What cannot be where Raft's rules were kept: somebody has to look at it."""
+        """Describe the differences between logs that Raft rules out, and that an operator must examine."""
         texts = []
         for a, b in combinations(self.found, 2):
             shared, names = self.shared(a, b), f"{a.path} and {b.path}"
@@ -372,7 +375,7 @@ class _Cluster:
         return all(self.shared(f, keep).unknown_to >= f.committed for f in self.found)
 
     def _startable(self) -> tuple[Found, ...]:
-        """The directories that elect a leader by themselves, all members of its list; () where none do."""
+        """Return the directories that can elect a leader without recovery, all in its member list, or ()."""
         for leader in sorted(self.newest.values(), key=lambda f: f.order, reverse=True):
             voting = voters(leader.members)
             for_it = [f for f in self.newest.values() if f.node_id in voting and f.order <= leader.order]
@@ -400,7 +403,7 @@ class _Cluster:
         first = max(shared.up_to, min(shared.unknown_to, keep.committed)) + 1
         if first > other.last_index:
             return None
-        # The committed entries are a beginning of a log; those that conflict with a committed one are an end of it.
+        # The committed entries are a prefix of a log, and those that conflict with a committed one are a suffix.
         committed_to = max(min(f.committed, self.shared(f, other).up_to) for f in self.found)
         dead_from = min(
             (
@@ -430,7 +433,7 @@ class _Cluster:
         )
 
     def _standing(self, other: Found, index: int) -> str:
-        """Whether entry `index` of `other`, of which nobody here knows that it is committed, may be."""
+        """Classify entry `index` of `other`, which is not known to be committed, by whether it may have been."""
         if self.contradictions:
             return "possible"
         entry = other.entries_between(index, index)
@@ -465,7 +468,7 @@ def _below(order: tuple[int, int]) -> tuple[int, int]:
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """What has to be written into the kept directory: this list of members, as a committed entry."""
+    """The member list to write into the kept directory, as a committed entry."""
 
     keep: Found
     index: int
@@ -477,10 +480,10 @@ class Change:
 
 
 def choose(plan: RecoveryPlan, keep: Found, wanted: Sequence[Member], lose: Iterable[str]) -> Change:
-    """The change that makes `wanted` the members, with the log of `keep`. Raises Conflict or BadRequest: why not.
+    """Return the change that makes `wanted` the members, with the log of `keep`. Raises Conflict or BadRequest.
 
-    `lose`: names (or paths) of the servers whose entries are given up; whoever has entries that `keep` does not have
-    must be named.
+    `lose` has the names or paths of the servers whose entries are discarded. It must name every server with entries
+    that `keep` lacks.
     """
     given_up = set(lose)
     names = {id(f): name_of(f, plan.found) for f in plan.found}
@@ -542,7 +545,7 @@ def _check_keep(plan: RecoveryPlan, keep: Found, names: Mapping[int, str]) -> No
 
 
 def standing(loss: Loss) -> str:
-    """`3 known to be committed, 1 certainly never acknowledged`."""
+    """Describe a loss, for example `3 known to be committed, 1 certainly never acknowledged`."""
     parts = [
         (loss.committed, "known to be committed"),
         (loss.possible, "possibly acknowledged"),
@@ -560,7 +563,7 @@ def _entries(count: int) -> str:
 
 
 def members_by_name(plan: RecoveryPlan, keep: Found, names: Sequence[str]) -> Members:
-    """The servers of these names; each keeps its suffrage, and the kept one votes. Raises BadRequest."""
+    """Look up servers by name. Each keeps its suffrage, but the kept one becomes a voter. Raises BadRequest."""
     known = _known(plan, keep)
     chosen = []
     for name in dict.fromkeys(names):
@@ -573,10 +576,10 @@ def members_by_name(plan: RecoveryPlan, keep: Found, names: Sequence[str]) -> Me
 
 
 def members_by_peers_json(plan: RecoveryPlan, keep: Found, text: bytes | str, where: str) -> Members:
-    """Consul's recovery file, in both forms: ["ip:port", …] and [{"id", "address", "non_voter"}, …].
+    """Parse Consul's peers.json, in both forms: ["ip:port", …] and [{"id", "address", "non_voter"}, …].
 
-    Each must be a server that one of the directories knows, by id or else by address: a member needs the hash of its
-    key. The file's addresses count. Raises BadRequest.
+    Each server must be known to one of the directories, by ID or else by address, because a member needs a key hash.
+    The addresses in the file take precedence. Raises BadRequest.
     """
     try:
         listed = parse_json(text if isinstance(text, str) else decode_text(text, where), where)
@@ -606,7 +609,7 @@ def members_by_peers_json(plan: RecoveryPlan, keep: Found, text: bytes | str, wh
 
 
 def _peer(item: Any, where: str) -> tuple[str, str, str]:
-    """(id or "", address, suffrage)."""
+    """Parse one item of peers.json into (ID or "", address, suffrage)."""
     if isinstance(item, str):
         return "", item, VOTER
     if not isinstance(item, dict) or not isinstance(item.get("address"), str):
@@ -637,9 +640,9 @@ def _canonical(host: str) -> str:
 
 
 def _known(plan: RecoveryPlan, keep: Found) -> list[Member]:
-    """Every server that a directory knows as a member, as the newest list has it; likelier ones first.
+    """Return every member that any directory knows, as in the newest list that has it, the most likely first.
 
-    A server that was wiped and let in again has the name and the address that its old identity had.
+    A server that was wiped and rejoined has the same name and address as its previous identity.
     """
     known: dict[str, Member] = {}
     for found in sorted(plan.found, key=lambda f: (f.members_index, f.order)):

@@ -1,4 +1,4 @@
-"""What `rostra recover` says, as lines. Pure. Keys are shown, values never; nothing that could steer a terminal is."""
+"""Formats the output of `rostra recover` as lines. Shows keys but never values, and escapes control characters."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from rostra.server.recovery.plan import (
     standing,
 )
 
-#: Of what would be lost, so much is named.
+#: Limits on how much of the lost data is listed.
 KEYS_SHOWN, KEY_CHARS = 8, 64
 
 
 def describe(found: Found, others: Sequence[Found]) -> Iterator[str]:
-    """One directory. `others` may know its server's name."""
+    """Describe one directory. `others` may know the name of its server."""
     yield f"{found.path}: server {_shown(name_of(found, others))}"
     yield f"    node {found.node_id or 'unknown'}, cluster {found.cluster_id or 'unknown'}"
     if found.is_empty:
@@ -58,7 +58,7 @@ def describe(found: Found, others: Sequence[Found]) -> Iterator[str]:
 
 
 def as_object(found: Found, others: Sequence[Found]) -> dict[str, Any]:
-    """One directory for programs that compare those of several hosts."""
+    """Describe one directory as JSON, for programs that compare several hosts."""
     at_ms = newest_command_ms(found)
     return {
         "Path": found.path,
@@ -77,7 +77,7 @@ def as_object(found: Found, others: Sequence[Found]) -> dict[str, Any]:
 
 
 def describe_plan(plan: RecoveryPlan) -> Iterator[str]:
-    """What the directories of one cluster are good for."""
+    """Describe the recovery options for the directories of one cluster."""
     names = _names(plan)
     voting = [m.name for m in plan.members if m.votes]
     missing = sorted(_shown(m.name) for m in plan.missing)
@@ -115,7 +115,7 @@ def describe_plan(plan: RecoveryPlan) -> Iterator[str]:
 
 
 def describe_change(change: Change, plan: RecoveryPlan, backup: Path) -> Iterator[str]:
-    """What was done, and what is left to do."""
+    """Describe what was written, and the operator's next steps."""
     kept = _shown(name_of(change.keep, plan.found))
     yield f"Written into {change.keep.path}: entry {change.index} of term {change.term}, which makes the members"
     for member in change.members:
@@ -191,7 +191,7 @@ def _contents(contents: Contents) -> Iterator[str]:
 
 
 def _command(choice: Choice, plan: RecoveryPlan, names: dict[str, str]) -> str:
-    """What applies this choice: every voter that can go on does, and all that is given up is named."""
+    """Return the command that applies a choice. It lists every voter that can continue, and all that lose entries."""
     voting = {m.id for m in plan.members if m.votes}
     followers = [f for f in choice.followers if f.node_id in voting]
     members = ",".join(name_of(f, plan.found) for f in (choice.keep, *followers))
