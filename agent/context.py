@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from rostra.agent.api_differences import ApiDifferences
 from rostra.agent.cluster.authorizers import Known
@@ -31,9 +31,6 @@ if TYPE_CHECKING:
     from rostra.agent.registration.anti_entropy import AntiEntropy
     from rostra.agent.registration.local import LocalAgent
 
-#: What every agent has, and a test leaves out that asks for none of it.
-_LEFT_OUT: Any = cast(Any, None)
-
 
 @dataclass(slots=True)
 class ServerStats:
@@ -52,7 +49,7 @@ class CurrentConfig:
     config: Config = field(default_factory=Config)
 
 
-@dataclass(slots=True, frozen=True, eq=False)
+@dataclass(slots=True, frozen=True, eq=False, kw_only=True)
 class Agent:
     """`server_process`: of this host, None on a client.
 
@@ -67,20 +64,20 @@ class Agent:
     node_id: str = ""
     datacenter: str = "dc1"
     current_config: CurrentConfig = field(default_factory=CurrentConfig)
-    local: LocalAgent = _LEFT_OUT
-    leaves: Leaves = _LEFT_OUT
-    proxies: ProxyConfigs = _LEFT_OUT
-    envoys: Envoys = _LEFT_OUT
-    flows: FlowCollector = _LEFT_OUT
+    local: LocalAgent
+    leaves: Leaves
+    proxies: ProxyConfigs
+    envoys: Envoys
+    flows: FlowCollector
     telemetry: RecordQueue = field(default_factory=RecordQueue)
     sync: AntiEntropy | None = None
     server_process: ServerProcess | None = None
     tokens: Tokens = field(default_factory=Tokens)
     token_watches: TokenWatches = field(default_factory=TokenWatches)
-    force_leave: Callable[[str, bool, Caller], Awaitable[Any]] = _LEFT_OUT
-    leave: Callable[[], Awaitable[None]] = _LEFT_OUT
-    join: Callable[[str], Awaitable[None]] = _LEFT_OUT
-    reload: Callable[[], Awaitable[Config]] = _LEFT_OUT
+    force_leave: Callable[[str, bool, Caller], Awaitable[object]]
+    leave: Callable[[], Awaitable[None]]
+    join: Callable[[str], Awaitable[None]]
+    reload: Callable[[], Awaitable[Config]]
     #: What a caller may do with what this agent answers by itself; None while ACLs are off. Servers ask for the rest.
     authorize: Callable[[Caller], Awaitable[Known]] | None = None
     fast_path: FastPath = field(default_factory=FastPath)

@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from rostra import __version__
 from rostra.agent.api.agent.dns import in_lines
@@ -89,7 +89,7 @@ log = logging.get("agent")
 T = TypeVar("T")
 
 #: How often a server's agent asks its core whether the join addresses are to be asked again.
-LOOK_AGAIN_S = 5.0
+SEARCH_AGAIN_S = 5.0
 #: A server that leaves hands leadership over first, and is taken out of the list of servers.
 LEAVE_S = 20.0
 #: A restart waits no longer for the leader to hear of it.
@@ -107,14 +107,14 @@ class RunningAgent:
         self,
         config: Config,
         server_process: ServerProcess | None,
-        give_up: Callable[[], None],
+        request_stop: Callable[[], None],
         *,
         read: Callable[[Config], Config],
         hang_up: asyncio.Event,
     ) -> None:
-        """`give_up` ends this agent. `read`: see `Reload`, which is asked whenever `hang_up` is set."""
+        """`request_stop` ends this agent. `read`: see `Reload`, which is asked whenever `hang_up` is set."""
         self.config, self._server_process = config, server_process
-        self._give_up, self._read, self._hang_up = give_up, read, hang_up
+        self._request_stop, self._read, self._hang_up = request_stop, read, hang_up
         self._sync: AntiEntropy | None = None
         self._joined: tuple[str, ...] = ()  # addresses that somebody named since the start
         self.status = 0  # the process's exit status, once it stops
@@ -124,13 +124,16 @@ class RunningAgent:
         self._tasks = Tasks("agent")
         self._discovery = Discovery(self._tasks, config.retry_interval_s)
         self._wall = WallClock()
-        self._automatic = (
+        self._auto_encrypt = (
             AutoEncrypt(config, self._wall)
             if config.auto_encrypt and server_process is None and not config.dev
             else None
         )
-        self._ends: list[tuple[str, Callable[[], Awaitable[Any]]]] = []
+        self._stop_steps: list[tuple[str, Callable[[], Awaitable[object]]]] = []
         self._identity: NodeIdentity | None = None
+        is_server = server_process is not None
+        remembered = Path(config.data_dir) / FILE_NAME if config.data_dir and not is_server else None
+        self._known = KnownServers(remembered, every_s=EVERY_AT_SERVER_S if is_server else EVERY_S)
         self._unreachable = logging.RateLimited(log, config.retry_interval_s)
 
     async def start(self) -> None:
@@ -139,35 +142,33 @@ class RunningAgent:
         node_id = await self._open_identity()
         if config.start_join:
             await self._join_now()
-        session = self._session = self._session_of(node_id)
+        link = self._link = self._build_link(node_id)
         is_server = self._server_process is not None
-        remembered = Path(config.data_dir) / FILE_NAME if config.data_dir and not is_server else None
-        self._known = KnownServers(session, remembered, every_s=EVERY_AT_SERVER_S if is_server else EVERY_S)
         agent, reload = self._agent(node_id, metrics)
         reload.parts.append(partial(self._follow, agent))
         http_url, own_url = await self._serve_http(agent, reload)
-        self._meet_the_cluster(agent.tokens)
+        self._connect_to_cluster(agent.tokens)
         local, sync = agent.local, agent.sync
         assert sync is not None
         _use_check_tls(config)
         await local.start()
-        self._ends.append(("local state", local.stop))
+        self._stop_steps.append(("local state", local.stop))
         await reload.begin()
         await local.forget_orphans()
         await sync.start()
         self._sync = sync
-        self._ends.append(("sync", sync.stop))
+        self._stop_steps.append(("sync", sync.stop))
         self._tasks.supervise("report refused registrations", partial(report_refusals, sync))
         dns_port = await self._serve_dns(agent, reload)
         await self._serve_mesh(agent, reload, own_url)
         handlers = Handlers(http_url or own_url)
         handlers.follow(config)
-        self._ends.append(("handlers", handlers.stop))
+        self._stop_steps.append(("handlers", handlers.stop))
         reload.parts.append(handlers.follow)
         if is_server and not config.dev:
-            self._tasks.supervise("tell the core where to join", self._tell_core_where)
-        if self._automatic is not None and max(config.https_port, config.grpc_tls_port) >= 0:
-            self._tasks.supervise("auto_encrypt", partial(self._automatic.keep, session, agent.results))
+            self._tasks.supervise("tell the core where to join", self._feed_join_addresses)
+        if self._auto_encrypt is not None and max(config.https_port, config.grpc_tls_port) >= 0:
+            self._tasks.supervise("auto_encrypt", partial(self._auto_encrypt.keep, link, agent.results))
         self._tasks.supervise("reload at SIGHUP", partial(reload.at_each, self._hang_up))
         self._tasks.supervise("reload when files change", reload.when_files_change)
         self._tasks.supervise("push to statsd", partial(push_to_statsd, agent))
@@ -177,7 +178,7 @@ class RunningAgent:
 
     # -- the parts ------------------------------------------------------------------------------------------------
 
-    def _session_of(self, node_id: str) -> ServerLink:
+    def _build_link(self, node_id: str) -> ServerLink:
         config = self.config
         return ServerLink(
             addresses=self._addresses,
@@ -193,11 +194,12 @@ class RunningAgent:
             },
             key_of=peer_key_hash,
             spawn=self._spawn,
+            fleet=lambda: self._known.fleet,
         )
 
     def _agent(self, node_id: str, metrics: Metrics) -> tuple[Agent, Reload]:
-        config, session = self.config, self._session
-        results = Results(session)
+        config, link = self.config, self._link
+        results = Results(link)
         local = LocalAgent(
             node=config.node_name,
             is_server=self._server_process is not None,
@@ -228,10 +230,10 @@ class RunningAgent:
         )
         tokens = Tokens(Path(config.data_dir) if keeps_tokens(config) else None)
         tokens.follow(config)
-        sync = AntiEntropy(local, session, results, about, is_server=self._server_process is not None, tokens=tokens)
-        session.on_connected.append(sync.trigger)
-        token_watches = TokenWatches(session if config.acl_enabled else None)
-        leaves = Leaves(session, results, datacenter=config.datacenter, wall=self._wall, watches=token_watches)
+        sync = AntiEntropy(local, link, results, about, is_server=self._server_process is not None, tokens=tokens)
+        link.on_connected.append(sync.trigger)
+        token_watches = TokenWatches(link if config.acl_enabled else None)
+        leaves = Leaves(link, results, datacenter=config.datacenter, wall=self._wall, watches=token_watches)
         proxies = ProxyConfigs(
             local,
             leaves,
@@ -246,11 +248,11 @@ class RunningAgent:
         reload = Reload(local, current_config, self._read)
         authorize = None
         if config.acl_enabled:
-            rights = AgentAuthorizers(session, config.acl_down_policy)
-            authorize = with_recovery_token(rights, config.node_name, lambda: tokens.recovery)
+            authorizers = AgentAuthorizers(link, config.acl_down_policy)
+            authorize = with_recovery_token(authorizers, config.node_name, lambda: tokens.recovery)
         envoys = Envoys(local, proxies, lambda: current_config.config, authorize)
         agent = Agent(
-            servers=session,
+            servers=link,
             results=results,
             metrics=metrics,
             node_name=config.node_name,
@@ -261,20 +263,20 @@ class RunningAgent:
             leaves=leaves,
             proxies=proxies,
             envoys=envoys,
-            flows=FlowCollector(session, envoys),
+            flows=FlowCollector(link, envoys),
             sync=sync,
             server_process=self._server_process,
             tokens=tokens,
             token_watches=token_watches,
             join=self._join_at,
-            leave=lambda: self._to_its_end("leave", self._leave(sync)),
-            force_leave=lambda node, prune, caller: session.call(
+            leave=lambda: self._shielded("leave", self._leave(sync)),
+            force_leave=lambda node, prune, caller: link.call(
                 MEMBER_FORCE_LEAVE, {"name": node, "prune": prune}, caller=caller
             ),
-            reload=lambda: self._to_its_end("reload", reload()),
+            reload=lambda: self._shielded("reload", reload()),
             authorize=authorize,
         )
-        self._gauges(metrics, session, results, sync, leaves, agent.envoys)
+        self._gauges(metrics, link, results, sync, leaves, agent.envoys)
         return agent, reload
 
     async def _serve_http(self, agent: Agent, reload: Reload) -> tuple[str, str]:
@@ -283,10 +285,10 @@ class RunningAgent:
         reload.parts.append(http.follow)
         await http.start()
         # After HTTP and before the core, so that nobody looks for a core that was told to end.
-        self._ends.append(("background tasks", lambda: self._tasks.stop(0.5)))
-        self._ends.append(("http", lambda: http.close(0.3)))
+        self._stop_steps.append(("background tasks", lambda: self._tasks.stop(0.5)))
+        self._stop_steps.append(("http", lambda: http.close(0.3)))
         url = await self._listen_http(http)
-        own = await self._listen_for_this_host(http) or url
+        own = await self._listen_local_socket(http) or url
         if self.config.https_port >= 0:
             await self._listen_https(http, reload)
         if not self.config.dev:
@@ -296,13 +298,13 @@ class RunningAgent:
     async def _serve_mesh(self, agent: Agent, reload: Reload, own_url: str) -> None:
         config, envoys = self.config, agent.envoys
         agent.flows.start()
-        self._ends.append(("telemetry", Telemetry(agent, self._session).stop))
+        self._stop_steps.append(("telemetry", Telemetry(agent, self._link).stop))
         envoys.start()
         await agent.proxies.start()
         ports = AdsPorts(envoys)
-        self._ends.append(("token watches", agent.token_watches.stop))
-        self._ends += [("proxy snapshots", agent.proxies.stop), ("leaves", agent.leaves.stop)]
-        self._ends += [("envoys", envoys.stop), ("flows", agent.flows.stop), ("ads", ports.stop)]
+        self._stop_steps.append(("token watches", agent.token_watches.stop))
+        self._stop_steps += [("proxy snapshots", agent.proxies.stop), ("leaves", agent.leaves.stop)]
+        self._stop_steps += [("envoys", envoys.stop), ("flows", agent.flows.stop), ("ads", ports.stop)]
         await self._listen_grpc(ports, reload)
         self._tasks.start("try Envoy", envoys.try_program())
         self._tasks.supervise("problems of Envoy", partial(report_problems, envoys))
@@ -313,7 +315,7 @@ class RunningAgent:
         processes, is_shared = find_processes(data_dir(config)), bool(config.proxy_shared)
         sidecars = Sidecars(agent.local, processes, own_url, config.log_level, agent.tokens, is_shared, envoys)
         sidecars.start()
-        self._ends.append(("sidecars", sidecars.stop))
+        self._stop_steps.append(("sidecars", sidecars.stop))
         reload.parts += [sidecars.follow, lambda config: envoys.changed()]
 
     async def _listen_grpc(self, ports: AdsPorts, reload: Reload) -> None:
@@ -326,31 +328,28 @@ class RunningAgent:
                 try:
                     ports.listen(host, port, await self._tls(reload, GRPC) if name == "grpc_tls" else None)
                 except OSError as e:
-                    why = f"{host}:{port}: {_in_the_way(e, f'ports.{name}', f'addresses.{name}')}"
+                    why = f"{host}:{port}: {_listen_error(e, f'ports.{name}', f'addresses.{name}')}"
                     if not (config.dev and port == GRPC_PORT):  # nobody has asked for that one
                         raise Conflict(f"cannot listen for gRPC on {why}") from None
                     log.info("the xDS port for manually started Envoys is not available", reason=why)
 
-    def _meet_the_cluster(self, tokens: Tokens) -> None:
-        session = self._session
+    def _connect_to_cluster(self, tokens: Tokens) -> None:
+        link = self._link
         if self._server_process is not None:
             self._tasks.supervise("core", self._server_process.live)
-        self._tasks.supervise("session with a server", session.run)
-        session.on_connected.append(self._connected)
-        session.fleet = lambda: self._known.fleet
-        self._tasks.supervise("follow the servers", self._known.keep)
+        self._tasks.supervise("session with a server", link.run)
+        link.on_connected.append(self._connected)
+        self._tasks.supervise("follow the servers", partial(self._known.keep, link))
         if not self.config.disable_coordinates:
             self._tasks.supervise(
-                "place among the nodes", CoordinateUpdater(self.config.node_name, session, self._known, tokens).keep
+                "place among the nodes", CoordinateUpdater(self.config.node_name, link, self._known, tokens).keep
             )
         if self._server_process is None:
-            self._tasks.supervise(
-                "go to replicas", partial(go_to_replicas, session, self._known, self.config.node_name)
-            )
+            self._tasks.supervise("go to replicas", partial(go_to_replicas, link, self._known, self.config.node_name))
             assert self._identity is not None
-            certificate = Certificate(self._identity, session, wall=self._wall, prove=session.prove)
-            session.on_connected.append(certificate.kick)
-            session.on_refused.append(certificate.refused)
+            certificate = Certificate(self._identity, link, wall=self._wall, prove=link.prove)
+            link.on_connected.append(certificate.kick)
+            link.on_refused.append(certificate.refused)
             self._tasks.supervise("node certificate", certificate.keep)
             self._tasks.supervise("cluster CA", certificate.follow_trust)
 
@@ -392,7 +391,7 @@ class RunningAgent:
         if systemd.IS_AWAITED:
             await source.ready(AWAITED_S)
         await dns.start()
-        self._ends.append(("dns", dns.stop))
+        self._stop_steps.append(("dns", dns.stop))
         reload.parts.append(lambda config: dns.follow(dns_config(config)))
         return dns.port
 
@@ -414,18 +413,18 @@ class RunningAgent:
             if self._server_process is not None:
                 self._tasks.start(
                     "log level of the core",
-                    self._server_process.log_as(config.log_level, config.log_json, self._session),
+                    self._server_process.log_as(config.log_level, config.log_json, self._link),
                 )
 
     async def stop(self) -> None:
-        for name, end in reversed(self._ends):
+        for name, end in reversed(self._stop_steps):
             try:
                 await end()
             except Exception as e:  # one part's failure must not keep the others alive
                 log.err("part did not stop cleanly", part=name, error=repr(e))
         await self._tasks.stop(0.5)
 
-    def _spawn(self, coro: Any) -> asyncio.Task[Any]:
+    def _spawn(self, coro: Coroutine[object, object, T]) -> asyncio.Task[T]:
         return self._tasks.start(getattr(coro, "__qualname__", "task"), coro)
 
     # -- who and where ----------------------------------------------------------------------------------------
@@ -434,7 +433,7 @@ class RunningAgent:
         """The node's id. An agent of a server has it from its core, and needs its own key later."""
         if self._server_process is not None:
             await self._server_process.ready()
-            self._ends.append(("core", self._server_process.stop))
+            self._stop_steps.append(("core", self._server_process.stop))
             return self._server_process.node_id
         return (await self._own_identity()).node_id
 
@@ -448,16 +447,16 @@ class RunningAgent:
         node_id = config.node_id if self._server_process is None else ""  # a server's is its core's business
         return NodeIdentity.open(Path(config.data_dir), config.node_name, secrets(config), node_id=node_id)
 
-    def _context(self) -> Any:
+    def _context(self) -> ssl.SSLContext:
         assert self._identity is not None
         return self._identity.client_context()
 
-    async def _addresses(self) -> list[ServerAddress]:
+    async def _addresses(self, has_failed: bool) -> list[ServerAddress]:
         if self._server_process is not None:
             return [ServerAddress(path=self._server_process.socket_path)] if self._server_process.socket_path else []
         known = in_order(self._known.remembered(), self.config.node_name)
         pause_s = search_pause_s(self._known.fleet)
-        if known and not self._session.last_error:
+        if known and not has_failed:
             self._found, self._search_at = [], time.monotonic() + pause_s
         elif time.monotonic() >= self._search_at:
             self._found, self._search_at = await self._search(), time.monotonic() + pause_s
@@ -483,7 +482,7 @@ class RunningAgent:
         elif now - self._joining_since >= config.retry_max * config.retry_interval_s:
             log.err("cannot join any server; giving up", attempts=config.retry_max, change="-retry-max")
             self.status = 1
-            self._give_up()
+            self._request_stop()
 
     async def _join_now(self) -> None:
         """`-join`: somebody has to answer now. Raises NoLeader with what each address said."""
@@ -503,7 +502,7 @@ class RunningAgent:
         self._unreachable.warn("cannot join; retrying", key=address, address=address, reason=reason)
 
     def _connected(self) -> None:
-        self._tasks.start("learn the servers", self._known.learn())
+        self._tasks.start("learn the servers", self._known.learn(self._link))
 
     async def _open_join_port(self) -> None:
         """Answer probes and joins on 8301. Raises Conflict: a node that cannot be probed would be declared failed."""
@@ -511,7 +510,7 @@ class RunningAgent:
         is_server = self._server_process is not None
         if is_server:
             self._tasks.supervise("node certificate", partial(follow_server_certificate, identity, self._wall))
-            self._tasks.supervise("cluster CA", partial(follow_server_trust, identity, self._session))
+            self._tasks.supervise("cluster CA", partial(follow_server_trust, identity, self._link))
         info = AgentInfo(
             node_id=identity.node_id,
             name=config.node_name,
@@ -534,10 +533,10 @@ class RunningAgent:
         except OSError as e:
             raise Conflict(
                 f"cannot listen for joins and probes on {host}:{config.join_port}: "
-                f"{_in_the_way(e, '-serf-lan-port or ports.serf_lan', flag)}"
+                f"{_listen_error(e, '-serf-lan-port or ports.serf_lan', flag)}"
             ) from None
-        self._ends.append(("join port", listener.stop))
-        self._tasks.supervise("probe for the leader", partial(serve_indirect_probes, self._session, identity))
+        self._stop_steps.append(("join port", listener.stop))
+        self._tasks.supervise("probe for the leader", partial(serve_indirect_probes, self._link, identity))
 
     async def _join_at(self, address: str) -> None:
         """Ask that agent for servers now, and later as if it were in `retry_join`. Raises Conflict, NoLeader."""
@@ -553,7 +552,7 @@ class RunningAgent:
         if reasons:
             raise NoLeader("; ".join(reasons))
         own = {server.key_hash for server in self._known.now}
-        if found and own and self._session.connected and own.isdisjoint(server.key_hash for server in found):
+        if found and own and self._link.connected and own.isdisjoint(server.key_hash for server in found):
             raise Conflict("it belongs to another cluster: this agent must leave its own first (rostra leave)")
         self._search_at = 0.0
         if address not in self._joined:
@@ -563,7 +562,7 @@ class RunningAgent:
         """Take this node out of the cluster, and end the agent. Raises what stands against it; then all goes on."""
         await sync.writing.acquire()  # else it would register the node again
         try:
-            await self._session.call(MEMBER_LEAVE, {}, timeout_s=LEAVE_S)
+            await self._link.call(MEMBER_LEAVE, {}, timeout_s=LEAVE_S)
         except BaseException:
             sync.writing.release()
             raise
@@ -571,7 +570,7 @@ class RunningAgent:
             log.info("left the cluster; draining requests", seconds=self.config.leave_drain_s)
             await asyncio.sleep(self.config.leave_drain_s)
         log.info("left the cluster; exiting")
-        self._give_up()
+        self._request_stop()
 
     def leaves_at(self, signals: set[int]) -> bool:
         """Whether the node leaves the cluster when these signals stop it."""
@@ -593,13 +592,13 @@ class RunningAgent:
         if self._sync is None:
             return
         try:
-            await self._session.call(MEMBER_RESTART, {}, timeout_s=ANNOUNCE_S)
+            await self._link.call(MEMBER_RESTART, {}, timeout_s=ANNOUNCE_S)
         except RostraError as e:
             log.warn(
                 "cannot announce this restart to the servers: the node fails if the restart is slow", reason=e.message
             )
 
-    async def _to_its_end(self, name: str, work: Coroutine[Any, Any, T]) -> T:
+    async def _shielded(self, name: str, work: Coroutine[object, object, T]) -> T:
         """Its result or refusal; it is done whole, also where the client that asks for it goes away."""
 
         async def told() -> T | RostraError:
@@ -613,20 +612,20 @@ class RunningAgent:
             raise outcome
         return outcome
 
-    async def _tell_core_where(self) -> None:
-        found: list[Any] = []
+    async def _feed_join_addresses(self) -> None:
+        found: list[ServerHint] = []
         while True:
             is_searching = True
             with contextlib.suppress(RostraError):  # without a core there is nobody to tell
-                is_searching = await self._session.call(JOIN_FOUND, {"addresses": [str(s) for s in found]}) is True
+                is_searching = await self._link.call(JOIN_FOUND, {"addresses": [str(s) for s in found]}) is True
             # All servers may have moved since it was configured: as long as its core misses one, names are resolved
             # again and all addresses are asked again.
             found = await self._search() if is_searching else []
             if not self._known:
-                await self._known.learn()
-            await asyncio.sleep(min(LOOK_AGAIN_S if self._known else 1.0, self.config.retry_interval_s))
+                await self._known.learn(self._link)
+            await asyncio.sleep(min(SEARCH_AGAIN_S if self._known else 1.0, self.config.retry_interval_s))
 
-    async def _listen_http(self, http: Any) -> str:
+    async def _listen_http(self, http: HttpServer) -> str:
         """Open every HTTP address; the URL under which this host's own proxies reach the API."""
         config, own = self.config, ""
         for host in config.http_addrs or config.client_addrs:
@@ -644,10 +643,10 @@ class RunningAgent:
                 flags = (
                     ("addresses.http", "addresses.http") if host == place else ("-http-port or ports.http", "-client")
                 )
-                raise Conflict(f"cannot listen for HTTP on {place}: {_in_the_way(e, *flags)}") from None
+                raise Conflict(f"cannot listen for HTTP on {place}: {_listen_error(e, *flags)}") from None
         return own
 
-    async def _listen_for_this_host(self, http: HttpServer) -> str:
+    async def _listen_local_socket(self, http: HttpServer) -> str:
         """A socket in the data directory: who asks there knows that it is this agent. "" where there can be none.
 
         While the agent is away, anybody on the host could listen at its port, and would be sent tokens.
@@ -667,7 +666,7 @@ class RunningAgent:
 
     async def _tls(self, reload: Reload, listener: Listener) -> ssl.SSLContext:
         identity = None if self.config.dev else await self._own_identity()
-        tls = ListenerTls(listener, self.config, identity, self._automatic)
+        tls = ListenerTls(listener, self.config, identity, self._auto_encrypt)
         reload.parts.append(tls.follow)
         return tls.context
 
@@ -677,16 +676,14 @@ class RunningAgent:
             try:
                 await http.listen_tcp(host, config.https_port, tls=context, handshake_s=config.https_handshake_s)
             except OSError as e:
-                why = _in_the_way(e, "-https-port or ports.https", "addresses.https")
+                why = _listen_error(e, "-https-port or ports.https", "addresses.https")
                 raise Conflict(f"cannot listen for HTTPS on {host}:{config.https_port}: {why}") from None
 
-    def _gauges(self, metrics: Any, session: Any, *parts: Any) -> None:
-        for part in (session, *parts):
+    def _gauges(self, metrics: Metrics, link: ServerLink, *parts: Results | Sync | Leaves | Envoys) -> None:
+        for part in (link, *parts):
             part.measure(metrics)
         if (server_process := self._server_process) is not None:
-            metrics.gauge(
-                "core.up", lambda: int(session.connected if server_process.attached else server_process.is_up)
-            )
+            metrics.gauge("core.up", lambda: int(link.connected if server_process.attached else server_process.is_up))
         for name in ("runtime.rss_bytes", "runtime.alloc_bytes", "runtime.sys_bytes"):  # the last two are Consul's
             metrics.gauge(name, tuning.resident_bytes)
         metrics.gauge("agent.tls.cert.expiry", self._certificate_ends_in_s)
@@ -702,7 +699,7 @@ def _use_check_tls(config: Config) -> None:
     use_agent_tls(AgentTls(config.check_anchors, config.check_certificate.reveal()))
 
 
-def _in_the_way(error: OSError, port_flag: str, address_flag: str) -> str:
+def _listen_error(error: OSError, port_flag: str, address_flag: str) -> str:
     """Why an address cannot be listened on, and what changes that."""
     reason = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)
     return f"{reason}; change it with {address_flag if error.errno == errno.EADDRNOTAVAIL else port_flag}"

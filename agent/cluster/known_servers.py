@@ -37,8 +37,8 @@ def joined_servers(directory: Path) -> list[str]:
 class KnownServers:
     """`path`: where they are remembered, if anywhere."""
 
-    def __init__(self, session: Servers, path: Path | None, *, every_s: float = EVERY_S) -> None:
-        self._session, self._path, self._every_s = session, path, every_s
+    def __init__(self, path: Path | None, *, every_s: float = EVERY_S) -> None:
+        self._path, self._every_s = path, every_s
         self.replicas: set[str] = set()  # the keys of those that never vote
         self.now: list[ServerAddress] = []  # as the servers said last
         self.fleet = 0  # how many nodes they have; older ones do not say it
@@ -57,10 +57,10 @@ class KnownServers:
         except (OSError, ValueError, KeyError, TypeError):
             return []
 
-    async def learn(self) -> None:
+    async def learn(self, servers: Servers) -> None:
         """Ask once. If nobody answers, the known ones stay."""
         with contextlib.suppress(RostraError):
-            rows = await self._session.call(LIST_SERVERS, {})
+            rows = await servers.call(LIST_SERVERS, {})
             self.replicas = {r["key_hash"] for r in rows if r.get("suffrage") == "replica"}
             self.now = [ServerAddress(host=r["host"], port=r["port"], key_hash=r["key_hash"]) for r in rows]
             self.fleet = max((r.get("fleet", 0) for r in rows), default=0)
@@ -70,8 +70,8 @@ class KnownServers:
                 text = json.dumps([{k: r.get(k) for k in ("host", "port", "key_hash")} for r in rows])
                 await asyncio.to_thread(write_if_changed, self._path, text.encode())
 
-    async def keep(self) -> None:
+    async def keep(self, servers: Servers) -> None:
         """Follow them. Ends only by cancellation."""
         while True:
             await asyncio.sleep(self._every_s)
-            await self.learn()
+            await self.learn(servers)

@@ -89,13 +89,15 @@ class ServerLink:
     def __init__(
         self,
         *,
-        addresses: Callable[[], Awaitable[list[ServerAddress]]],
+        addresses: Callable[[bool], Awaitable[list[ServerAddress]]],
         context: Callable[[], ssl.SSLContext],
         about: Callable[[], dict[str, Any]],
         key_of: Callable[[ssl.SSLObject], str],
         spawn: Callable[..., asyncio.Task[Any]],
         jitter: Callable[[float, float], float] = random.uniform,
+        fleet: Callable[[], int] = lambda: 0,
     ) -> None:
+        """`addresses(has_failed)` returns the servers to try; `has_failed` is true if the last attempt failed."""
         self._addresses, self._context, self._about, self._key_of = addresses, context, about, key_of
         self._spawn, self._jitter = spawn, jitter
         self._loop = asyncio.get_running_loop()
@@ -115,7 +117,7 @@ class ServerLink:
         #: Set while writes are traced: see agent/telemetry/control_spans.py.
         self.trace_write: Callable[[str, Caller], tuple[Caller, Callable[[Exception | None], None]]] | None = None
         #: How many nodes there are: the more, the further apart they come back to the servers.
-        self.fleet: Callable[[], int] = lambda: 0
+        self.fleet = fleet
         self.server_hello: dict[str, Any] = {}
         self._address: ServerAddress | None = None  # of the server of this session
         self._left: ServerAddress | None = None  # the server of the last session: tried last
@@ -414,7 +416,7 @@ class ServerLink:
             tried: list[str] = []
             refused: dict[str, None] = {}
             held = False
-            for address in sorted(await self._addresses(), key=lambda a: a == self._left):
+            for address in sorted(await self._addresses(bool(self.last_error)), key=lambda a: a == self._left):
                 try:
                     connection, server = await self._dial(address)
                 except (Conflict, Denied) as e:

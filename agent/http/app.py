@@ -19,8 +19,6 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 from urllib.parse import unquote
 
-from aiohttp.http_exceptions import LineTooLong
-from aiohttp.streams import EMPTY_PAYLOAD
 from aiohttp.web_request import BaseRequest
 
 from rostra.agent.context import Agent
@@ -50,14 +48,12 @@ from rostra.agent.http.rate_limit import BlockingQueryLimit, RequestRateLimit, R
 from rostra.agent.http.reply import REASONS, Reply, WriteScheduler, date_line, header_lines, response_head
 from rostra.agent.http.routing import (
     JSON_TYPE,
-    TEXT_TYPE,
     Request,
     Response,
     Route,
     Router,
     check_escapes,
     remote_address,
-    text_response,
 )
 from rostra.agent.http.static_files import StaticFiles
 from rostra.agent.settings.table import Config
@@ -223,17 +219,16 @@ class HttpServer:
     # -- one connection -------------------------------------------------------------------------------------------
 
     def _connection(self, manager: Connections, **options: Any) -> Connection:
-        connection = _Connection(
+        return Connection(
             manager,
             fast_reads=self.fast_reads,
             fast_writes=self.fast_writes,
             admit=self.admit,
             reaper=self._reaper,
+            write_scheduler=self.write_scheduler,
             plain=not self._fits,
             **options,
         )
-        connection.write_scheduler = self.write_scheduler
-        return connection
 
     def admit(self, transport: asyncio.Transport) -> bool:
         """Count a client's connections; past the limit it is told so and closed."""
@@ -328,7 +323,7 @@ class HttpServer:
         route = match.routes.get(method)
         if route is None:
             return other_method(method, match), "unknown"
-        if "Transfer-Encoding" in base.headers and base.content is EMPTY_PAYLOAD:
+        if "Transfer-Encoding" in base.headers and not base.body_exists:
             # What follows is a body to others.
             raise _CloseAfter(400, "400 Bad Request: Transfer-Encoding is empty")
         # A body that broke before anybody read of it is at its end, too.
@@ -483,29 +478,6 @@ def _failed(error: BaseException, method: str) -> Response:
 
 class _CloseAfter(HttpError):
     """An error after which the connection cannot be used any more: what follows on it was not read."""
-
-
-class _Connection(Connection):
-    __slots__ = ("write_scheduler",)
-    write_scheduler: WriteScheduler
-
-    def handle_error(
-        self, request: BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None
-    ) -> Any:
-        """What could not be parsed, or failed outside our handler. Says little and closes."""
-        if isinstance(exc, LineTooLong):
-            status = 431
-        elif message and exc is None:
-            return Reply(
-                request,
-                text_response(f"{status} {REASONS[status]}: {message}", status=status),
-                False,
-                self.write_scheduler,
-            )
-        if status >= 500 and exc is not None and not isinstance(exc, TimeoutError):
-            return Reply(request, error_response(exc), False, self.write_scheduler)
-        text = f"{status} {REASONS.get(status, 'Bad Request')}".encode()
-        return Reply(request, Response(status, text, {"Content-Type": TEXT_TYPE}), False, self.write_scheduler)
 
 
 @dataclass(eq=False)

@@ -20,14 +20,17 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from aiohttp.http_exceptions import LineTooLong
 from aiohttp.streams import EMPTY_PAYLOAD, StreamReader
 from aiohttp.web_protocol import RequestHandler, _ErrInfo
 from aiohttp.web_request import BaseRequest
 from aiohttp.web_server import Server
 
+from rostra.agent.http.errors import error_response
 from rostra.agent.http.fast_reads import FastReads
 from rostra.agent.http.fast_writes import FAST_WRITE_PREFIX, FastWrites
-from rostra.agent.http.routing import remote_address
+from rostra.agent.http.reply import REASONS, Reply, WriteScheduler
+from rostra.agent.http.routing import TEXT_TYPE, Response, remote_address, text_response
 from rostra.wire.scheduler import Scheduler, get_scheduler
 
 #: The parser gets so much at a time: one-byte chunks and small requests cost it much work.
@@ -202,6 +205,7 @@ class Connection(RequestHandler):
         "_stopped",
         "_transport_paused",
         "_turns",
+        "_write_scheduler",
         "client",
     )
 
@@ -213,11 +217,13 @@ class Connection(RequestHandler):
         fast_writes: FastWrites,
         admit: Callable[[asyncio.Transport], bool],
         reaper: ConnectionReaper,
+        write_scheduler: WriteScheduler,
         plain: bool = False,
         **kwargs: Any,
     ) -> None:
         super().__init__(manager, **kwargs)
         self._admit = admit
+        self._write_scheduler = write_scheduler
         self._reaper = reaper
         self._fast_reads = fast_reads
         self._fast_writes = fast_writes
@@ -391,6 +397,24 @@ class Connection(RequestHandler):
         waiter = self._waiter
         if waiter is not None and not waiter.done():
             waiter.set_result(None)
+
+    def handle_error(  # type: ignore[override]
+        self, request: BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None
+    ) -> Reply:
+        """What could not be parsed, or failed outside our handler. Says little and closes."""
+        if isinstance(exc, LineTooLong):
+            status = 431
+        elif message and exc is None:
+            return Reply(
+                request,
+                text_response(f"{status} {REASONS[status]}: {message}", status=status),
+                False,
+                self._write_scheduler,
+            )
+        if status >= 500 and exc is not None and not isinstance(exc, TimeoutError):
+            return Reply(request, error_response(exc), False, self._write_scheduler)
+        text = f"{status} {REASONS.get(status, 'Bad Request')}".encode()
+        return Reply(request, Response(status, text, {"Content-Type": TEXT_TYPE}), False, self._write_scheduler)
 
     def abandon(self) -> None:
         """The client has gone."""

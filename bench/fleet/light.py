@@ -86,7 +86,7 @@ class LightAgent(wiring.RunningAgent):
 
     async def learn_the_fleet(self) -> None:
         """Fetch the size of the fleet, which a real agent learns within a minute."""
-        await self._known.learn()
+        await self._known.learn(self._link)
 
     @property
     def is_enrolled(self) -> bool:

@@ -123,7 +123,7 @@ async def many(fleet: Fleet, verdicts: Verdicts) -> None:
     flow_logs = [fortnight(FlowLog(None, 1 << 30, print), f"api-{i}", 20, 10) for i in range(50)]
 
     async def host(i: int, context: Any) -> None:
-        async def addresses() -> list[ServerAddress]:
+        async def addresses(has_failed: bool) -> list[ServerAddress]:
             return [ServerAddress(host=fleet.servers[i % 3].address, port=8300)]
 
         about, spawn = {"name": f"h{i}", "role": "client", "address": "127.0.0.1"}, partial(tasks.start, "session")

@@ -14,10 +14,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from rostra.agent.api.acl import bootstrap
 from rostra.agent.cluster.cache import Results
 from rostra.agent.config import Config
-from rostra.agent.context import Agent, CurrentConfig
+from rostra.agent.context import CurrentConfig
 from rostra.agent.http.routing import Request
 from rostra.wire.feature_level import LEVEL
 from tests.support.acl_cluster import MANAGEMENT_TOKEN, AclCluster, acl_cluster, manage
+from tests.support.partial_agent import partial_agent
 from tests.support.waiting import eventually
 
 ROOT = {"X-Consul-Token": MANAGEMENT_TOKEN}
@@ -99,7 +100,7 @@ async def test_bootstrap_also_gives_its_secret_as_id(tmp_path):
         core = await cluster.leading()
         await eventually(lambda: core.node.tables.acl.get(""))
         link = cluster.session(core)
-        agent = Agent(link, Results(link), current_config=CurrentConfig(Config(acl_enabled=True)))
+        agent = partial_agent(link, Results(link), current_config=CurrentConfig(Config(acl_enabled=True)))
         made = json.loads((await bootstrap(Request("PUT", "/v1/acl/bootstrap", {}), agent)).body)
         await agent.results.close()
     assert made["ID"] == made["SecretID"]

@@ -35,8 +35,8 @@ async def test_where_nodes_lie_is_logged_once_and_measuring_it_rejects_nobody(
             places = []
             for name in ("s1", "s2", "s3"):
                 session = cluster.session(cluster.servers[name])
-                known = KnownServers(session, None)
-                await known.learn()
+                known = KnownServers(None)
+                await known.learn(session)
                 assert len(known.now) == 3
                 places.append(CoordinateUpdater(name, session, known))
             await eventually(lambda: all(len(c.node.store.tables.nodes.rows) == 3 for c in cluster.servers.values()))

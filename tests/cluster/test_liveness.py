@@ -88,8 +88,8 @@ async def test_the_agent_of_another_server_brings_the_proof_of_a_node_that_the_l
             await eventually(is_heard, 20)
         finally:
             await listener.stop()
-        known = KnownServers(session, None)
-        await eventually(lambda: known.fleet == 3 or known.learn())
+        known = KnownServers(None)
+        await eventually(lambda: known.fleet == 3 or known.learn(session))
 
 
 async def test_a_witness_vouches_for_nobody_by_lies_and_gives_no_orders(tmp_path: Path) -> None:

@@ -18,7 +18,6 @@ from rostra.acl.authorizer import EVERYTHING
 from rostra.agent.api.agent.dns import in_lines
 from rostra.agent.cluster.authorizers import Known
 from rostra.agent.cluster.cache import Results
-from rostra.agent.context import Agent
 from rostra.agent.envoy.instances import Envoys
 from rostra.agent.http.app import HttpServer
 from rostra.agent.http.permissions import anybody, at_servers, once_read, row_by_row
@@ -41,6 +40,7 @@ from rostra.server.state.session import CreateSession
 from rostra.wire.caller import Caller
 from rostra.wire.feature_level import LEVEL
 from tests.support.authorizers import Nothing
+from tests.support.partial_agent import partial_agent
 from tests.support.servers import Cluster, Server
 from tests.support.waiting import eventually
 from tests.unit.agent.conftest import Api
@@ -197,7 +197,7 @@ async def refusing(tmp_path: Path) -> AsyncIterator[Refusing]:
         proxies = ProxyConfigs(local, leaves, results, datacenter="dc1", bind_address="127.0.0.1")
         await local.start()
         await local.register_service({"Name": f"{MARK}-web", "Tags": [MARK], "Check": {"TTL": "10m", "Notes": MARK}})
-        agent = Agent(
+        agent = partial_agent(
             session,
             results,
             node_name=f"{MARK}-node",
@@ -263,7 +263,7 @@ async def test_no_question_to_dns_gets_anything(tmp_path: Path) -> None:
                     assert bool(records) == (token == "owner"), (name, kind, str(reply))
                     if not token:
                         assert MARK not in "".join(map(str, reply.auth))
-                agent = Agent(world.results.servers, world.results)
+                agent = partial_agent(world.results.servers, world.results)
                 agent.tokens.dns = token
                 lines = await in_lines(agent, encode_host(f"{MARK}-web.service.consul"))
                 assert (f"{MARK}-node" in "".join(lines)) == (token == "owner")
@@ -350,7 +350,7 @@ async def test_a_watch_that_is_refused_is_an_answer_and_no_hang(tmp_path: Path) 
         await session.write(SetKey(MARK, b"x"))
         server.node._authorize = refuse
         results = Results(session)
-        agent = Agent(session, results, authorize=know_nothing)
+        agent = partial_agent(session, results, authorize=know_nothing)
         http = HttpServer(agent, routes=all_routes())
         await http.start()
         api = Api(*await http.listen_tcp("127.0.0.1", 0), servers=session, agent=agent, server=http)  # type: ignore[arg-type]

@@ -22,14 +22,14 @@ from tests.support.waiting import eventually
 async def test_an_agent_whose_first_choice_is_a_replica_goes_there_and_its_watch_resumes(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         session = cluster.session(cluster.servers["s1"], "a1")
-        results, known = Results(session), KnownServers(session, None)
+        results, known = Results(session), KnownServers(None)
         await eventually(lambda: session.write(SetKey("k", b"1")))
         live = results.live(GetKey("k"))
         await eventually(lambda: live.rows["k"])
         replica = await cluster.grow("r1", non_voting_server=True)
 
         async def knows_it() -> bool:
-            await known.learn()
+            await known.learn(session)
             return bool(known.replicas)
 
         await eventually(knows_it)

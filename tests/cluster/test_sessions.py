@@ -146,9 +146,9 @@ async def test_an_address_that_is_none_does_not_end_the_search_for_servers(tmp_p
         session = cluster.session(cluster.servers["s1"], "a1")
         good = session._addresses
 
-        async def addresses() -> list[ServerAddress]:
+        async def addresses(has_failed: bool) -> list[ServerAddress]:
             bad = [ServerAddress(host="x" * 70 + ".example", port=8300), ServerAddress(host="127.0.0.1", port=99999)]
-            return [*bad, *await good()]
+            return [*bad, *await good(has_failed)]
 
         session._addresses = addresses
         await eventually(lambda: session.connected, within_s=5)
@@ -167,7 +167,7 @@ async def test_a_watch_never_goes_back_when_its_next_server_is_behind(tmp_path: 
         await session.write(SetKey("k", b"2"))
         await eventually(lambda: live.rows["k"][1] == b"2")
 
-        async def addresses() -> list[ServerAddress]:
+        async def addresses(has_failed: bool) -> list[ServerAddress]:
             return [ServerAddress(host="127.0.0.1", port=behind.rpc_port)]
 
         session._addresses = addresses
@@ -354,7 +354,7 @@ async def test_a_node_of_another_datacenter_is_told_that_before_it_is_told_of_a_
         server = cluster.servers["s1"]
         present = ServerAddress(host="127.0.0.1", port=server.rpc_port, key_hash=server._identity.key_hash)
 
-        async def addresses() -> list[ServerAddress]:
+        async def addresses(has_failed: bool) -> list[ServerAddress]:
             return [ServerAddress(host=present.host, port=present.port, key_hash="0" * 64), present]
 
         session = cluster.session(server, "c1")

@@ -55,7 +55,7 @@ class Client:
         self.identity = NodeIdentity.open(directory, name, known, **options)
         self._tasks = Tasks("client")
 
-        async def addresses() -> list[ServerAddress]:
+        async def addresses(has_failed: bool) -> list[ServerAddress]:
             return [ServerAddress(host="127.0.0.1", port=c.rpc_port) for c in cluster.servers.values()]
 
         self.session = ServerLink(

@@ -11,10 +11,11 @@ from typing import Any
 from rostra.agent.cluster.authorizers import AgentAuthorizers
 from rostra.agent.cluster.cache import Results
 from rostra.agent.config import Config
-from rostra.agent.context import Agent, CurrentConfig
+from rostra.agent.context import CurrentConfig
 from rostra.agent.http.app import HttpServer
 from rostra.agent.routes import all_routes
 from rostra.server.run import Server
+from tests.support.partial_agent import partial_agent
 from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 from tests.unit.agent.conftest import Api
@@ -44,7 +45,7 @@ async def acl_cluster(directory: Path, agents: int = 1, **settings: Any) -> Asyn
             link: Any = cluster.session(server)
             current_config = CurrentConfig(Config(acl_enabled=True, acl_default_policy="deny"))
             parts: Any = {"authorize": AgentAuthorizers(link), "proxies": SimpleNamespace(has_envoy=True)}
-            agent = Agent(link, Results(link), node_name="s1", current_config=current_config, **parts)
+            agent = partial_agent(link, Results(link), node_name="s1", current_config=current_config, **parts)
             http = HttpServer(agent, routes=all_routes())
             await http.start()
             stack.push_async_callback(agent.results.close)

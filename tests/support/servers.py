@@ -151,7 +151,7 @@ class Cluster:
         """What the agent on `server`'s own host holds; with a name, a client agent's over mTLS."""
         path = str(self.directory / server.settings.node_name / "server" / "core.sock")
 
-        async def addresses() -> list[ServerAddress]:
+        async def addresses(has_failed: bool) -> list[ServerAddress]:
             if name:
                 return [ServerAddress(host="127.0.0.1", port=c.rpc_port) for c in self.servers.values()]
             return [ServerAddress(path=path)]

@@ -306,3 +306,15 @@ def test_private_names_of_aiohttp_are_in_one_module() -> None:
                 used += [(alias.name, node.lineno) for alias in node.names if alias.name.startswith("_")]
         wrong += [f"{importer}:{line} uses {name}" for name, line in used if name not in own]
     assert wrong == []
+
+
+def test_only_one_http_module_imports_aiohttp_internals() -> None:
+    """The rest of the HTTP server needs only `BaseRequest`, which is part of aiohttp's public API."""
+    found = {
+        (path.name, alias.name)
+        for path in (ROOT / "agent/http").glob("*.py")
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.ImportFrom) and lies_in(node.module or "", "aiohttp")
+        for alias in node.names
+    }
+    assert {module for module, name in found if name != "BaseRequest"} == {"connection.py"}

@@ -21,6 +21,7 @@ from rostra.agent.http.app import HttpServer
 from rostra.agent.http.routing import Route
 from rostra.agent.routes import all_routes
 from rostra.server.state.catalog import Register
+from tests.support.partial_agent import partial_agent
 from tests.support.real_consul import Asked, running_consul
 from tests.support.store_servers import StoreServers
 
@@ -105,7 +106,7 @@ async def make_api(
     servers.apply(Register("s1", "127.0.0.1", checks=(SERF,)))
     local: Any = SimpleNamespace(services={}, checks={})
     parts = {"results": Results(servers), "node_name": "s1", "local": local, **parts}
-    agent = Agent(servers, current_config=CurrentConfig(config or Config()), **parts)
+    agent = partial_agent(servers, current_config=CurrentConfig(config or Config()), **parts)
     server = HttpServer(agent, routes=all_routes() + (routes or []))
     await server.start()
     host, port = await server.listen_tcp("127.0.0.1", 0)

@@ -108,7 +108,7 @@ class World:
         self.results = Results(self.link)
 
     def session(self, server: Server | None = None) -> ServerLink:
-        async def addresses() -> list[ServerAddress]:
+        async def addresses(has_failed: bool) -> list[ServerAddress]:
             return [ServerAddress(path=str((server or self.at).path))]
 
         unused: Any = None

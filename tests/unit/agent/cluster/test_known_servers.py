@@ -37,8 +37,8 @@ def keys(known: KnownServers) -> list[str]:
 
 
 async def test_a_server_that_is_replaced_is_known_by_its_new_key_though_no_session_ends(session: Session) -> None:
-    known = KnownServers(session, None, every_s=0.01)  # type: ignore[arg-type]
-    keeping = asyncio.create_task(known.keep())
+    known = KnownServers(None, every_s=0.01)  # type: ignore[arg-type]
+    keeping = asyncio.create_task(known.keep(session))
     await eventually(lambda: keys(known) == ["k1"])
     session.keys = ["k2"]
     await eventually(lambda: keys(known) == ["k2"])
@@ -50,8 +50,8 @@ async def test_a_server_that_is_replaced_is_known_by_its_new_key_though_no_sessi
 
 async def test_the_servers_are_remembered_for_the_next_start(session: Session, tmp_path: Path) -> None:
     path = tmp_path / "servers.json"
-    await KnownServers(session, path).learn()  # type: ignore[arg-type]
-    assert keys(KnownServers(session, path)) == ["k1"]  # type: ignore[arg-type]
+    await KnownServers(path).learn(session)  # type: ignore[arg-type]
+    assert keys(KnownServers(path)) == ["k1"]  # type: ignore[arg-type]
     for damaged in ("", "{", '[{"host": 1}]'):
         path.write_text(damaged)
-        assert keys(KnownServers(session, path)) == []  # type: ignore[arg-type]
+        assert keys(KnownServers(path)) == []  # type: ignore[arg-type]

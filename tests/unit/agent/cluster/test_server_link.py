@@ -111,7 +111,7 @@ async def start(tmp_path: Path) -> AsyncIterator[Any]:
         await server.start()
         servers.append(server)
 
-        async def addresses() -> list[ServerAddress]:
+        async def addresses(has_failed: bool) -> list[ServerAddress]:
             return [ServerAddress(path=str(server.path))]
 
         session = ServerLink(
@@ -206,7 +206,7 @@ async def test_a_write_is_unknown_when_its_server_was_lost_and_no_other_is_found
 async def test_agents_of_a_larger_fleet_come_back_further_apart(fleet: int, most_s: float) -> None:
     drawn: list[float] = []
 
-    async def nobody() -> list[ServerAddress]:
+    async def nobody(has_failed: bool) -> list[ServerAddress]:
         return []
 
     def jitter(low: float, high: float) -> float:

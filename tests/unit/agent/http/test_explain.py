@@ -29,6 +29,7 @@ from rostra.server.state.catalog import Register
 from rostra.server.state.prepared_query import SetQuery
 from rostra.wire.errors import BadRequest
 from rostra.wire.scheduler import Scheduler
+from tests.support.partial_agent import partial_agent
 from tests.support.store_servers import StoreServers
 from tests.support.waiting import eventually
 from tests.unit.agent.http.test_reads import parked
@@ -106,7 +107,7 @@ def with_agent(
             )
         results = Results(servers)
         try:
-            await ask(Agent(servers, results, node_name="n1", current_config=CurrentConfig(config or Config())))
+            await ask(partial_agent(servers, results, node_name="n1", current_config=CurrentConfig(config or Config())))
         finally:
             await results.close()
 

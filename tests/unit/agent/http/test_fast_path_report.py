@@ -14,6 +14,8 @@ from rostra.agent.http import app
 from rostra.agent.http.routing import Request
 from rostra.runtime import log
 
+pytestmark = pytest.mark.needs_fast_path
+
 
 @pytest.fixture
 def logged():

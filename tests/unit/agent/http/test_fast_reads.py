@@ -15,6 +15,8 @@ from rostra.wire.errors import Denied
 from tests.support.waiting import eventually
 from tests.unit.agent.conftest import Api
 
+pytestmark = pytest.mark.needs_fast_path
+
 GET = b"GET /v1/kv/a HTTP/1.1\r\nHost: x\r\n\r\n"
 CACHED = GET.replace(b"/v1/kv/a", b"/v1/health/service/web?cached")
 
@@ -299,6 +301,7 @@ async def test_hot_reads_stay_off_where_aiohttp_differs(api):
             fast_writes=api.server.fast_writes,
             admit=lambda t: True,
             reaper=ConnectionReaper(),
+            write_scheduler=api.server.write_scheduler,
             loop=asyncio.get_running_loop(),
         )
 

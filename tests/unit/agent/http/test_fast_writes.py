@@ -14,6 +14,8 @@ from tests.support.waiting import eventually
 from tests.unit.agent.conftest import Api, make_api
 from tests.unit.agent.http.test_fast_reads import Client, without_date
 
+pytestmark = pytest.mark.needs_fast_path
+
 
 def put(path: str, value: bytes, *lines: str) -> bytes:
     head = [f"PUT /v1/kv/{path} HTTP/1.1", "Host: x", *lines, f"Content-Length: {len(value)}", "", ""]

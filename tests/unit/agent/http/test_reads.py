@@ -9,11 +9,12 @@ import pytest
 
 from rostra.agent.cluster.cache import Results
 from rostra.agent.config import Config
-from rostra.agent.context import Agent, CurrentConfig
+from rostra.agent.context import CurrentConfig
 from rostra.agent.http.reads import blocking_wait_s
 from rostra.agent.http.routing import Request
 from rostra.server.state.catalog import Register
 from rostra.server.state.kv import DeleteKey, SetKey
+from tests.support.partial_agent import partial_agent
 from tests.support.store_servers import StoreServers
 
 
@@ -229,5 +230,5 @@ async def test_reads_see_every_write_that_was_acknowledged_before(api):
 def test_blocking_wait_s_a_question_waits_is_bounded_by_the_settings_alone(wait, seconds):
     servers = StoreServers()
     config = Config(default_query_time_s=20.0, max_query_time_s=3600.0)
-    agent = Agent(servers, Results(servers), current_config=CurrentConfig(config))
+    agent = partial_agent(servers, Results(servers), current_config=CurrentConfig(config))
     assert blocking_wait_s(Request("GET", f"/v1/kv/a{wait}", headers={}), agent) == seconds

@@ -9,11 +9,12 @@ from typing import Any
 
 import pytest
 
-from rostra.agent.context import Agent, CurrentConfig
+from rostra.agent.context import CurrentConfig
 from rostra.agent.settings.table import Config
 from rostra.agent.telemetry.statsd import PACKET_BYTES_MAX, Changes, push_to_statsd
 from rostra.runtime.metrics import Metrics
 from rostra.runtime.tasks import Tasks
+from tests.support.partial_agent import partial_agent
 from tests.support.waiting import eventually
 
 HOST = socket.gethostname()
@@ -34,7 +35,7 @@ class Sink(asyncio.DatagramProtocol, asyncio.Protocol):
 
 def agent_with(**settings):
     empty: Any = SimpleNamespace(checks={}, services={})
-    agent = Agent(empty, empty, current_config=CurrentConfig(Config(**settings)), local=empty)
+    agent = partial_agent(empty, empty, current_config=CurrentConfig(Config(**settings)), local=empty)
     agent.metrics.count("dns.queries", 3)
     agent.metrics.gauge("check.status", 2, {"check": "a:1|c\nb"})
     agent.metrics.gauge("expiry", -5)

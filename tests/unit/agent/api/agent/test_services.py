@@ -14,7 +14,6 @@ import pytest
 from rostra.agent.api.agent.services import ROUTES
 from rostra.agent.api.connect import leaf
 from rostra.agent.cluster.cache import Results
-from rostra.agent.context import Agent
 from rostra.agent.envoy.instances import Envoys
 from rostra.agent.http.errors import error_response
 from rostra.agent.http.routing import Request, Response, Router
@@ -23,6 +22,7 @@ from rostra.agent.proxycfg.snapshots import ProxyConfigs
 from rostra.agent.registration.local import LocalAgent
 from rostra.server.state.intention import SetIntention
 from tests.support.local_servers import TRUST_DOMAIN, LocalServers
+from tests.support.partial_agent import partial_agent
 
 
 class Api:
@@ -32,7 +32,7 @@ class Api:
         self.local = LocalAgent(node="o", random=lambda: 0.0, port_is_busy=lambda address, port: False)
         self.leaves = Leaves(self.servers, self.results, datacenter="dc1")
         self.proxies = ProxyConfigs(self.local, self.leaves, self.results, datacenter="dc1", bind_address="127.0.0.1")
-        self.agent = Agent(
+        self.agent = partial_agent(
             self.servers,
             self.results,
             node_name="o",

@@ -1,0 +1,14 @@
+"""An `Agent` with only the parts that a test exercises."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from rostra.agent.context import Agent
+
+_OMITTED = ("local", "leaves", "proxies", "envoys", "flows", "force_leave", "leave", "join", "reload")
+
+
+def partial_agent(servers: Any, results: Any, **parts: Any) -> Agent:
+    """Return an agent in which the required parts that `parts` omits are None."""
+    return Agent(servers=servers, results=results, **(dict.fromkeys(_OMITTED) | parts))
