@@ -13,7 +13,7 @@ _OWN_CLIENT = "rostra-cli"
 
 
 class ApiDifferences:
-    """The counts since the agent started. `/v1/agent/version` shows them to clients on this host."""
+    """Counts of the affected responses since the agent started. `/v1/agent/version` shows them to local clients."""
 
     def __init__(self) -> None:
         self._counts = Counter[tuple[str, str, str]]()
@@ -27,7 +27,7 @@ class ApiDifferences:
         self._counts[key] += 1
 
     def as_json(self) -> list[dict[str, Any]]:
-        """The most frequent first."""
+        """Return the counts, most frequent first."""
         return [
             {"Difference": difference, "Route": route, "UserAgent": user_agent, "Count": count}
             for (difference, route, user_agent), count in self._counts.most_common()

@@ -32,12 +32,15 @@ log = logging.get("agent.auto_encrypt")
 
 FILE_NAME = "auto-encrypt.json"
 ROOTS_S = 10.0
-#: Between two renewals, even if the clocks are so far apart that each certificate is due at once.
+#: Minimum pause between renewals, in case clock skew makes every certificate due at once.
 PAUSE_S = 5.0
 
 
 class AutoEncrypt:
-    """`pem` is the certificate chain followed by its key, or "". `on_change` is called after each renewal."""
+    """Obtains and renews the certificate.
+
+    `pem` is the certificate chain followed by its key, or "". `on_change` is called after each renewal.
+    """
 
     def __init__(self, config: Config, wall: WallClock) -> None:
         self._config, self._wall, self._path = config, wall, Path(config.data_dir) / FILE_NAME
@@ -74,7 +77,7 @@ class AutoEncrypt:
                     break
 
     async def _renew(self, servers: Servers, trust_domain: str) -> tuple[float, float]:
-        """Return when the new certificate begins and expires. Raises RostraError."""
+        """Obtain and save a new certificate. Return the start and end of its validity. Raises RostraError."""
         config = self._config
         uri = AgentIdentity(trust_domain, config.datacenter, config.node_name).uri
         key_pem, csr_pem = await asyncio.to_thread(create_csr, uri)

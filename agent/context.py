@@ -1,6 +1,6 @@
-"""The agent as its HTTP handlers see it: every part that a request may need, in one value.
+"""`Agent`: all parts of the agent that HTTP handlers and background tasks need, in one value.
 
-`agent/wiring.py` builds it once; tests build it with the parts they exercise. It has no behaviour of its own.
+`agent/wiring.py` builds it once. It has no behaviour of its own.
 """
 
 from __future__ import annotations
@@ -34,27 +34,27 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class ServerStats:
-    """What the core of this host said of itself last, and when (monotonic seconds)."""
+    """The latest stats of this host's server process, and when they were requested (monotonic seconds)."""
 
     asked_at: float = -1.0
     numbers: dict[str, Any] = field(default_factory=dict)
-    #: In milliseconds. Kept, because a summary tells what is new since it was read.
+    #: In milliseconds. Kept between requests, because a summary reports only what is new since it was last read.
     timers: dict[str, Histogram] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
 class CurrentConfig:
-    """The configuration that counts now. A reload puts another in its place."""
+    """Holder of the current configuration, which a reload replaces."""
 
     config: Config = field(default_factory=Config)
 
 
 @dataclass(slots=True, frozen=True, eq=False, kw_only=True)
 class Agent:
-    """`server_process`: of this host, None on a client.
+    """The parts of a running agent. `server_process` is None on a client.
 
-    `force_leave(node, prune, caller)` takes a node out of the cluster by hand, `leave()` this one, which then stops.
-    `join` asks an address for servers, and `reload` reads the configuration anew. What cannot be is raised.
+    `force_leave(node, prune, caller)` removes another node from the cluster. `leave()` removes this node and stops the
+    agent. `join` asks an address for servers, and `reload` rereads the configuration. All raise RostraError.
     """
 
     servers: Servers
@@ -78,16 +78,16 @@ class Agent:
     leave: Callable[[], Awaitable[None]]
     join: Callable[[str], Awaitable[None]]
     reload: Callable[[], Awaitable[Config]]
-    #: What a caller may do with what this agent answers by itself; None while ACLs are off. Servers ask for the rest.
+    #: Resolves a caller's token, for endpoints that the agent serves itself; None if ACLs are off.
     authorize: Callable[[Caller], Awaitable[Known]] | None = None
     fast_path: FastPath = field(default_factory=FastPath)
     api_differences: ApiDifferences = field(default_factory=ApiDifferences)
     server_stats: ServerStats = field(default_factory=ServerStats)
-    #: Anybody may have the services summed up, and a session has few streams: snapshots need theirs.
+    #: Limits concurrent service summaries. Anybody may request one, and snapshots need the connection's few streams.
     summary_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(2))
     #: Held from the creation of a service's token until the service is registered with it.
     creating_token: asyncio.Lock = field(default_factory=asyncio.Lock)
-    #: Held while a snapshot is restored through this agent, whose disk has it meanwhile.
+    #: Held while a snapshot is restored through this agent, which buffers it on disk.
     restoring: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     @property

@@ -1,4 +1,4 @@
-"""Whether the HTTP fast path is on, and if not, why: for the log and `rostra doctor`.
+"""Status of the HTTP fast path, and the reason if it is off, for the log and `rostra doctor`.
 
 The fast path answers repeated reads and simple key writes without aiohttp's parser. It depends on aiohttp's internals,
 which `agent/http/connection.py` tests at startup, and it cannot apply settings that examine each request.
@@ -13,7 +13,7 @@ log = get("http")
 
 
 class FastPath:
-    """The HTTP server reports to it; `/v1/agent/version` shows it to clients on this host."""
+    """The fast path's status, set by the HTTP server. `/v1/agent/version` shows it to local clients."""
 
     def __init__(self) -> None:
         #: Why it cannot work with the installed aiohttp, or "".
@@ -22,8 +22,8 @@ class FastPath:
         self.disabled_by: tuple[str, ...] = ()
 
     def report_incompatible(self) -> None:
-        """Record that the startup test of aiohttp's internals has failed."""
-        from importlib.metadata import version  # the agent does not run the `__init__` that sets `aiohttp.__version__`
+        """Record that the startup test of aiohttp's internals has failed, and log a warning."""
+        from importlib.metadata import version
 
         self.problem = f"aiohttp {version('aiohttp')} does not behave as this version of Rostra expects"
         log.warn(
@@ -33,7 +33,7 @@ class FastPath:
         )
 
     def follow(self, config: Config) -> None:
-        """Record which settings turn it off, and log a change."""
+        """Record which settings turn the fast path off, and log a change."""
         is_limited = config.request_limits == "enforcing" and max(config.read_rate, config.write_rate) > 0
         settings = {
             "limits.request_limits": is_limited,

@@ -1,7 +1,7 @@
-"""Keeps the program running that follows this agent's `watches`, and runs what `rostra exec` asks of this node.
+"""Supervises the child process that runs this agent's `watches` and `rostra exec` jobs.
 
-It is `cli/jobs/handlers.py`, a client of this agent's HTTP, so no handler holds up a loop. There is none while there is
-nothing for it to do.
+The child, `cli/jobs/handlers.py`, is a client of the HTTP API, so no handler blocks the agent's event loop. It runs
+only while watches or remote exec are configured.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ STOP_WITHIN_S = 1.0
 
 
 class Handlers:
-    """`http_addr` is where the program reaches this agent, e.g. `http://127.0.0.1:8500`."""
+    """Supervisor of the child process. `http_addr` is this agent's URL, such as `http://127.0.0.1:8500`."""
 
     def __init__(self, http_addr: str) -> None:
         self._http_addr = http_addr
@@ -32,7 +32,7 @@ class Handlers:
         self._settings: dict[str, Any] = {}
 
     def follow(self, config: Config) -> None:
-        """Do what this configuration says from now on."""
+        """Start, restart or stop the child process to match `config`."""
         settings = {
             "http_addr": self._http_addr,
             "node": config.node_name,
@@ -49,11 +49,11 @@ class Handlers:
             self._running = self._tasks.supervise("program of the handlers", partial(self._run_once, settings))
 
     async def stop(self) -> None:
-        """Its process has ended when this returns."""
+        """Stop the child process and wait for it to exit."""
         await self._tasks.stop(STOP_WITHIN_S + 0.5)
 
     async def _run_once(self, settings: dict[str, Any]) -> None:
-        """One life of the process: raises how it ended."""
+        """Run the child process and relay its log. Raise TaskExited when it exits."""
         async with child_process(COMMAND, STOP_WITHIN_S) as child:
             await child.send(settings)
             try:

@@ -18,10 +18,10 @@ log = logging.get("agent")
 
 
 class ListenerTls:
-    """`identity` has the certificate that is served without `cert_file`; None in development mode.
-    The certificate of `automatic` takes its place as soon as there is one.
+    """The reloadable TLS context of one listener.
 
-    Raises BadRequest if a file has become unusable since the configuration was read.
+    Without `cert_file` it serves the auto_encrypt certificate of `automatic` if there is one, else that of `identity`
+    (None in development mode). Raises BadRequest if a file became unusable after the configuration was read.
     """
 
     def __init__(

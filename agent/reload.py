@@ -1,8 +1,8 @@
 """Reloads the configuration: at SIGHUP, by `PUT /v1/agent/reload`, and with `auto_reload_config` when a file changes.
 
-It counts whole or not at all: a faulty file changes nothing. Services and checks that files do not have any more are
-deregistered, the others keep their state. Each part that takes settings over is in `parts`. Settings that need a
-restart stay as they are, and `Config.needs_restart` names them.
+A reload is atomic: an invalid file changes nothing. Services and checks that were removed from the files are
+deregistered; the others keep their state. Settings that need a restart stay unchanged, and `Config.needs_restart` names
+them.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ log = _log.get("agent")
 
 #: How often `auto_reload_config` looks at the files. They must be unchanged for as long before they are read.
 POLL_S = 0.5
-#: A reload that failed is tried again after so many polls: the file that fixes it may not be watched yet.
+#: A failed reload is retried after this many polls: the file that fixes it may not be watched yet.
 RETRY_POLLS = 10
 
 
 class Reload:
-    """`read(running)` gives the configuration as it is on the disk now, see `agent/config/loading.py`."""
+    """Performs reloads one at a time. `read(running)` loads the configuration from disk (`agent/config/loading.py`)."""
 
     def __init__(self, local: LocalAgent, current_config: CurrentConfig, read: Callable[[Config], Config]) -> None:
         self._local, self._current_config, self._read = local, current_config, read
@@ -39,12 +39,12 @@ class Reload:
         self.parts: list[Callable[[Config], None]] = []
 
     async def begin(self) -> None:
-        """Register what the files defined when the agent was started. Raises BadRequest."""
+        """Register the services and checks of the configuration files at startup. Raises BadRequest."""
         async with self._one_at_a_time:
             await _register_files(self._local, self._current_config.config)
 
     async def __call__(self, *, is_automatic: bool = False) -> Config:
-        """What is in force now. Raises RostraError; then nothing has changed."""
+        """Reload and return the new configuration. If RostraError is raised, nothing has changed."""
         async with self._one_at_a_time:
             before = self._current_config.config
             systemd.reloading()
@@ -80,7 +80,7 @@ class Reload:
         return config
 
     async def at_each(self, hang_up: asyncio.Event) -> None:
-        """Whenever the event is set, which a signal does."""
+        """Reload each time the SIGHUP handler sets `hang_up`."""
         while True:
             await hang_up.wait()
             hang_up.clear()
@@ -128,7 +128,7 @@ def _stamps(config: Config) -> list[object]:
 
 
 async def _register_files(local: LocalAgent, config: Config) -> None:
-    """What the files of this configuration define is registered, and nothing that earlier ones defined besides."""
+    """Register the services and checks of `config`, and deregister those that only earlier files defined."""
     services = [("service", definition, local.register_service) for definition in config.services]
     checks = [("check", definition, local.register_check) for definition in config.checks]
     local.readings += 1

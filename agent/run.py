@@ -1,6 +1,6 @@
-"""The agent process: reads its configuration, spawns its core, and then runs all other parts until a signal.
+"""Entry point of the agent: reads the configuration, spawns the server process if any, and runs until a signal.
 
-`wiring.py` has the parts. They are imported while the core starts.
+`wiring.py` builds the parts. It is imported late, so that the server process starts in parallel.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ log = logging.get("agent")
 RESTART_SIGNAL = signal.SIGUSR2
 STOP_S = 1.6
 FDS_NEEDED = 4096
-FDS_LEAST = 64  # with fewer the loop itself cannot be made, and the process is aborted
+FDS_LEAST = 64  # with fewer, the event loop cannot be created and the process aborts
 
 
 def main(argv: Sequence[str]) -> int:
-    """`rostra agent`. The exit status: 0 after a signal to stop, 1 where it could not start."""
+    """Run `rostra agent`. Return the exit status: 0 after a stop signal, non-zero if the agent could not start."""
     core_dumps.disable()
     tuning.collect_rarely()
     try:
@@ -68,14 +68,14 @@ def main(argv: Sequence[str]) -> int:
 
 
 def _status(error: RostraError) -> int:
-    """78 where another start would find the same: a person has to look at the data directory."""
+    """Return the exit status for `error`: 78 if the data directory is unusable, which a restart cannot fix, else 1."""
     from rostra.runtime.data_directory import UnusableData
 
     return 78 if isinstance(error, UnusableData) else 1
 
 
 def main_server(argv: Sequence[str]) -> int:
-    """`rostra server`: the core alone, for a unit of its own; an agent on this host attaches to it."""
+    """Run `rostra server`: only the server process, as its own systemd unit. This host's agent attaches to it."""
     try:
         config = load(["-server", *argv])
     except ConfigErrors as e:
@@ -112,7 +112,7 @@ def _check_python() -> None:
 
 
 def _check_bind(host: str) -> None:
-    """Said before all that follows from an address: of a foreign one an operator would first be asked for a secret."""
+    """Raise BadRequest if `host` is not a local address. Checked early, or the error would be a missing secret."""
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
         try:
             probe.bind((host, 0))
@@ -163,8 +163,7 @@ def _lock(config: Config) -> DataDirectory | None:
 
 
 def _join(config: Config) -> None:
-    """With a join token, and only where the cluster does not know this node yet, or has another CA since. Raises
-    RostraError."""
+    """Join with the join token, if the node has no certificate or the cluster has a newer CA. Raises RostraError."""
     token, directory = config.join_token.reveal(), data_dir(config)
     if not token or not directory:
         return
@@ -174,7 +173,7 @@ def _join(config: Config) -> None:
 
     parsed = parse_join_token(token)
     Path(directory).mkdir(mode=0o700, parents=True, exist_ok=True)
-    with exclusive(Path(directory)):  # of the two units of a server the second one finds it done
+    with exclusive(Path(directory)):  # a server has two units; the second finds the join done
         if has_certificate(directory) and not is_of_newer_ca(directory, parsed.ca_pem):
             return
         wanted = {"node_id": config.node_id, "datacenter": config.datacenter, "address": config.advertise_addr}
@@ -219,7 +218,7 @@ async def _serve(config: Config, server_process: ServerProcess | None, read: Cal
     starting = asyncio.ensure_future(running.start())
     stopping = asyncio.ensure_future(stop.wait())
     try:
-        # A signal must end a start that waits for something, too.
+        # A signal must also interrupt a startup that is still waiting.
         await asyncio.wait((starting, stopping), return_when=asyncio.FIRST_COMPLETED)
         if starting.done() and not stop.is_set():
             starting.result()

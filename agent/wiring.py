@@ -1,9 +1,9 @@
-"""All parts of one agent: which there are, who is told of whom, and their start and end.
+"""Builds, connects, starts and stops all parts of an agent.
 
-    HTTP  →  session with a server  →  local state, sync, DNS, join port  →  sidecars
+    HTTP  →  connection to a server  →  local state, anti-entropy, DNS, join port  →  sidecars
 
-Parts stop in the reverse order; a stop takes less than two seconds. Nothing here decides anything about the catalog.
-Imported when the core of this node, which takes longer to start, has been spawned.
+Parts stop in reverse order, within two seconds. This module is imported after the server process, which takes longer to
+start, has been spawned.
 """
 
 from __future__ import annotations
@@ -88,20 +88,20 @@ log = logging.get("agent")
 
 T = TypeVar("T")
 
-#: How often a server's agent asks its core whether the join addresses are to be asked again.
+#: How often a server agent asks its server process whether to query the join addresses again.
 SEARCH_AGAIN_S = 5.0
-#: A server that leaves hands leadership over first, and is taken out of the list of servers.
+#: Timeout for leaving. A server must first transfer leadership and be removed from the Raft configuration.
 LEAVE_S = 20.0
-#: A restart waits no longer for the leader to hear of it.
+#: Timeout for announcing a restart to the leader.
 ANNOUNCE_S = 2.0
-#: So long questions that came during a restart wait for a server, at most.
+#: How long DNS queries that arrived during a restart wait for a server.
 AWAITED_S = 3.0
-#: Addresses that were joined by hand and are remembered.
+#: Maximum number of remembered addresses from `rostra join`.
 JOINED_MAX = 16
 
 
 class RunningAgent:
-    """All parts of one agent. `start` raises RostraError for what an operator has to mend."""
+    """All parts of one agent. `start` raises RostraError for problems that an operator must fix."""
 
     def __init__(
         self,
@@ -112,11 +112,11 @@ class RunningAgent:
         read: Callable[[Config], Config],
         hang_up: asyncio.Event,
     ) -> None:
-        """`request_stop` ends this agent. `read`: see `Reload`, which is asked whenever `hang_up` is set."""
+        """Prepare the agent. `request_stop` makes it exit. When `hang_up` is set, it reloads with `read`."""
         self.config, self._server_process = config, server_process
         self._request_stop, self._read, self._hang_up = request_stop, read, hang_up
         self._sync: AntiEntropy | None = None
-        self._joined: tuple[str, ...] = ()  # addresses that somebody named since the start
+        self._joined: tuple[str, ...] = ()  # addresses from `rostra join` since startup
         self.status = 0  # the process's exit status, once it stops
         self._joining_since: float | None = None
         self._found: list[ServerHint] = []  # by the last search
@@ -280,11 +280,13 @@ class RunningAgent:
         return agent, reload
 
     async def _serve_http(self, agent: Agent, reload: Reload) -> tuple[str, str]:
-        """The URLs under which programs of this host reach the API, and those that bring the agent's own tokens."""
+        """Start the HTTP listeners and the join port. Return the API's URL, and the URL to send the agent's
+        tokens to.
+        """
         http = HttpServer(agent, routes=all_routes())
         reload.parts.append(http.follow)
         await http.start()
-        # After HTTP and before the core, so that nobody looks for a core that was told to end.
+        # Stopped after HTTP and before the server process, so that no task looks for a process that is exiting.
         self._stop_steps.append(("background tasks", lambda: self._tasks.stop(0.5)))
         self._stop_steps.append(("http", lambda: http.close(0.3)))
         url = await self._listen_http(http)
@@ -329,7 +331,7 @@ class RunningAgent:
                     ports.listen(host, port, await self._tls(reload, GRPC) if name == "grpc_tls" else None)
                 except OSError as e:
                     why = f"{host}:{port}: {_listen_error(e, f'ports.{name}', f'addresses.{name}')}"
-                    if not (config.dev and port == GRPC_PORT):  # nobody has asked for that one
+                    if not (config.dev and port == GRPC_PORT):  # the default port is optional with -dev
                         raise Conflict(f"cannot listen for gRPC on {why}") from None
                     log.info("the xDS port for manually started Envoys is not available", reason=why)
 
@@ -355,14 +357,14 @@ class RunningAgent:
 
     @staticmethod
     def _dns_source(agent: Agent) -> CatalogSource:
-        """With a token of the agent's, as whoever asks over DNS has none."""
+        """Return the catalog source for DNS. It uses the agent's DNS token, because DNS queries carry none."""
         token, seldom = agent.tokens.dns, logging.RateLimited(log, 60.0)
         source = CatalogSource(agent.results, node=agent.node_name, datacenter=agent.datacenter, token=token)
         source.on_refusal(lambda e: seldom.warn("DNS answers SERVFAIL", error=agent.tokens.named(e, token).message))
         return source
 
     async def _serve_dns(self, agent: Agent, reload: Reload) -> int:
-        """The port."""
+        """Start the DNS server, if enabled, and return its port."""
         config = self.config
         if config.dns_port < 0:
             return config.dns_port
@@ -396,7 +398,7 @@ class RunningAgent:
         return dns.port
 
     def _follow(self, agent: Agent, config: Config) -> None:
-        """Take over what a reload has changed, but for HTTP and DNS."""
+        """Apply a reloaded configuration to tokens, checks, node metadata and logging."""
         before, self.config = self.config, config
         agent.tokens.follow(config)
         _use_check_tls(config)
@@ -430,7 +432,7 @@ class RunningAgent:
     # -- who and where ----------------------------------------------------------------------------------------
 
     async def _open_identity(self) -> str:
-        """The node's id. An agent of a server has it from its core, and needs its own key later."""
+        """Return the node ID. A server agent gets it from its server process, and loads its own key later."""
         if self._server_process is not None:
             await self._server_process.ready()
             self._stop_steps.append(("core", self._server_process.stop))
@@ -444,7 +446,7 @@ class RunningAgent:
 
     def _read_identity(self) -> NodeIdentity:
         config = self.config
-        node_id = config.node_id if self._server_process is None else ""  # a server's is its core's business
+        node_id = config.node_id if self._server_process is None else ""  # the server process owns a server's node ID
         return NodeIdentity.open(Path(config.data_dir), config.node_name, secrets(config), node_id=node_id)
 
     def _context(self) -> ssl.SSLContext:
@@ -461,7 +463,7 @@ class RunningAgent:
         elif time.monotonic() >= self._search_at:
             self._found, self._search_at = await self._search(), time.monotonic() + pause_s
             self._count_attempts(bool(self._found or known))
-        # Servers whose keys are known come first: what others say of new ones is hearsay.
+        # Servers with known keys come first: what other nodes report about new servers is unverified.
         seen = {(k.host, k.port, key) for k in known for key in (k.key_hash, "")}
         addresses = [ServerAddress(host=s.host, port=s.port, key_hash=s.key_hash) for s in self._found]
         return known + [a for a in addresses if (a.host, a.port, a.key_hash) not in seen]
@@ -473,7 +475,7 @@ class RunningAgent:
         return await discover(joins, identity, port=config.join_port, on_failure=self._not_joined)
 
     def _count_attempts(self, joined: bool) -> None:
-        """End the agent where `retry_max` says so; an attempt is what fits into a retry interval."""
+        """Stop the agent after `retry_max` failed attempts to join. Each retry interval counts as one attempt."""
         config, now = self.config, time.monotonic()
         if joined or not config.retry_max:
             self._joining_since = None
@@ -485,7 +487,7 @@ class RunningAgent:
             self._request_stop()
 
     async def _join_now(self) -> None:
-        """`-join`: somebody has to answer now. Raises NoLeader with what each address said."""
+        """Contact the `-join` addresses once. If none responds, raise NoLeader with each address's error."""
         answered: list[str] = []
         reasons: list[str] = []
         await discover(
@@ -505,7 +507,9 @@ class RunningAgent:
         self._tasks.start("learn the servers", self._known.learn(self._link))
 
     async def _open_join_port(self) -> None:
-        """Answer probes and joins on 8301. Raises Conflict: a node that cannot be probed would be declared failed."""
+        """Listen for probes and joins on 8301. Raises Conflict: a node that cannot be probed would be declared
+        failed.
+        """
         config, identity = self.config, await self._own_identity()
         is_server = self._server_process is not None
         if is_server:
@@ -539,7 +543,7 @@ class RunningAgent:
         self._tasks.supervise("probe for the leader", partial(serve_indirect_probes, self._link, identity))
 
     async def _join_at(self, address: str) -> None:
-        """Ask that agent for servers now, and later as if it were in `retry_join`. Raises Conflict, NoLeader."""
+        """Ask the agent at `address` for servers, and add it to the join addresses. Raises Conflict, NoLeader."""
         if self.config.dev:
             raise Conflict("a development server cannot join others: start the agent without -dev")
         reasons: list[str] = []
@@ -559,8 +563,8 @@ class RunningAgent:
             self._joined = (*self._joined, address)[-JOINED_MAX:]
 
     async def _leave(self, sync: AntiEntropy) -> None:
-        """Take this node out of the cluster, and end the agent. Raises what stands against it; then all goes on."""
-        await sync.writing.acquire()  # else it would register the node again
+        """Leave the cluster and stop the agent. If the servers refuse, raise their error and keep running."""
+        await sync.writing.acquire()  # or anti-entropy would register the node again
         try:
             await self._link.call(MEMBER_LEAVE, {}, timeout_s=LEAVE_S)
         except BaseException:
@@ -573,14 +577,14 @@ class RunningAgent:
         self._request_stop()
 
     def leaves_at(self, signals: set[int]) -> bool:
-        """Whether the node leaves the cluster when these signals stop it."""
+        """Return whether the node leaves the cluster when these signals stop it."""
         is_asked = (signal.SIGTERM in signals and self.config.leave_on_terminate) or (
             signal.SIGINT in signals and not self.config.skip_leave_on_interrupt
         )
         return is_asked and not self.config.dev and self._sync is not None
 
     async def leave_at_the_end(self) -> None:
-        """Take this node out of the cluster, because it is terminated. Says why where that cannot be."""
+        """Leave the cluster at termination. Log a failure instead of raising it."""
         assert self._sync is not None
         try:
             await self._leave(self._sync)
@@ -588,7 +592,7 @@ class RunningAgent:
             log.warn("stopping without having left the cluster", reason=e.message)
 
     async def announce_restart(self) -> None:
-        """Ask the leader to wait for this node. Says why where that cannot be."""
+        """Ask the leader not to declare this node failed while it restarts. Log a failure instead of raising it."""
         if self._sync is None:
             return
         try:
@@ -599,7 +603,7 @@ class RunningAgent:
             )
 
     async def _shielded(self, name: str, work: Coroutine[object, object, T]) -> T:
-        """Its result or refusal; it is done whole, also where the client that asks for it goes away."""
+        """Run `work` to completion even if the requesting client disconnects. Return its result or raise its error."""
 
         async def told() -> T | RostraError:
             try:
@@ -616,17 +620,17 @@ class RunningAgent:
         found: list[ServerHint] = []
         while True:
             is_searching = True
-            with contextlib.suppress(RostraError):  # without a core there is nobody to tell
+            with contextlib.suppress(RostraError):  # the server process may be down
                 is_searching = await self._link.call(JOIN_FOUND, {"addresses": [str(s) for s in found]}) is True
-            # All servers may have moved since it was configured: as long as its core misses one, names are resolved
-            # again and all addresses are asked again.
+            # All servers may have moved since they were configured. While the server process misses one, resolve the
+            # names and query all addresses again.
             found = await self._search() if is_searching else []
             if not self._known:
                 await self._known.learn(self._link)
             await asyncio.sleep(min(SEARCH_AGAIN_S if self._known else 1.0, self.config.retry_interval_s))
 
     async def _listen_http(self, http: HttpServer) -> str:
-        """Open every HTTP address; the URL under which this host's own proxies reach the API."""
+        """Listen on every HTTP address. Return the URL at which local proxies reach the API."""
         config, own = self.config, ""
         for host in config.http_addrs or config.client_addrs:
             try:
@@ -647,9 +651,10 @@ class RunningAgent:
         return own
 
     async def _listen_local_socket(self, http: HttpServer) -> str:
-        """A socket in the data directory: who asks there knows that it is this agent. "" where there can be none.
+        """Listen on a Unix socket in the data directory. Return its URL, or "" if that is not possible.
 
-        While the agent is away, anybody on the host could listen at its port, and would be sent tokens.
+        Clients can trust this socket. While the agent is down, any local user could take its TCP port and collect
+        tokens.
         """
         directory = data_dir(self.config)
         if not directory:
@@ -690,7 +695,7 @@ class RunningAgent:
         metrics.gauge("version", 1, {"version": __version__})
 
     def _certificate_ends_in_s(self) -> float:
-        """Raises where there is none: then nobody is shown a number."""
+        """Return the seconds until the node certificate expires. Raise if there is none, which hides the gauge."""
         assert self._identity is not None
         return self._identity.expires_at - self._wall.now()
 
@@ -700,6 +705,6 @@ def _use_check_tls(config: Config) -> None:
 
 
 def _listen_error(error: OSError, port_flag: str, address_flag: str) -> str:
-    """Why an address cannot be listened on, and what changes that."""
+    """Return why an address cannot be listened on, and the setting that changes it."""
     reason = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)
     return f"{reason}; change it with {address_flag if error.errno == errno.EADDRNOTAVAIL else port_flag}"

@@ -1,7 +1,7 @@
-"""What a caller may do with what this agent answers by itself: its services and checks, its keys, its figures.
+"""Resolves a request's token to an authorizer, for the endpoints that the agent serves itself.
 
-The servers know tokens. The agent asks them once for each and remembers the answer until they say that rights have
-changed, which a barrier before each question finds out. While no server answers, `acl.down_policy` decides.
+The agent asks the servers once per token and caches the result. A barrier before each request reports changed
+permissions, which invalidates the cache. While no server responds, `acl.down_policy` decides.
 """
 
 from __future__ import annotations
@@ -24,29 +24,29 @@ from rostra.wire.errors import Denied, NoLeader, Timeout
 from rostra.wire.methods.acl import ACL_RESOLVE
 
 KNOWN_MAX = 4096
-#: How long a question waits for servers that do not answer: one whose answer is known, and another.
+#: How long to wait for the servers: if the token is cached, and if it is not.
 FRESH_S, ASK_S = 0.2, 2.0
 _PERMISSIONS_HASH = watch_key_hash(PERMISSIONS_KEY)
 
 
 class Known(NamedTuple):
     can: Authorizer
-    who: str  # as refusals call it
+    who: str  # the token's name in error messages
 
 
 class AgentAuthorizers:
     def __init__(self, servers: Servers, down_policy: str = "extend-cache") -> None:
-        """`down_policy`: "deny" or "allow" all while no server answers; with others, what was known last holds."""
+        """While no server responds, a `down_policy` of "deny" or "allow" decides all requests; others use the cache."""
         self._servers, self._down_policy = servers, down_policy
         self._known: dict[str, Known] = {}  # by token
-        self._is_old = False  # they may be others by now
+        self._is_old = False  # the cached permissions may be outdated
         servers.on_touched(self._touched)
 
     def _touched(self, index: int, hashes: frozenset[int] | None) -> None:
         self._is_old |= hashes is None or _PERMISSIONS_HASH in hashes
 
     async def __call__(self, caller: Caller) -> Known:
-        """Raises Denied for a token that does not exist, and NoLeader for a new one while no leader can confirm it."""
+        """Resolve the caller's token. Raises Denied if it does not exist, and NoLeader if no leader can confirm it."""
         has_leader = True
         is_cached = caller.token in self._known and self._down_policy not in ("deny", "allow")
         try:

@@ -1,13 +1,12 @@
-"""The result cache: how the HTTP API, DNS and proxy configuration read, so that a question is answered once per change.
+"""The result cache, through which the HTTP API, DNS and proxy configuration read. A query runs once per change.
 
-`Results.fetch` gives rows proven fresh for a consistency mode. After a barrier it takes the cached entry if nothing
-that it read was touched since, else one read for all who ask. `Results.live` gives a shared watch, kept up to date by
-row deltas. Both are a `RowSet`, which renders views. Each row is encoded once, each body is joined once per change, and
-long work is cut into slices so that it never holds the loop. No HTTP here; what a fragment looks like is the view's
-business.
+`Results.fetch` returns rows that are fresh for a consistency mode: after a barrier, it reuses the cached entry unless
+one of its watch keys was invalidated, and otherwise shares one read among all callers. `Results.live` returns a shared
+watch, kept current by row deltas. Both are a `RowSet`, which renders views. Each row is encoded once and each body is
+joined once per change, in slices that do not block the event loop.
 
-`Results.cached` gives a watch to answer `?cached` from. A watch learns of a revoked permission a moment after the write
-was acknowledged, so with ACLs it is used only after a barrier has shown that its token's permissions are unchanged.
+`Results.cached` returns a watch for `?cached` reads. A watch learns of a revoked permission shortly after the write was
+acknowledged, so with ACLs it is used only after a barrier has shown that permissions are unchanged.
 """
 
 from __future__ import annotations
@@ -42,9 +41,9 @@ SLICE_S = 0.0005
 #: Waiters are resumed in batches of at most this many, and of at most so many bytes of bodies, per turn of the loop.
 WAKE_BATCH = 25
 WAKE_BYTES = 512 << 10
-#: Different views (filters) kept per row set. A client that varies `?tag=` at random only loses its own.
+#: Maximum number of views (filters) cached per row set.
 VIEWS_MAX = 64
-#: Of all cached answers. One may take half of it, and the names of 100,000 keys need that.
+#: Size limit of the cache. One entry may take half of it, which a list of 100,000 keys needs.
 BYTES_MAX = 64 << 20
 LIVES_MAX = 4096
 TOUCHED_MAX = 65536
@@ -61,11 +60,11 @@ _CacheKey = tuple[Query[object], bytes]  # the query, and the hash of the token
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Rendering:
-    """One body of rows. `shape` stands for `encode`, `key` for the whole: where keys are equal, bodies are.
+    """A recipe for turning rows into a body. Equal `shape`s share encoded rows, and equal `key`s share the body.
 
-    `encode(key, row)` is called once per row, shape and change; `keep(key, row)` once per row, view and change. Where
-    `shape` is None, no other view has the same fragments; one that is empty leaves the row out.
-    `join` gets the fragments of the rows kept, in key order, never an empty one. `rules` say what `keep` goes by.
+    `encode(key, row)` is called once per row, shape and change; an empty fragment omits the row. A `shape` of None
+    shares nothing. `keep(key, row)` filters rows, according to `rules`. `join` gets the non-empty fragments of the kept
+    rows, in key order.
     """
 
     shape: Any
@@ -78,7 +77,7 @@ class Rendering:
 
 @dataclass(slots=True, eq=False, repr=False)
 class Rendered:
-    """A body. While it stays the same, it stays the same object."""
+    """A rendered body and its row count. The object is reused as long as the body does not change."""
 
     body: bytes
     count: int
@@ -102,17 +101,17 @@ class RowSet(Generic[R]):
         self.keys: list[Key] = []
         self.index = 0
         self.version = 0
-        self.hides = False  # there are rows that the token may not see; of a watch, as of its first answer
+        self.hides = False  # ACLs hid some rows; for a watch, as of its first result
         self._encoded: dict[Hashable, dict[Key, bytes]] = {}
         self._views: dict[Hashable, _ViewState] = {}
 
     def rendered(self, view: Rendering) -> Rendered | None:
-        """The view's body if it is ready now."""
+        """Return the view's body if it is already up to date, else None."""
         state = self._views.get(view.key)
         return state.rendered if state is not None and state.version == self.version else None
 
     async def render(self, view: Rendering) -> tuple[Rendered, int]:
-        """The view's body and the index that it belongs to. Everybody who asks at once shares the work."""
+        """Return the view's body and its index. Concurrent callers share the work."""
         while True:
             state = self._views.get(view.key)
             if state is None:
@@ -147,7 +146,7 @@ class RowSet(Generic[R]):
         keep, encode = view.keep, view.encode
         until = time.perf_counter() + seconds_max
         for _ in range(min(rows_max, len(stale))):
-            # `popitem` and not `del`: a dict that is emptied with `del` is searched anew for each next key.
+            # `popitem`, not `del`: after `del`, finding each next key would rescan the dict.
             key, _ = stale.popitem()
             try:
                 row = rows[key]
@@ -176,10 +175,10 @@ class RowSet(Generic[R]):
         return state.rendered
 
     def _joined(self, state: _ViewState) -> None:
-        """A body was made. Overridden by those who count bytes or drop what is not needed any more."""
+        """Hook called after a body was rendered. Subclasses account for its memory and free fragments."""
 
     def _forget_rows(self, changed: Iterable[Key], removed: Iterable[Key]) -> None:
-        """These rows' fragments are no longer theirs."""
+        """Invalidate the cached JSON of changed and removed rows."""
         for shape in self._encoded.values():
             for key in changed:
                 shape.pop(key, None)
@@ -194,7 +193,7 @@ class RowSet(Generic[R]):
 
 
 class Entry(RowSet[R]):
-    """One answer of a server, never changed. `valid` turns False when something that it read is touched."""
+    """The immutable result of one read. `valid` becomes False when one of its watch keys is invalidated."""
 
     def __init__(self, answer: ReadAnswer[R]) -> None:
         super().__init__()
@@ -222,7 +221,7 @@ class Entry(RowSet[R]):
 
 
 def _estimate(rows: list[tuple[Key, WireRow[R]]]) -> int:
-    """Roughly the memory of decoded rows: a sample's fields, and the bytes of all values."""
+    """Estimate the memory use of decoded rows from a sample, plus the size of all byte values."""
     if not rows:
         return 0
     step = max(1, len(rows) // 16)
@@ -235,9 +234,9 @@ def _estimate(rows: list[tuple[Key, WireRow[R]]]) -> int:
 
 
 class Live(RowSet[R]):
-    """A watch shared by all who ask the same with the same token. Rows are only replaced, never changed in place.
+    """A watch shared by all readers of the same query and token. Rows are replaced, never modified in place.
 
-    `version` grows with each change that altered rows; `epoch` grows when they did and the index did not rise.
+    `version` grows whenever rows change. `epoch` grows when they change although the index did not rise.
     """
 
     def __init__(self, results: Results, query: Query[R], token: str) -> None:
@@ -249,7 +248,7 @@ class Live(RowSet[R]):
         self.is_ready = False
         self._ready_or_error = asyncio.Event()
         self.error: RostraError | None = None
-        self.refusal: Denied | None = None  # of its token, until the next answer; the rows stay as they were
+        self.refusal: Denied | None = None  # set while the token is denied; the rows stay unchanged
         self.epoch = 0
         self._permissions_version = results.permissions_version  # the last one at which its token could see these rows
         self.last_used = self._loop.time()
@@ -267,16 +266,16 @@ class Live(RowSet[R]):
 
     @property
     def is_current(self) -> bool:
-        """Whether it has its answer and its servers."""
+        """True if the watch has a result, no error, and a connection to a server."""
         return self.is_ready and self.error is None and self._results.servers.connected
 
     @property
     def is_confirmed(self) -> bool:
-        """Whether no barrier has reported changed permissions since the watch began, or since `confirm` succeeded."""
+        """True if no barrier has reported changed permissions since the watch began or `confirm` succeeded."""
         return self._permissions_version == self._results.permissions_version
 
     def confirm(self, entry: Entry[object]) -> bool:
-        """As `is_confirmed`, after comparing the rows with `entry`, a new answer to the same query and token."""
+        """Confirm the watch if its rows equal `entry`, a fresh read with the same token. Return `is_confirmed`."""
         if entry.permissions_version > self._permissions_version and (self.hides, self.rows) == (
             entry.hides,
             entry.rows,
@@ -292,7 +291,7 @@ class Live(RowSet[R]):
         return self._loop.time() - max(self._fresh_at, self._results.connected_at if self.is_ready else 0.0)
 
     async def ready(self, timeout_s: float) -> bool:
-        """Wait for the first answer. Raises what the servers refused it with."""
+        """Wait for the first result; return False on timeout. Raises the servers' error if they refuse the watch."""
         self.touch()
         if self.is_ready:
             return True
@@ -307,7 +306,7 @@ class Live(RowSet[R]):
         return True
 
     async def wait_change(self, version: int, timeout_s: float) -> bool:
-        """True once `self.version` differs from `version`; False after `timeout_s`. Raises what ended the watch."""
+        """Wait until the version differs from `version`; return False on timeout. Raises the watch's error."""
         self.touch()
         if self.version != version:
             return True
@@ -327,8 +326,10 @@ class Live(RowSet[R]):
         return moved
 
     def on_change(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call `callback` after the first answer, or why there is none, after each change, and when a `refusal` begins
-        or ends, until the function returned is called. Keeps the watch alive."""
+        """Register a callback, which keeps the watch alive. Return a function that removes it.
+
+        It is called after the first result or error, after each change, and when a `refusal` begins or ends.
+        """
         handle = object()
         self._callbacks[handle] = callback
 
@@ -380,8 +381,8 @@ class Live(RowSet[R]):
             self._building = (delta.full, [], [])
         full, rows, removed = self._building
         if full:
-            # An answer that begins anew is compared chunk by chunk. Rows that are as they were stay the same objects:
-            # nobody who made something of them need do it again.
+            # Compare a full result chunk by chunk. Unchanged rows keep their identity, so that data derived from them
+            # stays valid.
             old = self.rows
             rows.extend(
                 (key, row if (known := old.get(key)) != row or known is None else known) for key, row in delta.rows
@@ -409,7 +410,7 @@ class Live(RowSet[R]):
         new = dict(rows)
         changed = [key for key, row in rows if self.rows.get(key) is not row]
         removed = [key for key in self.keys if key not in new]
-        # Other rows at the same index: of another past, or for other rights. Nobody who waits would learn of them.
+        # Different rows at the same index mean a restored state or changed permissions. Waiters would miss them.
         went_back = self.is_ready and (index < self.index or (index == self.index and bool(changed or removed)))
         self.rows, self.keys, self.index = new, sorted(new), max(1, index)
         self.changed_keys = [*changed, *removed]
@@ -461,7 +462,7 @@ class Live(RowSet[R]):
             self._loop.call_soon(self._wake)
 
     def _wake(self) -> None:
-        """Resume a few of those who wait for an older version, then let the loop turn before the next few."""
+        """Resume one batch of the waiters that are behind, and schedule the next batch for the next iteration."""
         heaviest = max((len(s.rendered.body) for s in self._views.values() if s.rendered), default=0)
         batch = max(1, min(WAKE_BATCH, WAKE_BYTES // (heaviest + 1)))
         behind = (w for w, seen in self._waiters.items() if (seen != self.version or self.error) and not w.done())
@@ -480,14 +481,14 @@ class Live(RowSet[R]):
 
 
 class Moment:
-    """A watch as it is now. `valid`: it is still so, and still has its servers. Who asks that uses the watch."""
+    """A marker of a watch's state. It is `valid` while the watch is unchanged and connected; checking counts as use."""
 
     __slots__ = ("_has_acls", "_live", "_shown")
 
     def __init__(self, live: Live[object], *, has_acls: bool = False) -> None:
-        """With `has_acls`, a reported change of permissions makes it invalid, too."""
+        """Mark the watch's current state. With `has_acls`, a change of permissions also invalidates the marker."""
         self._has_acls = has_acls
-        self._live = weakref.ref(live)  # the rows of a watch that has ended are counted by nobody
+        self._live = weakref.ref(live)  # do not keep the rows of an ended watch alive
         self._shown = live.version, live.index, live.hides
 
     @property
@@ -508,7 +509,7 @@ def _resolve(waiter: asyncio.Future[bool], value: bool) -> None:
 
 @dataclass(slots=True, eq=False)
 class _Read:
-    """A read on its way. Requests may join it whose barrier it satisfies."""
+    """A read in flight. Requests whose barrier it satisfies may share it."""
 
     min_index: int
     permissions_version: int
@@ -527,8 +528,8 @@ class Results:
         self.last_barrier = Barrier(index=0, known_leader=False, last_contact_ms=0)
         self._entries: dict[_CacheKey, Entry[Any]] = {}  # least recently used first
         self._by_watch_key: dict[int, dict[_CacheKey, None]] = {}
-        self._touched: dict[int, int] = {}  # granule → index at or after its last touch; oldest first
-        self._floor = 0  # every granule not in _touched may have been touched up to here
+        self._touched: dict[int, int] = {}  # watch key → index at or after its last invalidation; oldest first
+        self._floor = 0  # any other watch key may have been invalidated up to this index
         #: Grows whenever the permissions of any token may have changed, which includes every new connection.
         self.permissions_version = 0
         self._awaiting_servers: asyncio.Task[None] | None = None  # since a barrier of `check_permissions` was late
@@ -549,14 +550,14 @@ class Results:
         metrics.gauge("cache.watches", lambda: len(self._lives))
 
     async def fetch(self, query: Query[R], *, mode: Mode = "default", token: str = "") -> Entry[R]:
-        """Rows as new as `mode` demands at the time of the call. Raises RostraError."""
+        """Return the rows of `query`, as fresh as the consistency `mode` requires. Raises RostraError."""
         entry, _ = await self.fetch_with_barrier(query, mode=mode, token=token)
         return entry
 
     async def fetch_with_barrier(
         self, query: Query[R], *, mode: Mode = "default", token: str = ""
     ) -> tuple[Entry[R], Barrier]:
-        """As `fetch`, with what the server said about itself."""
+        """Return what `fetch` returns, and the barrier with the server's leader status."""
         barrier = self.last_barrier = await self.servers.barrier(mode)
         key = (query, self._token_key(token))
         entry = self._entries.get(key)
@@ -593,7 +594,7 @@ class Results:
         if self._reads.get(key) is read:
             del self._reads[key]
         if not read.task.cancelled():
-            read.task.exception()  # seen by those who still wait; nobody may be left
+            read.task.exception()  # mark it as retrieved: no waiter may be left
 
     # -- validity -------------------------------------------------------------------------------------------------
 
@@ -675,7 +676,7 @@ class Results:
     # -- watches --------------------------------------------------------------------------------------------------
 
     def live(self, query: Query[R], *, token: str = "") -> Live[R]:
-        """The shared watch of `query`. It ends when nobody used it for `idle_s`."""
+        """Return the shared watch of `query`, starting it if needed. It ends after `idle_s` without use."""
         key = (query, self._token_key(token))
         found = self._lives.get(key)
         if found is None:
@@ -688,7 +689,7 @@ class Results:
         return found
 
     def live_if_ready(self, query: Query[R], *, token: str = "") -> Live[R] | None:
-        """The watch if there is one that has its answer and its servers. Never starts one."""
+        """Return the shared watch of `query` if it exists and is current. Never starts one."""
         found = self._lives.get((query, self._token_key(token)))
         if found is None or not found.is_current:
             return None
@@ -696,7 +697,7 @@ class Results:
         return found
 
     async def cached(self, query: Query[R], *, token: str = "", has_acls: bool) -> Live[R] | None:
-        """The shared watch of `query` if a cached read may be answered from it, else None. Starts the watch.
+        """Start the shared watch of `query`, and return it if a `?cached` read may use it, else None.
 
         With `has_acls`, raises Denied for a token that has lost the permission. While the servers are unreachable, the
         watch is returned unchecked.

@@ -1,7 +1,7 @@
-"""Compute this node's network coordinate from its distance to each server (docs/internals/adr/0021).
+"""Computes this node's network coordinate from its round-trip time to each server (docs/internals/adr/0021).
 
-Nodes beside each other are equally far from every server, and others are not. The kernel measures the way while a
-connection opens, so a busy agent measures right, and nothing is said over it. Servers log what has moved.
+Nearby nodes have similar distances to every server. The kernel measures the time during a TCP handshake, so a busy
+agent does not distort it, and no data is sent. The servers write only changed coordinates to the Raft log.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ from rostra.wire.methods.members import COORDINATE_UPDATE, NodeCoordinate
 
 EVERY_S = 60.0
 CONNECTING_S = 2.0
-#: Of so many measurements the shortest counts: whatever else happens on the way makes it longer.
+#: The shortest of this many measurements is used, because noise only adds delay.
 KEPT = 5
-#: A node that moves less than this, and less than this share of its way to the farthest server, stays where it was.
+#: A coordinate stays unchanged if it moves less than this time, or this share of its largest component.
 STILL_S, STILL_SHARE = 1e-4, 0.1
-#: As nearly all distances between nodes are: there may be servers near to neither.
+#: The reported error estimate. Distances between nodes are inexact: no server may be near either node.
 ERROR = 0.25
 #: Of the kernel's `struct tcp_info`: its size, and where the round-trip time is, in microseconds.
 _INFO_BYTES, _RTT_AT = 104, 68
 
 
 class CoordinateUpdater:
-    """`keep` reports it as long as the agent runs."""
+    """Measures this node's coordinate and reports it to the servers."""
 
     def __init__(self, node: str, session: Servers, known: KnownServers, tokens: Tokens | None = None) -> None:
         self._node, self._session, self._known, self._tokens = node, session, known, tokens or Tokens()
@@ -44,7 +44,7 @@ class CoordinateUpdater:
         self.coordinate: Coordinate | None = None
 
     async def keep(self) -> None:
-        """Ends only by cancellation."""
+        """Report the coordinate periodically until cancelled."""
         pause_s = 1.0
         while True:
             is_told = bool(self._known) and await self.report()
@@ -52,7 +52,7 @@ class CoordinateUpdater:
             await asyncio.sleep(pause_s * random.uniform(0.8, 1.2))  # noqa: S311 - spreads agents, guards nothing
 
     async def report(self) -> bool:
-        """Measure once, and tell the servers. False: they are away, too old to know of it, or do not know the node."""
+        """Measure and report once. Return False if the servers are unreachable, too old, or do not know the node."""
         servers = self._known.now[:DIMENSIONS]
         ways = await asyncio.gather(*(measure_s(server) for server in servers))
         kept = {s.key_hash: self._measured.get(s.key_hash, deque(maxlen=KEPT)) for s in servers}
@@ -69,10 +69,9 @@ class CoordinateUpdater:
 
 
 def located(ways_s: list[float], before: Coordinate | None) -> Coordinate:
-    """The coordinate of a node so far away from each server; `before` where it has hardly moved.
+    """Return the coordinate for these round-trip times to the servers, or `before` if it has hardly moved.
 
-    Two servers differ by the way between them in two dimensions, hence the root. One that cannot be reached does not
-    count.
+    Two servers differ by their distance in two dimensions, hence the square root. Unreachable servers are ignored.
     """
     reached = [0.0 if math.isinf(way_s) else round(way_s / math.sqrt(2), 7) for way_s in ways_s]
     vec = (*reached, *(0.0,) * (DIMENSIONS - len(reached)))
@@ -82,12 +81,12 @@ def located(ways_s: list[float], before: Coordinate | None) -> Coordinate:
 
 
 async def measure_s(server: ServerAddress) -> float:
-    """Seconds to it and back; infinite where it is not reached."""
+    """Return the round-trip time to `server` in seconds, or infinity if it is unreachable."""
     loop = asyncio.get_running_loop()
     try:
         async with asyncio.timeout(CONNECTING_S):
             transport, _ = await loop.create_connection(asyncio.Protocol, server.host, server.port)
-    except (OSError, TimeoutError, ValueError, OverflowError):  # the last two: no address at all
+    except (OSError, TimeoutError, ValueError, OverflowError):  # the last two: an invalid address
         return math.inf
     try:
         info = transport.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO_BYTES)

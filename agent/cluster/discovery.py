@@ -39,7 +39,7 @@ _ADDRESS = re.compile(r"[\w.-]{1,253}(:\d{1,5})?|[\da-fA-F:.]{2,45}|\[[\da-fA-F:
 
 
 class LookupFailed(Exception):
-    """The message contains nothing that a program or a cloud has said in free text, so it has no credentials."""
+    """A failed lookup. The message quotes no free text from a program or a cloud, which might contain credentials."""
 
 
 @dataclass(slots=True)
@@ -52,7 +52,7 @@ class _State:
 
 
 class Discovery:
-    """Remembers what each entry gave. Stopping `tasks` ends the lookups that still run."""
+    """Caches the addresses of each `retry_join` entry. Stopping `tasks` cancels running lookups."""
 
     def __init__(self, tasks: Tasks, interval_s: float, *, now: Callable[[], float] = time.monotonic) -> None:
         self._tasks, self._interval_s, self._now = tasks, interval_s, now

@@ -1,8 +1,8 @@
-"""The client agent's own certificate: got from any server after the first connection, renewed in time, reported.
+"""Obtains and renews a client agent's node certificate, and reports which CAs the node trusts.
 
-The cluster secret only lets a node enrol. From then on it shows a certificate of the cluster CA and trusts that CA, so
-that the secret can be changed or removed. `Certificate.keep` runs for the life of the agent. On servers the core does
-the same for itself, and the agent beside it only takes over what the core has installed (`follow_server_certificate`).
+The cluster secret only lets a node enrol. After that the node presents a certificate of the cluster CA and trusts that
+CA, so the secret can be rotated or removed. On a server, the server process renews the certificate, and the agent only
+reloads it (`follow_server_certificate`).
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from rostra.wire.methods.ca import NODE_CERTIFICATE, NODE_REPORT_ANCHORS
 
 log = _log.get("enrolment")
 
-#: How often it is looked whether something is due; also how soon a lost report is repeated.
+#: How often to check for a due renewal and to repeat the report.
 EVERY_S = 600.0
 RETRY_MIN_S, RETRY_MAX_S = 2.0, 300.0
 RELOAD_EVERY_S, RELOAD_AGAIN_S = 60.0, 0.5
 
 
 class Certificate:
-    """Keeps one node's certificate good. `kick` when a session with a server begins."""
+    """Keeps one node's certificate valid. Call `kick` after each new connection to a server."""
 
     def __init__(
         self,
@@ -42,12 +42,12 @@ class Certificate:
         wall: WallClock | None = None,
         prove: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """`prove` connects anew, and raises RostraError where the new certificate is not taken."""
+        """`prove` opens a new connection, and raises RostraError if the server rejects the new certificate."""
         self._identity, self._servers, self._wall, self._prove = identity, servers, wall or WallClock(), prove
         self._wake = asyncio.Event()
         self._trust: TrustRow | None = None  # as the servers have said last
         self._is_proven = True  # some server has taken the present certificate
-        self._is_of_former_ca = False  # and no server takes it any more
+        self._is_of_former_ca = False  # the servers no longer accept its CA
         self._reconnected = asyncio.Event()
         self._limited = _log.RateLimited(log, 600.0)
 
@@ -56,13 +56,13 @@ class Certificate:
         self._reconnected.set()
 
     def refused(self, reason: str) -> None:
-        """The servers do not let this node in."""
+        """Handle the servers' rejection of this node: enrol again if its certificate is from a previous CA."""
         if OF_PREVIOUS_CA in reason:
             self._is_of_former_ca = True
             self._wake.set()
 
     async def keep(self) -> None:
-        """Ends only by cancellation."""
+        """Renew the certificate whenever it is due, until cancelled."""
         delay = RETRY_MIN_S
         while True:
             if not self._servers.connected and not self._is_of_former_ca:
@@ -88,7 +88,7 @@ class Certificate:
                 await self._until_due()
 
     async def follow_trust(self) -> None:
-        """Learn at once when the cluster CA is being changed. Ends only by cancellation."""
+        """Watch for a rotation of the cluster CA, until cancelled."""
         while True:
             self._reconnected.clear()
             async for trust in _told(self._servers):
@@ -99,7 +99,7 @@ class Certificate:
                     await self._reconnected.wait()
 
     async def renew(self) -> None:
-        """One look: a certificate where one is due, a report where the servers do not know the anchors. Raises."""
+        """Renew the certificate if it is due, and report the trusted CAs. Raises RostraError."""
         identity, trust = self._identity, self._trust
         if self._wall.now() >= identity.renew_at or not (trust is None or identity.trusts(*trust)):
             self._is_proven = not identity.is_enrolled
@@ -117,7 +117,9 @@ class Certificate:
         await self._servers.call(NODE_REPORT_ANCHORS, {"anchors": identity.anchor_hashes, "issuer": identity.issuer})
 
     async def _fall_back(self) -> None:
-        """A certificate that has expired (the clock may have jumped) opens no door: enrol again, with the secret."""
+        """Fall back to the secret if the certificate has expired (the clock may have jumped) and no server
+        accepts it.
+        """
         if self._identity.is_enrolled and self._wall.now() >= self._identity.renew_at and not self._servers.connected:
             try:
                 await asyncio.to_thread(self._identity.reload)
@@ -125,7 +127,7 @@ class Certificate:
                 self._limited.warn("this node has no valid certificate", reason=e.message)
 
     async def _until_due(self) -> None:
-        """Until the certificate is due or the servers have to be told again; or until kicked."""
+        """Wait until a renewal or a report is due, or until `kick`."""
         await self._wait(EVERY_S, self._identity.renew_at or math.inf)
 
     async def _wait(self, seconds: float, until: float = math.inf) -> None:
@@ -136,18 +138,18 @@ class Certificate:
 
 
 async def _told(servers: Servers) -> AsyncIterator[TrustRow]:
-    """Whom the nodes have to trust, now and whenever that changes. Ends where the server is too old to say."""
+    """Yield the CAs that nodes must trust, now and after each change. Stop if the server is too old for this."""
     try:
         async for delta in servers.watch(Trust()):
             for _, row in delta.rows:
-                if (trust := read_row(TrustRow, row)).ca_pem:  # else the cluster is only being founded
+                if (trust := read_row(TrustRow, row)).ca_pem:  # empty during bootstrap
                     yield trust
     except RostraError as e:
         log.debug("cannot watch the cluster CA", reason=e.message)
 
 
 async def follow_server_trust(identity: NodeIdentity, servers: Servers) -> None:
-    """On a server: take over at once what its core installs when the cluster CA is changed."""
+    """On a server, reload the certificates as soon as the server process has installed a rotated cluster CA."""
     while True:
         async for trust in _told(servers):
             until = time.monotonic() + RELOAD_EVERY_S
@@ -159,11 +161,11 @@ async def follow_server_trust(identity: NodeIdentity, servers: Servers) -> None:
 
 
 async def follow_server_certificate(identity: NodeIdentity, wall: WallClock) -> None:
-    """On a server: take over the certificate that its core installs in the same directory."""
+    """On a server, reload the node certificate that the server process renews in the same directory."""
     limited = _log.RateLimited(log, 600.0)
     never = asyncio.Event()
     while True:
-        if wall.now() >= identity.renew_at:  # none yet, or the core is about to renew it
+        if wall.now() >= identity.renew_at:  # none yet, or the server process is about to renew it
             await asyncio.sleep(1.0)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(RELOAD_EVERY_S):

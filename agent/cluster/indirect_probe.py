@@ -1,7 +1,7 @@
-"""This agent probes silent nodes for the leader, which may not reach what this host does (`server/leader/probing.py`).
+"""Indirect probes: this agent probes nodes that the leader cannot reach (`server/leader/probing.py`).
 
-Orders come from its server alone. It begins TLS, goes on only where the suspect's key answers, and brings back the
-suspect's signature. Of everything else it says nothing, not even that it has failed: it is of no use as a scanner.
+Requests come only from the agent's server. The agent starts TLS, continues only if the suspected node's key answers,
+and returns that node's signature. It reports nothing else, not even a failure, so it cannot be used as a scanner.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from rostra.wire.targets import ANYWHERE
 
 #: A server asks for fewer. More are dropped.
 PROBES_AT_ONCE = 32
-#: When it offers itself again: after a lost session, and where the server has enough witnesses or is too old for any.
+#: Pause before volunteering again: after a lost connection, and if the server has enough probers or is too old.
 AGAIN_S, UNWANTED_S = 1.0, 60.0
 
 
 async def serve_indirect_probes(servers: Servers, identity: NodeIdentity) -> None:
-    """Ends only by cancellation."""
+    """Run the probes that the server requests, until cancelled."""
     async with Tasks("agent.witness") as probes:
         while True:
             pause_s = UNWANTED_S
@@ -42,7 +42,7 @@ async def serve_indirect_probes(servers: Servers, identity: NodeIdentity) -> Non
 
 
 async def _probe(servers: Servers, identity: NodeIdentity, host: str, port: int, key_hash: str, nonce: bytes) -> None:
-    if ANYWHERE.refusal(host):  # a node says its address itself: no name is looked up, and no cloud's metadata is asked
+    if ANYWHERE.refusal(host):  # nodes choose their addresses: refuse host names and cloud metadata addresses
         return
     with suppress(OSError, ValueError, RostraError):
         proof = await fetch_proof(host, port, key_hash, nonce, identity, PROBE_S)

@@ -1,7 +1,6 @@
-"""The port through which everything in the agent reaches the servers, and the values that cross it.
+"""`Servers`, the interface through which the agent reaches the servers, and the values that cross it.
 
-`agent/cluster/server_link.py` implements it over RPC; tests implement it over a plain `Store`. It knows no HTTP and no
-sockets.
+`agent/cluster/server_link.py` implements it over RPC; tests implement it over a plain `Store`.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ class ReadAnswer(Generic[R]):
 
 @dataclass(frozen=True, slots=True)
 class Barrier:
-    """What a server said when asked 'how new must an answer be now?'."""
+    """A server's reply to a barrier: the index that a read must reflect, and the server's leader status."""
 
     index: int
     known_leader: bool
@@ -47,10 +46,10 @@ class Barrier:
 
 @dataclass(frozen=True, slots=True)
 class Delta(Generic[R]):
-    """A piece of a watch. `full`: a first answer begins here, drop what you had. `done` False: more of it follows.
+    """One message of a watch. `full` starts a complete result that replaces all rows; `done` is False if more follows.
 
-    Rows come in any order. `hides`, with `full` and `done`: there are rows that the token may not see.
-    `is_resumed`, with `full`: the server has sent only those rows that differ from the last session's.
+    Rows come in any order. `hides` (with `full` and `done`): ACLs hid some rows. `is_resumed` (with `full`): the server
+    sent only the rows that differ from those of the previous connection.
     """
 
     index: int
@@ -65,22 +64,25 @@ class Delta(Generic[R]):
 
 class Servers(Protocol):
     async def write(self, command: Command[Result], *, caller: Caller = ANONYMOUS, timeout_s: float = 10.0) -> Result:
-        """The result of applying `command` once, whatever leader changes happen meanwhile. Raises RostraError."""
+        """Apply `command` exactly once, even across leader changes, and return its result. Raises RostraError."""
 
     def begin_write(self, kind: str, args: dict[str, Any], caller: Caller, outcome: Outcome) -> bool:
-        """As `write`, for many small ones: `outcome` is told. False: nothing was begun, `write` has to do it.
+        """Start a write without a task, and deliver its result to `outcome`. If this returns False, use `write`.
 
-        `kind` and `args` are the command as `encode_value` gives it.
+        `kind` and `args` are the command as `encode_value` returns it.
         """
 
     async def read(self, query: Query[R], *, min_index: int = 0, token: str = "") -> ReadAnswer[R]:
-        """One evaluation of `query` by a server whose index is at least `min_index`. Raises RostraError."""
+        """Evaluate `query` on a server whose index is at least `min_index`. Raises RostraError."""
 
     def barrier(self, mode: Mode) -> Awaitable[Barrier]:
-        """Shared by requests; a request only joins a barrier that starts after it arrived. Raises NoLeader."""
+        """Return the index that a read in `mode` must reflect. Raises NoLeader.
+
+        Requests share barriers, but only those that start after the request arrived.
+        """
 
     def watch(self, query: Query[R], *, token: str = "") -> AsyncIterator[Delta[R]]:
-        """A first answer, then changes. Never ends by itself; after a lost session it starts again with full=True."""
+        """Yield the result of `query`, then its changes, forever. After a reconnect it restarts with full=True."""
 
     async def call(
         self,
@@ -91,15 +93,15 @@ class Servers(Protocol):
         timeout_s: float = 10.0,
         once: bool = False,
     ) -> Reply:
-        """Something that is not a log entry: sign a leaf, renew a session, ask for the leader.
+        """Call an RPC method, such as signing a leaf certificate or renewing a session.
 
-        After a lost connection it is asked again, unless `once`: then Timeout says that it may have been done.
+        After a lost connection the call is retried. With `once`, Timeout is raised instead: it may have taken effect.
         """
 
     def download(
         self, method: StreamMethod[Request, Reply], args: RequestOf[Request], *, caller: Caller = ANONYMOUS
     ) -> AsyncGenerator[bytes, None]:
-        """A stream of bytes from a server. Never repeated: where the session is lost, it raises Lost."""
+        """Stream bytes from a server. Raises Lost if the connection is lost; it is never retried."""
 
     async def upload(
         self,
@@ -109,12 +111,12 @@ class Servers(Protocol):
         *,
         caller: Caller = ANONYMOUS,
     ) -> Reply:
-        """Send `body` to a server: what it answers at the end. Where the session is lost, it may or may not be done."""
+        """Stream `body` to a server and return its reply. After a lost connection, the outcome is unknown."""
 
     def on_touched(self, callback: Callable[[int, frozenset[int] | None], None]) -> None:
-        """`callback(index, hashes touched since the last call)`, in order, before the barrier's waiters resume.
+        """Register `callback(index, hashes)` for invalidated watch keys. None instead of hashes invalidates all.
 
-        None instead of a set means: forget every cached answer.
+        It is called in order, before the barrier's waiters resume.
         """
 
     @property

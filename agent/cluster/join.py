@@ -1,9 +1,9 @@
-"""Port 8301: how nodes find servers to join and look after each other. Every agent listens here, by mTLS only.
+"""The join port, 8301, on which nodes find servers and probe each other. Every agent listens on it, with mTLS.
 
-A request is one frame with a map `{"kind": ...}`; each is answered by one frame. `ping` says that this agent lives,
-and proves it where it has a `nonce` (`indirect_probe.py`); `servers` names the servers that it knows. A joining node
-asks the addresses of `retry_join` with `discover`. A joiner learns hearsay of an enrolled node: TLS to the server
-itself decides.
+A request is one frame with a map `{"kind": ...}`, and gets one frame in response. `ping` shows that the agent is alive,
+with a signed proof if it has a `nonce` (`indirect_probe.py`). `servers` lists the servers that the agent knows. A
+joining node queries the `retry_join` addresses with `discover`. The list is only a hint: the TLS handshake with each
+server decides whether it is trusted.
 """
 
 from __future__ import annotations
@@ -34,16 +34,16 @@ log = _log.get("join")
 
 PORT = 8301
 CONNECTIONS_MAX = 512
-#: Asked at a time: more handshakes would hold the loop, each costs it a millisecond.
+#: Maximum concurrent outgoing handshakes. Each blocks the event loop for a millisecond.
 HANDSHAKES_MAX = 16
 TIMEOUT_S = 3.0
 IDLE_S = 30.0
 REQUEST_BYTES_MAX = 4096
 ANSWER_BYTES_MAX = 256 << 10
 SERVERS_MAX = 256
-#: Of one name: a name of all servers has an address for each.
+#: Maximum number of addresses used for one DNS name.
 ADDRESSES_MAX = 16
-#: What OpenSSL says of an answer that is no TLS.
+#: OpenSSL's error reasons for a peer that does not speak TLS.
 NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "UNKNOWN_PROTOCOL", "HTTP_REQUEST")
 
 
@@ -64,7 +64,7 @@ class ServerHint:
 
 @dataclass(frozen=True, slots=True)
 class AgentInfo:
-    """What an agent says about itself. `rpc_address` and `rpc_port` are those of its server, if it runs one."""
+    """An agent's description of itself. `rpc_address` and `rpc_port` are those of its server, if it runs one."""
 
     node_id: str
     name: str
@@ -80,7 +80,7 @@ class AgentInfo:
 
 
 class JoinListener:
-    """Answers on 8301. Bounded in connections, handshakes and time; refusals are one line in a while."""
+    """The listener on the join port. It limits connections, handshakes and idle time, and logs rejections sparingly."""
 
     def __init__(
         self,
@@ -104,7 +104,7 @@ class JoinListener:
         self._rejects = _log.RateLimited(log, 10.0)
 
     async def start(self, host: str, port: int = PORT) -> int:
-        """Listen on one address; may be called for several. The port, for `port=0`. Raises OSError."""
+        """Listen on one address, and return the bound port. May be called for several addresses. Raises OSError."""
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         listener = socket.create_server((host, port), family=family, backlog=512, dualstack_ipv6=False)
         listener.setblocking(False)
@@ -155,7 +155,7 @@ class JoinListener:
 
 
 class _Asker(FrameConnection):
-    """One peer that asks."""
+    """An incoming connection to the join port."""
 
     def __init__(
         self, info: Callable[[], AgentInfo], servers: Callable[[], Iterable[ServerHint]], prover: Prover
@@ -166,7 +166,7 @@ class _Asker(FrameConnection):
         self._asked = False
 
     async def until_idle(self, idle_s: float) -> None:
-        """Until the peer goes, or has asked nothing for a while."""
+        """Wait until the peer disconnects or sends no request for `idle_s`."""
         while not self._ended.is_set():
             self._asked = False
             try:
@@ -212,10 +212,9 @@ async def discover(
     on_agent: Callable[[str, AgentInfo], None] | None = None,
     on_failure: Callable[[str, str], None] | None = None,
 ) -> list[ServerHint]:
-    """The servers known at any of `addresses` (host or host:port, else `port`), each once, in the order of asking.
+    """Ask the agents at `addresses` (host or host:port) for servers. Return them deduplicated, in order.
 
-    A name stands for all of its addresses. Never raises for what does not answer: `on_failure(address, reason)` is
-    told, in words for an operator, where nobody does.
+    Every address of a DNS name is tried. If none responds, `on_failure(address, reason)` is called; nothing is raised.
     """
     places = asyncio.Semaphore(HANDSHAKES_MAX)
     proved: dict[tuple[str, int], str] = {}  # where a server's own agent has shown its key
@@ -259,8 +258,9 @@ async def discover(
 
 
 def _each_once(named: Sequence[ServerHint], proved: Mapping[tuple[str, int], str]) -> list[ServerHint]:
-    """Each server once. If they differ about the key at an address, the key that a server's own agent has proved is
-    tried first: others may remember a former server."""
+    """Deduplicate servers. If keys differ for one address, the key proved by the server's own agent comes first,
+    because other agents may remember a previous server.
+    """
     found: dict[tuple[str, int], dict[str, ServerHint]] = {}
     for server in named:
         found.setdefault((server.host, server.port), {}).setdefault(server.key_hash, server)
@@ -272,7 +272,7 @@ def _each_once(named: Sequence[ServerHint], proved: Mapping[tuple[str, int], str
 
 
 async def _resolve(host: str, timeout_s: float) -> list[str]:
-    """All addresses of a name, resolved now; an address is itself. Raises OSError."""
+    """Resolve a host name to its addresses. An IP address is returned as it is. Raises OSError."""
     with contextlib.suppress(ValueError):
         return [str(ipaddress.ip_address(host))]
     async with asyncio.timeout(timeout_s):
@@ -283,9 +283,9 @@ async def _resolve(host: str, timeout_s: float) -> list[str]:
 async def probe(
     address: str, expected_key_hash: str, identity: NodeIdentity, *, timeout_s: float = TIMEOUT_S
 ) -> AgentInfo:
-    """What the agent at `address` says, if it lives and holds that key ("" takes any key of the cluster).
+    """Ping the agent at `address`, which must hold the expected key ("" accepts any key of the cluster).
 
-    Raises OSError, TimeoutError (it does not answer) or Denied (someone else answers).
+    Raises OSError, TimeoutError (no response) or Denied (another node responds).
     """
     host, port = parse_address(address)
     reply, _ = await _ask(host, port, identity, {"kind": "ping"}, timeout_s, expected_key_hash)
@@ -295,7 +295,7 @@ async def probe(
 async def fetch_proof(
     host: str, port: int, key_hash: str, nonce: bytes, identity: NodeIdentity, timeout_s: float
 ) -> Any:
-    """What the holder of that key gives as a proof that it lives; None of an older version. Raises as `probe`."""
+    """Return a liveness proof from the holder of `key_hash`, or None from an older version. Raises like `probe`."""
     reply, _ = await _ask(host, port, identity, {"kind": "ping", "nonce": nonce}, timeout_s, key_hash)
     return reply.get("proof")
 
@@ -303,7 +303,7 @@ async def fetch_proof(
 async def _ask(
     host: str, port: int, identity: NodeIdentity, request: dict[str, Any], timeout_s: float, expected_key_hash: str = ""
 ) -> tuple[dict[str, Any], str]:
-    """One request on a connection of its own: (answer, hash of the peer's key)."""
+    """Send one request on a new connection. Return the response and the hash of the peer's key."""
     asking = _Asking()
     try:
         async with asyncio.timeout(timeout_s):
@@ -338,7 +338,7 @@ def _no_join_port(port: int) -> str:
 
 
 class _Asking(FrameConnection):
-    """Our side of one request."""
+    """An outgoing connection for one request."""
 
     def __init__(self) -> None:
         super().__init__(self._answered, frame_bytes_max=ANSWER_BYTES_MAX)
@@ -347,7 +347,7 @@ class _Asking(FrameConnection):
         self._changed = asyncio.Event()
 
     async def answer(self) -> bytes:
-        """Raises what ended the connection."""
+        """Wait for the response. Raise the connection's error if it ends first."""
         await self._changed.wait()
         if self._payload is not None:
             return self._payload
@@ -371,7 +371,7 @@ class _Asking(FrameConnection):
 
 
 def parse_address(address: str, port: int = PORT) -> tuple[str, int]:
-    """host and port of `host`, `host:port`, `[v6]`, `[v6]:port` or a bare IPv6 address. Raises BadRequest."""
+    """Split `host`, `host:port`, `[v6]`, `[v6]:port` or a bare IPv6 address into host and port. Raises BadRequest."""
     text = address.strip()
     host, given = text, ""
     if text.startswith("["):
@@ -403,7 +403,7 @@ def _parse_server(data: Any) -> ServerHint:
 
 
 def _values(kind: type[AgentInfo] | type[ServerHint], data: Mapping[str, Any]) -> dict[str, Any]:
-    """By field; their numbers are ports."""
+    """Return the validated fields of `kind` from `data`. Integer fields are ports."""
     return {f.name: (_port if f.type == "int" else _text)(data, f.name) for f in fields(kind)}
 
 

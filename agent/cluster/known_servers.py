@@ -1,7 +1,6 @@
-"""Which servers this agent knows, and the keys that they show: learnt from the servers, remembered for the next start.
+"""The servers that this agent knows, with their keys: fetched from the servers, and saved for the next start.
 
-Nodes that join ask agents for this list (`join.py`). So it has to follow the servers as they are added, replaced and
-moved, also where one session lasts for months.
+Joining nodes ask agents for this list (`join.py`), so it is refreshed even if one connection lasts for months.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from rostra.wire.address import host_port
 from rostra.wire.errors import RostraError
 from rostra.wire.methods.status import LIST_SERVERS
 
-#: How often the servers' list is asked for. A server's agent asks over its local socket, and it is asked by joiners.
+#: How often the list is refreshed: on a client, and on a server, whose agent is local and is asked by joining nodes.
 EVERY_S, EVERY_AT_SERVER_S = 60.0, 2.0
 
 
@@ -27,7 +26,7 @@ FILE_NAME = "servers.json"
 
 
 def joined_servers(directory: Path) -> list[str]:
-    """ "host:port" of the servers that are remembered there."""
+    """Return the "host:port" of each server saved in `directory`."""
     try:
         return [host_port(one["host"], one["port"]) for one in json.loads((directory / FILE_NAME).read_text())]
     except (OSError, ValueError, KeyError, TypeError):
@@ -35,20 +34,20 @@ def joined_servers(directory: Path) -> list[str]:
 
 
 class KnownServers:
-    """`path`: where they are remembered, if anywhere."""
+    """The current list of servers. It is saved at `path`, if one is given."""
 
     def __init__(self, path: Path | None, *, every_s: float = EVERY_S) -> None:
         self._path, self._every_s = path, every_s
         self.replicas: set[str] = set()  # the keys of those that never vote
         self.now: list[ServerAddress] = []  # as the servers said last
-        self.fleet = 0  # how many nodes they have; older ones do not say it
+        self.fleet = 0  # the cluster's number of nodes; 0 from older servers
         self.on_learnt: list[Callable[[], None]] = []
 
     def __bool__(self) -> bool:
         return bool(self.now)
 
     def remembered(self) -> list[ServerAddress]:
-        """As they are known, if only from the last run: their keys are known, so no stranger can take their place."""
+        """Return the current servers, or else those saved by the last run. Their keys prevent impersonation."""
         if self.now or self._path is None:
             return list(self.now)
         try:
@@ -58,7 +57,7 @@ class KnownServers:
             return []
 
     async def learn(self, servers: Servers) -> None:
-        """Ask once. If nobody answers, the known ones stay."""
+        """Refresh the list once. If no server responds, keep the previous list."""
         with contextlib.suppress(RostraError):
             rows = await servers.call(LIST_SERVERS, {})
             self.replicas = {r["key_hash"] for r in rows if r.get("suffrage") == "replica"}
@@ -71,7 +70,7 @@ class KnownServers:
                 await asyncio.to_thread(write_if_changed, self._path, text.encode())
 
     async def keep(self, servers: Servers) -> None:
-        """Follow them. Ends only by cancellation."""
+        """Refresh the list periodically until cancelled."""
         while True:
             await asyncio.sleep(self._every_s)
             await self.learn(servers)

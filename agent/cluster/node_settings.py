@@ -1,4 +1,4 @@
-"""What an agent's configuration means for its node: its data directory, what proves that it may enrol, its core."""
+"""Values derived from the agent's configuration: data directory, enrolment secrets and server process settings."""
 
 from __future__ import annotations
 
@@ -22,22 +22,22 @@ from rostra.runtime.tls.secret import (
 )
 from rostra.wire.address import host_port
 
-#: In the data directory of a first server: the secret that vouches for it until the cluster CA does.
+#: File in the data directory of a bootstrapping server: the secret that it uses until the cluster CA exists.
 FOUNDING_KEY = "founding.key"
 
 
 def api_socket(directory: str) -> Path:
-    """Where an agent with this data directory serves its API for programs that bring tokens of this host."""
+    """Return the path of the agent's local API socket in this data directory."""
     return Path(directory) / "agent.sock"
 
 
 def server_settings(config: Config) -> dict[str, Any]:
-    """What the core of this node is told; see `server/settings.py`."""
+    """Return the settings for this node's server process; see `server/settings.py`."""
     advertise = config.advertise_addr or config.bind_addr
     joins = (*config.retry_join, *config.start_join)
     proofs = secrets(config)
 
-    # A development server waits for nobody, so its clockwork may run as fast as the library allows.
+    # A development server has no peers, so its Raft timeouts can be as short as the library allows.
     scale = config.raft_multiplier
     return {
         "node_name": config.node_name,
@@ -84,7 +84,7 @@ def log_outputs(config: Config) -> LogOutputs:
 
 
 def _first_autopilot(config: Config) -> dict[str, Any] | None:
-    """The fields of `SetAutopilot`; None if they all have their defaults."""
+    """Return the fields of the initial `SetAutopilot` command, or None if all have their defaults."""
     if all(getattr(config, name) == default for name, default in DEFAULTS.items() if name.startswith("autopilot_")):
         return None
     return {
@@ -97,14 +97,14 @@ def _first_autopilot(config: Config) -> dict[str, Any] | None:
 
 
 def secrets(config: Config) -> tuple[Secret, ...]:
-    """What proves that this node may enrol. None are needed where the cluster has issued it a certificate before."""
+    """Return the secrets with which this node may enrol. A node that already has a certificate needs none."""
     encrypt = config.encrypt.reveal() or None
     joins = (*config.retry_join, *config.start_join)
     addresses = (config.bind_addr, config.advertise_addr or config.bind_addr)
     is_local = all(map(is_loopback, [*addresses, *joins]))
     if config.dev and encrypt is None and not joins and is_local:
         return (parse_secret(generate_secret()),)  # nobody else joins it: it needs no file of this user's
-    # Where this user has a key, it goes on with it: new nodes on this machine can tell the cluster by nothing else.
+    # Keep using this user's local key if it exists: new nodes on this machine identify the cluster only by it.
     founding_key = Path(data_dir(config)) / FOUNDING_KEY
     has_own_key = bool(data_dir(config)) and founding_key.exists()  # `rostra init` creates one on loopback, too
     goes_on = is_local and not has_own_key and local_secret_path().exists()
@@ -112,13 +112,13 @@ def secrets(config: Config) -> tuple[Secret, ...]:
         return ()
     is_alone = config.server and (config.bootstrap or (config.bootstrap_expect == 1 and not joins))
     if encrypt is None and data_dir(config) and is_alone and (has_own_key or not is_local):
-        # It founds a cluster that others enter with join tokens. Until its CA has vouched for it, it does so by itself.
+        # This node bootstraps a cluster that others join with join tokens. Its own secret serves until the CA exists.
         return (local_secret(founding_key),)
     return resolve_secrets(encrypt.split(",") if encrypt else None, [*addresses, *joins])
 
 
 def keeps_tokens(config: Config) -> bool:
-    """Whether tokens are in the data directory. A node that came by a join token got one then."""
+    """Return whether tokens are persisted in the data directory, as they always are after a join with a join token."""
     return bool(data_dir(config)) and (config.keep_tokens or bool(config.join_token.reveal()))
 
 
@@ -127,11 +127,11 @@ def _joined(config: Config) -> list[str]:
 
 
 def data_dir(config: Config) -> str:
-    """Where state is kept; "" in development mode, which keeps none."""
+    """Return the data directory, or "" in development mode, which persists nothing."""
     return "" if config.dev else config.data_dir
 
 
 def _with_port(host: str, port: int) -> str:
-    """The RPC address on a join address's host. A port in it is the join port's, which the agent asks, not the core."""
+    """Return the RPC address on the host of a join address, replacing any join port in it."""
     bare = host.rpartition(":")[0] if host.count(":") == 1 else host
     return host_port(bare, port)

@@ -1,8 +1,7 @@
-"""The agent's one session with a server: writes, reads, barriers, watches, acts; and the next server when it is lost.
+"""The agent's connection to one server, for writes, reads, barriers, watches and RPC methods, with failover.
 
-Exactly once is decided here and in the state machine: each write keeps its (client id, sequence) however often it is
-sent, to whichever server. Barriers are shared: a request joins only one that starts after it arrived. See
-`interface.py` for what callers may rely on.
+Writes are idempotent: each keeps its (client ID, sequence) across retries and servers, and the state machine
+deduplicates by it. `interface.py` has the contract for callers.
 """
 
 from __future__ import annotations
@@ -42,37 +41,37 @@ log = get("servers")
 
 T = TypeVar("T")
 
-#: How long a write has from the agent's side.
+#: The agent's timeout for a write.
 WRITE_S = 10.0
 #: Consul's rpc_hold_timeout: how long a request waits for a server that can answer it.
 HOLD_S = 7.0
 NOT_IN_TIME = "the servers did not answer in time: a write may or may not have been done"
 UNKNOWN = "the server was lost before it answered: the write may or may not have been done"
-#: What a barrier gets at least, however long those who share it have waited for the one before.
+#: Minimum timeout of a barrier, however long its requests waited for the previous one.
 ASK_MIN_S = 0.5
 DIAL_S = 3.0
 PING_EVERY_S = 0.5
-#: With PING_EVERY_S, how long a cut cable can go unnoticed; writes are promised again 1.5 s after it.
+#: With PING_EVERY_S, how long a network failure can go unnoticed. Writes must work again 1.5 s after it.
 PING_TIMEOUT_S = 0.75
-#: A loop that was busy runs its timers before it reads: an answer may lie there when the time is over.
+#: Grace period after a ping timeout: a busy loop runs its timers before it reads a response that has arrived.
 LAST_LOOK_S = 0.005
-#: The agent of a server has no cable and no other server. To leave a slow core would only break streams and acts.
+#: A server agent has no other server. Leaving a slow server process would only break streams and calls.
 LOCAL_PING_TIMEOUT_S = 5.0
 #: A server that has known no leader for so long may be cut off from the others while we are not.
 LEADERLESS_S = 3.0
 RECONNECT_MIN_S, RECONNECT_MAX_S = 0.05, 5.0
 #: How long to wait at most before the join addresses are asked again, while none of them knows a server.
 DISCOVER_MAX_S = 1.0
-#: How a server begins that was asked for what its version does not have.
+#: Prefixes of the errors with which an older server rejects what it does not support.
 _NOT_KNOWN = ("unknown verb", "unknown stream", "unknown act", "unknown kind")
-#: A refusal is not a passing thing: an operator has to act, or another node has to be found dead.
+#: Retry and log intervals after a rejection, which lasts until an operator acts or another node is declared dead.
 REFUSED_RETRY_S, REFUSED_TELL_S = 5.0, 60.0
 _GIVEN_UP = object()
 
 
 @dataclass(frozen=True, slots=True)
 class ServerAddress:
-    """Where a server answers: the path of its local socket, or host, port and the hash of its key ("" if unknown)."""
+    """A server's address: the path of its local socket, or its host, port and key hash ("" if unknown)."""
 
     path: str = ""
     host: str = ""
@@ -116,13 +115,13 @@ class ServerLink:
         self.on_refused: list[Callable[[str], None]] = []
         #: Set while writes are traced: see agent/telemetry/control_spans.py.
         self.trace_write: Callable[[str, Caller], tuple[Caller, Callable[[Exception | None], None]]] | None = None
-        #: How many nodes there are: the more, the further apart they come back to the servers.
+        #: Returns the cluster's number of nodes. Larger clusters spread their reconnects further.
         self.fleet = fleet
         self.server_hello: dict[str, Any] = {}
-        self._address: ServerAddress | None = None  # of the server of this session
-        self._left: ServerAddress | None = None  # the server of the last session: tried last
+        self._address: ServerAddress | None = None  # of the current server
+        self._left: ServerAddress | None = None  # the previous server, which is tried last
         self._next: tuple[FrameConnection, dict[str, Any], ServerAddress] | None = None  # see `move_to`
-        self._once_until = 0.0  # an act that is not repeated may be under way
+        self._once_until = 0.0  # until then, a call that cannot be retried may be in flight
         self._for_people: list[ByteStream] = []
         self.last_error = ""
         self.reconnects = 0
@@ -184,7 +183,7 @@ class ServerLink:
         deadline: float,
         is_unknown: bool = False,
     ) -> Any:
-        """`is_unknown`: an attempt was sent and not answered; the others have the same number."""
+        """Send a write, retrying with the same sequence number. `is_unknown`: an earlier attempt got no response."""
         self._outstanding[sequence] = None
         try:
             while True:
@@ -285,7 +284,7 @@ class ServerLink:
             except BadRequest as e:
                 raise self._of_older(e) from None
             except Timeout:
-                seen = present = 0  # it does not catch up; perhaps it knows another past (a restored one, or -dev)
+                seen = present = 0  # it does not catch up; its history may differ (a restore, or -dev)
             finally:
                 stream.close()
 
@@ -342,7 +341,7 @@ class ServerLink:
             stream.close()
 
     async def prove(self) -> None:
-        """Show the server what this node presents now, on a connection of its own. Raises RostraError."""
+        """Test on a new connection that the server accepts this node's current certificate. Raises RostraError."""
         address = self._address
         if address is None:
             raise NoLeader
@@ -350,7 +349,7 @@ class ServerLink:
         connection.close()
 
     async def move_to(self, address: ServerAddress) -> None:
-        """Go on at that server, if it has caught up with a leader and nobody here would notice. Else stay."""
+        """Switch to the server at `address`, if it has caught up with a leader and no request would be interrupted."""
         if self._address is None or self._address.key_hash == address.key_hash or not self._may_move():
             return
         with suppress(RostraError):
@@ -367,18 +366,18 @@ class ServerLink:
                     connection.abort("it stays")
 
     def _may_move(self) -> bool:
-        """Writes, reads and watches are repeated at the next server; not all acts are, and no stream of bytes is."""
+        """Return whether all work in flight can be retried on another server. Byte streams and `once` calls cannot."""
         return time.monotonic() >= self._once_until and all(stream.is_over for stream in self._for_people)
 
     async def _byte_stream(self, kind: str, args: object, caller: Caller) -> ByteStream:
         client = await self._connected_by(time.monotonic() + HOLD_S)
         stream = client.byte_stream("stream", kind, args, caller.packed())
-        if args:  # those without are the agent's own: they wait for orders, and are opened again
+        if args:  # streams without arguments are the agent's own, and are reopened
             self._for_people = [stream, *(other for other in self._for_people if not other.is_over)]
         return stream
 
     async def _told(self, answer: Awaitable[T]) -> T:
-        """What the server says; one of an older version does not know all questions."""
+        """Await a server's response, and reword the error of an older server that does not support the request."""
         try:
             return await answer
         except BadRequest as e:
@@ -408,7 +407,7 @@ class ServerLink:
                 raise NoLeader from None
 
     async def run(self) -> None:
-        """Keep a session. Ends only by cancellation."""
+        """Stay connected to a server until cancelled."""
         delay = RECONNECT_MIN_S
         told = 0.0
         refusals = RateLimited(log, REFUSED_TELL_S)
@@ -453,7 +452,7 @@ class ServerLink:
                 delay = min(delay * 1.6, RECONNECT_MAX_S if tried else DISCOVER_MAX_S)
 
     def _spread_s(self, is_first: bool) -> float:
-        """The agent of a server's host has no other server, and no handshake."""
+        """Return the extra jitter for a reconnect. A local socket needs none, because it has no handshake."""
         return 0.0 if self._left is not None and self._left.path else spread_s(self.fleet(), is_first=is_first)
 
     async def _hold(self, connection: FrameConnection, server: dict[str, Any], address: ServerAddress) -> None:
@@ -476,7 +475,7 @@ class ServerLink:
         self.reconnects += 1
         self._forget()
         self._changed.set()
-        # One that knows no leader is left after some seconds and perhaps found again: not news each time.
+        # A leaderless server is dropped after some seconds and may be found again. Do not log that each time.
         (self._quiet if self._leaderless else log).info(
             "connected to a server", server=str(address), name=server.get("name", "")
         )
@@ -521,7 +520,7 @@ class ServerLink:
             connection.abort("session over")
 
     def _end_overdue(self) -> None:
-        """The server lives and has not answered these: it should have, long ago."""
+        """Fail the writes of `begin_write` that are past their deadline."""
         now = time.monotonic()
         for begun in [b for b in self._outstanding.values() if b is not None and b.deadline <= now]:
             begun.set_exception(Timeout(NOT_IN_TIME))
@@ -541,7 +540,8 @@ class ServerLink:
                         raise NoLeader("its key differs from the one in the list of servers: was it replaced?")
                 connection.send(hello("rpc", **self._about()))
                 return connection, check_hello(await first)
-        except (OSError, ssl.SSLError, TimeoutError, ValueError, OverflowError) as e:  # the last two: no address at all
+        # the last two: an invalid address
+        except (OSError, ssl.SSLError, TimeoutError, ValueError, OverflowError) as e:
             connection.abort("dial failed")
             raise NoLeader(explain(e)) from None
         except BaseException:
@@ -553,7 +553,7 @@ class ServerLink:
             callback(0, None)
 
     async def _barrier(self, mode: str, first_came: float) -> Barrier:
-        """For all who wait, the first of them since `first_came`. NoLeader when its time is over."""
+        """Run one barrier for a batch of requests, the oldest from `first_came`. Raises NoLeader on timeout."""
         # A request that waited for the end of the last round has used up that part of its time.
         deadline = max(first_came + HOLD_S, time.monotonic() + ASK_MIN_S)
         while True:
@@ -568,7 +568,7 @@ class ServerLink:
                     raise
                 continue
             if client is not self._client:
-                continue  # its session is over: what it says was touched is not ours to count from
+                continue  # the connection was replaced, so its invalidations do not apply
             if packed is None or index < since:
                 touched = None
             else:
@@ -581,7 +581,7 @@ class ServerLink:
 
 @dataclass(slots=True)
 class _Traced:
-    """An outcome that ends a span, too."""
+    """A write outcome that also ends a trace span."""
 
     outcome: Outcome
     end: Callable[[Exception | None], None]
@@ -599,7 +599,7 @@ class _Traced:
 
 
 class _Begun:
-    """A write that was sent and has no task. It gets one where its server is lost, and goes on with the same number."""
+    """A write in flight without a task. If its server is lost, a task retries it with the same sequence number."""
 
     __slots__ = ("_args", "_caller", "_kind", "_link", "_outcome", "_sequence", "deadline")
 
@@ -647,7 +647,7 @@ class _Begun:
 
 
 async def _by(call: asyncio.Future[Any], deadline: float) -> Any:
-    """The answer to `call`, or Timeout at `deadline` (monotonic seconds). `asyncio.timeout` costs 4 µs more."""
+    """Await `call`, or raise Timeout at `deadline` (monotonic seconds). `asyncio.timeout` costs 4 µs more."""
     timer = call.get_loop().call_later(max(0.0, deadline - time.monotonic()), _give_up, call)
     try:
         answer = await call
@@ -660,6 +660,6 @@ async def _by(call: asyncio.Future[Any], deadline: float) -> Any:
 
 
 def _give_up(call: asyncio.Future[Any]) -> None:
-    """The client keeps `call` until the server answers. With an error, it would keep the frames of who waited."""
+    """Time out `call` with a marker. An exception would keep the waiter's frames alive until the server responds."""
     if not call.done():
         call.set_result(_GIVEN_UP)

@@ -1,8 +1,8 @@
-"""Which server is this agent's: each agent has its own order of them, so that all servers carry equal shares.
+"""Chooses this agent's server by rendezvous hashing of node name and server key, which spreads agents evenly.
 
-The order is by a hash of the node and the server's key. A server that comes or goes changes the first choice of its own
-share of the agents, and of no other. An agent keeps its session with a voter. But it moves to a replica that is its
-first choice, for a replica is there to take load. Its watches resume there.
+Adding or removing a server changes the first choice of only that server's share of agents. An agent stays connected to
+a voter, unless its first choice is a read replica: then it moves there to take load off the voters, and its watches
+resume.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ def in_order(servers: Iterable[ServerAddress], node: str) -> list[ServerAddress]
 
 
 async def go_to_replicas(session: ServerLink, known: KnownServers, node: str, every_s: float = EVERY_S) -> None:
-    """Ends only by cancellation."""
+    """Periodically move to the preferred server if that is a read replica, until cancelled."""
     while True:
         await asyncio.sleep(every_s * random.uniform(0.5, 1.5))  # noqa: S311 - spreads agents, guards nothing
         if known.now and (first := in_order(known.now, node)[0]).key_hash in known.replicas:

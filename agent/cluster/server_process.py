@@ -1,8 +1,8 @@
-"""The core of a server agent: attach to the one that runs on this data directory, else spawn one and keep it running.
+"""The server process of a server agent: attaches to one that runs on the data directory, or spawns and supervises one.
 
-In service mode the core is a unit of its own and outlives agents; in child mode it hangs on this agent's lifeline. Its
-local socket's path is in `<data dir>/server/socket`. A core that has ended, or cannot be started, is tried again with
-back-off for as long as the agent lives. Only a core whose data is damaged (exit 78) is not.
+As its own systemd unit, the server process outlives agents; as a child, it exits with this agent. The path of its local
+socket is in `<data dir>/server/socket`. A child that exits or fails to start is restarted with back-off, unless its
+data is damaged (exit status 78).
 """
 
 from __future__ import annotations
@@ -31,26 +31,26 @@ COMMAND = (sys.executable, "-P", "-m", "rostra.server")
 
 
 class ServerProcess:
-    """The core of this host, and where it answers."""
+    """This host's server process and its local socket."""
 
     def __init__(self, settings: dict[str, Any]) -> None:
         self._settings = settings
         self._child: Child | None = None
-        #: Whether our child listens. One that is not our child is up while there is a session with it.
+        #: Whether the child process is listening. An attached process counts as up while the agent is connected to it.
         self.is_up = False
         self._path = ""
         self.pid = 0
         self.node_id = ""
-        self.exit_status = 0  # of a core that could not start
+        self.exit_status = 0  # of a server process that could not start
         self.attached = False
 
     @property
     def socket_path(self) -> str:
-        """Where the core answers, "" before `ready`. One that is not our child may have moved when it started anew."""
+        """The local socket's path, or "" before `ready`. An attached process may change it when it restarts."""
         return (self.attached and _noted_path(self._settings["data_dir"])) or self._path
 
     def begin(self) -> None:
-        """Spawn the core now, before the rest of the agent is imported; or find one that runs already."""
+        """Attach to a running server process, or spawn one. Call this before importing the rest of the agent."""
         path = _running_core(self._settings["data_dir"])
         if path:
             self.node_id = read_node_id(self._settings["data_dir"])
@@ -68,7 +68,7 @@ class ServerProcess:
                 raise Internal(f"cannot start the server process ({COMMAND[0]}): {e.strerror}") from None
 
     async def ready(self) -> None:
-        """Wait until the core listens. Raises the error that it could not start for; then it has ended."""
+        """Wait until the server process listens. If it fails to start, stop it and raise its error."""
         child = self._child
         if child is None:
             return
@@ -96,9 +96,9 @@ class ServerProcess:
         self._path, self.pid, self.node_id = about["socket"], about["pid"], about["node_id"]
 
     async def live(self) -> None:
-        """One life of the core, begun here unless it runs already: raises how it ended. For `Tasks.supervise`.
+        """Start the server process if needed, and raise when it exits. For `Tasks.supervise`.
 
-        Does not come back where it must not be started again: it is not our child, or it refuses its data.
+        Never returns if the process must not be restarted: it is attached, or its data is damaged.
         """
         if self.attached:
             await asyncio.Event().wait()
@@ -126,7 +126,7 @@ class ServerProcess:
             await asyncio.Event().wait()
 
     async def log_as(self, level: str, as_json: bool, servers: Servers) -> None:
-        """Now, through the session with it, and from its next start on."""
+        """Change the server process's log settings, now and for its next start."""
         self._settings |= {"log_level": level, "log_json": as_json}
         try:
             await servers.call(LOG_CONFIGURE, {"level": level, "as_json": as_json})
@@ -135,11 +135,11 @@ class ServerProcess:
 
     async def stop(self) -> None:
         if self._child is not None:
-            await self._child.stop(grace_s=3.0)  # a leader hands leadership over first
+            await self._child.stop(grace_s=3.0)  # a leader transfers leadership first
 
 
 def _running_core(data_dir: str) -> str:
-    """The socket of a live core on `data_dir`, "" where there is none."""
+    """Return the socket of a running server process on `data_dir`, or "" if there is none."""
     path = _noted_path(data_dir)
     if not path:
         return ""
@@ -153,7 +153,7 @@ def _running_core(data_dir: str) -> str:
 
 
 def _noted_path(data_dir: str) -> str:
-    """Where the core that was last started on `data_dir` said that it answers."""
+    """Return the socket path that the last server process on `data_dir` recorded, or ""."""
     if not data_dir:
         return ""
     try:

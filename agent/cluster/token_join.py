@@ -1,7 +1,7 @@
-"""How a node with a join token becomes one of the cluster: one question to a server, before the agent starts.
+"""Joins a cluster with a join token: one request to a server, before the agent starts.
 
-The node shows that it has the token by a certificate, and the server that it is of that cluster by its own. Then the
-node has a certificate of the cluster CA, the list of servers and a token for its agent, as if it had always been there.
+The node proves with a certificate that it holds the token, and the server proves with its own that it belongs to the
+cluster. The node receives a certificate from the cluster CA, the list of servers and an agent token.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ AGAIN_AFTER_S = (0.1, 0.3, 1.0)
 async def join(
     token: JoinToken, data_dir: Path, node_name: str, *, node_id: str = "", datacenter: str = "", address: str = ""
 ) -> dict[str, Any]:
-    """What the servers answered, once it is on the disk: {role, datacenter, servers, …}.
+    """Join, save the result in `data_dir`, and return the servers' response: {role, datacenter, servers, …}.
 
-    `datacenter` "" is that of the cluster. Raises NoLeader where no server could be asked, and else why this node is
-    not let in. The same node may try again with the same token.
+    An empty `datacenter` accepts the cluster's. Raises NoLeader if no server could be reached, or else the reason for
+    the refusal. The same node may retry with the same token.
     """
     identity = await asyncio.to_thread(NodeIdentity.joining, data_dir, node_name, token, node_id=node_id)
     about = {
@@ -86,7 +86,7 @@ async def _ask(server: str, key: str, identity: NodeIdentity, about: dict[str, A
 
 
 def _why(error: BaseException) -> str:
-    """A server that does not know the token ends the connection, and cannot say more. So does one that stops."""
+    """Explain a connection error. A server that does not know the token, or is stopping, just closes the connection."""
     is_ended = isinstance(error, ConnectionError) and not isinstance(error, ConnectionRefusedError)
     if is_ended or isinstance(error, ssl.SSLError):
         return "it does not know the join token (revoked, expired, or from another cluster), or is still starting"
@@ -100,7 +100,7 @@ def _install(identity: NodeIdentity, data_dir: Path, answer: dict[str, Any]) -> 
         if answer.get("token"):
             keep_agent_token(data_dir, str(answer["token"]))
         pems = str(answer["cert_pem"]), str(answer["anchors_pem"])
-        identity.joined(*pems, trust_enrolment=answer.get("trusts_secret") is not False)  # last: then it is done
+        identity.joined(*pems, trust_enrolment=answer.get("trusts_secret") is not False)  # last: it commits the join
     except OSError as e:
         raise BadRequest(f"{e.filename or data_dir}: {e.strerror}") from None
     except (TypeError, KeyError):

@@ -1,9 +1,9 @@
-"""Tells the agent when the servers refuse a token that it keeps something for, or change that token's permissions.
+"""Notifies the agent when a token in use is deleted, expires, or gets different permissions.
 
 Proxies, leaf certificates and blocking queries follow their token here. Each token has one watch, of a query that every
-token may ask. A server ends that watch when the token is deleted, and restarts it when the token's permissions change.
-The agent then asks what the token may do. Only an answer that a leader has vouched for becomes a `TokenState`, so
-neither an outage, a server that lags behind nor `acl.down_policy` is ever taken for a refusal.
+token may run. A server ends that watch when the token is deleted, and restarts it when the token's permissions change.
+The agent then resolves the token again. Only a result confirmed by a leader becomes a `TokenState`, so an outage, a
+lagging server or `acl.down_policy` is never mistaken for a refusal.
 """
 
 from __future__ import annotations
@@ -35,20 +35,20 @@ _NOTHING = PolicyAuthorizer(frozenset())
 
 
 class TokenState(NamedTuple):
-    """What the servers say about a token. `who` names it by its AccessorID, and is "" if they never knew it."""
+    """A token's permissions according to the servers. `who` names it by AccessorID, or is "" if it was never known."""
 
     can: PolicyAuthorizer
     who: str
     exists: bool = True
 
     def cannot_act_as(self, service: str) -> str:
-        """Why the token may not hold the key of `service`; "" if it may."""
+        """Return why the token may not hold the key of `service`, or "" if it may."""
         if not self.exists:
             return f"ACL not found: the {self.who or 'token'} was deleted or has expired"
         return "" if self.can.service_write(service) else f"the {self.who} lacks service:write on {service}"
 
     def cannot_proxy(self, service: str) -> str:
-        """Why the token may not be that of a proxy for `service`; "" if it may."""
+        """Return why a proxy for `service` may not use the token, or "" if it may."""
         if (reason := self.cannot_act_as(service)) or self.can.intention_read(service):
             return reason
         return f"the {self.who} may not read the intentions of {service}"
@@ -66,7 +66,9 @@ class _Watched:
 
 
 class TokenWatches:
-    """Constructed without IO. `servers` is None if this agent has ACLs off: no token has a state until `enable`."""
+    """The watches of all followed tokens. If ACLs are off, `servers` is None and no token has a state until
+    `enable`.
+    """
 
     def __init__(self, servers: Servers | None = None) -> None:
         self._servers = servers
@@ -87,7 +89,7 @@ class TokenWatches:
                 self._start(token, watched)
 
     def state(self, token: str) -> TokenState | None:
-        """The last answer about a token that is followed; None until the servers have given one."""
+        """Return the latest state of a followed token, or None if the servers have not reported one."""
         watched = self._watched.get(token)
         return watched.state if watched is not None else None
 
@@ -107,7 +109,7 @@ class TokenWatches:
 
     @contextmanager
     def following(self, token: str, listener: Listener, *, of_proxy: bool = False) -> Iterator[None]:
-        """As `follow`, for the duration of a block."""
+        """Follow `token` for the duration of a block; see `follow`."""
         unfollow = self.follow(token, listener, of_proxy=of_proxy)
         try:
             yield
@@ -115,7 +117,7 @@ class TokenWatches:
             unfollow()
 
     async def ask(self, token: str) -> TokenState | None:
-        """The token's state now, whether it is followed or not. None if the servers cannot say."""
+        """Resolve the token now, whether or not it is followed. Return None if the servers are unavailable."""
         if self._servers is not None:
             with suppress(RostraError):
                 return await self._ask(self._servers, token)

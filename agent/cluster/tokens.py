@@ -1,10 +1,9 @@
-"""The tokens that the agent uses by itself: of the configuration, or given over HTTP, which win until it is restarted.
+"""The agent's own ACL tokens, from the configuration or set over HTTP. The latter take precedence until a restart.
 
-With `acl.enable_token_persistence` those are kept in `acl-tokens.json` in the data directory, where Consul keeps them.
-`default` stands in for a token that a request or a service does not have, `agent` is for what the agent says of its
-node, `files` for services of the configuration files, `dns` for answers to DNS. Whoever asks there brings none: without
-any other, the token counts that the agent got when it joined. `recovery` opens this agent's own endpoints without
-the servers (`authorizers.py`). The replication token is kept, and has no use.
+With `acl.enable_token_persistence`, those set over HTTP are saved in `acl-tokens.json` in the data directory, as in
+Consul. `default` is for requests and services without a token, `agent` for the node's own registration, and `files` for
+services in configuration files. `dns` is for DNS queries; its last fallback is the token received at join. `recovery`
+opens this agent's own endpoints without the servers (`authorizers.py`). The replication token is stored but unused.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from rostra.runtime.files import write_durably
 from rostra.wire.errors import BadRequest, Denied, Internal, RostraError
 
 FILE_NAME = "acl-tokens.json"
-#: Each name that a token has or had, and its own.
+#: Maps each current and legacy token name to the current one.
 NAMES = {
     "default": "default",
     "acl_token": "default",
@@ -36,20 +35,20 @@ NAMES = {
 
 
 class Tokens:
-    """`directory`: where they are kept, None where they are not. Raises BadRequest for a file that cannot be read."""
+    """The agent's tokens, persisted in `directory` if one is given. Raises BadRequest if the file is unreadable."""
 
     def __init__(self, directory: Path | None = None) -> None:
         self._path = directory / FILE_NAME if directory is not None else None
         self._configured: dict[str, str] = {}
         self._given: dict[str, str] = _read(self._path) if self._path is not None else {}
         self._giving = asyncio.Lock()
-        #: Called when one of them is another.
+        #: Called whenever a token may have changed.
         self.on_change: list[Callable[[], None]] = []
         self.default = self.agent = self.files = self.dns = self.recovery = ""
         self._changed()
 
     def follow(self, config: Config) -> None:
-        """Take over those of the configuration."""
+        """Apply the tokens of `config`."""
         self._configured = {
             "default": config.token_default.reveal(),
             "agent": config.token_agent.reveal(),
@@ -60,25 +59,25 @@ class Tokens:
         self._changed()
 
     def of_service(self, token: str, *, from_file: bool) -> str:
-        """For a service that has `token` or "". Whoever writes the agent's files may have it speak for them."""
+        """Return a service's effective token. Services from configuration files may fall back to the agent token."""
         return token or (self.files or self.default or self.agent if from_file else self.default)
 
     def slot_of(self, token: str) -> str:
-        """Where an operator finds one of these tokens, for messages. Several slots may have the same."""
+        """Describe which settings hold `token`, for error messages."""
         slots = [f"acl.tokens.{name}" for name, value in (self._configured | self._given).items() if value == token]
         if not token or not slots:
             return "a previous token of this agent" if token else "no token is set for it, so the anonymous token"
         return f"this agent's {' or '.join(slots)}"
 
     def named(self, error: RostraError, token: str, *, of: str = "") -> RostraError:
-        """A refusal says where its token is from. `of`: the service that has brought it, where one has."""
+        """Add to a Denied error where its token came from. `of` names the service that supplied the token, if any."""
         if not isinstance(error, Denied):
             return error
         whose = f"the token of the registration of {of}" if of else self.slot_of(token)
         return Denied(f"{error.message} ({whose} decided)")
 
     async def give(self, name: str, token: str) -> None:
-        """`name` is a value of NAMES; "" takes back what was given. Raises Internal where it cannot be kept."""
+        """Set the token `name` (a value of NAMES); "" unsets it. Raises Internal if it cannot be saved."""
         async with self._giving:
             given = {each: value for each, value in {**self._given, name: token}.items() if value}
             if self._path is not None:
@@ -102,7 +101,7 @@ class Tokens:
 
 
 def keep_agent_token(directory: Path, token: str) -> None:
-    """Before the agent starts: what `Tokens(directory)` finds there. Raises OSError."""
+    """Save the agent token before the agent starts, for `Tokens(directory)` to load. Raises OSError."""
     write_durably(directory / FILE_NAME, json.dumps({**_read(directory / FILE_NAME), "agent": token}).encode())
 
 

@@ -1,7 +1,7 @@
-"""What the configuration says about whole requests: paths that are blocked, who may write, headers for every answer.
+"""Access rules from the configuration: blocked paths, networks that may write, and headers for every response.
 
-`http_config.block_endpoints`, `allow_write_http_from` and `response_headers` of Consul's configuration. Asked by
-`app.py` before a handler runs. `connect.enabled = false` blocks the paths of the mesh CA.
+These are Consul's `http_config.block_endpoints`, `allow_write_http_from` and `response_headers`. `app.py` checks them
+before a handler runs. `connect.enabled = false` blocks the paths of the mesh CA.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _OF_MESH_CA = ("/v1/connect/ca/", "/v1/agent/connect/ca/", "/v1/discovery-chain/
 
 
 class AccessRules:
-    """`writes_from` empty: from everywhere. A unix socket's mode says who may use it, so it is never refused here."""
+    """The configured rules. An empty `writes_from` allows writes from anywhere; Unix sockets may always write."""
 
     def __init__(
         self,
@@ -33,7 +33,7 @@ class AccessRules:
 
     @property
     def is_open(self) -> bool:
-        """Whether it lets all requests for keys pass."""
+        """True if no rule can refuse a KV request."""
         return not (self._block or self._networks)
 
     def check(self, method: str, path: str, remote: str) -> None:

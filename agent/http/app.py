@@ -1,7 +1,8 @@
-"""The agent's HTTP server: aiohttp's connections, our router. Limits, methods and errors are the same everywhere.
+"""The agent's HTTP server: aiohttp's connections with Rostra's router, and common limits and error handling.
 
-A request is read whole (bounded), routed, handled within a time bound and answered at once. `errors.py` makes a status
-of each exception of a handler. Blocking queries end when their client goes. Listens on TCP, TLS and unix sockets.
+A request is read completely (up to a size limit), routed, and handled within a deadline. `errors.py` maps a handler's
+exceptions to statuses. A blocking query ends when its client disconnects. The server listens on TCP, TLS and Unix
+sockets.
 """
 
 from __future__ import annotations
@@ -69,14 +70,14 @@ log = get("http")
 BACKLOG = 1024
 KEEPALIVE_S = 300.0
 REQUEST_S = 30.0
-#: The log has a line of refusals for each address, so often, and how many there were meanwhile.
+#: Refusals are logged at most this often for each address, with a count of those skipped.
 REFUSED_EVERY_S = 1.0
 PATH_SHOWN_MAX = 200
-#: Requests that dashboards made for Consul show by the name of what its leader does for them.
+#: Routes that are also timed under Consul's metric names, for existing dashboards.
 _CONSULS = {"PUT /v1/kv/{key}": "kvs.apply", "PUT /v1/txn": "txn.apply"}
-#: A stream goes on for so long after its token has lost the right to it.
+#: How often a streamed response checks its token's permissions again.
 REAUTHORIZE_EVERY_S = 0.5
-#: A body that its handler takes as it comes is whole within this, and done with.
+#: Time limit for receiving and processing a streamed request body.
 BODY_S = 3600.0
 
 _TOO_MANY = (
@@ -115,7 +116,7 @@ class HttpServer:
         self.follow(agent.config)
 
     def follow(self, config: Config) -> None:
-        """Take over what this configuration says of requests, answers and connections."""
+        """Apply the HTTP settings of `config`: access rules, rate limits, size limits and response headers."""
         headers = {"X-Consul-Default-ACL-Policy": config.acl_default_policy, **config.http_response_headers}
         self._access = AccessRules(
             config.http_block_endpoints, config.allow_write_http_from, headers, config.mesh_enabled
@@ -126,7 +127,7 @@ class HttpServer:
         self._rpc_rate = RpcRateLimit(config.rpc_rate, config.rpc_max_burst)
         self._blocking_queries.most = config.watches_per_token
         longest_s = max(config.default_query_time_s, config.max_query_time_s)
-        self._blocking_s = longest_s * 17 / 16 + REQUEST_S  # a sixteenth is added so that clients spread
+        self._blocking_s = longest_s * 17 / 16 + REQUEST_S  # a sixteenth is added as jitter
         value, transaction = config.kv_max_value_bytes, config.txn_max_bytes
         sizes = {"/v1/kv/{key}": value, "/v1/txn": max(value, transaction)}
         self._router = Router(replace(r, body_bytes_max=sizes.get(r.path, r.body_bytes_max)) for r in self._routes)
@@ -135,19 +136,19 @@ class HttpServer:
         self._agent.fast_path.follow(config)
 
     def _update_fast_path(self) -> None:
-        """Where nothing has to be asked about each request."""
+        """Enable the fast path unless aiohttp is incompatible or a setting must examine each request."""
         self.fast_reads.enabled = self._fits and self._rates.is_open and self._rpc_rate.is_open
         self.fast_writes.enabled = self.fast_reads.enabled and self._access.is_open
 
     def _clear_fast_path(self) -> None:
-        """They have the headers and the token of before."""
+        """Drop the fast path's cached responses, which reflect the previous headers and default token."""
         self.fast_reads.clear()
         self.fast_writes.clear()
 
     # -- life -----------------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Must be called once before listening."""
+        """Test aiohttp's internals, and turn the fast path off if they differ. Call this once before listening."""
         self._fits = await aiohttp_is_compatible(self._server)
         if not self._fits:
             self._agent.fast_path.report_incompatible()
@@ -156,7 +157,7 @@ class HttpServer:
     async def listen_tcp(
         self, host: str, port: int, *, tls: ssl.SSLContext | None = None, sock: Any = None, handshake_s: float = 0.0
     ) -> tuple[str, int]:
-        """Accept on `host:port` (0: any free one), or on a socket that is bound already; the address it got."""
+        """Listen on `host:port` (0: any free port), or on the bound socket `sock`. Return the bound address."""
         loop = asyncio.get_running_loop()
         sock = sock or systemd.stored_socket("http", host, port)
         if tls is not None:
@@ -180,9 +181,9 @@ class HttpServer:
         return bound[0], bound[1]
 
     async def listen_unix(self, path: str, *, mode: int = 0o660, owner: tuple[str, str] = ("", "")) -> None:
-        """Accept on a unix socket. One that a dead agent left behind is replaced; anything else at `path` is not.
+        """Listen on a Unix socket. A stale socket at `path` is replaced; any other file is not.
 
-        `owner`: user and group, by name or number. Raises OSError.
+        `owner` is the user and group, by name or number. Raises OSError.
         """
         with suppress(FileNotFoundError):
             if stat.S_ISSOCK(os.stat(path).st_mode):
@@ -202,7 +203,7 @@ class HttpServer:
         self._unix_paths.append(path)
 
     async def close(self, timeout_s: float = 5.0) -> None:
-        """Stop accepting, let answers in flight finish for `timeout_s`, close all connections."""
+        """Stop accepting, give responses in flight `timeout_s` to finish, and close all connections."""
         for listener in self._listeners:
             listener.close()
         await self._tls_ports.stop(timeout_s)
@@ -231,7 +232,7 @@ class HttpServer:
         )
 
     def admit(self, transport: asyncio.Transport) -> bool:
-        """Count a client's connections; past the limit it is told so and closed."""
+        """Count a new connection. If its client is over the limit, send 429, close it and return False."""
         peer = transport.get_extra_info("peername")
         if not isinstance(peer, tuple):
             return True  # a unix socket: its file's mode is the limit
@@ -241,7 +242,7 @@ class HttpServer:
             self._agent.metrics.count("http.connections.refused")
             transport.write(_TOO_MANY)
             transport.close()
-            asyncio.get_running_loop().call_later(1.0, transport.abort)  # TLS waits for the client's end, uncounted
+            asyncio.get_running_loop().call_later(1.0, transport.abort)  # TLS would wait for the client to close
             return False
         self._clients[host] = n + 1
         return True
@@ -258,11 +259,11 @@ class HttpServer:
     # -- one request ----------------------------------------------------------------------------------------------
 
     async def handle(self, base: BaseRequest) -> Reply:
-        """What aiohttp calls. Never raises, but for cancellation."""
+        """Handle one request for aiohttp. Raises only on cancellation or a lost connection."""
         started = time.perf_counter()
         connection = base.protocol
         assert isinstance(connection, Connection)
-        if connection.others_wait or base.method in READS:  # changes go first where there is much to do
+        if connection.others_wait or base.method in READS:  # writes go first under load
             await get_scheduler().wait_turn()
         name = "unknown"
         keep_alive = base.keep_alive
@@ -324,9 +325,9 @@ class HttpServer:
         if route is None:
             return other_method(method, match), "unknown"
         if "Transfer-Encoding" in base.headers and not base.body_exists:
-            # What follows is a body to others.
+            # Other HTTP implementations would read what follows as a body.
             raise _CloseAfter(400, "400 Bad Request: Transfer-Encoding is empty")
-        # A body that broke before anybody read of it is at its end, too.
+        # A body that broke before it was read also appears to be at its end.
         has_body = base.can_read_body or base.content.exception() is not None
         is_streamed = route.streams == "body"
         body = await self._come(_read_body(base, route)) if has_body and not is_streamed else b""
@@ -360,7 +361,7 @@ class HttpServer:
             is_the_agents = request.default_token and not request.own_token and route.may is not anybody
             raise blame_default_token(e) if is_the_agents else e from None
         if request.default_token != self._agent.tokens.default:
-            response.fast_path = None  # it is another one now, and was taken out of what is hot
+            response.fast_path = None  # the default token changed during the request
         if response.pieces is not None:
             assert route.streams == "answer", route.path
             response.body = await anext(response.pieces, b"")
@@ -373,8 +374,10 @@ class HttpServer:
         return response, f"{method} {route.path}"
 
     async def _allowed_answer(self, request: Request, route: Route) -> Response:
-        """What the handler answers. Where that has waited, the caller may have had other rights then, or what it asks
-        for another owner: so it is judged by what holds at the end."""
+        """Check the RPC rate limit and the caller's permissions, and run the handler.
+
+        Permissions and the resource's owner may change during a blocking query, so they are checked again at its end.
+        """
         agent, may = self._agent, route.may
         if not self._rpc_rate.is_open:
             self._rpc_rate.check(request, route.path)
@@ -394,7 +397,7 @@ class HttpServer:
         return response
 
     async def _while_allowed(self, request: Request, may: May, pieces: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:
-        """`pieces`, until the caller may not ask for them any more."""
+        """Yield `pieces` until the caller loses the permission for them."""
         async with aclosing(pieces):
             checked = time.monotonic()
             try:
@@ -407,7 +410,7 @@ class HttpServer:
                 raise Denied(e.message) if e.status == 403 else e from None
 
     async def _pieces(self, base: BaseRequest, route: Route) -> AsyncIterator[bytes]:
-        """The body as it comes: each piece within REQUEST_S, and all that is done with it within BODY_S."""
+        """Yield the request body as it arrives: each piece within REQUEST_S, and the whole request within BODY_S."""
         until, size = time.monotonic() + BODY_S, 0
         _expect_body(base, route)
         while piece := await self._come(_next_piece(base)):
@@ -416,10 +419,10 @@ class HttpServer:
                 raise _too_large(size, route)
             yield piece
             self._deadlines.extend(min(REQUEST_S, until - time.monotonic()))
-        self._deadlines.extend(until - time.monotonic())  # what becomes of it takes as long as it does
+        self._deadlines.extend(until - time.monotonic())  # processing gets the remaining time
 
     async def _come(self, body: Awaitable[bytes]) -> bytes:
-        """The body, or a piece of it. A request is not done whose body does not come whole."""
+        """Await the body or a piece of it. Raise 400 if it is broken and 408 if it is late."""
         try:
             return await body
         except PayloadBroken as e:
@@ -431,12 +434,12 @@ class HttpServer:
             raise _CloseAfter(408, text) from None
 
     def _note_refusal(self, client: str, request: str, response: Response) -> None:
-        """For whoever wants to know who tries what. What was changed, servers have in their log."""
+        """Log a refused request, with rate limiting. Accepted writes are in the servers' audit log."""
         reason, shown = response.body.decode(errors="replace"), request[:PATH_SHOWN_MAX]
         self._refusals.info("refused a request", key=client, client=client or "local", request=shown, reason=reason)
 
     def _refused(self, error: Exception, client: str) -> bytes:
-        """The answer to a hot write that failed."""
+        """Return the encoded response to a fast-path write that failed."""
         response = _failed(as_write_error(error), "PUT")
         if response.status == 403:
             self._note_refusal(client, "PUT /v1/kv/", response)
@@ -471,18 +474,18 @@ def _failed(error: BaseException, method: str) -> Response:
     if method not in READS:
         response.headers = {**response.headers, OUTCOME_HEADER: outcome(error)}
     cause: BaseException | None = error
-    while cause is not None:  # else an error that came by a future is in a cycle with it
+    while cause is not None:  # break the reference cycle between an error and its future
         cause = cause.with_traceback(None).__context__
     return response
 
 
 class _CloseAfter(HttpError):
-    """An error after which the connection cannot be used any more: what follows on it was not read."""
+    """An error that closes the connection, because the rest of the request was not read."""
 
 
 @dataclass(eq=False)
 class Deadlines:
-    """Bounds the time of requests: a look at all of them now and then costs less than a timer for each."""
+    """Enforces request deadlines with one periodic sweep, which is cheaper than a timer for each request."""
 
     LOOK_S = 1.0
     _due: dict[asyncio.Task[Any], float] = field(default_factory=dict)
@@ -506,7 +509,7 @@ class Deadlines:
         self._late.discard(task)
 
     def expired(self) -> bool:
-        """Whether the current task was cancelled by us; then it goes on."""
+        """Return whether the current task was cancelled by its deadline. If so, undo the cancellation."""
         task = asyncio.current_task()
         return task in self._late and task.uncancel() == 0
 
@@ -535,7 +538,7 @@ def _expect_body(base: BaseRequest, route: Route) -> None:
 
 
 async def _next_piece(base: BaseRequest) -> bytes:
-    """Empty at the end of a whole body. aiohttp does not tell a reader that was just woken that the body broke."""
+    """Return the body's next piece, or b"" at its end. Raise if it broke: aiohttp may not tell a woken reader."""
     piece = await base.content.readany()
     if (broken := base.content.exception()) is not None:
         raise broken
@@ -555,7 +558,7 @@ async def _read_body(base: BaseRequest, route: Route) -> bytes:
 
 
 def _decoded(raw_path: str) -> str:
-    """The path of text that can be shown: what is not UTF-8 or not printable ends up in no key, log or header."""
+    """Percent-decode a path. Refuse invalid UTF-8 and unprintable characters, to keep them out of keys and logs."""
     check_escapes(raw_path)
     try:
         path = unquote(raw_path, errors="strict")

@@ -1,7 +1,7 @@
-"""Who is refused again and again waits for each refusal, longer the more there are for that address.
+"""Throttles refused requests: the more refusals an address gets, the longer each is delayed.
 
-So nobody guesses many tokens, and a flood of requests without rights costs little. Only refusals wait: a program whose
-token has ended must not keep others of the same host from the API.
+This slows token guessing and makes a flood of unauthorized requests cheap. Only refusals are delayed, so a program with
+an expired token does not keep others on its host from the API.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-#: Refusals that are told at once, and how many in each second after that: of tokens that nobody knows, and of others.
+#: Refusals sent without delay, and refusals per second after that: for unknown tokens, and for known ones.
 FREE, UNKNOWN_TOKEN_PER_SECOND = 10, 10.0
 DENIED_PER_SECOND = 100.0
 WAIT_MAX_S = 2.0
@@ -21,10 +21,10 @@ class AuthThrottle:
         self, clock: Callable[[], float] = time.monotonic, *, per_second: float = UNKNOWN_TOKEN_PER_SECOND
     ) -> None:
         self._clock, self._per_second = clock, per_second
-        self._due: dict[str, float] = {}  # address -> when its last refusal is told; the latest are at the end
+        self._due: dict[str, float] = {}  # address -> when its last refusal is sent; newest last
 
     def wait_s(self, address: str) -> float:
-        """How long the refusal of a request waits that came from there."""
+        """Record a refusal for `address`, and return how many seconds to delay it."""
         now = self._clock()
         due = max(self._due.pop(address, 0.0), now - FREE / UNKNOWN_TOKEN_PER_SECOND) + 1 / self._per_second
         if len(self._due) >= ADDRESSES_MAX:

@@ -1,7 +1,7 @@
-"""gzip for clients that accept it, where it is worth while: bodies of some size, each compressed once.
+"""gzip compression of larger response bodies, for clients that accept it.
 
-Many clients get the same body (it is rendered once per change), so its compressed form is kept beside it, bounded by
-bytes. Large bodies are compressed beside the loop. Hot reads store what is sent here, so they cost nothing more.
+Many clients get the same body, so compressed forms are cached, up to a size limit. Large bodies are compressed in a
+thread. The fast path stores the compressed response.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ KEPT_BYTES_MAX = 8 << 20
 class Compression:
     def __init__(self, *, kept_bytes_max: int = KEPT_BYTES_MAX) -> None:
         self._kept_bytes_max = kept_bytes_max
-        self._kept: OrderedDict[int, tuple[bytes, bytes]] = OrderedDict()  # by the body's id: it is alive as long
+        self._kept: OrderedDict[int, tuple[bytes, bytes]] = OrderedDict()  # by id(body), which the entry keeps alive
         self.kept_bytes = 0
 
     async def apply(self, response: Response, accepted: str) -> None:
-        """Compress the response's body if that is wanted and worth it; `accepted` is `Accept-Encoding`."""
+        """Compress the response's body if it is large enough and `accepted` (`Accept-Encoding`) allows gzip."""
         body = response.body
         if len(body) < BYTES_MIN or "Content-Encoding" in response.headers:
             return
@@ -55,7 +55,7 @@ class Compression:
 
 
 def accepts_gzip(accepted: str) -> bool:
-    """Whether gzip is named and not refused (`q=0`)."""
+    """Return whether an `Accept-Encoding` header lists gzip without `q=0`."""
     for part in accepted.split(","):
         name, _, q = part.partition(";")
         if name.strip().lower() == "gzip":

@@ -33,21 +33,21 @@ from rostra.agent.http.reply import REASONS, Reply, WriteScheduler
 from rostra.agent.http.routing import TEXT_TYPE, Response, remote_address, text_response
 from rostra.wire.scheduler import Scheduler, get_scheduler
 
-#: The parser gets so much at a time: one-byte chunks and small requests cost it much work.
+#: Bytes fed to the parser at a time: one-byte chunks and small requests are expensive to parse.
 PIECE_BYTES = 2048
-#: A body whose length is known costs it little.
+#: The same for a body of known length, which is cheap to parse.
 BODY_PIECE_BYTES = 64 << 10
-#: aiohttp joins the chunks of a body that wait in one step, each by itself. With more than this it takes no more.
+#: Reading pauses at this many buffered chunks, because aiohttp joins them all in one loop step.
 CHUNKS_MAX = 256
-#: A waiting connection keeps so much of what arrives; beyond this it reads no more.
+#: A busy connection buffers this much input, and then stops reading.
 HELD_BYTES_MAX = 64 << 10
 LINE_BYTES_MAX = 64 << 10
 HEAD_BYTES_MAX = 256 << 10
 HEADERS_MAX = 2000
-#: A head that began is whole within this, however its bytes trickle.
+#: Time limit for receiving a request head, from its first byte.
 HEAD_S = 30.0
-#: Seconds. A client that is there but closed its sending side answers the kernel's probes. One that has gone does not,
-#: or only for as long as its kernel remembers the connection: on Linux a minute.
+#: TCP keepalive settings, in seconds. A half-closed client answers the probes. A departed one does not, or only while
+#: its kernel remembers the connection: a minute on Linux.
 PROBE_AFTER, PROBE_EVERY, PROBES = 5, 5, 3
 
 _END = b"\r\n\r\n"
@@ -55,7 +55,7 @@ _NOT_ASCII = re.compile(rb"[\x80-\xff]")
 
 
 def _escaped_target(piece: bytes) -> bytes:
-    """A request line as the parser takes it: clients send UTF-8 as it is, and Go reads it as if it were escaped."""
+    """Percent-encode non-ASCII bytes in the request line. Clients send raw UTF-8, which Go's server accepts."""
     line, newline, rest = piece.partition(b"\n")
     return _NOT_ASCII.sub(lambda found: b"%%%02X" % found[0][0], line) + newline + rest
 
@@ -94,21 +94,21 @@ class _RepeatedHeaders:
 
 
 def _take_cancellation(task: asyncio.Task[None]) -> None:
-    """A task holds its cancellation until somebody asks; aiohttp's frame in that holds the task."""
+    """Retrieve a task's CancelledError, to break the reference cycle through aiohttp's frame."""
     with suppress(asyncio.CancelledError):
         task.result()
 
 
 class PayloadBroken(TimeoutError):
-    """The rest of this body cannot come: it is malformed, or the client has closed its sending side.
+    """The rest of a request body cannot arrive: it is malformed, or the client has half-closed the connection.
 
-    aiohttp reads what its handler has left, and takes this for the end of its patience. Of others it logs a traceback.
+    It is a TimeoutError because aiohttp, when it drains an unread body, logs a traceback for any other error.
     """
 
 
 @dataclass(eq=False)
 class ConnectionReaper:
-    """Looks once a second at connections that may never do anything again: unfinished heads, half-closed clients."""
+    """Closes stalled connections, checking once a second: unfinished request heads and departed half-closed clients."""
 
     head_s: float = HEAD_S
     look_s: float = 1.0
@@ -128,7 +128,9 @@ class ConnectionReaper:
         self._arm()
 
     def evict_half_closed(self, host: str) -> bool:
-        """Drop the oldest connection of this client that it has half-closed: most likely it has gone altogether."""
+        """Abort the oldest half-closed connection from `host`, which has probably gone. Return whether there
+        was one.
+        """
         for fd, connection in self._half_closed.items():
             peer = connection.peername
             if isinstance(peer, tuple) and peer[0] == host:
@@ -138,7 +140,7 @@ class ConnectionReaper:
         return False
 
     def evict_half_closed_among(self, connections: Container[object]) -> bool:
-        """The same among these connections."""
+        """Abort the oldest half-closed connection among `connections`. Return whether there was one."""
         fd = next((fd for fd, connection in self._half_closed.items() if connection in connections), None)
         if fd is not None:
             self._half_closed.pop(fd).abandon()
@@ -175,7 +177,7 @@ class ConnectionReaper:
 
 
 class Connection(RequestHandler):
-    """aiohttp's connection, given its bytes piece by piece, with a bound on connections per client."""
+    """aiohttp's connection handler, extended with piecewise parsing, the fast path and a per-client limit."""
 
     __slots__ = (
         "_admit",
@@ -230,14 +232,14 @@ class Connection(RequestHandler):
         self._answers = fast_reads.answers
         self._turns: Scheduler = get_scheduler()
         self.client = ""  # see `FastPathConnection`
-        self._plain = plain  # aiohttp's insides are not as we know them: it gets all as it comes
+        self._plain = plain  # aiohttp is incompatible: pass all data straight to it
         self._refused = False
         self._fd = -1
         self._half_close = False  # whether this kind of transport can be closed one way
         self._eof = False  # the client has closed its sending side
-        self._broken = False  # what follows cannot be understood, or is not wanted
+        self._broken = False  # further input is malformed or unwanted
         # Where we are in the stream.
-        self._exact = True  # the parser has agreed with us so far: only then are there hot reads
+        self._exact = True  # the parser agrees on all boundaries so far; the fast path needs this
         self._head_bytes = 0  # of a head that has begun
         self._line_done = False  # its first line has been seen
         self._seam = b""  # its last bytes, or those of a chunked body: its end may lie across two pieces
@@ -245,8 +247,8 @@ class Connection(RequestHandler):
         self._body_left = 0
         self._chunked = False
         self._payload: StreamReader = EMPTY_PAYLOAD  # the body that came last
-        # What waits.
-        self._pending = False  # a hot answer is on its way
+        # Pending work and buffered input.
+        self._pending = False  # a fast-path response is in progress
         self._held: deque[bytes] = deque()
         self._held_at = 0  # how much of the first of them has been handled
         self._held_bytes = 0
@@ -308,7 +310,7 @@ class Connection(RequestHandler):
             self._queue()
 
     def eof_received(self) -> bool | None:  # type: ignore[override]
-        """Keeps the connection while there is something to answer. Gone or half-closed: the kernel finds out."""
+        """Keep a half-closed connection open while responses are due. TCP keepalive detects a departed client."""
         if not self._half_close or self._refused or self.transport is None:
             return False
         self._eof = True
@@ -363,7 +365,7 @@ class Connection(RequestHandler):
         )
 
     def _at_boundary(self) -> bool:
-        """Whether the parser expects the first byte of a request: it agreed about all that it was given so far."""
+        """Return whether the parser is known to expect the first byte of a request."""
         return self._exact and not (self._head_bytes or self._body_left or self._broken) and self._payload.is_eof()
 
     def _release(self) -> None:
@@ -379,17 +381,17 @@ class Connection(RequestHandler):
 
     @property
     def others_wait(self) -> bool:
-        """Whether more requests of this connection have been parsed already."""
+        """True if more pipelined requests of this connection have been parsed."""
         return bool(self._messages)
 
     def is_last(self) -> bool:
-        """Whether nothing can follow the request that is being handled. Then the connection closes after it."""
+        """Return whether the current request is the connection's last. If so, the connection closes after it."""
         if self._eof and not self._messages and not self._held:
             self._close = True
         return self._close
 
     def refuse(self, status: int, text: str) -> None:
-        """Answer with an error when what came before is answered; read no more."""
+        """Queue an error response after the pending ones, and ignore further input."""
         if self._broken or self.transport is None:
             return
         self._stop_understanding()
@@ -401,7 +403,7 @@ class Connection(RequestHandler):
     def handle_error(  # type: ignore[override]
         self, request: BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None
     ) -> Reply:
-        """What could not be parsed, or failed outside our handler. Says little and closes."""
+        """Return a brief error response, and close, for a parse error or a failure outside Rostra's handler."""
         if isinstance(exc, LineTooLong):
             status = 431
         elif message and exc is None:
@@ -417,14 +419,14 @@ class Connection(RequestHandler):
         return Reply(request, Response(status, text, {"Content-Type": TEXT_TYPE}), False, self._write_scheduler)
 
     def abandon(self) -> None:
-        """The client has gone."""
+        """Abort the connection of a client that has gone."""
         if self.transport is not None:
             self.transport.abort()
 
     # -- where messages begin and end -------------------------------------------------------------------------------
 
     def _take(self, data: bytes, at: int = 0, begun: bool = False) -> None:
-        """Give the parser what there is, piece by piece while there is room; keep the rest."""
+        """Feed `data` to the parser in pieces while the scheduler's budget lasts, and buffer the rest."""
         end = len(data)
         at += self._step(data, at)
         while at < end and not self._stopped:
@@ -441,7 +443,7 @@ class Connection(RequestHandler):
                 self._queue()
 
     def _step(self, data: bytes, at: int) -> int:
-        """Feed the next piece of `data`; its length."""
+        """Feed the next piece of `data` to the parser, and return its length."""
         if self._broken or self._close or self._force_close:
             return len(data) - at
         if self._body_left:
@@ -504,11 +506,11 @@ class Connection(RequestHandler):
             self._exact = False
 
     def _feed(self, data: bytes) -> int:
-        """Give it to aiohttp; the number of requests that began."""
+        """Pass `data` to aiohttp, and return the number of requests that it began."""
         before = self._request_count
         super().data_received(data)
         began = self._request_count - before
-        if self._upgraded and not self._plain:  # we take up no other protocol
+        if self._upgraded and not self._plain:  # protocol upgrades are not supported
             assert self._parser is not None
             self._parser.set_upgraded(False)
             self._upgraded = False
@@ -554,7 +556,7 @@ class Connection(RequestHandler):
             self._go_on(begun=True)
 
     def _go_on(self, *, begun: bool) -> None:
-        """Handle what is held. `begun`: the turn is ours."""
+        """Process the buffered input. `begun` means that the scheduler has already granted a turn."""
         while self._held and not self._stopped and self.transport is not None:
             data, at = self._held.popleft(), self._held_at
             self._held_at = 0
@@ -578,7 +580,7 @@ class Connection(RequestHandler):
                 self.force_close()
 
     def _ended(self) -> None:
-        """All that the client sent has been handed over: a body that is not whole will not be."""
+        """Handle the end of the client's input: fail an incomplete body, and close after the last response."""
         if not self._payload.is_eof():
             self._break_payload("unfinished")
         if self._head_bytes:
@@ -590,7 +592,7 @@ class Connection(RequestHandler):
         return not (self._messages or self._pending or self._held or self._in_flight())
 
     def _in_flight(self) -> bool:
-        """Whether aiohttp handles a request: it waits for none, and not because it has only just begun."""
+        """Return whether aiohttp is handling a request."""
         return self._waiter is None and self._request_count > 0
 
     def _settle_reading(self) -> None:
@@ -620,7 +622,7 @@ class Connection(RequestHandler):
 
 
 class Connections(Server):
-    """aiohttp's server, making our connections."""
+    """aiohttp's server, changed to create `Connection` objects."""
 
     def __init__(
         self,
@@ -680,7 +682,7 @@ _CHUNKED = _PUT + b"Transfer-Encoding: chunked\r\n\r\n"
 
 
 async def aiohttp_is_compatible(make_connection: Callable[[], Connection]) -> bool:
-    """Whether aiohttp's connection still behaves as we assume. Tries requests on a fake transport."""
+    """Return whether aiohttp's internals behave as `Connection` assumes, by running requests on a fake transport."""
     for trial in (_plain_requests_fit, _bodies_fit, _upgrades_fit, _refusals_fit, _full_queues_fit):
         transport = _FakeTransport()
         connection = make_connection()
@@ -689,7 +691,7 @@ async def aiohttp_is_compatible(make_connection: Callable[[], Connection]) -> bo
             connection.connection_made(transport)
             if not await _soon(connection._idle) or not await trial(connection, transport):
                 return False
-        except Exception:  # whatever differs, differs
+        except Exception:  # any error means that aiohttp differs
             return False
         finally:
             with suppress(Exception):
@@ -750,7 +752,7 @@ async def _full_queues_fit(connection: Connection, transport: _FakeTransport) ->
 
 
 async def _soon(done: Callable[[], bool]) -> bool:
-    """Whether it is so within a few turns of the loop, of which others may take some."""
+    """Run the event loop until `done()` is true, for two seconds at most. Return `done()`."""
     deadline = time.monotonic() + 2.0
     while not done() and time.monotonic() < deadline:
         await asyncio.sleep(0)

@@ -56,12 +56,12 @@ def _unknown_check(request: Request, agent: Agent) -> bool:
 
 
 def _is_valid_request(request: Request, outcome: Outcome) -> bool:
-    """Consul reports an unknown ID to every token that exists, before it checks permissions."""
+    """Return whether the outcome may become a 404: Consul reports an unknown ID before it checks permissions."""
     return outcome.status in (403, 500) if isinstance(outcome, HttpError) else isinstance(outcome, Response | NotFound)
 
 
 def _unknown_object(request: Request, outcome: Outcome) -> bool:
-    """An unknown token of the caller is `Denied` instead, and stays a 403."""
+    """Return whether the requested ACL object does not exist. An unknown caller token is `Denied`, and stays 403."""
     return isinstance(outcome, HttpError) and (outcome.status, outcome.message) in ((403, _NOT_FOUND), (404, ""))
 
 
@@ -175,7 +175,7 @@ def _error(difference: Difference, request: Request, route: Route, outcome: Outc
 
 
 async def _lacks_service_read(request: Request, agent: Agent) -> bool:
-    """False also if the servers cannot tell in time."""
+    """Return whether the caller lacks `service:read` on the service. Return False if the servers are too slow."""
     if agent.authorize is not None:
         with suppress(RostraError, TimeoutError):
             async with asyncio.timeout(_PERMISSIONS_S):

@@ -1,7 +1,7 @@
-"""The one table from the error taxonomy to HTTP. Bodies are plain text that starts with the reason, as clients expect.
+"""Maps errors to HTTP statuses and plain-text bodies that start with the reason.
 
-Clients of Consul match texts and statuses that differ from our taxonomy: a handler raises `HttpError` for those. As
-500 says little, a change that failed also has a header that tells whether repeating it could do it twice.
+If Consul's clients expect another status or text, a handler raises `HttpError`. A failed write also gets a header that
+tells whether it is safe to retry.
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ STATUS = {
 }
 
 
-#: On answers to failed changes: refused (and would be again), not-done (safe to repeat), unknown (perhaps done).
+#: On responses to failed writes: refused (a retry would be too), not-done (safe to retry) or unknown.
 OUTCOME_HEADER = "X-Rostra-Outcome"
 
-#: "false" on answers to changes that are done here and not in the catalog yet, and why in the second one.
+#: "false" if a change was applied locally but is not in the catalog yet. The second header has the reason.
 SYNCED_HEADER, SYNC_ERROR_HEADER = "X-Rostra-Synced", "X-Rostra-Sync-Error"
 
 
 class HttpError(Exception):
-    """A status and text that Consul's clients know."""
+    """An error with the exact status and text that Consul's clients expect."""
 
     def __init__(self, status: int, message: str) -> None:
         super().__init__(message)
@@ -52,7 +52,7 @@ class UnknownSecret(HttpError):
 
 
 def error_response(error: BaseException) -> Response:
-    """What the client is told. Anything unexpected is logged here, once, and never shown."""
+    """Return the HTTP response for `error`. An unexpected error is logged, and hidden from the client."""
     if isinstance(error, HttpError):
         return text_response(error.message, status=error.status, headers=error.headers)
     if isinstance(error, RostraError):
@@ -64,7 +64,7 @@ def error_response(error: BaseException) -> Response:
 
 
 def outcome(error: BaseException) -> str:
-    """What became of a change that ended with this."""
+    """Return the `X-Rostra-Outcome` value for a write that failed with `error`."""
     if isinstance(error, NoLeader):
         return "unknown" if isinstance(error, Lost) else "not-done"
     if isinstance(error, HttpError) and error.status == 408:
@@ -75,14 +75,14 @@ def outcome(error: BaseException) -> str:
 
 
 def blame_default_token(error: HttpError | Denied) -> HttpError | Denied:
-    """A refusal of who brought no token says whose it was: else everybody looks for a mistake in the request."""
+    """Add to a 403 that the agent's default token was used, so that nobody looks for the mistake in the request."""
     if isinstance(error, HttpError) and error.status != 403:
         return error
     return HttpError(403, f"{error.message} (the request has no token, so this agent's acl.tokens.default decided)")
 
 
 async def write(servers: Servers, command: Command[Result], caller: Caller) -> Result:
-    """`servers.write`, with its errors as `as_write_error` gives them."""
+    """Apply a command through the servers, and convert a rejection with `as_write_error`."""
     try:
         return await servers.write(command, caller=caller)
     except BadRequest as e:
@@ -90,5 +90,5 @@ async def write(servers: Servers, command: Command[Result], caller: Caller) -> R
 
 
 def as_write_error(error: Exception) -> Exception:
-    """A refusal by the state is 500 with its text, as Consul answers refusals of its servers."""
+    """Convert the state machine's BadRequest to a 500 with the same text, as Consul does."""
     return HttpError(500, error.message) if isinstance(error, BadRequest) else error

@@ -21,7 +21,10 @@ from rostra.runtime.filter import Test
 
 
 def explained(view: Rendering, expression: str, conditions: Sequence[tuple[str, Test]]) -> Rendering:
-    """Every row of `view`, which has the shape's `named`. `conditions`: what the filter `expression` consists of."""
+    """Return a view that lists every row with the reasons why `view` includes or omits it.
+
+    The view's shape must have `named`. `conditions` are the parts of the filter `expression`.
+    """
     shape, rules, keep = view.shape, view.rules, view.keep
 
     def encode(key: Key, row: Row) -> bytes:
@@ -44,12 +47,12 @@ def explained(view: Rendering, expression: str, conditions: Sequence[tuple[str, 
 
 
 def candidate(named: Json, is_in: bool, why: Iterable[Reason]) -> Json:
-    """One of the `Candidates`. `named`: which one it is, and its status."""
+    """Return one entry of `Candidates`. `named` holds its identifying fields and status."""
     return {**named, "In": is_in, "Why": [{"Rule": reason.rule, "Text": reason.text} for reason in why]}
 
 
 def with_source(candidates: bytes, mode: Mode, barrier: Barrier, age_s: float | None) -> bytes:
-    """The whole explanation. `age_s`: of the agent's own watch, where that answered."""
+    """Return the complete explanation. `age_s` is the age of the agent's watch, if the rows came from it."""
     if age_s is not None:
         source = about_watch(age_s)
     elif mode == "stale":
@@ -63,7 +66,7 @@ def with_source(candidates: bytes, mode: Mode, barrier: Barrier, age_s: float | 
 
 
 def about_watch(age_s: float) -> dict[str, Any]:
-    """The `Source` of what this agent knows by a watch. `age_s`: since the servers are away."""
+    """Return the `Source` object for rows from the agent's watch. `age_s` is the time since it lost the servers."""
     if age_s <= 0:
         return _source("cached", False, "this agent's cache, which the servers keep up to date")
     return _source("cached", True, f"this agent's cache from when it lost the servers, {age_s:.0f} s ago")

@@ -1,12 +1,14 @@
-"""Hot reads: a GET whose very bytes have been answered before is answered without parsing it again.
+"""Fast path for reads: a GET that is byte for byte the same as an earlier one is answered without parsing.
 
-An answer is stored under the bytes that its own request, as aiohttp parsed it, has when it is written plainly. It does
-not matter when a connection received which bytes, and in what pieces. A request is hot when a connection that has
-nothing else to do and expects a request (`connection.py`) receives exactly such bytes. It waits for a barrier of its
-mode like every other read. If the entry is still valid then, the stored answer is written, else aiohttp gets the bytes.
-What came from a watch (`cached`) is valid while the watch is as it was and has its servers. It waits for a barrier only
-with ACLs, to learn of changed permissions, and is also written if that barrier fails.
-Tokens are part of the bytes; `index`, `near` and `hash` never get here.
+A response is cached under the canonical bytes of its request as aiohttp parsed it, never under the bytes received. When
+an idle connection at a request boundary (`connection.py`) receives exactly these bytes, the request waits for a barrier
+of its consistency mode, like any read. If the cache entry is still valid then, the cached response is sent; otherwise
+aiohttp gets the request.
+
+A response from a watch (`?cached`) is valid while the watch is unchanged and connected. It waits for a barrier only
+with ACLs, to learn of changed permissions, and is sent even if that barrier fails.
+
+Tokens are part of the bytes. Requests with `index`, `near` or `hash` are never cached here.
 """
 
 from __future__ import annotations
@@ -31,17 +33,17 @@ if TYPE_CHECKING:
 BATCH = 128
 REQUEST_BYTES_MAX = 4096
 
-#: Lines of headers, plainly written, that say nothing of a body and keep the connection.
+#: Canonical header lines that announce no body and keep the connection open.
 PLAIN_LINES = (
     rb"(?:(?!(?i:content-length|transfer-encoding|upgrade|expect|trailer|connection: (?!keep-alive\r)):?)"
     rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+: (?:[!-~\x80-\xff](?:[\t -~\x80-\xff]*[!-~\x80-\xff])?)?\r\n)*"
 )
-#: What an answer may be stored under.
+#: The form of a cache key.
 _PLAIN_GET = re.compile(rb"GET /[!-~]* HTTP/1\.1\r\n" + PLAIN_LINES + rb"\r\n")
 
 
 def key_of(request: BaseRequest) -> bytes | None:
-    """The bytes that are this very request when they come alone; None where its answer must not be stored."""
+    """Return the request's canonical bytes as a cache key, or None if its response must not be cached."""
     if request.method != "GET" or request.can_read_body:
         return None
     lines = [b"GET %s HTTP/1.1" % request.raw_path.encode("utf-8", "surrogateescape")]
@@ -51,7 +53,7 @@ def key_of(request: BaseRequest) -> bytes | None:
 
 
 class CachedResponse:
-    """`before` and `after` the two values that each barrier brings; then the date; then the body."""
+    """An encoded response. It is sent as `before`, the barrier's two headers, the date, `after` and `body`."""
 
     __slots__ = ("after", "before", "body", "cost", "mode", "source")
 
@@ -65,7 +67,7 @@ class CachedResponse:
 
 
 class FastPathConnection(Protocol):
-    """A connection whose request is hot."""
+    """The part of a connection that the fast path uses."""
 
     client: str  # its address, "" for one on this host
 
@@ -79,7 +81,7 @@ class FastPathConnection(Protocol):
 
 @dataclass(eq=False, repr=False)
 class FastReads:
-    """The stored answers, bounded by bytes, and the batches that wait for a barrier."""
+    """The size-limited cache of responses, and the batches of requests that wait for a barrier."""
 
     _results: Results
     _metrics: Metrics
@@ -110,7 +112,7 @@ class FastReads:
         self.bytes_used = 0
 
     def join(self, connection: FastPathConnection, request: bytes, answer: CachedResponse) -> None:
-        """Answer after a barrier that begins after now: requests of one turn of the loop share one."""
+        """Queue a request for the next barrier. Requests from one loop iteration share a barrier."""
         batch = self._waiting.get(answer.mode)
         if batch is None:
             batch = self._waiting[answer.mode] = []
@@ -136,7 +138,7 @@ class FastReads:
     ) -> None:
         self._asked.discard(asked)
         if not asked.cancelled():
-            # Without a barrier, the ordinary way will meet the same and say it.
+            # If the barrier failed, the normal path retries the request and reports the error.
             self._write_some(asked.result() if asked.exception() is None else None, batch)
 
     def _write_some(

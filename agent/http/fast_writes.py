@@ -1,8 +1,8 @@
-"""Hot writes: a `PUT /v1/kv/KEY` whose headers have come before goes to the servers without being parsed again.
+"""Fast path for writes: a `PUT /v1/kv/KEY` with known headers goes to the servers without parsing.
 
-What the headers mean is known from a request that aiohttp parsed and that was answered: how long the body is, who asks,
-and which headers the answer has. A write is hot when a connection that has nothing else to do and expects a request
-(`connection.py`) receives one at once, with just such headers, a plain key and a whole body. All else goes to aiohttp.
+An earlier request with the same headers, parsed by aiohttp, established the body length, the caller and the response
+headers. The fast path applies when an idle connection at a request boundary (`connection.py`) receives such headers, a
+plain key and the complete body in one read. Everything else goes to aiohttp.
 """
 
 from __future__ import annotations
@@ -24,22 +24,21 @@ from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied
 
 FAST_WRITE_PREFIX = b"PUT /v1/kv/"
-#: Headers that are remembered. Their lengths of bodies differ, and the oldest make room.
+#: Limits on the number and size of remembered header blocks. The oldest are evicted.
 FORMS_MAX, FORM_BYTES_MAX = 4096, 2048
-#: A longer body costs the same on either way.
+#: Larger requests gain nothing from the fast path.
 REQUEST_BYTES_MAX = 16 << 10
 KEY_BYTES_MAX = 512
 
 _LINE_END, _HEAD_END = b" HTTP/1.1\r\n", b"\r\n\r\n"
-#: Keys that stand for themselves: nothing to decode, no parameters, no path that has to be cleaned.
+#: Keys that need no decoding or path cleaning, and have no query string.
 _PLAIN_KEY = re.compile(rb"[A-Za-z0-9_~@:=-][A-Za-z0-9_.~@:=-]*(?:/[A-Za-z0-9_~@:=-][A-Za-z0-9_.~@:=-]*)*/?")
 _PLAIN_LINES = re.compile(PLAIN_LINES + rb"(?i:content-length): ([0-9]{1,9})\r\n" + PLAIN_LINES)
 
 
 @dataclass(slots=True, eq=False)
 class Form:
-    """What one set of headers means, from whichever address. `before` the date, and `after` it: the answer to a write
-    that was done."""
+    """The meaning of one block of request headers. The success response is `before`, the date, and `after`."""
 
     lines: bytes
     body_bytes: int
@@ -50,7 +49,7 @@ class Form:
 
 @dataclass(eq=False, repr=False)
 class FastWrites:
-    """`refused(error, client)`: the whole answer to a write that was not done, or perhaps not."""
+    """Known header blocks and writes in flight. `refused(error, client)` returns the response to a failed write."""
 
     _servers: Servers
     _date: Callable[[], bytes]
@@ -61,7 +60,7 @@ class FastWrites:
     under_way: int = 0
 
     def remember(self, request: BaseRequest, caller: Caller, before: bytes, after: bytes) -> None:
-        """Writes with these headers may be hot from now on."""
+        """Remember the request's headers, so that later writes with the same headers take the fast path."""
         if not self.enabled or caller.trace:  # the headers of a traced request do not come again
             return
         lines = b"".join(b"%s: %s\r\n" % header for header in request.raw_headers)
@@ -73,7 +72,9 @@ class FastWrites:
         self._forms[lines] = Form(lines, int(found[1]), replace(caller, address=""), before, after)
 
     def begin(self, connection: FastPathConnection, data: bytes) -> bool:
-        """Whether `data` is a hot write: then the connection gets its answer by `fast_path_respond`."""
+        """Start the write in `data` if it qualifies, and return whether it did. `fast_path_respond` gets the
+        response.
+        """
         line_end = data.find(_LINE_END, len(FAST_WRITE_PREFIX), KEY_BYTES_MAX)
         if line_end < 0 or len(data) > REQUEST_BYTES_MAX:
             return False
@@ -95,7 +96,7 @@ class FastWrites:
         self._forms.clear()
 
     async def close(self, timeout_s: float) -> None:
-        """Begin no more, and wait for the answers to those that are on their way."""
+        """Stop accepting writes, and wait up to `timeout_s` for those in flight."""
         self.enabled = False
         self._forms.clear()
         until = time.monotonic() + timeout_s
@@ -109,7 +110,7 @@ class FastWrites:
 
 
 class _Write:
-    """One that is on its way."""
+    """A fast-path write in flight, which receives its outcome like a future."""
 
     __slots__ = ("_began", "_connection", "_form", "_writes")
 
@@ -125,7 +126,7 @@ class _Write:
         writes.ended(self._connection, self._began, form.before + writes._date() + form.after)
 
     def set_exception(self, error: Exception) -> None:
-        if isinstance(error, Denied):  # refusals take the other way, where they wait
+        if isinstance(error, Denied):  # send further refusals the normal way, which throttles them
             self._writes._forms.pop(self._form.lines, None)
         answer = self._writes._refused(error, self._connection.client)
         self._writes.ended(self._connection, self._began, answer)

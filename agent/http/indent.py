@@ -1,7 +1,6 @@
-"""`?pretty`: JSON written over several lines, piece by piece, so that a large body holds nobody up.
+"""`?pretty`: indents JSON in pieces, so that a large body does not block the event loop.
 
-The tokens stay as they are; only what stands between them changes. Parsing would hold the interpreter for the length of
-the body, whatever thread it is done on.
+Only the white space between tokens changes. Parsing would hold the GIL for the whole body, even in a thread.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ _EMPTY = {ord("{"): b"{}", ord("["): b"[]"}
 
 
 def indented(body: bytes) -> Iterator[bytes]:
-    """The pieces of a JSON text, indented by four spaces and ended by a newline, as Consul writes it."""
+    """Yield `body` in pieces, indented by four spaces and ending in a newline, as Consul writes it."""
     depth = 0
     lines = [b"\n"]  # by depth
     out: list[bytes] = []

@@ -1,7 +1,7 @@
-"""Ends a wait that the agent answers by itself as soon as the permissions of its token change.
+"""Interrupts an agent-local blocking query or stream when its token's permissions change.
 
-The servers end the watches of such a token on their own. They know nothing of a request that waits for a leaf, a
-proxy's snapshot, a local service or the next line of the log.
+The servers end such a token's watches themselves, but they do not know of requests that wait for a leaf certificate, a
+proxy snapshot, a local service or a log line.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ async def blocking_answer(request: Request, agent: Agent, route: Route) -> Respo
 
 
 async def next_piece(request: Request, agent: Agent, may: May, piece: Awaitable[bytes | None]) -> bytes | None:
-    """The next piece of a streamed answer; None at its end, or as soon as the token loses the permission."""
+    """Return the next piece of a streamed response, or None at its end or when the token loses the permission."""
     try:
         return await _unless(request, agent, piece, lambda now: not may(now.can, request, agent))
     except _Interrupted:

@@ -1,4 +1,4 @@
-"""What is answered where a path leads to no handler: it is written otherwise, has other methods, or is not there."""
+"""Responses for requests that match no handler: redirects, 405 and 404."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def clean_path(path: str) -> str:
 
 
 def origin_form(target: str) -> str:
-    """`http://host/path` (as sent to proxies) → `/path`; `*` stays unknown."""
+    """Reduce an absolute target (`http://host/path`) to `/path`. Any other becomes `/*`, which matches no route."""
     _, mark, rest = target.partition("://")
     return "/" + rest.partition("/")[2] if mark else "/*"
 

@@ -1,9 +1,9 @@
-"""What a route reads of a request, declared beside it: the names of its parameters and of the fields of its body.
+"""Declares and validates the query parameters and body fields that each route reads.
 
-A field or parameter that nobody reads is refused where Consul refuses it. Where Consul ignores it, so does Rostra, and
-the answer says so in `X-Rostra-Warning`. An unknown field with an empty value is always ignored in that way. What a
-route does not declare, its handler does not see. `ns` is declared by the routes where Consul's own edition without
-namespaces refuses it. docs/reference/api.md is made of these declarations.
+An unknown field or parameter is refused if Consul refuses it. If Consul ignores it, so does Rostra, with an
+`X-Rostra-Warning` header. An unknown field with an empty value is always ignored in that way. A handler never sees
+undeclared parameters. A route declares `ns` if Consul's open-source edition refuses it there. docs/reference/api.md is
+generated from these declarations.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from rostra.mesh.fields import Table
 from rostra.wire.errors import BadRequest
 
 WARNING_HEADER = "X-Rostra-Warning"
-#: So many names are shown.
+#: Maximum number of names in the warning header.
 _SHOWN_MAX = 8
 _NAMESPACE_HEADER, _PARTITION_HEADER = "X-Consul-Namespace", "X-Consul-Partition"
 
-#: What every route takes, and what those take besides that answer with rows of the state.
+#: Parameters of every route, and the additional ones of routes that read the state.
 EVERYWHERE = frozenset(("dc", "token", "pretty"))
 MODES, BLOCKING = frozenset(("stale", "consistent")), frozenset(("index", "wait"))
-#: Every read may be asked with these: clients add them to all, and `read_options` looks whether they make sense.
+#: Accepted on every GET: clients add them to all reads, and `read_options` validates them.
 _OF_READS = MODES | BLOCKING | {"cached"}
 
 #: What parameters mean, for docs/reference/api.md. Where a route means something else by a name, its handler's
@@ -114,14 +114,14 @@ MEANINGS = {
 
 
 def parameters(names: str = "") -> frozenset[str]:
-    """`names`, with spaces between them, besides those of every route."""
+    """Return the space-separated `names` plus the parameters that every route accepts."""
     return EVERYWHERE.union(names.split())
 
 
 def read_parameters(names: str = "") -> frozenset[str]:
-    """As `parameters`, for a route that answers by `reads.answer`: it blocks, and has all modes.
+    """Return `parameters(names)` plus those for blocking and consistency, for a route that uses `reads.answer`.
 
-    `cached`, `filter` and `explain` are names like others: they depend on what is answered.
+    List `cached`, `filter` and `explain` in `names` if the route supports them.
     """
     return parameters(names) | MODES | BLOCKING
 
@@ -157,7 +157,7 @@ def check_parameters(request: Request, route: Route, datacenter: str) -> None:
 
 
 def _refuse_other_partition(request: Request) -> None:
-    """If it were ignored, a request for another partition would read or delete the data of the default one."""
+    """Refuse a request for another partition, which would otherwise read or delete the default partition's data."""
     if request.headers.get(_PARTITION_HEADER, "").lower() not in ("", "default"):
         where = f'header: "{_PARTITION_HEADER}"'
     elif request.query and any(name.lower() not in ("", "default") for name in request.query.all("partition")):
@@ -168,7 +168,7 @@ def _refuse_other_partition(request: Request) -> None:
 
 
 def warning(ignored: list[str]) -> str:
-    """What the header says."""
+    """Return the value of the `X-Rostra-Warning` header."""
     more = len(ignored) - _SHOWN_MAX
     names = ", ".join(ignored[:_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
     return f"{names} {'was' if len(ignored) == 1 else 'were'} ignored"
@@ -177,9 +177,9 @@ def warning(ignored: list[str]) -> str:
 def read_body(
     request: Request, table: Table, *, empty: bool = False, by: Callable[..., dict[str, Any]] = read
 ) -> dict[str, Any]:
-    """What the body says of the fields of `table`, by their names in files. Raises BadRequest.
+    """Decode the JSON body with the fields of `table`, keyed by their names in files. Raises BadRequest.
 
-    `empty`: no body at all is {}. `by`: `given` gives what is there alone, see `agent/definitions/fields.py`.
+    With `empty`, a missing body counts as {}. `by` is the reader; pass one that omits absent fields if needed.
     """
     value = {} if empty and not request.body else request.json_object()
     unread = drop_empty_unknown(table, value)

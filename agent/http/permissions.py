@@ -1,7 +1,7 @@
-"""What each route asks of its caller's rights: a function in its `Route`, called before the handler.
+"""The ACL checks of routes. Each `Route` names one, and it runs before the handler.
 
-Most routes are answered by servers, which ask by themselves, with the same caller. The agent asks here about all that
-it answers on its own: its services, checks, proxies and keys.
+The servers authorize most requests themselves. The agent checks only what it serves on its own: its services, checks,
+proxies and keys.
 """
 
 from __future__ import annotations
@@ -19,22 +19,22 @@ May = Callable[[Authorizer, Request, Agent], bool]
 
 
 def at_servers(can: Authorizer, request: Request, agent: Agent) -> bool:
-    """The servers decide about every byte of the answer, and about every change."""
+    """Leave authorization to the servers, which filter each response and check each write."""
     return True
 
 
 def anybody(can: Authorizer, request: Request, agent: Agent) -> bool:
-    """Nothing that needs a right is in the answer."""
+    """Allow everybody: the response contains nothing that needs a permission."""
     return True
 
 
 def row_by_row(can: Authorizer, request: Request, agent: Agent) -> bool:
-    """The handler leaves out, or answers as absent, what `request.can` may not see."""
+    """Leave authorization to the handler, which hides what `request.can` may not see."""
     return True
 
 
 def once_read(can: Authorizer, request: Request, agent: Agent) -> bool:
-    """The handler passes `request.can` on: what a body names is known when it has been read."""
+    """Leave authorization to the handler, which must first read the body to know what it names."""
     return True
 
 
@@ -59,12 +59,12 @@ def operator_write(can: Authorizer, request: Request, agent: Agent) -> bool:
 
 
 def acl_write(can: Authorizer, request: Request, agent: Agent) -> bool:
-    """Asked before the body is taken, too: it may be large."""
+    """Require `acl:write`. This is checked before a streamed body, which may be large, is read."""
     return can.acl_write()
 
 
 def writes_service(can: Authorizer, request: Request, agent: Agent) -> bool:
-    """`{id}` names a service here: its name counts. One that is not here is the handler's to say, to node:write."""
+    """Require `service:write` on the name of the local service `{id}`, or `node:write` if it does not exist."""
     found = agent.local.services.get(request.params["id"])
     return can.service_write(found.row.name) if found is not None else can.node_write(agent.node_name)
 
@@ -77,12 +77,12 @@ def writes_check(can: Authorizer, request: Request, agent: Agent) -> bool:
 
 
 def holds_key_of_service(can: Authorizer, request: Request, agent: Agent) -> bool:
-    """A leaf comes with its private key: whoever has it speaks as that service."""
+    """Require `service:write`: a leaf certificate includes the private key that identifies the service."""
     return can.service_write(request.params["service"])
 
 
 def holds_key_of_proxy(can: Authorizer, request: Request, agent: Agent) -> bool:
-    """A proxy's snapshot has the key of what it stands for."""
+    """Require `service:write` on the proxied service, because the proxy's snapshot contains that service's key."""
     found = agent.local.services.get(request.params["id"])
     if found is None:
         return can.node_write(agent.node_name)
@@ -90,7 +90,7 @@ def holds_key_of_proxy(can: Authorizer, request: Request, agent: Agent) -> bool:
 
 
 async def check_permissions(request: Request, agent: Agent, may: May) -> None:
-    """Raises HttpError where the caller may not ask for this. The handler has what it may do in `request.can`."""
+    """Resolve the caller's token into `request.can`, and raise a 403 if `may` refuses the request."""
     if agent.authorize is None:
         return
     if may in (at_servers, anybody):

@@ -1,7 +1,7 @@
-"""What `limits {}` says about requests: the rates of a caller, the rate of all towards the servers, parked queries.
+"""The rate limits of `limits {}`: requests per caller, RPCs to the servers, and blocking queries per token.
 
-Pure, with the clock given; `app.py` asks before a handler runs. So nothing is counted that the agent does by itself.
-While there are rates, no request takes the fast ways past them: `app.py` switches those off.
+`app.py` checks them before a handler runs, so the agent's own requests are not throttled. The fast path is off while a
+rate is set. Refused tokens are throttled in `auth_throttle.py`.
 """
 
 from __future__ import annotations
@@ -15,14 +15,15 @@ from rostra.agent.http.access import READS
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.routing import Request
 
-#: So many seconds' worth may come at once.
+#: The burst size, in seconds' worth of requests.
 BURST_S = 2.0
 CALLERS_MAX = 16_384
 RETRY_AFTER_MAX_S = 3600
 
-#: The part of `limits.rpc_max_burst` that each kind leaves to those after it. A session that ends gives up its locks.
+#: The share of `limits.rpc_max_burst` that each kind leaves for more important kinds. Renewals matter most, because an
+#: expired session releases its locks.
 RESERVED_SHARE = {"lists": 0.5, "reads": 0.25, "writes": 0.1, "renewals": 0.0}
-#: Routes whose GET goes through all that there is of a kind. The instances of one service are a read.
+#: Routes whose GET lists all objects of a kind. The instances of one service count as a read.
 LISTS = frozenset(
     f"/v1/{path}"
     for path in """
@@ -36,7 +37,7 @@ LISTS = frozenset(
 
 
 class TooManyRequests(HttpError):
-    """429, and after how many seconds the next one is taken."""
+    """A 429 error with a `Retry-After` header."""
 
     def __init__(self, wait_s: float, what: str, setting: str) -> None:
         after = math.ceil(min(wait_s, RETRY_AFTER_MAX_S))
@@ -45,7 +46,7 @@ class TooManyRequests(HttpError):
 
 
 class RequestRateLimit:
-    """`reads` and `writes` a second; 0 or less is no limit."""
+    """Limits reads and writes per second, for each address and each token. A rate of 0 or less is no limit."""
 
     def __init__(self, reads: float, writes: float, *, clock: Callable[[], float] = time.monotonic) -> None:
         self._rates = (max(0, reads), max(0, writes))
@@ -54,11 +55,11 @@ class RequestRateLimit:
 
     @property
     def is_open(self) -> bool:
-        """Whether it lets all pass."""
+        """True if no limit is set."""
         return self._rates == (0, 0)
 
     def check(self, method: str, address: str, token: str) -> None:
-        """Raises TooMany."""
+        """Count a request. Raises TooManyRequests if its address or token is over the limit."""
         is_write = method not in READS
         rate = self._rates[is_write]
         if not rate:
@@ -78,9 +79,9 @@ class RequestRateLimit:
 
 
 class RpcRateLimit:
-    """Requests that are for the servers, of all callers together: `burst` at once, then `rate` a second.
+    """A token bucket for all requests that go to the servers: `burst` at once, then `rate` per second.
 
-    A rate of 0 or less is no limit. Where more come, lists are refused first, then reads, writes, and renewals last.
+    A rate of 0 or less is no limit. Under overload, lists are refused first, then reads, writes and session renewals.
     """
 
     def __init__(self, rate: float, burst: int, *, clock: Callable[[], float] = time.monotonic) -> None:
@@ -89,7 +90,7 @@ class RpcRateLimit:
         self._left, self._at = float(burst), clock()
 
     def check(self, request: Request, path: str) -> None:
-        """`path` is that of the request's route. Raises TooMany."""
+        """Count a request to the route `path`. Raises TooManyRequests if it is over the limit."""
         if self.is_open or path.startswith("/v1/agent/"):
             return
         now, kind = self._clock(), kind_of(request, path)
@@ -102,7 +103,7 @@ class RpcRateLimit:
 
 
 def kind_of(request: Request, path: str) -> str:
-    """One of LEFT_BY."""
+    """Classify a request as one of the keys of RESERVED_SHARE."""
     if request.method not in READS:
         return "renewals" if path == "/v1/session/renew/{session}" else "writes"
     if path == "/v1/kv/{key}":
@@ -115,9 +116,9 @@ def kind_of(request: Request, path: str) -> str:
 
 
 class BlockingQueryLimit:
-    """The connections on which a blocking query waits, by token. `most` for each; 0 or less is no limit.
+    """Limits concurrent blocking queries to `most` per token; 0 or less is no limit.
 
-    `evict_half_closed(connections)` ends one of them whose client has gone, and says whether there was one.
+    `evict_half_closed(connections)` aborts one whose client has gone, and returns whether there was one.
     """
 
     def __init__(self, evict_half_closed: Callable[[Container[object]], bool], most: int = 0) -> None:
@@ -126,7 +127,7 @@ class BlockingQueryLimit:
 
     @contextmanager
     def place(self, token: str, connection: object) -> Iterator[None]:
-        """For as long as the query lasts. Raises TooMany."""
+        """Hold one of the token's slots for the duration of the block. Raises TooManyRequests."""
         held = self._of.setdefault(token, set())
         if 0 < self.most <= len(held) and not self._evict_half_closed(held):
             whose = "by this token" if token else "without a token"

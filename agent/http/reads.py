@@ -1,8 +1,8 @@
-"""Every GET that shows rows of the state goes through `answer`: consistency, blocking, caching, headers, once.
+"""`answer`, the common code of every GET that reads the state: consistency modes, blocking, caching and headers.
 
-A blocking query (`?index=N`) parks on the shared watch of its question and answers when the index passed N *and* its
-own rendered view differs from the one at N. A change that its filter hides does not wake it. At the end of its wait it
-answers with what is there. An N that lies ahead of the present index waits.
+A blocking query (`?index=N`) waits on the shared watch of its query. It returns when the index has passed N *and* its
+rendered view differs from the one at N, so a change that its filter hides does not wake it. On timeout it returns the
+current result. An N beyond the current index waits.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ from rostra.server.state.transaction import UnfilteredQuery
 from rostra.wire.durations import SECOND, parse_duration
 from rostra.wire.errors import BadRequest
 
-#: The stored answers of larger bodies would crowd out the others, and their cost is in the writing anyway.
+#: Larger bodies would crowd others out of the fast path's cache, and their cost is in writing them anyway.
 FAST_BODY_BYTES_MAX = 256 << 10
 
 _DIGITS = re.compile(r"[0-9]{1,20}")
 _MAX_AGE = re.compile(r"\bmax-age=([^,\s]*)", re.IGNORECASE)
-#: What clients are told of a mode.
+#: The value of `X-Consul-Effective-Consistency` for each mode.
 CONSISTENCY = {"default": "leader", "consistent": "consistent", "stale": "stale"}
 
 
@@ -47,9 +47,9 @@ class ReadOptions:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class FastRead:
-    """Why the same bytes may be answered again: what was read, and what a request has to wait for first.
+    """The condition for reusing a response on the fast path: its source must still be valid after a wait.
 
-    That is a barrier of its mode, or for a watch "rights" (`Results.check_permissions`), or without ACLs nothing.
+    `mode` names the wait: a barrier of that mode, "rights" (`Results.check_permissions`), or None for no wait.
     """
 
     source: Entry[object] | Moment
@@ -60,7 +60,7 @@ _PLAIN = ReadOptions("default", 0, 0.0, False)
 
 
 def read_options(request: Request, agent: Agent) -> ReadOptions:
-    """The parameters that all reads share. Raises BadRequest with the texts that clients know."""
+    """Parse the parameters that all reads share. Raises BadRequest with Consul's texts."""
     query = request.query
     if not query:
         return _PLAIN
@@ -75,7 +75,7 @@ def read_options(request: Request, agent: Agent) -> ReadOptions:
 
 
 def seen_index(request: Request) -> int:
-    """`?index`: what the client has seen; 0 where it does not want to wait. Raises BadRequest."""
+    """Return `?index`, or 0 if the client does not want to block. Raises BadRequest."""
     index = request.query.get("index")
     if index and (not _DIGITS.fullmatch(index) or int(index) >= 2**64):
         raise BadRequest("Invalid index")
@@ -83,7 +83,7 @@ def seen_index(request: Request) -> int:
 
 
 def blocking_wait_s(request: Request, agent: Agent) -> float:
-    """Seconds that a question waits for a change, as its `?wait` and the agent's settings say. Raises BadRequest."""
+    """Return the timeout of a blocking query, from `?wait` and the agent's settings. Raises BadRequest."""
     wait, config = request.query.get("wait"), agent.config
     if not wait:
         return config.default_query_time_s
@@ -95,7 +95,7 @@ def blocking_wait_s(request: Request, agent: Agent) -> float:
 
 
 def age_s_max(request: Request) -> float:
-    """How old an answer of the cache may be: `Cache-Control: max-age=`. Raises BadRequest."""
+    """Return the maximum age of a cached response, from `Cache-Control: max-age=`. Raises BadRequest."""
     given = _MAX_AGE.search(request.headers.get("Cache-Control", ""))
     if given is None:
         return math.inf
@@ -118,10 +118,10 @@ async def answer(
     headers: dict[str, str] | None = None,
     adapt: Callable[[Rendering], Rendering] | None = None,
 ) -> Response:
-    """The view of `query`'s rows as the request asks for it.
+    """Run `query` with the request's read options, and respond with its rows rendered by `view`.
 
-    `cacheable`: `?cached` is honoured; `always_cached`: as if it were given, for public data, so permissions are not
-    checked again. `missing_is_404`: no rows is an empty 404. `adapt` changes the view after `?filter` is in it.
+    `cacheable` honours `?cached`. `always_cached` implies it, for public data, and skips the permission check. With
+    `missing_is_404`, no rows give an empty 404. `adapt` changes the view after `?filter` is applied.
     """
     options = options or read_options(request, agent)
     is_explained, near = False, ""
@@ -191,20 +191,21 @@ def consistency_headers(mode: Mode, index: int, barrier: Barrier) -> dict[str, s
 
 
 def acl_filtered_header(request: Request, hides: bool) -> dict[str, str]:
-    """The header of a list from which something is left out that its caller may not see. Whoever shows no token is not
-    told: with a filter, it would learn what there is."""
+    """Return the header that says ACLs hid some results. Callers without a token do not get it: with a filter, they
+    could probe for what exists.
+    """
     return {"X-Consul-Results-Filtered-By-ACLs": "true"} if hides and request.token else {}
 
 
 def anonymous(request: Request, agent: Agent) -> dict[str, str]:
-    """The header of a list that ACLs may have filtered for a caller without a token. It does not depend on the rows."""
+    """Return the header that warns a caller without a token of ACL filtering. It does not depend on the rows."""
     config = agent.config
     is_restricted = config.acl_enabled and config.acl_default_policy == "deny" and not request.token
     return {"X-Rostra-Anonymous": "true"} if is_restricted else {}
 
 
 def _as_asked(request: Request, view: Rendering) -> tuple[Rendering, bool]:
-    """The view with `?filter=`, or what explains it and True. Raises HttpError."""
+    """Apply `?filter` and `?explain` to `view`. Return the view and whether it explains. Raises HttpError."""
     fields, expression = view.shape.fields, request.query.get("filter")
     is_explained = request.query.flag("explain")
     if not expression:
@@ -216,7 +217,7 @@ def _as_asked(request: Request, view: Rendering) -> tuple[Rendering, bool]:
 
 
 def compile_filter(request: Request, fields: Fields) -> Test:
-    """Whether `?filter=` means an object. Raises HttpError with the text that clients know."""
+    """Compile `?filter=` into a predicate. Raises HttpError with Consul's text."""
     expression = request.query.get("filter")
     if not expression:
         return lambda shown: True
@@ -263,5 +264,5 @@ async def _block(
 
 
 def _shared(entry: Entry[object], live: Live[object] | None) -> RowSet[object]:
-    """The watch if it has the same rows, because they are encoded already: same index, and same permissions."""
+    """Return the watch if it has the same index and rows as `entry`, since its rows are already encoded."""
     return live if live is not None and live.is_ready and live.index == entry.index and live.confirm(entry) else entry

@@ -1,4 +1,4 @@
-"""How a response gets to its client: small ones at once, large ones in turns, so that none of them holds the loop."""
+"""Writes responses: small ones at once, and large ones in slices so that none blocks the event loop."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ log = get("http")
 WRITE_S = 60.0
 WRITE_BYTES = 64 << 10
 TURN_BYTES = 128 << 10
-#: Large bodies on their way at once: each socket that takes more is one more thing to do in a turn of the loop.
+#: Maximum number of large bodies written concurrently: each writable socket adds work to a loop iteration.
 LARGE_AT_ONCE = 8
-#: A large body whose reader pauses for longer goes on beside the others.
+#: A large body gives up its slot if its reader stalls for this long.
 PATIENCE_S = 0.02
 
 REASONS = {s.value: s.phrase for s in HTTPStatus} | {413: "Request Entity Too Large"}
@@ -32,9 +32,9 @@ REASONS = {s.value: s.phrase for s in HTTPStatus} | {413: "Request Entity Too La
 
 @dataclass(eq=False)
 class WriteScheduler:
-    """Shares the loop among large bodies: few are written at once, and so many bytes per turn, in order of arrival.
+    """Shares the event loop among large bodies: limits concurrent writers and bytes per iteration, in arrival order.
 
-    When 300 watchers of a service are answered together, their sockets would all take more in the same turn.
+    Otherwise the responses to 300 watchers of one service would all be written in the same iteration.
     """
 
     bytes_per_turn: int = TURN_BYTES
@@ -45,7 +45,7 @@ class WriteScheduler:
     _entering: deque[asyncio.Future[None]] = field(default_factory=deque)
 
     async def enter(self) -> None:
-        """Wait for a place among those that write. Its holder calls `leave` once."""
+        """Wait for a writer slot. The caller must call `leave` once."""
         if self.places:
             self.places -= 1
             return
@@ -90,7 +90,7 @@ class WriteScheduler:
 
 
 class Reply:
-    """A response on its way out: what aiohttp's connection expects of one, and nothing more."""
+    """A response being written, with the minimal interface that aiohttp's connection expects."""
 
     __slots__ = ("_base", "_response", "_turns", "keep_alive", "status")
 
@@ -102,7 +102,7 @@ class Reply:
         self.status = response.status
 
     async def prepare(self, request: BaseRequest) -> None:
-        """Part of aiohttp's protocol; all is done in `write_eof`."""
+        """Do nothing: aiohttp calls this, but `write_eof` does all the work."""
 
     async def write_eof(self, data: bytes = b"") -> None:
         base, response = self._base, self._response
@@ -125,7 +125,7 @@ class Reply:
         await self._write_large(memoryview(body), transport)
 
     async def _write_pieces(self, pieces: AsyncGenerator[bytes, None], transport: asyncio.Transport) -> None:
-        """In chunks; to a client of HTTP 1.0 the end of the connection is the end."""
+        """Write a streamed body with chunked encoding. For HTTP 1.0, closing the connection marks the end."""
         base, response = self._base, self._response
         is_chunked = base.version == (1, 1)
         length = "Transfer-Encoding: chunked\r\n" if is_chunked else ""

@@ -1,9 +1,10 @@
-"""What a resource module of the HTTP API is written with: routes, requests, responses, and the table that joins them.
+"""Routes, requests, responses and the router: the types with which the modules of `agent/api/` are written.
 
-A module has `ROUTES = (Route("GET", "/v1/kv/{key}", read, at_servers), …)`; `async def read(request, agent)` gives a
-Response.
-A placeholder in the middle of a path is one segment. At the end it is everything that follows, slashes included. It may
-be empty there: the handler then says what is missing (`request.require`). Nothing here knows aiohttp or the servers.
+A module has `ROUTES = (Route("GET", "/v1/kv/{key}", read, at_servers), …)`, and `async def read(request, agent)`
+returns a Response.
+
+A placeholder inside a path matches one segment. A final placeholder matches the rest, including slashes, and may be
+empty (see `request.require`). This module depends on neither aiohttp nor the servers.
 """
 
 from __future__ import annotations
@@ -27,15 +28,15 @@ if TYPE_CHECKING:
 JSON_TYPE = "application/json"
 TEXT_TYPE = "text/plain; charset=utf-8"
 
-#: No request nests deeper: our work on it takes stack for each level.
+#: Maximum nesting of a JSON body: processing uses stack for each level.
 JSON_DEPTH_MAX = 100
-#: What a body may hold, whatever its bytes: 170,000 empty objects in 512 KiB hold the loop for 0.3 s.
+#: Limits on a body's structure: 170,000 empty objects fit in 512 KiB and would block the loop for 0.3 s.
 JSON_CONTAINERS_MAX, JSON_ITEMS_MAX, _COUNTED_BYTES = 5_000, 20_000, 8 << 10
 #: Parameters of one request: a target of 64 KiB could name 30,000.
 PARAMETERS_MAX = 1_000
 _WRONG_ESCAPE = re.compile(r"%(?![0-9A-Fa-f]{2}).{0,2}", re.DOTALL)
 
-#: Bodies of ordinary requests. A route with its own bound says so.
+#: The default limit on a request body. A route can set its own.
 BODY_BYTES_MAX = 512 * 1024
 
 Handler = Callable[["Request", "Agent"], Awaitable["Response"]]
@@ -43,14 +44,14 @@ Handler = Callable[["Request", "Agent"], Awaitable["Response"]]
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """`path` has literal segments and `{placeholders}`. `may(can, request, agent)`: what it asks of its caller,
-    see permissions.py. `body_bytes_max`: larger bodies are 413 before the handler.
+    """One endpoint. `path` has literal segments and `{placeholders}`.
 
-    `query`: the parameters that the handler reads, see parameters.py; None: whatever there is. `datacenter`: it answers
-    for this one, so that `?dc=` with another one is refused; else it answers for this agent, and `?dc=` says nothing.
-
-    `streams`: "body" where the handler takes that as it comes, from `request.pieces`; "answer" where it gives `pieces`.
-    `if_refused` may give a response in place of a 403. Anyone can get it, so it must contain nothing of the cluster.
+    - `may(can, request, agent)`: the ACL check; see permissions.py.
+    - `body_bytes_max`: larger bodies get 413 before the handler runs.
+    - `query`: the parameters that the handler reads (see parameters.py); None accepts all.
+    - `datacenter`: if true, `?dc=` with another datacenter is refused; if false, `?dc=` is ignored.
+    - `streams`: "body" if the handler reads `request.pieces`; "answer" if it returns `pieces`.
+    - `if_refused`: may replace a 403. Anyone can get its response, so that must contain no cluster data.
     """
 
     method: str
@@ -88,12 +89,12 @@ def text_response(text: str, *, status: int = 200, headers: Mapping[str, str] | 
 
 
 def dump_json(obj: Any) -> bytes:
-    """JSON as the API speaks it. Tuples are arrays, bytes are base64 by the caller, keys are strings."""
+    """Encode JSON for the API. Tuples become arrays. The caller must base64-encode bytes and use string keys."""
     return orjson.dumps(obj)
 
 
 def load_json(body: bytes) -> Any:
-    """The decoded body. Raises BadRequest that names the position of the mistake."""
+    """Decode a JSON body within the size and depth limits. Raises BadRequest with the position of a syntax error."""
     if len(body) > _COUNTED_BYTES and _is_too_much(body):
         raise BadRequest(
             f"Request decode failed: more than {JSON_CONTAINERS_MAX} arrays and objects,"
@@ -111,13 +112,13 @@ def load_json(body: bytes) -> Any:
 def _is_too_much(body: bytes) -> bool:
     if not _seems_too_much(body):
         return False
-    # An item is two texts at most. Fewer are left out quickly: what is in them counts for nothing.
+    # An item has at most two strings. With fewer strings than that, strip their contents and count again.
     quotes = body.count(b'"') - body.count(b'\\"')
     return quotes > 4 * JSON_ITEMS_MAX or _seems_too_much(_outside_texts(body))
 
 
 def _outside_texts(body: bytes) -> bytes:
-    """Without what stands between quotes. With splits this takes 3 ms at most, with a pattern it took 28."""
+    """Return `body` without its strings. Splitting takes at most 3 ms, where a regular expression takes 28."""
     unescaped = body.replace(b"\\\\", b"").replace(b'\\"', b"")
     return b"".join(unescaped.split(b'"')[::2])
 
@@ -137,7 +138,7 @@ def _is_too_deep(value: Any) -> bool:
 
 
 def check_escapes(text: str) -> None:
-    """Raises BadRequest where a `%` in a path or query begins no escape: it would be taken for itself, or for none."""
+    """Raise BadRequest if a `%` in a path or query does not begin a valid escape."""
     if wrong := _WRONG_ESCAPE.search(text):
         shown = wrong[0] if wrong[0].isprintable() else ascii(wrong[0])[1:-1]
         raise BadRequest(f'invalid URL escape "{shown}": a % itself is written %25')
@@ -179,7 +180,7 @@ class Query:
         return self._pairs.get(name, [])
 
     def flag(self, name: str) -> bool:
-        """`?name`, `?name=1`, `?name=true` … but not `?name=false`. Raises BadRequest for anything else."""
+        """Return a boolean parameter. A bare `?name` is true. Raises BadRequest if the value is not a boolean."""
         values = self._pairs.get(name)
         if not values:
             return False
@@ -201,15 +202,17 @@ _EMPTY_QUERY = Query("")
 
 
 def remote_address(remote: str) -> str:
-    """The address of a client, "" for one on this host."""
+    """Return a client's IP address, or "" if it is a loopback address."""
     address = remote.removeprefix("::ffff:")
     return "" if address.startswith("127.") or address == "::1" else address
 
 
 @dataclass(slots=True, eq=False, repr=False)
 class Request:
-    """One request, already complete, but for a body that comes as `pieces`. `target` stood on the request line, and
-    `remote` is the address from which it came, "" for a local socket."""
+    """One HTTP request, fully read unless its body is streamed as `pieces`.
+
+    `target` is the path and query of the request line. `remote` is the client's address, or "" for a Unix socket.
+    """
 
     method: str
     target: str
@@ -218,10 +221,10 @@ class Request:
     params: dict[str, str] = field(default_factory=dict)
     pieces: AsyncIterator[bytes] | None = None
     remote: str = ""
-    ignored: list[str] = field(default_factory=list)  # what nobody reads, for the answer to say so
+    ignored: list[str] = field(default_factory=list)  # ignored parameters and fields, for the warning header
     can: Authorizer = EVERYTHING
     query: Query = _EMPTY_QUERY
-    default_token: str = ""  # the agent's, for who brings none
+    default_token: str = ""  # the agent's default token, for requests without one
     _token: str | None = None
     _caller: Caller | None = None
 
@@ -232,7 +235,7 @@ class Request:
 
     @property
     def token(self) -> str:
-        """What the request is judged by."""
+        """The effective token: the caller's own, or else the agent's default."""
         return self.own_token or self.default_token
 
     @property
@@ -248,21 +251,21 @@ class Request:
 
     @property
     def caller(self) -> Caller:
-        """Who asks, as the servers are told."""
+        """The token, trace context and address to send to the servers."""
         if self._caller is None:
             trace = _as_text(self.headers.get("traceparent", "")[:TRACE_CHARS_MAX])
             self._caller = Caller(self.token, trace, remote_address(self.remote))
         return self._caller
 
     def require(self, name: str, missing: str) -> str:
-        """The path's placeholder `name`; BadRequest with the text `missing` where it is empty."""
+        """Return the path placeholder `name`. If it is empty, raise BadRequest with the text `missing`."""
         value = self.params.get(name, "")
         if not value:
             raise BadRequest(missing)
         return value
 
     def json_object(self) -> dict[str, Any]:
-        """The decoded body. Raises BadRequest, and for an empty one as Go does (`EOF`)."""
+        """Return the body as a JSON object. Raises BadRequest; for an empty body, with Go's text (`EOF`)."""
         if not self.body.strip():
             raise BadRequest("Request decode failed: EOF")
         value = load_json(self.body)
@@ -272,13 +275,13 @@ class Request:
 
 
 def _as_text(header: str) -> str:
-    """aiohttp keeps bytes that are no UTF-8 as surrogates, and no frame can carry those."""
+    """Replace invalid UTF-8 in a header. aiohttp keeps it as surrogates, which RPC frames cannot carry."""
     return header if header.isascii() else header.encode(errors="surrogateescape").decode(errors="replace")
 
 
 @dataclass(frozen=True, slots=True)
 class Match:
-    """What a path leads to. `routes` is by method; it is empty where `redirect` is set (the last slash is missing)."""
+    """The routes of a path, by method. If only a trailing slash is missing, there are none and `redirect` is set."""
 
     routes: Mapping[str, Route]
     params: dict[str, str]
@@ -311,7 +314,7 @@ class Router:
             self._add(route)
 
     def find(self, raw_path: str) -> Match | None:
-        """`raw_path` is the path as it was sent. Literal segments win over placeholders. None: no such endpoint."""
+        """Return the match for an undecoded path, or None. Literal segments win over placeholders."""
         exact = self._exact.get(raw_path)
         if exact is not None:
             return exact

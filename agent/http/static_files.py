@@ -1,6 +1,7 @@
-"""The files of the page. They hold nothing of the cluster, so everybody may have them.
+"""Serves the web UI's files. They contain no cluster data, so they need no token.
 
-The first request reads all of them. A path is only ever a key of that table, and never reaches the file system.
+The first request loads all files into a table. A request's path is only a key of that table, and never reaches the file
+system.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ _TYPES = {".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".
 #: A URL of Consul's UI. It may contain dots, in the name of a node or a key, and still names no file.
 _CONSUL_URL = re.compile(r"/ui/(?:[_~][^/]+/)*[^/.]+/(?:services|nodes|kv|intentions|acls|routing-config)/")
 _HEADERS = {
-    # With trusted types and no policy, the browser makes markup of no text at all.
+    # With trusted types and no policy, the browser never turns text into markup.
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self';"
     " connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none';"
     " require-trusted-types-for 'script'; trusted-types 'none'",
@@ -44,7 +45,7 @@ class StaticFiles:
         self._reading = asyncio.Lock()
 
     async def answer(self, path: str, asked: Mapping[str, str]) -> Response:
-        """`path`: `/`, `/ui`, or one below that. `asked`: the headers of the request."""
+        """Return the file for `path` (`/`, `/ui` or below). `asked` holds the request's headers."""
         if not path.startswith("/ui/"):
             return Response(302, b"", {"Location": "/ui/"})
         async with self._reading:
