@@ -684,7 +684,7 @@ class RunningAgent:
                 why = _listen_error(e, "-https-port or ports.https", "addresses.https")
                 raise Conflict(f"cannot listen for HTTPS on {host}:{config.https_port}: {why}") from None
 
-    def _gauges(self, metrics: Metrics, link: ServerLink, *parts: Results | Sync | Leaves | Envoys) -> None:
+    def _gauges(self, metrics: Metrics, link: ServerLink, *parts: Results | AntiEntropy | Leaves | Envoys) -> None:
         for part in (link, *parts):
             part.measure(metrics)
         if (server_process := self._server_process) is not None:
