@@ -1,7 +1,7 @@
-"""`/v1/acl/`: policies, roles and tokens, and what a caller may do. While ACLs are off each route says so, as Consul's.
+"""`/v1/acl/`: policies, roles, tokens and permission checks. If ACLs are off, every route says so, as in Consul.
 
-The secret of a token is in the response that creates it. Later it is shown only if the servers keep it sealed
-(`acl.token_secrets`), and only to `acl:write`. Whoever asks with a token is shown its own.
+A token's secret is in the response that creates it. Later it is shown only if the servers keep it sealed
+(`acl.token_secrets`), and only to `acl:write`. A caller can always read its own token.
 """
 
 from __future__ import annotations
@@ -147,7 +147,7 @@ def _blocking(handler: Handler) -> Handler:
 
 
 def _hash(*values: Any) -> str:
-    """What changes with the object, as Consul's clients expect one."""
+    """Return the `Hash` field that Consul's clients expect: a digest that changes with the object."""
     return base64.b64encode(blake2b(dump_json(values), digest_size=32).digest()).decode()
 
 
@@ -162,7 +162,7 @@ def _policy_json(row: PolicyRow, *, is_listed: bool = False) -> Json:
 
 
 def _links(row: RoleRow | TokenRow, policies: Mapping[Any, Any], roles: Mapping[Any, Any]) -> Json:
-    """Without what is empty, and without links to what is gone."""
+    """Return the JSON of an object's links, omitting empty fields and links to deleted objects."""
     shown: dict[str, list[Json]] = {
         "Policies": [{"ID": i, "Name": policies[i][1]} for i in row.policies if i in policies],
         "Roles": [{"ID": i, "Name": roles[i][1]} for i in getattr(row, "roles", ()) if i in roles],
@@ -196,7 +196,7 @@ def _role_json(row: RoleRow, policies: Mapping[Any, Any]) -> Json:
 
 
 def _token_json(row: TokenRow, policies: Mapping[Any, Any], roles: Mapping[Any, Any], secret: str = "") -> Json:
-    """`secret`: "" in a list, which has none."""
+    """Return a token's JSON. `secret` is "" in lists, which omit it."""
     links = _links(row, policies, roles)
     return {
         "AccessorID": row.accessor,
@@ -242,7 +242,7 @@ async def _named(request: Request, agent: Agent, of: Any, name: str) -> Any:
 
 
 async def _ids(request: Request, agent: Agent, given: Iterable[Json] | None, of: Any, what: str) -> tuple[str, ...]:
-    """Of the policies or roles that links name."""
+    """Return the IDs of the policies or roles that the links name."""
     given = list(given or ())
     rows = await _among(request, agent, of, (link["name"] for link in given if not link["id"]))
     ids = {row[1]: row[0] for row in rows.values()}
@@ -299,7 +299,7 @@ def as_declared(request: Request, table: Table, what: str) -> Json:
 
 
 def _id(request: Request, given: str, what: str) -> str:
-    """That of the path; "" for something new, which may name none."""
+    """Return the ID in the path, or "" for a new object, which must not specify one."""
     wanted = request.params.get("id", "")
     if not wanted and given:
         raise BadRequest(f"Bad request: Cannot specify the ID when creating a new {what.lower()}")
@@ -378,7 +378,7 @@ async def delete_policy(request: Request, agent: Agent) -> Response:
 
 
 def deleted(existed: bool, users: Sequence[str] = ()) -> Response:
-    """The response to a deletion. `users` are the tokens and roles that linked to the object."""
+    """Return the response to a deletion. `users` are the tokens and roles that linked to the object."""
     response = json_response(True)
     response.found_nothing = not existed
     more = " and others" if len(users) > _REMARKS_MAX else ""
@@ -806,7 +806,7 @@ assert set(IDENTITIES.values()) <= set(TEMPLATES)
 
 
 def routes(*table: tuple[str, str, Handler, May, str]) -> tuple[Route, ...]:
-    """(method, path, handler, who may ask, parameters) of each."""
+    """Return the ACL routes, built from (method, path, handler, permission check, parameters)."""
     found = []
     for method, path, handler, may, names in table:
         is_read = method == "GET" and may is at_servers and handler not in (explain, who_can)

@@ -1,5 +1,4 @@
-"""`/v1/acl/auth-method`, `/v1/acl/binding-rule`, and the logins by which they make tokens: `/v1/acl/login`, `…/logout`,
-and `/v1/acl/oidc/` for people with a browser."""
+"""Auth methods, binding rules and logins: `/v1/acl/auth-method`, `binding-rule`, `login`, `logout` and `oidc/`."""
 
 from __future__ import annotations
 
@@ -57,7 +56,7 @@ _BINDING = Table(
 _LOGIN = Table(fields(types.TEXT, "auth_method bearer_token"), fields(types.TEXT_MAP, "meta"))
 _AUTH_URL = Table(fields(types.TEXT, "auth_method redirect_uri client_nonce"), fields(types.TEXT_MAP, "meta"))
 _CALLBACK = Table(fields(types.TEXT, "auth_method state code client_nonce"))
-#: As `server/methods/login.py` has it: a selector is read here, before the log.
+#: Must match `server/methods/login.py`. A selector is validated here, before it reaches the Raft log.
 _SELECTED = Fields(value=ByName(Kind.TEXT), list=ByName(Kind.TEXTS))
 
 
@@ -224,7 +223,7 @@ async def login(request: Request, agent: Agent) -> Response:
 
 async def logout(request: Request, agent: Agent) -> Response:
     """Deletes the request's own token, which must have been created by a login."""
-    if not request.own_token:  # the agent's is not the caller's to end
+    if not request.own_token:  # never log out the agent's default token
         raise HttpError(403, "Permission denied")
     await agent.servers.call(ACL_LOGOUT, {}, caller=request.caller)
     return json_response(True)

@@ -1,4 +1,4 @@
-"""`/v1/catalog/`: nodes, services and who runs them, and registration from outside (without an agent)."""
+"""`/v1/catalog/`: reads of nodes and services, and external registration without an agent."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ from rostra.server.state.rows import BESIDE_DEFINITION, ServiceRow, read_row
 from rostra.wire.durations import format_duration
 from rostra.wire.errors import BadRequest, Conflict
 
-#: How many nodes `services?node-meta=` looks into at once.
+#: How many nodes `services?node-meta=` reads concurrently.
 _NODES_MAX = 5000
 
 
@@ -88,7 +88,7 @@ _INSTANCE = Shape(
 
 
 def _each_once(parts: list[bytes]) -> bytes:
-    """Several routes may lead to one service."""
+    """Join the fragments without duplicates: several routes may lead to one service."""
     found = sorted({line for part in parts for line in part.splitlines()})
     return as_array(found) if found else b"null"
 
@@ -202,7 +202,7 @@ async def datacenters(request: Request, agent: Agent) -> Response:
 # -- writing -----------------------------------------------------------------------------------------------------------
 
 
-#: What Consul's catalog knows of a definition: it stands there as an agent would have registered it.
+#: The fields of a check definition that Consul's catalog stores.
 _PROXY = Table(tuple(field for name, field in PROXY.by_name.items() if name != "mode"), has_snake=True)
 _DEFINITION = Table(
     CHECK.only(
@@ -303,10 +303,9 @@ def _node_of(body: dict[str, Any], agent: Agent) -> str:
 
 
 def service_map(given: dict[str, Any]) -> dict[str, Any]:
-    """The fields of ServiceRow, by name, that a catalog registration's Service describes.
+    """Convert a catalog registration's Service to fields of ServiceRow. Raises HttpError, BadRequest.
 
-    What is empty is left out, here and of a check: each server checks, logs and decodes all that it is sent.
-    Raises HttpError, BadRequest.
+    Empty fields are omitted, as for checks, because every server validates, logs and decodes all that is sent.
     """
     if given["address"] in ("0.0.0.0", "::", "[::]"):
         raise HttpError(500, "Invalid service address")
@@ -325,7 +324,7 @@ def service_map(given: dict[str, Any]) -> dict[str, Any]:
 
 
 def check_map(given: dict[str, Any]) -> dict[str, Any]:
-    """The fields of CheckRow, by name, that a catalog registration's Check describes."""
+    """Convert a catalog registration's Check to fields of CheckRow."""
     row = {name: given[name] for name in ("name", "notes", "output", "service_id", "type") if given[name]}
     row["id"], row["status"] = given["check_id"] or given["name"], given["status"] or "critical"
     if given["definition"]:

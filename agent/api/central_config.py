@@ -26,10 +26,10 @@ from rostra.wire.errors import Denied
 
 
 async def answer_services(request: Request, agent: Agent, query: Any, view: Rendering, *, cacheable: bool) -> Response:
-    """As `reads.answer`, for a query of instances or of a node's services.
+    """Respond like `reads.answer` to a query of instances, merging central defaults into proxies if requested.
 
-    With `?merge-central-config`, a blocking query also ends when an entry changes.
-    Entries that the token may not read are not merged.
+    With `?merge-central-config`, a blocking query also ends when an entry changes. Entries that the token may not read
+    are not merged.
     """
     if not request.query.has("merge-central-config"):
         return await answer(request, agent, query, view, cacheable=cacheable)

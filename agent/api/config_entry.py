@@ -1,7 +1,7 @@
-"""`/v1/config` and `/v1/discovery-chain`: configuration entries, and what they come to for one service.
+"""`/v1/config` and `/v1/discovery-chain`: configuration entries, and a service's compiled discovery chain.
 
-As in Consul, an entry that cannot be decoded is 400, and one that breaks a rule is 500. Either answer has all its
-faults, one on each line.
+As in Consul, an entry that cannot be decoded is 400, and an invalid one is 500. Both responses list all errors, one per
+line.
 """
 
 from __future__ import annotations
@@ -65,15 +65,15 @@ from rostra.wire.durations import format_duration
 from rostra.wire.errors import BadRequest, RostraError
 from rostra.wire.scheduler import get_scheduler
 
-#: A JSON array of texts. The body of such an answer is `true`, for Consul's clients.
+#: A JSON array of warnings. They are in a header because Consul's clients expect the body `true`.
 WARNINGS_HEADER = "X-Rostra-Warnings"
-#: "allow" or "deny": what holds where no intention does.
+#: "allow" or "deny": the default if no intention matches.
 DEFAULT_HEADER = "X-Rostra-Default-Intention"
 #: Proxies in front of an agent take about 4 KiB of headers.
 _HEADER_CHARS_MAX = 3000
-#: The write is done by then, so its answer waits no longer for what warnings need.
+#: Timeout for the reads that warnings need. The write has already succeeded by then.
 _WARNINGS_S = 2.0
-#: Fields that no proxy obeys, in kinds of which others are obeyed.
+#: Fields that proxies ignore, in kinds that they otherwise support.
 _IDLE = """EnvoyExtensions Expose.Checks Failover.*.Policy FailoverPolicy MeshGateway Peering
     JSONWebKeySet.Remote.JWKSCluster.DiscoveryType Rules.*.Services.*.TLS TransparentProxy.DialedDirectly
     ValidateClusters"""
@@ -163,13 +163,13 @@ async def apply(request: Request, agent: Agent) -> Response:
     Better: it is one transaction, in any order. Consul accepts entries one at a time, in dependency order.
     """
     command = await changes_in(request)
-    check_arguments(encode_value(command)[1])  # a server ends the session of an agent that sends far too much
+    check_arguments(encode_value(command)[1])  # a server disconnects an agent that sends far too much
     done = command == ChangeEntries() or await write(agent.servers, command, request.caller)
     return json_response({"Applied": done, "Warnings": await _warnings(request, agent, command.writes) if done else []})
 
 
 async def changes_in(request: Request) -> ChangeEntries:
-    """What a body for `apply` asks for. Raises BadRequest and HttpError."""
+    """Decode the writes and deletions in the body of `apply`. Raises BadRequest and HttpError."""
     body = _body(request)
     given = body.pop("Write", None) or []
     rest, writes, faults = _read(request, _BESIDE_WRITES, body), [], list[FieldError]()
@@ -233,12 +233,12 @@ def _cas(request: Request, named: str) -> dict[str, int] | None:
 
 
 async def warnings_header(request: Request, agent: Agent, entry: Json) -> dict[str, str]:
-    """For the answer to a write of this entry."""
+    """Return the warnings header for a write of this entry."""
     return as_header(await _warnings(request, agent, [entry]))
 
 
 def as_header(warnings: Sequence[str]) -> dict[str, str]:
-    """As many as fit."""
+    """Return a header with as many of the warnings as fit."""
     found = [text[:400] for text in warnings]
     while len(json.dumps(found)) > _HEADER_CHARS_MAX:
         found.pop()

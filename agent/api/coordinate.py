@@ -1,4 +1,4 @@
-"""`/v1/coordinate/`: where nodes lie in a space in which distances are round-trip times, see `wire/coordinate.py`."""
+"""`/v1/coordinate/`: network coordinates, whose distances estimate round-trip times between nodes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from rostra.wire.methods.members import COORDINATE_UPDATE, NodeCoordinate
 
 
 def coordinate_json(row: Row) -> dict[str, Any]:
-    """As lists of coordinates have it."""
+    """Return a node's entry in a list of coordinates."""
     c = read_row(CoordinateRow, row)
     coordinate = {"Vec": c.vec, "Error": c.error, "Adjustment": c.adjustment, "Height": c.height}
     return {"Node": c.node, "Segment": "", "Coord": coordinate}
@@ -35,7 +35,7 @@ _COORDINATES = Shape(lambda key, row: coordinate_json(row))
 
 async def nodes(request: Request, agent: Agent) -> Response:
     """Lists the network coordinates of all nodes. Their distances estimate round-trip times."""
-    segment = request.query.get("segment")  # there are none, so whoever asks for one gets nothing
+    segment = request.query.get("segment")  # there are no segments, so naming one selects nothing
     view = _COORDINATES.view("segment", keep=lambda key, row: False) if segment else _COORDINATES.all
     return await answer(request, agent, Coordinates(), view)
 

@@ -22,7 +22,7 @@ from rostra.server.state.rows import read_row
 from rostra.wire.errors import BadRequest
 from rostra.wire.pattern import pattern
 
-#: What `rostra exec` fires: only agents ask for it, and by its name.
+#: The event of `rostra exec`. It is listed only if requested by name, which only agents do.
 _OF_EXEC = "_rexec"
 #: An `?index` below this is an index of the state, which earlier releases sent. An event's almost never is.
 _STATE_INDEX_MAX = 1 << 40
@@ -116,7 +116,7 @@ def _filter(request: Request, which: str) -> str:
 
 @functools.lru_cache(maxsize=16_384)
 def _fits(filter_: str, text: str) -> bool:
-    """An event that another client wrote may have a filter that is none: it fits nothing."""
+    """Return whether an event's filters match this node. An invalid regular expression matches nothing."""
     try:
         return not filter_ or pattern(filter_)(text)
     except BadRequest:

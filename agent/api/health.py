@@ -1,4 +1,4 @@
-"""`/v1/health/`: instances with their checks, and checks by node, service, state. All filters work on shared rows."""
+"""`/v1/health/`: instances with their checks, and checks by node, service or state. Filters run on cached rows."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ _NAME, _ID = NodeRow._fields.index("name"), ServiceRow._fields.index("id")
 
 
 def named_instance(row: Row) -> Json:
-    """An instance, as explanations name it."""
+    """Return the fields that identify an instance in `?explain`."""
     node, service, checks = row
     status = aggregate([read_row(CheckRow, check) for check in checks])
     named = {"Node": node[_NAME], "ServiceID": service[_ID], "Status": status}
@@ -52,7 +52,7 @@ _CHECK = Shape(lambda key, row: check_json(row), fields=CHECK_FIELDS, named=_nam
 _INSTANCE = Shape(
     lambda key, row: instance_json(row), fields=INSTANCE_FIELDS, named=lambda key, row, shown: named_instance(row)
 )
-#: Of one instance each; an instance without any is left out.
+#: The checks of each instance. An instance without checks is omitted.
 _CHECKS = Shape(
     lambda key, row: [check_json(check) for check in row[2] if check[_SERVICE_ID]],
     dump=lambda key, shown: dump_json(shown)[1:-1],
@@ -110,7 +110,7 @@ async def state(request: Request, agent: Agent) -> Response:
 
 
 async def _state_on_nodes(request: Request, agent: Agent, wanted: str, metas: list[str]) -> Response:
-    """Checks in a state, on nodes that have every `name:value`: their rows do not say that, so both are watched."""
+    """Respond with the checks in a state on nodes that match `?node-meta`. It watches both checks and nodes."""
     options = read_options(request, agent)
     if options.index:
         asked = asyncio.ensure_future(_checks_of(request, agent, wanted, metas, options))
@@ -131,12 +131,12 @@ async def _checks_of(request: Request, agent: Agent, wanted: str, metas: list[st
     view = _CHECK.view(wanted, on_node, rules=(on_node,) if wanted == "any" else (on_node, InState(wanted)))
     response = await answer(request, agent, Checks(), view, options=options)
     response.headers["X-Consul-Index"] = str(max(int(response.headers["X-Consul-Index"]), nodes.index))
-    response.fast_path = None  # which depends on the checks alone
+    response.fast_path = None  # the fast path would track only the checks
     return response
 
 
 def names_with(metas: list[str], nodes: Mapping[Any, Row]) -> frozenset[str]:
-    """Those of the nodes that have every `name:value` in their Meta."""
+    """Return the names of the nodes that have every `name:value` in their Meta."""
     wanted = NodeWith(pairs(metas))
     return frozenset(name for name, row in nodes.items() if not wanted.against(name, row))
 

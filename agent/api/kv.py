@@ -1,4 +1,4 @@
-"""`/v1/kv/`: keys, values, trees, locks. Rules of versions and locks are the state's; here are parameters and texts."""
+"""`/v1/kv/`: parameters and responses of the KV store. The rules for versions and locks are in the state machine."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ async def delete(request: Request, agent: Agent) -> Response:
 
 @lru_cache(64)
 def _names(prefix_length: int, separator: str) -> Shape:
-    """Keys, cut behind the first separator that follows the prefix."""
+    """Return the shape for `?keys`: key names, cut after the first separator that follows the prefix."""
     if not separator:
         return Shape(lambda key, row: key)
 
@@ -111,14 +111,14 @@ def _uint(text: str) -> int:
 
 
 def given_session(session: str) -> str:
-    """The session that holds a lock. Raises HttpError."""
+    """Validate the ID of a session that holds a lock. Raises HttpError."""
     if not session:
         raise HttpError(500, "missing session")
     return session.lower()
 
 
 def locking_session(text: str) -> str:
-    """The session that is to hold a lock. Raises HttpError."""
+    """Validate the ID of a session that is to acquire a lock. Raises HttpError."""
     if len(given_session(text)) != _UUID_LENGTH:
         raise HttpError(500, "failed session lookup: index error: UUID must be 36 characters")
     return text.lower()

@@ -1,7 +1,7 @@
-"""`/v1/query`: prepared queries, and what they find, which `agent/views/prepared_query.py` decides.
+"""`/v1/query`: stores and executes prepared queries. `agent/views/prepared_query.py` selects the instances.
 
-A query is run here, on rows that all queries and reads of the service share. Instances come in any order, unless the
-query or its caller wants those first that are near. There is one datacenter, so a failover finds nothing.
+The agent executes a query, on the same cached rows as other reads of the service. Instances come in any order unless
+the query or the caller asks for `near`. There is one datacenter, so failover finds nothing.
 """
 
 from __future__ import annotations
@@ -113,7 +113,7 @@ def _id(request: Request, during: str) -> str:
 
 
 def _given(table: Table, raw: Any, *, unread: list[str]) -> dict[str, Any]:
-    """What is given of a query: null and an empty list are shown as they were, so `read` will not do."""
+    """Return the fields present in the body. Unlike `read`, this preserves the difference between null and []."""
     body = given(table, raw, unread=unread)
     unread += drop_empty_unknown(_SERVICE, body.get("service"))
     service = given(_SERVICE, body.get("service") or {}, "Service.", unread=unread)
@@ -123,7 +123,7 @@ def _given(table: Table, raw: Any, *, unread: list[str]) -> dict[str, Any]:
 
 
 def _checked(body: dict[str, Any]) -> dict[str, Any]:
-    """The fields of QueryRow that a body describes, without those that have their default."""
+    """Validate a body and return its fields of QueryRow, omitting defaults."""
     service = body["service"]
     template, failover = body.get("template") or {}, service.pop("failover")
     found = {name: body.get(name) for name in ("name", "session", "token")} | service
@@ -227,7 +227,7 @@ async def explain(request: Request, agent: Agent) -> Response:
 
 
 def _instance_json(row: Row) -> dict[str, Any]:
-    """As `health/service` shows it, but that empty lists are null here, as in Consul."""
+    """Return an instance as `health/service` does, but with null for empty lists, as in Consul."""
     shown = instance_json(row)
     shown["Service"]["Tags"] = shown["Service"]["Tags"] or None
     for check_json in shown["Checks"]:
@@ -251,7 +251,7 @@ def _find(request: Request, definitions: RowSet[object]) -> QueryRow:
 async def _rows(
     request: Request, agent: Agent, query: Any, options: ReadOptions
 ) -> tuple[RowSet[object], Barrier, bool]:
-    """The rows; and with `?cached` whether they are those of a watch, which are there without any server."""
+    """Return the rows and, with `?cached`, whether they came from a watch, which needs no server."""
     if options.cached:
         live = await agent.results.cached(query, token=request.token, has_acls=agent.config.acl_enabled)
         if live is not None:
@@ -269,7 +269,7 @@ def _about(options: ReadOptions, barrier: Barrier) -> dict[str, Any]:
 
 
 def _limit(request: Request) -> int:
-    """0: none."""
+    """Return `?limit`, or 0 for no limit."""
     text = request.query.get("limit")
     if not text:
         return 0
@@ -288,7 +288,7 @@ def _connect(request: Request) -> bool:
 
 
 async def _near(request: Request, agent: Agent, near: str) -> str:
-    """The node that is meant; a client of this very host is as near as its agent."""
+    """Return the node to sort by. A client on this host counts as the agent's node."""
     if near != CLIENTS_NODE:
         return near
     asked_from = request.headers.get("X-Forwarded-For", "").partition(",")[0].strip()

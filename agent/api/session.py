@@ -1,4 +1,4 @@
-"""`/v1/session/`: what locks are held by. Clients (Patroni) match these texts and statuses, so they are kept."""
+"""`/v1/session/`: sessions, which hold locks. Clients such as Patroni match these texts and statuses."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ async def create(request: Request, agent: Agent) -> Response:
 
 
 def _checks(body: dict[str, Any]) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """(what is relied on of the node, what is relied on besides): `Checks` adds, an empty list means nothing at all."""
+    """Return the session's node checks and its other checks. `Checks` adds to them; an empty list means none at all."""
     if any(name in body and not body[name] for name in ("checks", "node_checks")):
         return (), ()
     checks = body.get("checks", ())
@@ -132,7 +132,7 @@ def _ttl_ms(text: str, agent: Agent) -> int:
 
 
 def _round_up_ms(ns: int) -> int:
-    """Never shorter than asked: a lock-delay of microseconds is still one."""
+    """Convert a duration to milliseconds, rounding up so that a tiny lock delay does not become 0."""
     return max(0, -(-ns // MILLISECOND))
 
 

@@ -1,8 +1,8 @@
-"""`/v1/snapshot`: the state as a file, and such a file in the place of the state.
+"""`/v1/snapshot`: saves the state as an archive, and restores it from one.
 
-The servers send the state as it is. This agent makes the archive of it (`wire/archive.py`), so that compressing costs
-no server anything. A file that comes back lies on this host's disk, without a name, until every byte of it is proved;
-only then do the servers hear of it. An archive has every key with its value: both ask for operator:write.
+The servers send the raw state and this agent builds the archive (`wire/archive.py`), so servers spend no time on
+compression. An uploaded archive is kept in an unnamed temporary file until it is fully verified, and only then sent to
+the servers. An archive contains every key and value, so both routes need `acl:write`.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ async def restore(request: Request, agent: Agent) -> Response:
 
 
 async def _gathered(pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    """In larger pieces: a thread for each small one would cost more than its work."""
+    """Combine the chunks into larger ones: handing each small one to a thread would cost more than the work."""
     gathered, size = list[bytes](), 0
     async for piece in pieces:
         gathered.append(piece)

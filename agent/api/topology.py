@@ -58,12 +58,12 @@ class _Service:
 
     @property
     def follows_intentions(self) -> bool:
-        """Whether it can reach services that no registration names."""
+        """True if the service can reach upstreams that no registration names."""
         return any(self.transparent) or self.is_native
 
 
 class _Mesh:
-    """What the caller may read of the catalog, the entries and the intentions. Names are keys in lower case."""
+    """The catalog, configuration entries and intentions that the caller may read, keyed by lower-case name."""
 
     def __init__(self, agent: Agent, entries: dict[EntryKey, Json]) -> None:
         self._datacenter, self._default_allow = agent.datacenter, agent.config.intentions_default_allow
@@ -90,7 +90,7 @@ class _Mesh:
         return self._services.setdefault(name.lower(), _Service(name))
 
     def protocol(self, service: _Service, kind: str) -> str:
-        """That of a gateway is http only if none of its listeners speaks tcp."""
+        """Return a service's protocol. A gateway's is http only if none of its listeners uses tcp."""
         if not kind:
             return protocol_of(service.name, self._entries.get)[0]
         listeners = self._entries.get((kind, service.name.lower()), {}).get("Listeners", ())
@@ -149,7 +149,7 @@ class _Mesh:
         return any((kind, name) in self._entries for kind in _ROUTING)
 
     def _targets(self, name: str) -> set[str]:
-        """The services to which routers, splitters and resolvers send the traffic for `name`."""
+        """Return the services to which routers, splitters and resolvers send the traffic for `name`."""
         if self._is_routed(name):
             with suppress(BadRequest):  # the caller may not read all entries of the chain
                 chain = compile_chain(name, self._entries.get, Options(self._datacenter)).chain
@@ -185,7 +185,7 @@ class _Mesh:
 
 
 def _source(decision: Json) -> str:
-    """Why intentions make an edge, or "" if they allow no request at all."""
+    """Return why intentions create an edge, or "" if they allow no request at all."""
     if not decision["Allowed"] and not decision["HasPermissions"]:
         return ""
     if decision["HasExact"]:

@@ -1,7 +1,8 @@
-"""`/v1/txn`: up to 128 operations on keys, nodes, services and checks, all of them or none.
+"""`/v1/txn`: applies up to 128 operations on keys, nodes, services and checks atomically.
 
-Each verb is one part of a transaction of `server/state/txn.py`. What is wrong whatever the state is, is told here, by
-the same texts. Operations that only read are no command of the log: a server answers them, as new as the request asks.
+Each operation becomes one part of a transaction of `server/state/txn.py`. Errors that do not depend on the state are
+reported here, with the same texts. A read-only transaction bypasses the Raft log: a server answers it in the requested
+consistency mode.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from rostra.wire.codec import encode_value
 from rostra.wire.errors import BadRequest, Conflict, Denied, RostraError, TooLarge
 from rostra.wire.methods.sessions import TXN_DENIED, TXN_READ, TxnRead
 
-Given = dict[str, Any]  # the fields of an operation, or of what it is about
+Given = dict[str, Any]  # the fields of an operation or of its object
 
 _VERSIONED = (*fields(types.WHOLE, "modify_index"), *fields(types.UNREAD, "create_index"))
 _ONE_NAMESPACE = fields(types.NAMESPACE, "namespace")
@@ -117,7 +118,7 @@ async def _denied(request: Request, agent: Agent, parts: list[Any]) -> Any:
 
 
 def _is_unconditional(part: Any) -> bool:
-    """Whether the part succeeds whatever is stored."""
+    """Return whether the part succeeds regardless of the stored state."""
     if isinstance(part, SetKey):
         return part.cas is None and part.acquire is None and part.release is None
     return isinstance(part, DeleteTree) or (isinstance(part, DeleteKey) and part.cas is None)
@@ -131,7 +132,7 @@ def _with_errors(outcome: Any, positions: list[int], invalid: list[tuple[int, st
 
 
 def _operations(request: Request, value_bytes_max: int) -> list[tuple[str, Given]]:
-    """(what it is about, its fields) of each. Raises BadRequest, TooLarge."""
+    """Return the object type and the fields of each operation. Raises BadRequest, TooLarge."""
     try:
         if not request.body.strip():
             raise BadRequest("EOF")
@@ -154,7 +155,7 @@ def _operations(request: Request, value_bytes_max: int) -> list[tuple[str, Given
         raise BadRequest(f"Failed to parse body: {e.message.removeprefix('Request decode failed: ')}") from None
     note_unknown(request, unread)
     named = ([pair for pair in one.items() if pair[1] is not None] for one in found)
-    return [pairs[0] for pairs in named if pairs]  # one that is about nothing does not count
+    return [pairs[0] for pairs in named if pairs]  # empty operations are skipped
 
 
 def _bytes(text: str, where: str) -> bytes:
@@ -235,7 +236,9 @@ def _of_check(given: Given) -> Any:
 def _of_catalog(
     what: str, verb: str, node: str, version: int, registration: Callable[[], dict[str, Any]], **named: tuple[str, str]
 ) -> Any:
-    """`named`: the id and name of a service or check on `node`; none: it is about the node."""
+    """Build the part for a catalog operation. `named` identifies a service or check on `node`, or is empty for the
+    node.
+    """
     if verb == "get":
         return LookAtCatalog(node, **{field: given_id for field, (given_id, _) in named.items()})
     ids = {field: given_id or name for field, (given_id, name) in named.items()}
@@ -243,7 +246,7 @@ def _of_catalog(
     if verb in ("set", "cas"):
         return Register(node, cas=cas, **registration())
     if verb in ("delete", "delete-cas"):
-        if "" in ids.values():  # without it, the node would go
+        if "" in ids.values():  # without an ID, the whole node would be deleted
             raise HttpError(409, f"Must provide {what.lower()} ID")
         return Deregister(node, cas=cas, **ids)
     raise HttpError(409, f'unknown {what} verb "{verb}"')
@@ -272,7 +275,7 @@ def _answer(names: Sequence[str], outcome: Any, **more: Any) -> Response:
 
 
 def _bare(shown: Given, *lists: str) -> bytes:
-    """Here, and nowhere else, lists that are empty are null."""
+    """Replace empty lists with null, as Consul does in transaction results."""
     return dump_json(shown | {name: shown[name] or None for name in lists})
 
 

@@ -1,7 +1,7 @@
-"""`/v1/internal/ui/`: what a page in the browser asks: every node and every service at a glance.
+"""`/v1/internal/ui/`: summaries of all nodes and services, as Consul's web UI requests them.
 
-An answer is joined of several lists. Its index is never newer than the oldest of them, so whoever comes back with it
-misses no change. A page that waits is looked after once a second: more often nobody reads it.
+A response combines several lists. Its index is never newer than the oldest of them, so a blocking query with that index
+misses no change. Blocking queries are re-evaluated once a second, which is enough for a web UI.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from rostra.server.state.rows import CheckRow, ServiceRow, read_row
 from rostra.wire.scheduler import get_scheduler
 
 LOOK_EVERY_S = 1.0
-#: So many objects are made in one step of the loop: about 0.3 ms.
+#: Objects built per event loop step: about 0.3 ms.
 _AT_ONCE = 50
 EXTERNAL_SOURCE = "external-source"  # in a service's Meta: who registered it
 _PARTS = frozenset(("ID", "Node", "Address", "TaggedAddresses", "Meta"))
@@ -51,7 +51,7 @@ V = TypeVar("V")
 
 
 class Lists(NamedTuple):
-    """What was read, and the headers that say how new it is."""
+    """The results of several queries, and their consistency headers."""
 
     entries: list[RowSet[object]]
     headers: dict[str, str]
@@ -89,7 +89,7 @@ async def services(request: Request, agent: Agent) -> Response:
     named: defaultdict[str, Summary] = defaultdict(Summary)
     async for _, row in in_turns(of_services):
         service = read_row(ServiceRow, row)
-        # What is wrong with a node counts for each instance on it.
+        # A node's failing checks apply to each instance on it.
         own = [*checks[service.node, ""], *checks[service.node, service.id]]
         if not is_filtered or (
             service.node in of_nodes and is_meant(instance_json((of_nodes[service.node], row, own)))
@@ -155,10 +155,10 @@ async def metrics_proxy(request: Request, agent: Agent) -> Response:
 
 
 async def read_lists(request: Request, agent: Agent, *queries: Any, watch: bool = False) -> Lists:
-    """The rows of all queries. With `?index=` it waits until one of them differs from what it was then.
+    """Read the rows of all queries. With `?index=`, block until one of them has changed since that index.
 
-    With `watch`, a change of a row ends the wait at once. Without it, the lists are read once a second, which also
-    notices an index that moves while the rows stay the same.
+    With `watch`, a changed row ends the wait at once. Without it, the lists are read once a second, which also notices
+    an index that moves while the rows stay the same.
     """
     versions: dict[Live[object], int] = {}
     options, results = read_options(request, agent), agent.results
@@ -203,7 +203,7 @@ async def _any_change(versions: Mapping[Live[object], int], timeout_s: float) ->
 
 
 async def in_turns(found: Mapping[Any, V]) -> AsyncGenerator[tuple[Any, V], None]:
-    """Its items, a few in each step of the loop."""
+    """Yield the items, letting other tasks run after each batch."""
     for n, item in enumerate(found.items()):
         if not n % _AT_ONCE:
             await get_scheduler().wait_turn()
@@ -245,7 +245,7 @@ def _check(row: Row) -> Json:
 
 
 class Summary:
-    """All instances of one name."""
+    """The combined nodes and health of all instances of one service."""
 
     __slots__ = ("checks", "destinations", "kind", "nodes", "sources", "tags")
 

@@ -1,10 +1,11 @@
-"""One HTTP connection: how much of what arrives aiohttp's parser is given, and when; and the short way of hot reads.
+"""One HTTP connection: feeds aiohttp's parser in limited pieces, and hands known requests to the fast path.
 
-The parser is fed in pieces: a head ends its piece, a body is counted or, if it is chunked, cut where it may end. So we
-know where messages begin without a parser of our own. The parser's word counts: where it does not say what we expect,
-there are no hot reads on this connection any more. Many pieces take turns with the other readers of the loop. This
-module alone uses aiohttp's internals. `aiohttp_is_compatible` tries them at start; where they differ, all goes to
-aiohttp.
+A piece ends where a request head ends. A body is counted or, if chunked, cut wherever it may end. This finds message
+boundaries without a second parser. If aiohttp's parser disagrees, the connection stops using the fast path. A
+connection with many pieces shares the event loop through the scheduler.
+
+Only this module uses aiohttp's internals. `aiohttp_is_compatible` tests them at startup; if they differ, all data goes
+straight to aiohttp.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Rows of the state as the JSON objects of the API: the one place that knows Consul's field names and null habits.
+"""Converts rows of the state to the API's JSON objects, with Consul's field names and use of null.
 
 Functions take row tuples as they came over the wire. Empty is `null` for a node's maps and an instance's Meta, `{}` in
-the flat catalog form, `[]` for tags; Weights, Proxy and Connect are always there. Measured against Consul 1.8.7.
+the flat catalog form, and `[]` for tags. Weights, Proxy and Connect are always present. This was compared with Consul
+1.8.7.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ from rostra.wire.durations import format_duration
 
 Json = dict[str, Any]
 
-# What `?filter=` may ask for. What is not here cannot be asked for in Consul either: indexes, times, users' own data.
+# The fields that `?filter=` can select. As in Consul, indexes, times and user-defined data are excluded.
 TEXT, WHOLE, SWITCH, TEXTS = Kind.TEXT, Kind.WHOLE, Kind.SWITCH, Kind.TEXTS
 _ADDRESSES = ByName(Fields(Address=TEXT, Port=WHOLE))
 _WEIGHTS = Fields(Passing=WHOLE, Warning=WHOLE)
@@ -161,7 +162,7 @@ INTENTION_FIELDS = Fields(
 )
 
 _NOT_OF_DEFINITION = frozenset((FLAP_SCORE, GUARDED, *BESIDE_DEFINITION.values()))
-#: Keys of users' own data below these are never renamed.
+#: Keys of user-defined data below these fields are never renamed.
 _OPAQUE = frozenset({"config", "Config", "meta", "Meta"})
 
 
@@ -180,7 +181,7 @@ def node_json(row: Row) -> Json:
 
 
 def location_json(service: ServiceRow, prefix: str = "") -> Json:
-    """The named ports, socket and locality of an instance, as far as it has them."""
+    """Return the named ports, socket and locality of an instance, if it has them."""
     out: Json = {}
     if service.ports:
         out[prefix + "Ports"] = api_names(service.ports)
@@ -196,7 +197,7 @@ def _locality_json(locality: dict[str, str]) -> Json:
 
 
 def service_json(row: Row) -> Json:
-    """An instance as in `health/service` and `catalog/node`."""
+    """Return an instance's JSON as in `health/service` and `catalog/node`."""
     s = read_row(ServiceRow, row)
     out: Json = {"Kind": s.kind} if s.kind else {}
     out |= {"ID": s.id, "Service": s.name, "Tags": s.tags, "Address": s.address}
@@ -217,7 +218,7 @@ def service_json(row: Row) -> Json:
 
 
 def catalog_service_json(node_row: Row, service_row: Row) -> Json:
-    """The flat form of `catalog/service`."""
+    """Return an instance's JSON in the flat form of `catalog/service`."""
     n, s = read_row(NodeRow, node_row), read_row(ServiceRow, service_row)
     out: Json = {
         "ID": n.id,
@@ -275,14 +276,14 @@ def check_json(row: Row) -> Json:
 
 
 def instance_json(row: Row) -> Json:
-    """A row of `health.service`: node, service and its checks."""
+    """Return the JSON of a `health.service` row: node, service and checks."""
     node, service, checks = row
     shown = {"Node": node_json(node), "Service": service_json(service), "Checks": [check_json(c) for c in checks]}
     return {**shown, "Guarded": True} if guarded(checks) else shown
 
 
 def guard_header(body: bytes) -> dict[str, str]:
-    """Of an answer that has instances."""
+    """Return the health guard's header for a response that lists instances."""
     return {"X-Rostra-Guarded": "true"} if _has_guarded(body) else {}
 
 
@@ -299,7 +300,7 @@ def tagged_json(addresses: dict[str, dict[str, Any]]) -> Json:
 
 
 def proxy_json(proxy: dict[str, Any] | None) -> Json:
-    """The stored snake_case proxy map in the API's names. Consul always shows MeshGateway and Expose."""
+    """Convert a stored snake_case proxy map to the API's names. Consul always shows MeshGateway and Expose."""
     out: Json = api_names(proxy) if proxy else {}
     for upstream in out.get("Upstreams") or ():
         for name, default in _UPSTREAM_DEFAULTS.items():
@@ -310,7 +311,7 @@ def proxy_json(proxy: dict[str, Any] | None) -> Json:
 
 
 def _expose_json(given: Json) -> Json:
-    """Shows only fields that are set, and always where a path came from."""
+    """Return the `Expose` object with only the fields that are set, and always the origin of each path."""
     out: Json = {"Checks": True} if given.get("Checks") else {}
     if given.get("Paths"):
         out["Paths"] = [
@@ -335,7 +336,7 @@ _UPSTREAM_DEFAULTS: dict[str, Any] = {
 
 
 def api_names(value: Any) -> Any:
-    """Maps with their keys in CamelCase; users' own maps are left alone."""
+    """Convert map keys to CamelCase, except in user-defined maps."""
     if isinstance(value, dict):
         return {_api_name(k): (v if k in _OPAQUE else api_names(v)) for k, v in value.items()}
     return [api_names(v) for v in value] if isinstance(value, (list, tuple)) else value
@@ -347,7 +348,7 @@ def _api_name(key: str) -> str:
 
 
 def dump_kv(key: Key, row: Row) -> bytes:
-    """An entry, which nobody filters, written by hand: its value may be large, and is copied once."""
+    """Encode a KV entry directly, so that its possibly large value is copied only once."""
     kv = read_row(KVRow, row)
     value, quote = (b2a_base64(kv.value, newline=False), b'"') if kv.value else (b"null", b"")
     session = b',"Session":%s' % orjson.dumps(kv.session) if kv.session else b""
@@ -382,7 +383,7 @@ def session_json(row: Row) -> Json:
 
 
 def ttl_text(ms: int) -> str:
-    """A TTL as it is shown where the row does not say how it was given."""
+    """Format a TTL whose row does not record its original text."""
     if not ms:
         return ""
     return f"{ms // 1000}s" if ms % 1000 == 0 else format_duration(ms * 1_000_000)
@@ -442,7 +443,7 @@ def rfc3339(ms: int) -> str:
     return at.strftime("%Y-%m-%dT%H:%M:%S") + fraction + "Z"
 
 
-#: Of the row that is no item of its list: the node before its services.
+#: The key of a row that is not a list item, such as the node that precedes its services.
 WHOLE_KEY = ("",)
 
 
@@ -450,12 +451,13 @@ WHOLE_KEY = ("",)
 
 
 class Shape:
-    """One way to show rows: `show(key, row)` is a plain object, for a filter to look at; here bytes are made of it.
+    """One JSON form of rows. Each row is encoded once per shape and change, whatever the filters.
 
-    A row is shown once per shape and change, whatever the filters. Shapes have no names, so that none can be confused.
-    `dump(key, object)`: where the bytes are not just its JSON; a row without any is in no body. `all`: with every row.
-    `fields`: what `?filter=` may ask of the object, or of each one where `show` gives a list. None: it takes no filter.
-    `named(key, row, object)`: which one that is, for `?explain`. None: it takes none.
+    - `show(key, row)`: returns the plain object, which filters examine.
+    - `dump(key, object)`: encodes it, if that is not just its JSON. Empty bytes omit the row.
+    - `fields`: the fields that `?filter=` can select; None if filters are not supported.
+    - `named(key, row, object)`: identifies the object for `?explain`; None if that is not supported.
+    - `all`: the view with every row.
     """
 
     def __init__(
@@ -482,12 +484,14 @@ class Shape:
         join: Callable[[list[bytes]], bytes] | None = None,
         rules: tuple[Rule, ...] = (),
     ) -> Rendering:
-        """Of the rows that `keep(key, row)`, or else `rules`, leave. `told`: all that these and `join` depend on."""
+        """Return a view of the rows that pass `keep`, or else `rules`. `told` must list all that they and `join` depend
+        on.
+        """
         return Rendering(self, (self, *told), self._encode, join or self._join, keep or keep_by(rules), rules)
 
 
 def filtered(view: Rendering, expression: str, is_meant: Test) -> Rendering:
-    """`view` without the objects that the expression, which `is_meant` tests, leaves out."""
+    """Return `view` restricted to the objects that match the filter expression, which `is_meant` evaluates."""
     shape = view.shape
     show = shape.show
     dump: Callable[[Key, Any], bytes] = shape.dump
@@ -502,12 +506,14 @@ def filtered(view: Rendering, expression: str, is_meant: Test) -> Rendering:
 
 
 def member(name: Any, shown: Any) -> bytes:
-    """`"name":value`, for `as_object`."""
+    """Encode `"name":value`, for `as_object`."""
     return orjson.dumps(name) + b":" + orjson.dumps(shown)
 
 
 def as_array(parts: list[bytes]) -> bytes:
-    """`[a,b,c]`. The brackets are added to the outer fragments, so that a megabyte is copied once, not twice."""
+    """Join fragments into `[a,b,c]`. The brackets go on the outer fragments, so that a large body is copied
+    only once.
+    """
     if not parts:
         return b"[]"
     if len(parts) == 1:
@@ -518,5 +524,5 @@ def as_array(parts: list[bytes]) -> bytes:
 
 
 def as_object(parts: list[bytes]) -> bytes:
-    """`{…}` of fragments that are `"name":value` each."""
+    """Join `"name":value` fragments into a JSON object."""
     return b"{" + b",".join(parts) + b"}"

@@ -1,8 +1,8 @@
-"""The catalog as DNS sees it: `dns.source.Source` on the agent's shared watches.
+"""The catalog for the DNS resolver: implements `dns.source.Source` on the agent's shared watches.
 
-One watch tells which services exist, and one per service asked for its instances. Others begin with the first question
-that needs them: nodes, the addresses of instances, prepared queries, coordinates. Rows that did not change are not
-converted again, and the first conversion of a large service is done in slices.
+One watch lists the services, and each queried service has a watch of its instances. The watches of nodes, instance
+addresses, prepared queries and coordinates start with the first query that needs them. Unchanged rows are not converted
+again, and a large service is first converted in slices.
 """
 
 from __future__ import annotations
@@ -37,14 +37,14 @@ if TYPE_CHECKING:
     from rostra.agent.settings.table import Config
 
 SLICE_ROWS = 100
-#: Nodes from which distances are remembered.
+#: Maximum number of origin nodes whose distances are cached.
 ORIGINS_MAX = 256
-#: Where each of N agents watches all nodes, a start of all costs the servers N² rows.
+#: If each of N agents watches all nodes, starting them all costs the servers N² rows.
 NODES_AHEAD_MAX = 300
 
 
 def dns_config(config: Config) -> DnsConfig:
-    """What the agent's configuration says of DNS."""
+    """Return the DNS server's settings from the agent's configuration."""
     return DnsConfig(
         domain=config.domain,
         alt_domain=config.alt_domain,
@@ -68,7 +68,9 @@ def dns_config(config: Config) -> DnsConfig:
 
 
 class CatalogSource:
-    """Watches from the start, until `close()`. `token` is the agent's DNS token, `node` its node."""
+    """The DNS source. It watches from construction until `close()`. `token` is the agent's DNS token, `node`
+    its node.
+    """
 
     def __init__(self, results: Results, *, node: str = "", datacenter: str = "dc1", token: str = "") -> None:
         self._results = results
@@ -91,12 +93,14 @@ class CatalogSource:
         return self._nodes
 
     def expect(self, fleet: int) -> None:
-        """There are so many nodes. Few are watched before anybody asks: their names then outlast the servers."""
+        """Note the cluster's size. In a small cluster, watch the nodes eagerly, so that their names survive an
+        outage.
+        """
         if self._nodes is None and fleet <= NODES_AHEAD_MAX:
             self._watch_nodes()
 
     async def ready(self, timeout_s: float) -> bool:
-        """Whether the names of services have come in time."""
+        """Wait for the list of services, and return whether it arrived in time."""
         return await _Watched(self._names).ready(timeout_s)
 
     def close(self) -> None:
@@ -109,7 +113,7 @@ class CatalogSource:
         return _counts(self._names)
 
     def on_refusal(self, tell: Callable[[Denied], object]) -> None:
-        """`tell` is called when the servers refuse the token, maybe many times."""
+        """Register `tell` to be called, possibly repeatedly, when the servers refuse the token."""
 
         def look() -> None:
             if self._names.refusal:
@@ -145,7 +149,7 @@ class CatalogSource:
         )
 
     def _is_listed(self, name: str) -> bool:
-        """A service that is reached through a proxy is in the catalog itself, or its sidecar under its usual name."""
+        """Return whether a mesh service is in the catalog, either itself or as a sidecar with the usual name."""
         return bool(self._spelling.all_of(name) or self._spelling.all_of(name + SIDECAR_SUFFIX))
 
     def service(self, name: str) -> _Service | None:
@@ -157,7 +161,7 @@ class CatalogSource:
 
 
 def _counts(live: Live[object]) -> bool:
-    """What was learnt with a token that is refused now is told to nobody: it would never change again."""
+    """Return whether a watch may be used. If its token is now refused, its rows would never be updated again."""
     return live.is_ready and live.refusal is None
 
 
@@ -166,7 +170,7 @@ def _nothing(*_: object) -> None:
 
 
 class _Spelling:
-    """The keys of a watch by their lower-case form. Nearly all keys are lower case, so only the others are kept."""
+    """A case-insensitive index of a watch's keys. Nearly all are lower case, so only the others are stored."""
 
     def __init__(self, live: Live[object]) -> None:
         self._live = live
@@ -196,18 +200,18 @@ def _is_other(key: Any) -> bool:
 
 
 class _Watched:
-    """What all views have of the watch that they show."""
+    """Base class of the DNS views of one watch."""
 
     def __init__(self, live: Live[object]) -> None:
         self._live = live
-        self._version = -1  # of the watch, as it was looked at last
+        self._version = -1  # the watch's version at the last refresh
 
     @property
     def is_ready(self) -> bool:
         return _counts(self._live)
 
     async def ready(self, timeout_s: float) -> bool:
-        """Whether it arrived in time; a refusal (a token without the right) counts as not."""
+        """Wait for the first result, and return whether it arrived in time. Return False if the token is refused."""
         try:
             return await self._live.ready(timeout_s) and _counts(self._live)
         except RostraError:
@@ -255,7 +259,7 @@ class _Nodes(_Watched):
         return self.get(name) if name else None
 
     def within(self, subnet: Subnet) -> str:
-        """The name of the node with the lowest address there; "" where there is none."""
+        """Return the name of the node with the lowest address in the subnet, or "" if there is none."""
         self._update()
         addresses = self._addresses = self._addresses or sorted((len(ip), ip) for ip in self._by_address)
         size = len(subnet.ip)
@@ -266,7 +270,7 @@ class _Nodes(_Watched):
 
 
 class _Addresses(_Watched):
-    """Which service an address of its own belongs to: of several, the one whose name comes first."""
+    """Maps instance addresses to services. If several share an address, the first by name wins."""
 
     def __init__(self, live: Live[object]) -> None:
         super().__init__(live)
@@ -300,7 +304,9 @@ class _Queries(_Watched):
         return None if row is None else _Query(row, lambda node: self._nearness(node, client))
 
     def _nearness(self, node: str, client: Subnet | None) -> Nearness:
-        """A client is at a node of its subnet; without one it is here. A first answer may precede what it needs."""
+        """Return the distances from the client: from a node in its subnet, else from this one. They may not be loaded
+        yet.
+        """
         coordinates = self._results.live(Coordinates(), token=self._token)
         if self._distances_of != (version := coordinates.version) or len(self._distances) >= ORIGINS_MAX:
             self._distances_of, self._distances = version, {}
@@ -315,7 +321,7 @@ class _Queries(_Watched):
 
 
 class _Query:
-    """One prepared query, filled in."""
+    """One prepared query, with its template rendered."""
 
     def __init__(self, row: QueryRow, nearness: Callable[[str], Nearness]) -> None:
         self.service, self.is_connect, self.is_ordered = row.service.lower(), row.connect, bool(row.near)
@@ -334,7 +340,7 @@ class _Query:
 
 
 def _ttl_s(text: str) -> int | None:
-    """None where it says nothing, as another client may have written it."""
+    """Return the query's DNS TTL in seconds, or None if it is absent or invalid."""
     try:
         return min(max(0, parse_duration(text) // SECOND), 2**31 - 1) if text else None
     except ValueError:
@@ -391,7 +397,7 @@ class _Service(_Watched):
 
 
 def make_instance(row: Any, datacenter: str) -> Instance:
-    """An instance from a row of `health.service`: (node, service, checks of both)."""
+    """Build an instance from a row of `health.service`: (node, service, checks of both)."""
     node, service = read_row(NodeRow, row[0]), read_row(ServiceRow, row[1])
     tagged: dict[str, Any] = node.tagged_addresses
     if service.address:
@@ -414,7 +420,7 @@ def make_instance(row: Any, datacenter: str) -> Instance:
 
 
 def _named_ports(service: ServiceRow) -> dict[str, int]:
-    """Servers store any map that an agent sends, so only valid ports are taken."""
+    """Return the valid named ports. Servers store any map that an agent sends."""
     pairs = ((one.get("name"), one.get("port")) for one in service.ports)
     return {name.lower(): port for name, port in pairs if type(name) is str and type(port) is int and 0 < port <= 65535}
 
@@ -424,7 +430,7 @@ _STATUS_AT = CheckRow._fields.index("status")
 
 
 def worst_status(checks: Sequence[Sequence[Any]]) -> Status:
-    """Critical if any check is, else warning if any is, else passing. An unknown status counts as critical."""
+    """Return the worst status of the checks: critical, warning or passing. An unknown status counts as critical."""
     found = {check[_STATUS_AT] for check in checks}
     if found <= {"passing"}:
         return "passing"

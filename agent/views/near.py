@@ -1,6 +1,6 @@
-"""`near`: lists begin with what is nearest to a node. Servers have the coordinates; who asks makes the order.
+"""`?near`: sorts results by estimated round-trip time from a node, using the servers' network coordinates.
 
-Without coordinates, or for an unknown node, a list keeps its order.
+Without coordinates, or for an unknown node, the order stays unchanged.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from rostra.wire.errors import RostraError
 OWN_NODE = "_agent"
 #: The node that has the address from which the client asks. For prepared queries only.
 CLIENTS_NODE = "_ip"
-#: Queries whose rows have a node, with which their keys begin.
+#: Queries whose row keys begin with a node name.
 OF_NODES = (Nodes, Checks, ServiceInstances, ConnectInstances)
 SLICE_ROWS = 500
 #: How long the first answer waits for the coordinates.
@@ -30,7 +30,7 @@ _READY_S = 2.0
 
 
 class Nearness:
-    """How far all nodes are from one of them. `rows`: {node in lower case: the fields of CoordinateRow}."""
+    """The distances from one node to all others. `rows` maps lower-case node names to the fields of CoordinateRow."""
 
     __slots__ = ("_here", "_known", "_rows")
 
@@ -40,11 +40,11 @@ class Nearness:
         self._known: dict[str, float] = {}
 
     def __bool__(self) -> bool:
-        """Whether there is an order at all."""
+        """Return whether distances are available for sorting."""
         return self._here is not None
 
     def to_s(self, node: str) -> float:
-        """Seconds there and back; infinite for a node without a coordinate, which so comes last."""
+        """Return the round-trip time to a node in seconds, or infinity if it has no coordinate."""
         found = self._known.get(node)
         if found is None:
             there = self._coordinate(node)
@@ -58,12 +58,12 @@ class Nearness:
 
 
 async def nearness(results: Results, node: str, *, own: str, token: str) -> Nearness:
-    """From `node`, which may be OWN_NODE: the agent's, called `own`."""
+    """Return the distances from `node`. OWN_NODE stands for the agent's node, `own`."""
     live = results.live(Coordinates(), token=token)
     try:
         await live.ready(_READY_S)
     except RostraError:
-        pass  # none are known: an order is no reason to refuse an answer
+        pass  # missing coordinates are no reason to fail a request
     return Nearness(own if node == OWN_NODE else node, live.rows)
 
 
@@ -71,7 +71,7 @@ async def nearness(results: Results, node: str, *, own: str, token: str) -> Near
 
 
 def apart(view: Rendering) -> Rendering:
-    """The view in pieces, which `pieces_in` takes from its body: they are encoded once, whoever is near to whom."""
+    """Return a view whose body `pieces_in` can split by node, so that rows are encoded once for all orders."""
 
     def encode(key: Key, row: Row) -> bytes:
         piece = view.encode(key, row)
@@ -81,13 +81,13 @@ def apart(view: Rendering) -> Rendering:
 
 
 def pieces_in(body: bytes) -> list[tuple[str, bytes]]:
-    """(node, its piece) in the order of keys, from the body of a view that is `apart`. JSON has no zero bytes."""
+    """Split the body of an `apart` view into (node, fragment) pairs in key order. JSON has no zero bytes."""
     parts = iter(body.split(b"\0") if body else ())
     return [(node.decode(), piece) for node, piece in zip(parts, parts, strict=True)]
 
 
 async def nearest_first(pieces: list[tuple[str, bytes]], near: Nearness | None) -> list[bytes]:
-    """The pieces in the order of `near`, else in their own. Long lists take several turns of the loop."""
+    """Return the fragments sorted by distance, if it is known. Long lists are processed over several loop steps."""
     if near:
         for at in range(0, len(pieces), SLICE_ROWS):
             if at:

@@ -1,8 +1,8 @@
-"""How a prepared query is run: which definition a name finds, filled in, and which instances that chooses. Pure.
+"""Pure functions that execute a prepared query: find its definition, render its template, and select instances.
 
-A definition is found by its id or name, a template by each name that begins with its own; the longest is taken. In the
-texts of a template `${name.full}`, `${name.prefix}`, `${name.suffix}`, `${match(N)}` and `${agent.segment}` stand for
-what was asked, and `$$` for `$`.
+A definition is found by ID or name. A template matches every name that starts with its own, and the longest match wins.
+A template's strings may contain `${name.full}`, `${name.prefix}`, `${name.suffix}`, `${match(N)}` and
+`${agent.segment}`, and `$$` for `$`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from rostra.wire.durations import parse_duration
 from rostra.wire.errors import BadRequest
 from rostra.wire.pattern import groups
 
-#: No query is called more, and no longer name finds one: DNS has room for 253.
+#: Maximum length of a query's name, and of a name that is looked up. DNS allows 253.
 NAME_CHARS_MAX = 255
 ONLY_BY_NAME = "prepared query templates can only be resolved up by name, not by ID"
 
@@ -47,7 +47,7 @@ class Definitions:
         self._prefix_sizes = sorted(templates, reverse=True)
 
     def find(self, name: str) -> QueryRow | None:
-        """The query of this id or name, filled in. Raises BadRequest for the id of a template."""
+        """Return the rendered query with this ID or name. Raises BadRequest for the ID of a template."""
         folded = name.lower()
         if not name or len(name) > NAME_CHARS_MAX:
             return None
@@ -70,7 +70,7 @@ _made: WeakKeyDictionary[RowSet[object], tuple[int, Definitions]] = WeakKeyDicti
 
 
 def definitions_in(rows: RowSet[object]) -> Definitions:
-    """Of an answer to `QueriesToRun` or `Queries`; made once per change."""
+    """Return the definitions in a result of `QueriesToRun` or `Queries`. They are built once per change."""
     version, definitions = _made.get(rows, (-1, None))
     if definitions is None or version != rows.version:
         definitions = Definitions(dict(rows.rows))
@@ -82,7 +82,7 @@ def definitions_in(rows: RowSet[object]) -> Definitions:
 
 
 def check(query: QueryRow) -> None:
-    """Raises BadRequest with the texts that clients know. The state looks after names and sessions."""
+    """Validate a query. Raises BadRequest with Consul's texts. The state machine checks names and sessions."""
     problem = _problem(query)
     if problem:
         raise BadRequest(f"Invalid prepared query: {problem}")
@@ -117,7 +117,7 @@ def _problem(query: QueryRow) -> str:
 
 
 def _check_template(query: QueryRow) -> None:
-    """Raises ValueError where its pattern or one of its texts says nothing that can be filled in."""
+    """Raise ValueError if the template's regular expression or one of its variables is invalid."""
     if query.template != TEMPLATE:
         raise ValueError(f"Bad Template.Type '{query.template}'")
     if query.regexp:
@@ -147,7 +147,7 @@ def _check_template(query: QueryRow) -> None:
 
 
 def fill_in(query: QueryRow, name: str) -> QueryRow:
-    """The query that a template makes of `name`; any other query is as it is."""
+    """Render a template for `name`. Any other query is returned unchanged."""
     if not query.template:
         return query
     found = _groups_in(query.regexp, name)
@@ -174,7 +174,7 @@ def fill_in(query: QueryRow, name: str) -> QueryRow:
 
 
 def _groups_in(regexp: str, name: str) -> tuple[str, ...]:
-    """A query that another client wrote may have a pattern that is none: it fits nothing."""
+    """Return the groups of the template's regular expression in the name. An invalid expression matches nothing."""
     try:
         return groups(regexp)(name) if regexp else ()
     except BadRequest:
@@ -182,7 +182,7 @@ def _groups_in(regexp: str, name: str) -> tuple[str, ...]:
 
 
 def _with_texts(query: QueryRow, change: Callable[[str, str], str]) -> QueryRow:
-    """The query with `change(its path, the text)` for each text that may have variables."""
+    """Return the query with `change(path, text)` applied to each string that may contain variables."""
 
     def listed(where: str, texts: Sequence[str] | None) -> tuple[str, ...] | None:
         return None if texts is None else tuple(change(f"{where}[{at}]", text) for at, text in enumerate(texts))
@@ -205,7 +205,7 @@ def _with_texts(query: QueryRow, change: Callable[[str, str], str]) -> QueryRow:
 
 
 def chooser(query: QueryRow) -> Callable[[Row], bool]:
-    """Whether a row of `health.service` or `health.connect` is among the answers."""
+    """Return a predicate that selects the rows of `health.service` or `health.connect` for this query."""
     tags = [tag.lower() for tag in query.tags or ()]
     wanted = {tag for tag in tags if not tag.startswith("!")}
     unwanted = {tag[1:] for tag in tags if tag.startswith("!")}

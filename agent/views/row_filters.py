@@ -1,7 +1,7 @@
-"""What a request asks of rows: rules that decide which of them are in its answer, and say why.
+"""Row filters such as `?passing` and `?tag`, as rules that both select rows and explain their decision.
 
-`against` finds what speaks against a row; where that is nothing, the row is in. Answers are filtered by it, and
-`?explain` puts the same finds into words. So the two cannot differ.
+A rule's `against` returns the reasons to exclude a row. Responses are filtered by it, and `?explain` describes the same
+reasons, so the two cannot disagree.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from rostra.server.state.rows import (
     read_row,
 )
 
-#: Of a check's output, whose first line says what is wrong.
+#: Maximum length of the quoted first line of a check's output.
 OUTPUT_CHARS_SHOWN = 200
 
 _STATUS, _DEFINITION = CheckRow._fields.index("status"), CheckRow._fields.index("definition")
@@ -30,7 +30,7 @@ _SERVICE_TAGS, _NODE_META = ServiceRow._fields.index("tags"), NodeRow._fields.in
 
 
 class Reason(NamedTuple):
-    """`rule` is for programs, and stays as it is; `text` is for people."""
+    """Why a row is included or excluded. `rule` is a stable identifier for programs; `text` is for people."""
 
     rule: str
     text: str
@@ -38,17 +38,17 @@ class Reason(NamedTuple):
 
 class Rule(Protocol):
     def against(self, key: Key, row: Row) -> Collection[Any]:
-        """What speaks against the row."""
+        """Return the findings that exclude the row; none if it passes."""
 
     def objection(self, found: Any) -> Reason:
-        """One of these in words."""
+        """Describe one finding of `against`."""
 
     def consent(self, row: Row) -> Reason:
-        """What is said of a row against which nothing speaks."""
+        """Describe why a row passes this rule."""
 
 
 def keep_by(rules: Sequence[Rule]) -> Callable[[Key, Row], bool] | None:
-    """The test of rows that all rules make together; None where there is no rule."""
+    """Combine the rules into one row predicate. Return None if there are no rules."""
     tests = [rule.against for rule in rules]
     if not tests:
         return None
@@ -59,7 +59,7 @@ def keep_by(rules: Sequence[Rule]) -> Callable[[Key, Row], bool] | None:
 
 
 def rules_for(*, passing: bool = False, tags: Sequence[str] = (), metas: Sequence[str] = ()) -> tuple[Rule, ...]:
-    """Of instances: those that `?passing`, `?tag` and `?node-meta` ask for."""
+    """Return the rules for instances that `?passing`, `?tag` and `?node-meta` request."""
     rules: list[Rule] = []
     if passing:
         rules.append(Passing())
@@ -71,7 +71,7 @@ def rules_for(*, passing: bool = False, tags: Sequence[str] = (), metas: Sequenc
 
 
 def pairs(metas: Sequence[str]) -> tuple[tuple[str, str], ...]:
-    """(name, value) of each `name:value`."""
+    """Split each `name:value` into a pair."""
     return tuple((name, value) for name, _, value in (meta.partition(":") for meta in metas))
 
 
@@ -79,7 +79,7 @@ def pairs(metas: Sequence[str]) -> tuple[tuple[str, str], ...]:
 
 
 class Passing(NamedTuple):
-    """All checks of the instance and of its node pass."""
+    """Selects instances whose checks all pass, including their node's."""
 
     def against(self, key: Key, row: Row) -> Collection[Row]:
         return [check for check in row[2] if check[_STATUS] != "passing"]
@@ -100,12 +100,12 @@ class Passing(NamedTuple):
 
 
 def guarded(checks: Sequence[Row]) -> list[Row]:
-    """Those of an instance's checks that fail, and that the guard shows as passing."""
+    """Return the instance's failing checks that the health guard shows as passing."""
     return [check for check in checks if check[_DEFINITION] and guarded_status(check[_DEFINITION])]
 
 
 def about_check(row: Row) -> Reason:
-    """Why a check that does not pass keeps an instance out."""
+    """Describe why a failing check excludes an instance."""
     check = read_row(CheckRow, row)
     if is_maintenance(check.id):
         whose = f"service {check.service_id}" if check.service_id else f"node {check.node}"
@@ -126,7 +126,7 @@ def _first_line(text: str) -> str:
 
 
 class Tagged(NamedTuple):
-    """It has every tag, whatever its case."""
+    """Selects instances that have every tag, ignoring case."""
 
     tags: tuple[str, ...]  # in lower case
 
@@ -142,7 +142,7 @@ class Tagged(NamedTuple):
 
 
 class OnNode(NamedTuple):
-    """Its node has all of these in its Meta."""
+    """Selects instances whose node has all of these pairs in its Meta."""
 
     metas: tuple[tuple[str, str], ...]
 
@@ -150,7 +150,7 @@ class OnNode(NamedTuple):
         return self.lacking(row[0])
 
     def lacking(self, node: Row) -> list[tuple[str, str, str | None]]:
-        """(name, what is asked for, what is there) of what is not so."""
+        """Return (name, wanted value, actual value) for each pair that does not match."""
         there = node[_NODE_META]
         return [(name, value, there.get(name)) for name, value in self.metas if there.get(name) != value]
 
@@ -167,7 +167,7 @@ class OnNode(NamedTuple):
 
 
 class NodeWith(OnNode):
-    """As OnNode, where the row is the node itself."""
+    """Selects nodes that have all of these pairs in their Meta."""
 
     __slots__ = ()
 
@@ -176,7 +176,7 @@ class NodeWith(OnNode):
 
 
 class InState(NamedTuple):
-    """A check that has this status."""
+    """Selects checks that have this status."""
 
     status: str
 
@@ -191,7 +191,7 @@ class InState(NamedTuple):
 
 
 class Matching(NamedTuple):
-    """A service with an instance that the filter `expression` matches. `names` are those services."""
+    """Selects services with an instance that matches the filter `expression`. `names` lists those services."""
 
     names: frozenset[str]
     expression: str
@@ -207,7 +207,7 @@ class Matching(NamedTuple):
 
 
 class Among(NamedTuple):
-    """A check or service on a node with this in its Meta. Rows do not say that: `names` are the nodes or services."""
+    """Selects checks or services by their node's Meta. Their rows lack it, so `names` lists the matching ones."""
 
     names: frozenset[str]
     metas: tuple[str, ...]

@@ -1,8 +1,8 @@
-"""`GET /v1/agent/dns/NAME`: what the agent's DNS answers to a name, and why an instance is in the answer or not.
+"""`GET /v1/agent/dns/NAME`: the agent's DNS response for a name, and why each instance is included or excluded.
 
-A resolver of its own answers, with the configuration of the one behind the DNS port and from the same watches. Then the
-functions that chose the instances are asked again: about each one alone, with one of its checks, without any.
-TXT of `_explain.NAME` says the same in lines.
+A separate resolver answers, with the same configuration and watches as the DNS port. To find the reasons, the functions
+that select instances are run again on each instance: alone, with each of its checks, and with none. A TXT query for
+`_explain.NAME` returns the same as lines.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from rostra.server.state.health import ConnectInstances, ServiceInstances
 from rostra.wire.errors import BadRequest, NoLeader
 
 READY_S = 2.0
-#: Instances that TXT records tell of, and characters about each.
+#: Limits on the instances in a TXT explanation, and on the characters about each.
 LINES_MAX, LINE_CHARS_MAX = 200, 255
 
 _MEANINGS = {
@@ -59,7 +59,7 @@ async def explain(request: Request, agent: Agent) -> Response:
 
 
 async def in_lines(agent: Agent, name: bytes) -> list[str]:
-    """For `_explain.NAME`, by the rights of the agent's DNS. What is out comes first, since not all may fit."""
+    """Return the TXT lines for `_explain.NAME`, using the DNS token. Exclusions come first, as not all may fit."""
     text = ".".join(labels_of(name))
     told = await _explained(agent, text, "SRV" if text.startswith("_") else "ANY", agent.tokens.dns)
     found = sorted(told["Candidates"], key=lambda one: one["In"])
@@ -69,7 +69,7 @@ async def in_lines(agent: Agent, name: bytes) -> list[str]:
     if agent.config.acl_enabled:
         lines.append(f"{agent.tokens.slot_of(agent.tokens.dns)} determines what DNS may see")
     for one in found[:LINES_MAX]:
-        # Behind a colon stands what a check or an operator said, which is not for those who ask without a token.
+        # The text after a colon is check output or an operator's note, which clients without a token must not see.
         why = "; ".join(reason["Text"].partition(": ")[0] for reason in one["Why"])
         lines.append(f"{'in' if one['In'] else 'out'} {one['Node']}/{one['ServiceID']}: {why}"[:LINE_CHARS_MAX])
     return lines + ([f"and {len(found) - LINES_MAX} more"] if len(found) > LINES_MAX else [])
@@ -112,7 +112,7 @@ async def _explained(agent: Agent, text: str, kind: str, token: str) -> dict[str
 
 
 async def _ask(resolver: Resolver, packet: bytes) -> tuple[str, list[dict[str, Any]]]:
-    """The rcode, "" where recursors have to say it, and the records."""
+    """Resolve the name. Return the rcode ("" if it would go to the recursors) and the records."""
     reply = resolver.resolve(packet, tcp=True, may_ask=False)
     while isinstance(reply, Wait):
         if not await reply.view.ready(READY_S):
@@ -125,7 +125,7 @@ async def _ask(resolver: Resolver, packet: bytes) -> tuple[str, list[dict[str, A
 
 
 class _Asked(NamedTuple):
-    """The instances that a name is about, and what decides about them."""
+    """The instances that a DNS name refers to, and the rules that select among them."""
 
     rows: list[Row]
     wants: str  # besides health
@@ -136,7 +136,7 @@ class _Asked(NamedTuple):
 def _behind(
     lookup: Lookup, qtype: int, config: DnsConfig, source: CatalogSource, rows_of: Callable[[Any], list[Row]]
 ) -> _Asked | None:
-    """None where the name is about no instances. `rows_of(query)`: from the watch that the resolver has just used."""
+    """Return the instances behind a name, or None if it has none. `rows_of(query)` reads the resolver's watch."""
     name, is_connect, query = lookup.name, lookup.kind is Kind.CONNECT, None
     if lookup.kind is Kind.QUERY:
         query = source.queries.find(lookup.name)
@@ -188,7 +188,7 @@ _NO_SUCH_RECORD = "its address does not yield a record of this type"
 
 
 def _objections(row: Row, wants: str, is_chosen: Callable[[Row], bool]) -> list[Reason]:
-    """Nothing where it was chosen. Without any check it shows whether these matter, and with one what that one does."""
+    """Return why an instance was excluded, if it was, by selecting it again with no checks and with each check."""
     node, service, checks = row
     if not is_chosen((node, service, ())):
         return [Reason("tag", f"it lacks {wants}")]

@@ -1,6 +1,6 @@
-"""What an operator asks of a machine, for `/v1/agent/host`: from /proc, and what cannot be read is left out.
+"""Collects host information for `/v1/agent/host` from /proc, omitting anything unreadable.
 
-Reading the disk's usage may block; whoever asks does it in a thread. Nothing here knows the agent or HTTP.
+Reading the disk usage may block, so call it in a thread.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import time
 from functools import partial
 from typing import Any
 
-#: Of /proc/meminfo, in the order and under the names that Consul gives them; it names the others in lower case.
+#: Fields of /proc/meminfo, with Consul's names and order. Consul gives the others in lower case.
 _MEMORY = {
     "free": "MemFree",
     "buffers": "Buffers",
@@ -35,7 +35,7 @@ _PROCESSOR = {
 
 
 def describe(data_dir: str) -> dict[str, Any]:
-    """The machine; `data_dir` lies on the disk that is meant."""
+    """Return the host information, with the usage of the disk that holds `data_dir`."""
     errors: list[str] = []
     found: dict[str, Any] = {}
     for name, read in (("Memory", _memory), ("CPU", _processors), ("Host", _host), ("Disk", partial(_disk, data_dir))):

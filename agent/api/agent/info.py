@@ -1,6 +1,7 @@
-"""What an agent says of itself: `/v1/agent/self`, `/v1/agent/version`, and of its machine `/v1/agent/host`.
+"""`/v1/agent/self`, `/v1/agent/version` and `/v1/agent/host`: information about this agent and its host.
 
-Clients read their datacenter, addresses and limits here, so names and places are Consul's. Nothing of it is secret.
+Clients read the datacenter, addresses and limits here, so the field names and layout are Consul's. No secrets are
+included.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from rostra.wire.methods.status import STATUS_LEADER
 
 Json = dict[str, Any]
 
-#: What a node has before it has measured anything.
+#: The coordinate of a node before its first measurement.
 _NOWHERE = {"Vec": [0, 0, 0, 0, 0, 0, 0, 0], "Error": 1.5, "Adjustment": 0, "Height": 1e-05}
 #: Go's zero time.
 _NO_DATE = "0001-01-01T00:00:00Z"
@@ -94,7 +95,7 @@ async def host(request: Request, agent: Agent) -> Response:
 
 
 async def _rows(agent: Agent, query: Any) -> Mapping[Any, Row]:
-    """None of them where no server answers."""
+    """Return the rows of a query, or none if no server responds."""
     live = agent.results.live(query, token=agent.tokens.agent)
     with suppress(RostraError):
         if await live.ready(ASK_SERVERS_S):
@@ -107,7 +108,7 @@ def _announced(agent: Agent) -> str:
 
 
 def _xds(config: Config) -> Json:
-    """Nomad chooses its Envoy by this, and `consul connect envoy` its port."""
+    """Return the `xDS` section, from which Nomad chooses its Envoy version and `consul connect envoy` its port."""
     ports = {"Plaintext": config.grpc_port, "TLS": config.grpc_tls_port}
     port = config.grpc_tls_port if config.grpc_tls_port > 0 else config.grpc_port
     return {"xDS": {"SupportedProxies": {"envoy": VERSIONS}, "Port": port, "Ports": ports}} if port > 0 else {}
@@ -121,7 +122,7 @@ def _own_address(config: Config) -> str:
 
 
 def _stats(agent: Agent, is_server: bool, members: Iterable[MemberRow], leader: str, raft: Json) -> Json:
-    """Texts, as Consul has them."""
+    """Return the `Stats` section. All values are strings, as in Consul."""
     local = agent.local
     types = [c.row.type for c in local.checks.values()] if local is not None else []
     statuses = [member.status for member in members]
@@ -165,7 +166,7 @@ def _stats(agent: Agent, is_server: bool, members: Iterable[MemberRow], leader: 
 
 
 def _as_consul(raft: Json) -> Json:
-    """Under the names that scripts which read `info` know."""
+    """Return the stats under Consul's names, which scripts that read `consul info` expect."""
     is_leader = bool(raft.get("is_leader"))
     return {
         "state": "Leader" if is_leader else "Follower",
@@ -214,7 +215,7 @@ def _addresses(hosts: Iterable[str], port: int, *schemes: str) -> list[str]:
     ]
 
 
-#: As Consul calls them; what is not here has no use in Rostra, or is its own.
+#: Settings under Consul's names. Those not listed do not apply to Rostra, or exist only in Rostra.
 _SETTINGS: dict[str, Callable[[Config], Any]] = {
     "ACLsEnabled": lambda c: c.acl_enabled,
     "ACLDefaultPolicy": lambda c: c.acl_default_policy,

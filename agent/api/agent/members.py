@@ -1,4 +1,4 @@
-"""`/v1/agent/members`, and how a node comes into the cluster and leaves it by hand: `join`, `leave`, `force-leave`."""
+"""`/v1/agent/members`, and the manual membership changes `join`, `leave` and `force-leave`."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, NotFound
 
 Json = dict[str, Any]
 
-#: How long the list of members waits to be told how old it is.
+#: How long to wait for the server to report the age of the member list.
 HOW_OLD_S = 1.0
-#: There is one datacenter and no listener there: what Consul's clients expect to see.
+#: The WAN port that Consul's clients expect. Nothing listens on it.
 WAN_PORT = 8302
 _MEMBER_STATUS = {"alive": 1, "leaving": 2, "left": 3, "failed": 4}
 _NUMBERS = "Port Status ProtocolMin ProtocolMax ProtocolCur DelegateMin DelegateMax DelegateCur"
@@ -59,7 +59,7 @@ async def members(request: Request, agent: Agent) -> Response:
 
 
 async def _how_old(agent: Agent) -> dict[str, str]:
-    """As the headers of a stale read: who is alive is the leader's judgement, and there may be none."""
+    """Return the headers of a stale read. Only a leader decides which nodes are alive, and there may be none."""
     try:
         async with asyncio.timeout(HOW_OLD_S):
             barrier = await agent.servers.barrier("stale")
@@ -70,7 +70,7 @@ async def _how_old(agent: Agent) -> dict[str, str]:
 
 
 def _wan_member_json(row: MemberRow, agent: Agent) -> Json:
-    """A server as those of other datacenters would know it."""
+    """Return a server's JSON as a member of the WAN pool."""
     member = member_json(row, agent)
     tags = {name: value for name, value in member["Tags"].items() if name != "wan_join_port"}
     return member | {"Name": f"{row.name}.{agent.datacenter}", "Port": WAN_PORT, "Tags": tags}

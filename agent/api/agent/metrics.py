@@ -1,4 +1,4 @@
-"""`/v1/agent/metrics`: the numbers of this agent and, where a core runs beside it, of that as `server.…`."""
+"""`/v1/agent/metrics`: the metrics of this agent and, as `server.…`, of the server process on its host."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from rostra.agent.telemetry.certificates import certificates_of
 from rostra.agent.telemetry.gauges import as_json, as_prometheus
 from rostra.agent.telemetry.proxy_metrics import CONTENT_TYPE, text_of
 
-#: As often as Consul ends one of its intervals.
+#: The length of Consul's metrics interval.
 STREAM_EVERY_S = 10.0
 _MEDIA_RANGES_MAX = 32
 _NOT_ACCEPTABLE = re.compile(r"q=0(\.0*)?")

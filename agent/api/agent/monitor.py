@@ -1,4 +1,4 @@
-"""`GET /v1/agent/monitor`: the log of the agent and of the core on its host, as it is written."""
+"""`GET /v1/agent/monitor`: streams the process log of the agent and of the server process on its host."""
 
 from __future__ import annotations
 
@@ -41,13 +41,13 @@ async def _lines(agent: Agent, level: str, as_json: bool, caller: Caller) -> Asy
                 tasks.supervise(
                     "log of the core", partial(_follow_server_process, agent, level, as_json, caller, lines)
                 )
-            yield b""  # the client is told that it follows from now on
+            yield b""  # sends the headers, so the client knows that the stream has begun
             while True:
                 yield await lines.take()
 
 
 async def _follow_server_process(agent: Agent, level: str, as_json: bool, caller: Caller, lines: LogLines) -> None:
-    begun = b""  # of a line: its end comes with the next piece, and lines of the agent perhaps before that
+    begun = b""  # an incomplete line, held back so that the agent's lines do not split it
     try:
         async for data in agent.servers.download(SERVER_LOG, {"level": level, "as_json": as_json}, caller=caller):
             whole, newline, begun = (begun + data).rpartition(b"\n")

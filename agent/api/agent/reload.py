@@ -1,4 +1,4 @@
-"""What changes the settings of a running agent: `/v1/agent/reload`, and `/v1/agent/token/` for the tokens it uses."""
+"""Routes that change a running agent's settings: `/v1/agent/reload` and `/v1/agent/token/`."""
 
 from __future__ import annotations
 

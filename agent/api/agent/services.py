@@ -1,9 +1,8 @@
-"""`/v1/agent/service` and `/check`: what is registered with this agent, its health and its maintenance.
+"""`/v1/agent/service` and `/v1/agent/check`: local registrations, their health, and maintenance mode.
 
-Statuses and texts are Consul's 1.8, also where they are odd: deregistering what is not there succeeds, a check that is
-no TTL check is a 500. A change is answered when the catalog has it, or after a bounded wait with a header that says why
-it has not. Long polls on one service or one proxy wait for another content hash (`?hash=`), the leaf for
-another index.
+Statuses and texts are Consul 1.8's, even odd ones: deregistering an unknown ID succeeds, and updating a check without a
+TTL is a 500. A write responds once the catalog has it, or after a timeout with a header that gives the reason. Blocking
+queries on one service wait for a different content hash (`?hash=`).
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ _ALSO_IN_A_FILE = (
     "service %s was loaded from a configuration file. If it is still there, remove it from that file: otherwise the"
     " next reload or restart replaces this registration, and the service loses its new token"
 )
-#: After so long without an answer of the servers, a proxy is shown as it was registered.
+#: If the servers do not respond within this time, a proxy is shown without its central defaults.
 _DEFAULTS_S = 1.0
 _WITH_PROXY = frozenset(("connect-proxy", "mesh-gateway", "ingress-gateway", "terminating-gateway", "api-gateway"))
 _HEALTH_STATUS = {PASSING: 200, WARNING: 429, CRITICAL: 503, MAINTENANCE: 503}
@@ -209,7 +208,7 @@ async def _changed(change: Awaitable[T]) -> T:
 
 
 async def settled(agent: Agent, service_id: str) -> Response:
-    """200 once the catalog has what was changed, or says why it has not: the change is kept here and tried again."""
+    """Respond 200 once the catalog has the change, or with headers that say why not. Anti-entropy keeps retrying."""
     sync = agent.sync
     why = await sync.settled(service_id, service_id + SIDECAR_SUFFIX) if sync is not None else ""
     if not why:
@@ -241,7 +240,7 @@ async def service(request: Request, agent: Agent) -> Response:
     watched = WatchSet(agent.results, changed.set, token=request.token)
 
     def now() -> tuple[Json, bool]:
-        """And whether all central defaults are known."""
+        """Return the service as it is shown now, and whether all central defaults are known."""
         found = agent.local.services.get(request.params["id"])
         if found is None:
             raise NotFound(f"unknown service ID: {request.params['id']}")
@@ -331,7 +330,7 @@ def _health_json(local: LocalAgent, service_id: str) -> Json:
     }
 
 
-#: Of each check in an answer about the health of services: Consul shows it as if nothing were known of how it is run.
+#: Added to each check in a service health response: Consul shows an empty definition there.
 _OF_HEALTH: Json = {
     "Type": "",
     "Definition": {
@@ -357,7 +356,7 @@ def _wants_text(request: Request) -> bool:
 
 
 def service_json(row: ServiceRow, datacenter: str = "") -> Json:
-    """A service as the agent shows its own: no indexes, and the proxy part of proxies only."""
+    """Return a local service's JSON: without indexes, and with `Proxy` only for proxies."""
     out: Json = {"Kind": row.kind} if row.kind else {}
     out |= {
         "ID": row.id,
@@ -385,7 +384,7 @@ def service_json(row: ServiceRow, datacenter: str = "") -> Json:
     return out | ({"Datacenter": datacenter} if datacenter else {})
 
 
-#: path → method, handler, the parameters that it reads besides those of every route, and what it asks of the caller.
+#: path → method, handler, additional parameters, and permission check.
 _TABLE: Mapping[str, tuple[str, Callable[[Request, Agent], Awaitable[Response]], str, permissions.May]] = {
     "services": ("GET", services, "filter ns", permissions.row_by_row),
     "service/{id}": ("GET", service, "hash wait ns", permissions.row_by_row),

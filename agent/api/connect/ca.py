@@ -15,7 +15,7 @@ from rostra.mesh.fields import Table
 from rostra.wire.methods import Method
 from rostra.wire.methods.ca import CA_CONFIGURE, CA_CSR, CA_IMPORT, CA_ROTATE, CA_STATUS, CaChange, CaChanged
 
-#: A server may have to make RSA keys, and to ask a provider.
+#: A server may have to generate RSA keys and call an external provider.
 CHANGE_S = 55.0
 _STATUSES = {"passing": 200, "warning": 429, "critical": 503}
 _CHAIN = Table(fields(types.TEXT, "chain"))

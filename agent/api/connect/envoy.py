@@ -1,4 +1,4 @@
-"""How this host's proxies fare, what Envoy is told, and what it has counted."""
+"""Routes for the status of this host's proxies, their xDS resources, and Envoy's counters."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`/v1/connect/flows`: who has called whom, and what other intentions would make of it."""
+"""`/v1/connect/flows`: the flow log of calls between services, and simulation of changed intentions against it."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _TIMES = ("Time", "First", "Last", "LastDenied")
 
 
 class _Gathered(NamedTuple):
-    """`about`: what an answer says beside its rows. `hides`: there may be more, which the caller may not see."""
+    """Flows collected from the hosts. `about` has the response's other fields. `hides`: ACLs may have hidden some."""
 
     tallies: Tallies
     now_s: float
@@ -99,7 +99,7 @@ async def report(request: Request, agent: Agent) -> Response:
 
 
 def _call(own: str, row: Any) -> tuple[Flow, Counts]:
-    """See `connect_proxy/flows.py`. A proxy speaks for its own end only, whatever it says."""
+    """Decode one reported call (see `connect_proxy/flows.py`). A proxy is trusted only about its own end."""
     match row:
         case [
             [str(peer), "" | "allowed" | "denied" as decision, str(rule), str(subset), int(port), *_],
@@ -125,7 +125,7 @@ def _since_s(request: Request, usual: str) -> int:
 async def _of_all_hosts(request: Request, agent: Agent, question: FlowQuery) -> _Gathered:
     try:
         told = await agent.servers.call(FLOWS_GATHER, {"question": question}, caller=request.caller, timeout_s=GATHER_S)
-    except BadRequest:  # the question was right
+    except BadRequest:  # the request was already validated
         raise BadRequest(
             "this agent's server is too old to gather flows: upgrade it, or query this host alone with ?local"
         ) from None
@@ -137,7 +137,7 @@ async def _of_all_hosts(request: Request, agent: Agent, question: FlowQuery) -> 
 
 async def _of_this_host(request: Request, agent: Agent, question: FlowQuery) -> _Gathered:
     can, own = request.can, {service_of(one.row) for one in agent.local.services.values()}
-    sees_any = any(map(can.service_read, {question.destination, *own}))  # else anybody could keep the ledger busy
+    sees_any = any(map(can.service_read, {question.destination, *own}))  # or anybody could keep the flow log busy
     answer, now_s = await agent.flows.answer(question) if sees_any else Answer({}), time.time()
     node = agent.node_name * can.node_read(agent.node_name)
     seen = ((flow._replace(node=node), t) for flow, t in answer.tallies.items() if flows.may_see(can, *flow[1:3]))
@@ -147,7 +147,7 @@ async def _of_this_host(request: Request, agent: Agent, question: FlowQuery) -> 
 
 
 async def _answer(request: Request, found: _Gathered, name: str, rows: Iterable[Json]) -> Response:
-    """`rows` are made in a thread, and encoded one by one: the encoder lets no other thread run."""
+    """Build the response in a worker thread. Rows are encoded one by one, because the encoder holds the GIL."""
 
     def body() -> bytes:
         parts = [

@@ -1,4 +1,4 @@
-"""Why a call is allowed, and what is wrong with a draft of intentions. Nothing is written."""
+"""Read-only routes that explain an intention decision and lint a draft of intentions."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ async def _draft(request: Request) -> Json:
 
 
 async def _entries(request: Request, agent: Agent, destination: str) -> dict[EntryKey, Json]:
-    """All that decide about calls to it."""
+    """Return all entries that affect the decision about calls to the destination."""
     found: dict[EntryKey, Json] = {}
     for query in (ConfigEntries(INTENTIONS, destination), ConfigEntries(INTENTIONS, "*"), ChainEntries(destination)):
         found |= entries_in((await agent.results.fetch(query, token=request.token)).rows)

@@ -1,7 +1,6 @@
-"""`/v1/connect/` and `/v1/agent/connect/ca/roots`: the mesh CA's public side, and intentions.
+"""`/v1/connect/` and `/v1/agent/connect/ca/roots`: the mesh CA's roots, and intentions.
 
-An intention's identity is (source, destination); ids are kept for older clients. `acl.intention` decides which one
-wins.
+An intention is identified by (source, destination); IDs exist for older clients. `acl.intention` decides precedence.
 """
 
 from __future__ import annotations
@@ -121,13 +120,13 @@ async def ca_configuration(request: Request, agent: Agent) -> Response:
 
 
 def _dump_ranked(key: Key, shown: dict[str, Any]) -> bytes:
-    # The rank and the two names lead the fragment, for `join` to sort and to group by. A name may hold anything.
+    # Each fragment starts with the rank and both names, so that `join` can sort and group. Names may hold any text.
     names = (shown[of].encode().replace(b"\0", b"") for of in ("SourceName", "DestinationName"))
     return b"%d\0%s\0%s\0" % (9 - shown["Precedence"], *names) + dump_json(shown)
 
 
 def _ranked(parts: list[bytes]) -> list[list[bytes]]:
-    """[rank, source, destination, JSON] of each, the strongest first."""
+    """Split each fragment into [rank, source, destination, JSON], highest precedence first."""
     return sorted(part.split(b"\0", 3) for part in parts)
 
 
@@ -226,7 +225,7 @@ async def put_exact(request: Request, agent: Agent) -> Response:
 
 
 async def _warnings(request: Request, agent: Agent, given: SetIntention) -> dict[str, str]:
-    """Of a plain intention only the names are judged: that takes no decoding and no question to the servers."""
+    """Return the warnings header. A plain intention has only its names checked, which needs no RPC."""
     if given.permissions or given.drain_ms:
         entry, faults = decode(given.entry)
         if not faults:
@@ -242,9 +241,9 @@ async def delete_exact(request: Request, agent: Agent) -> Response:
 
 
 async def _drop_former(request: Request, agent: Agent, given: SetIntention, found: list[IntentionRow]) -> None:
-    """Delete what `given` has replaced and is still there: older servers tell spellings apart and do not move ids.
+    """Delete intentions that `given` has replaced. Older servers keep other spellings, and do not move IDs.
 
-    The new one is written first: what is refused, or lost in between, must not leave the connection without any rule.
+    The new intention is written first, so that a failure in between never leaves the connection without a rule.
     """
     pair = (given.source, given.destination)
     for old in found:
@@ -326,14 +325,14 @@ def _pair(request: Request) -> tuple[str, str]:
 
 
 def _name(label: str, value: str) -> str:
-    """The name of a service, from one that may have a namespace in front."""
+    """Return a service name without its namespace prefix."""
     if value.count("/") > 1:
         raise HttpError(500, f"{label} \"{value}\" is invalid: input can contain at most one '/'")
     return value.removeprefix("default/")
 
 
 def _folded(pair: Sequence[Any]) -> tuple[str, str]:
-    """What tells intentions apart: their source and destination (which a row begins with), without their case."""
+    """Return an intention's identity: its source and destination (the first fields of a row) in lower case."""
     return pair[0].lower(), pair[1].lower()
 
 
@@ -359,7 +358,7 @@ _NAME_CHARS_MAX, _VALUE_CHARS_MAX, _META_MAX = 128, 512, 64
 
 
 async def _parse(request: Request) -> tuple[SetIntention, str]:
-    """What the body describes, and the ID in it. Raises BadRequest."""
+    """Return the intention that the body describes, and the ID in it. Raises BadRequest."""
     body = read_body(request, _INTENTION)
     if body["source_type"] not in ("", "consul"):
         raise _refused("SourceType must be set to 'consul'")
@@ -388,7 +387,7 @@ async def _parse(request: Request) -> tuple[SetIntention, str]:
 
 
 async def _of_requests(request: Request, command: SetIntention, body: dict[str, Any]) -> SetIntention:
-    """With what the body has of the fields of a service-intentions entry. Raises HttpError."""
+    """Add the body's L7 fields, those of a service-intentions entry, to the intention. Raises HttpError."""
     given = {"Name": command.source or ANY} | {
         name: body[name] for name in ("action", "permissions", "open_connections")
     }
@@ -426,12 +425,12 @@ async def _set(request: Request, agent: Agent, command: SetIntention) -> str:
 
 
 async def _with_id(request: Request, agent: Agent, wanted: str) -> list[IntentionRow]:
-    """The intention with this ID. Older servers can have several."""
+    """Find the intention with this ID. Older servers can have several."""
     return [row for row in await _rows(request, agent, Intentions(id=wanted)) if row.id == wanted]
 
 
 async def _of_pair(request: Request, agent: Agent, pair: tuple[str, str]) -> list[IntentionRow]:
-    """The intention of this source and destination, in any case. Older servers can have several spellings."""
+    """Find the intention with this source and destination, ignoring case. Older servers can have several spellings."""
     return [row for row in await _rows(request, agent, Intentions(pair=pair)) if _folded(row) == _folded(pair)]
 
 

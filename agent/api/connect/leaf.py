@@ -1,6 +1,6 @@
-"""`/v1/agent/connect/`: what a service of the mesh, or its proxy, asks the agent of its own host.
+"""`/v1/agent/connect/`: leaf certificates, authorization and proxy snapshots for local services and proxies.
 
-A leaf and a proxy's snapshot come with a private key: their routes ask for the right to be that service.
+Leaves and snapshots contain a private key, so their routes need `service:write`.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ async def proxy(request: Request, agent: Agent) -> Response:
 
 
 async def close_proxy(request: Request, agent: Agent) -> Response | None:
-    """In place of a 403, the snapshot that closes a running proxy. Only a proxy's own process asks with `?order`."""
+    """Return the snapshot that closes a running proxy, in place of a 403. Only a proxy's process sends `?order`."""
     query = request.query
     # A proxy that could not resolve a host name polls without a hash. It then names its snapshot with `uses`.
     known_hash = query.get("hash") or query.get("uses")

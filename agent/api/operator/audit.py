@@ -1,4 +1,4 @@
-"""`GET /v1/operator/audit`: who has written what, from the log of the server that this agent talks to."""
+"""`GET /v1/operator/audit`: reads the audit log of the server to which this agent is connected."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`/v1/operator/cluster-ca`: the CA of the nodes' certificates is exchanged, and who still has to follow."""
+"""`/v1/operator/cluster-ca`: rotation of the CA that issues node certificates, and its progress."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`/v1/operator/guard`: how many instances a service may lose at once, which ones are held, and the end of a hold."""
+"""`/v1/operator/guard`: the health guard, which limits how many instances a service can lose at once."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""`/v1/operator/join-token`: tokens that let new nodes into the cluster, and what became of their attempts.
-
-Rostra's own: Consul's nodes share one secret.
-"""
+"""`/v1/operator/join-token`: tokens that admit new nodes, and the results of join attempts. Consul has none."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
-"""`/v1/operator/keyring`: what Consul's servers answer where no gossip is encrypted, for here is none.
+"""`/v1/operator/keyring`: the responses of a Consul cluster without gossip encryption, since Rostra has no gossip.
 
-Nodes speak TLS with certificates of their own. What `encrypt` is for, and how it is changed, stands in
-docs/operate/shared-secret.md.
+Nodes use TLS with their own certificates. docs/operate/shared-secret.md explains `encrypt` and how to rotate it.
 """
 
 from __future__ import annotations
@@ -76,7 +75,7 @@ def _of_pool(pool: str, names: list[str], why: str) -> list[str]:
 
 
 def _errors(lines: list[str]) -> str:
-    """As Consul lists several."""
+    """Format several errors as Consul does."""
     return f"{len(lines)} errors occurred:\n" + "".join(f"\t* {line}\n" for line in lines) + "\n"
 
 

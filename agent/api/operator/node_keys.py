@@ -1,4 +1,4 @@
-"""`/v1/operator/node/…`: nodes whose keys are let in no more. Rostra's own."""
+"""`/v1/operator/node/…`: revocation of node keys. Consul has no equivalent."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""`/v1/operator/`, `/v1/status/`: who the servers are and who leads, autopilot's configuration and judgement of them.
+"""`/v1/operator/` and `/v1/status/`: the Raft configuration, the leader, and autopilot's settings and health.
 
-The leader decides who may be a server, and every change of that. These are acts, asked through any server, and never
-cached. A change is sent once; where its answer is lost, the list tells whether it was done. Fields and statuses are
-Consul's; further ones (suffrage, servers that wait, AutoAdmitServers) stand beside them.
+These are RPC methods, sent through any server and never cached. The leader decides every membership change. A change is
+sent only once; if its response is lost, the list of servers shows whether it took effect. Fields and statuses are
+Consul's, with some additions (suffrage, waiting servers, AutoAdmitServers).
 """
 
 from __future__ import annotations
@@ -46,13 +46,13 @@ from rostra.wire.methods.raft import (
 )
 from rostra.wire.methods.status import STATUS_LEADER, STATUS_PEERS
 
-#: What Consul says of servers that speak today's Raft; a text, as its clients decode it.
+#: The Raft protocol version that Consul reports. Its clients decode it as a string.
 RAFT_PROTOCOL = "3"
 VOTER, REPLICA = "voter", "replica"
 Members = Sequence[RaftMember]
-#: A change, and the looks at the list before and after it: all three fit into the time of a request.
+#: Timeouts for a change and for reading the list before and after it. All three fit into a request's deadline.
 CHANGE_S, LOOK_S = 14.0, 7.5
-#: An election is over sooner; after that nobody is kept waiting for a leader who only asks who the servers are.
+#: How long a request for the list of servers waits for a leader. An election takes less.
 LEADERLESS_MS = 3000
 _NEVER = "0001-01-01T00:00:00Z"
 _DIGITS = re.compile(r"[0-9]{1,20}")
@@ -130,7 +130,7 @@ async def remove_peer(request: Request, agent: Agent) -> Response:
     ((name, value),) = given.items()
     answer = await _configuration(request, agent)
     members = answer["members"]
-    # A name is taken for an id, as the list shows both: no node has another one's name as its id.
+    # A name is accepted as an ID. This is unambiguous: no node has another node's name as its ID.
     matching = {row["id"] for row in members if row.get(name) == value or (name == "id" and row["name"] == value)}
     if not matching:
         there = ", ".join(f"{row['name']} ({row['address']})" for row in members)
@@ -171,7 +171,7 @@ async def transfer_leader(request: Request, agent: Agent) -> Response:
     try:
         row = await _change(request, agent, RAFT_TRANSFER_LEADER, {"id": wanted} if wanted else {}, done)
     except NotFound:
-        try:  # the list shows names beside ids, and one is taken for the other
+        try:  # accept a name in place of an ID
             row = await _change(request, agent, RAFT_TRANSFER_LEADER, {"name": wanted}, done)
         except NotFound as e:
             raise HttpError(500, f'id "{wanted}" was not found in the Raft configuration: {e.message}') from None
@@ -185,11 +185,11 @@ async def _change(
     args: ServerSelector,
     done: Callable[[Members], Any],
 ) -> Any:
-    """The act's answer, or what `done` makes of the list of servers where that shows that it was done."""
+    """Request a membership change. If the response is lost, let `done` derive the result from the list of servers."""
     try:
         return await agent.servers.call(method, args, caller=request.caller, timeout_s=CHANGE_S, once=True)
     except (NotFound, Timeout) as e:
-        # The change itself may have cost the answer: the leader went, or the server that this agent speaks to.
+        # The change itself may have lost the response, by removing the leader or this agent's server.
         try:
             found = done((await _configuration(request, agent))["members"])
         except RostraError:
@@ -203,7 +203,7 @@ async def _configuration(request: Request, agent: Agent) -> RaftConfiguration:
     try:
         return await agent.servers.call(RAFT_CONFIGURATION, {}, caller=request.caller, timeout_s=LOOK_S)
     except Timeout:
-        raise NoLeader from None  # only a question: nothing was done
+        raise NoLeader from None  # only a read: nothing was changed
 
 
 def _one_of(request: Request, *names: str, what: str) -> dict[str, str]:
@@ -351,14 +351,14 @@ def _configuration_of(request: Request, cas: int | None) -> SetAutopilot:
         "max_trailing_logs": _count(body, "max_trailing_logs"),
         "min_quorum": _count(body, "min_quorum"),
         "server_stabilization_time_ms": _ms(body, "server_stabilization_time"),
-        # Clients of Consul read, change and write back what they know: this is not among it.
+        # Optional, because Consul's clients write back only the fields that they know.
         "auto_admit_servers": body.get("auto_admit_servers"),
     }
     return SetAutopilot(**{name: value for name, value in settings.items() if value is not None}, cas=cas)
 
 
 def _ms(body: dict[str, Any], name: str) -> int | None:
-    """Whole milliseconds, never shorter than asked."""
+    """Convert a duration to whole milliseconds, rounding up."""
     ms = None if body.get(name) is None else -(-body[name] // MILLISECOND)
     if ms is not None and not 0 <= ms <= MILLISECONDS_MAX:
         most = format_duration(MILLISECONDS_MAX * MILLISECOND)
@@ -393,7 +393,7 @@ async def features(request: Request, agent: Agent) -> Response:
     read_options(request, agent)
     try:
         answer = await agent.servers.call(FEATURE_LIST, {}, caller=request.caller)
-    except BadRequest:  # it takes no arguments: the server does not know the question
+    except BadRequest:  # the method takes no arguments, so the server is too old for it
         raise Conflict("this agent's server is too old for this request: upgrade the servers") from None
     return json_response(
         {

@@ -1,4 +1,4 @@
-"""`/v1/operator/usage`: how many nodes, services and instances there are, in the form that Consul has since 1.14."""
+"""`/v1/operator/usage`: counts of nodes, services and instances, in the format of Consul 1.14 and later."""
 
 from __future__ import annotations
 
