@@ -88,7 +88,7 @@ MUTANTS: tuple[Mutant, ...] = (
             'message = {**message, "commit_index": min(message["commit_index"], syncobj.commit_index())}',
             "pass",
         ),
-        by="test_message_filter.py test_h1_an_append_without_a_place_in_the_log_commits_nothing",
+        by="test_message_filter.py test_h1_append_without_log_position_commits_nothing",
     ),
     _mutant(
         "H2.1",
@@ -133,7 +133,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a snapshot at the start throws the log's tail away",
         SNAPSHOTTING,
         ("if not len(journal) or journal.term_at(found.index) != found.term:", "if True:"),
-        by="test_snapshotting.py test_h3_a_restart_goes_on_with_the_entries_behind_the_snapshot",
+        by="test_snapshotting.py test_h3_restart_keeps_the_entries_after_the_snapshot",
         seeds=SEEDS,
     ),
     _mutant(
@@ -148,14 +148,14 @@ MUTANTS: tuple[Mutant, ...] = (
         "a snapshot at the start leaves a log that contradicts it",
         SNAPSHOTTING,
         ("if not len(journal) or journal.term_at(found.index) != found.term:", "if not len(journal):"),
-        by="test_snapshotting.py test_h3_what_a_crash_left_between_snapshot_and_log_is_put_right",
+        by="test_snapshotting.py test_h3_restart_reconciles_snapshot_and_log_after_a_crash",
     ),
     _mutant(
         "H3.4",
         "the core compacts the log for a snapshot of its own",
         ADAPTER,
         ("def _SyncObj__tryLogCompaction(self)", "def _no_compaction(self)"),
-        by="test_message_filter.py test_h3_h4_h22_the_core_never_drops_entries_for_a_snapshot_of_its_own",
+        by="test_message_filter.py test_h3_h4_h22_pysyncobj_never_compacts_the_log",
     ),
     _mutant(
         "H4.1",
@@ -169,8 +169,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "dropping the log's beginning deletes segments that are still needed",
         JOURNAL,
         (" and segments[count + 1].first <= base:", ":"),
-        by="""test_journal.py test_segments_go_when_nothing_in_them_is_needed_and_term_and_vote_stay
-        test_journal.py test_wherever_the_power_goes_all_that_was_synced_is_there_and_nothing_that_never_was""",
+        by="""test_journal.py test_obsolete_segments_are_deleted_and_term_and_vote_survive
+        test_journal.py test_power_failure_at_any_point_keeps_synced_records_and_invents_none""",
         seeds=SEEDS,
     ),
     _mutant(
@@ -195,7 +195,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "            self._allocated = start + step\n        file.sync()",
             "            self._allocated = start + step",
         ),
-        by="test_journal.py test_wherever_the_power_goes_all_that_was_synced_is_there_and_nothing_that_never_was",
+        by="test_journal.py test_power_failure_at_any_point_keeps_synced_records_and_invents_none",
         seeds=SEEDS,
     ),
     _mutant(
@@ -214,14 +214,14 @@ MUTANTS: tuple[Mutant, ...] = (
             "opening_records(header, self._term, self._vote, self._commit, base)",
             "opening_records(header, self._term, None, self._commit, base)",
         ),
-        by="test_journal.py test_segments_go_when_nothing_in_them_is_needed_and_term_and_vote_stay",
+        by="test_journal.py test_obsolete_segments_are_deleted_and_term_and_vote_survive",
     ),
     _mutant(
         "H5.6",
         "what a killed process had written counts before it is synced",
         JOURNAL,
         ("            if found.unconfirmed:\n", "            if False:\n"),
-        by="test_journal.py test_what_a_killed_process_had_written_is_on_the_disk_before_it_counts",
+        by="test_journal.py test_open_syncs_the_writes_of_a_killed_process",
     ),
     _mutant(
         "H6.1",
@@ -236,7 +236,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "checksums do not depend on the place",
         JOURNAL_FORMAT,
         ("return salt ^ (offset & 0xFFFFFFFF)", "return 0"),
-        by="test_journal.py test_a_checksum_is_good_in_its_place_only",
+        by="test_journal.py test_checksum_is_valid_only_at_its_offset",
     ),
     _mutant(
         "H6.3",
@@ -283,21 +283,21 @@ MUTANTS: tuple[Mutant, ...] = (
         ),
         by="""test_promises.py test_h8_a_contradiction_in_the_log_stops_the_process
         test_promises.py test_h8_whatever_a_turn_of_the_log_raises_stops_the_process
-        test_promises.py test_h8_so_does_what_is_raised_anywhere_else""",
+        test_promises.py test_h8_exception_in_any_callback_stops_the_process""",
     ),
     _mutant(
         "H8.2",
         "what goes wrong when a link comes or goes costs that link only",
         PEER_EVENTS,
         ("    @or_stop\n    def on_link(", "    def on_link("),
-        by="test_promises.py test_h8_so_does_what_is_raised_anywhere_else",
+        by="test_promises.py test_h8_exception_in_any_callback_stops_the_process",
     ),
     _mutant(
         "H9.1",
         "the core may load a snapshot of its own, and swallow its failure",
         ADAPTER,
         ('raise Internal("the core tried to load a snapshot of its own")', "return None"),
-        by="test_message_filter.py test_h9_the_core_never_loads_a_snapshot_of_its_own",
+        by="test_message_filter.py test_h9_pysyncobj_never_loads_a_snapshot",
     ),
     _mutant(
         "H9.2",
@@ -335,7 +335,7 @@ MUTANTS: tuple[Mutant, ...] = (
             'if message["term"] != self._syncobj.term() or not self._syncobj.is_leader():  # H10: pysyncobj would count it',
             "if not self._syncobj.is_leader():",
         ),
-        by="test_message_filter.py test_h10_an_answer_of_an_earlier_term_counts_for_nothing",
+        by="test_message_filter.py test_h10_response_of_an_earlier_term_is_dropped",
     ),
     _mutant(
         "H10.2",
@@ -373,14 +373,14 @@ MUTANTS: tuple[Mutant, ...] = (
         "a follower that waits for a snapshot is sent entries all the time",
         REPLICATION,
         (" and not follower.streaming:\n                entries", ":\n                entries"),
-        by="test_message_filter.py test_h12_who_waits_for_a_snapshot_gets_one_message_a_round_and_its_answers_cause_none",
+        by="test_message_filter.py test_h12_follower_awaiting_a_snapshot_gets_one_message_per_round",
     ),
     _mutant(
         "H12.2",
         "each answer of a follower that waits for a snapshot causes another message",
         REPLICATION,
         ("self.is_due = not follower.streaming", "self.is_due = True"),
-        by="test_message_filter.py test_h12_who_waits_for_a_snapshot_gets_one_message_a_round_and_its_answers_cause_none",
+        by="test_message_filter.py test_h12_follower_awaiting_a_snapshot_gets_one_message_per_round",
     ),
     _mutant(
         "H12.3",
@@ -411,21 +411,21 @@ MUTANTS: tuple[Mutant, ...] = (
         "votes are given although the leader was heard just now",
         ELECTIONS,
         ("        return not self.is_sticky()\n", "        return True\n"),
-        by="test_message_filter.py test_who_heard_the_leader_lately_grants_nothing_and_does_not_campaign",
+        by="test_message_filter.py test_leader_stickiness_refuses_votes_and_campaigns",
     ),
     _mutant(
         "H13.3",
         "pre-votes are granted although the leader was heard just now",
         ELECTIONS,
         ("            and not self.is_sticky()\n        )", "        )"),
-        by="test_message_filter.py test_who_heard_the_leader_lately_grants_nothing_and_does_not_campaign",
+        by="test_message_filter.py test_leader_stickiness_refuses_votes_and_campaigns",
     ),
     _mutant(
         "H13.4",
         "nobody is told of a newer term",
         FILTER,
         ('self._send(peer_id, {"type": "stale", "term": self._syncobj.term()})', "pass"),
-        by="test_message_filter.py test_h13_a_leader_of_the_past_is_told_the_term",
+        by="test_message_filter.py test_h13_stale_leader_is_told_the_term",
     ),
     _mutant(
         "H13.5",
@@ -501,7 +501,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "            if kind != BATCH:\n                raise",
             "            if kind != BATCH:\n                return True\n                raise",
         ),
-        by="test_promises.py test_h16_an_entry_of_a_kind_that_nobody_knows_stops_the_process",
+        by="test_promises.py test_h16_unknown_entry_kind_stops_the_process",
     ),
     _mutant(
         "H16.3",
@@ -518,16 +518,16 @@ MUTANTS: tuple[Mutant, ...] = (
         "a write on its way is reported as not done when leadership is lost",
         PROPOSALS,
         ('partial(Timeout, f"{why}: the write may or may not have been done")', "NoLeader"),
-        by="""test_promises.py test_h17_a_write_that_never_left_is_not_done_and_one_that_left_is_unknown
-        test_log.py test_writes_on_their_way_are_unknown_when_another_leader_appears""",
+        by="""test_promises.py test_h17_queued_write_is_not_done_and_appended_write_is_unknown
+        test_log.py test_leader_change_makes_writes_in_flight_unknown""",
     ),
     _mutant(
         "H17.2",
         "writes that never left hang when leadership is lost",
         PROPOSALS,
         ("        fail_all((outcome for _, outcome in pending), NoLeader)\n", ""),
-        by="""test_log.py test_stopping_answers_everyone_who_waits
-        test_promises.py test_h17_a_write_that_never_left_is_not_done_and_one_that_left_is_unknown""",
+        by="""test_log.py test_stop_fails_all_waiters
+        test_promises.py test_h17_queued_write_is_not_done_and_appended_write_is_unknown""",
     ),
     _mutant(
         "H18.1",
@@ -563,7 +563,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "who elected itself alone speaks of its term before its disk has it",
         REPLICATION,
         ("        if self._began_alone and self._journal.durable_lsn < self._begun_lsn:\n", "        if False:\n"),
-        by="test_message_filter.py test_h19_who_elected_itself_alone_tells_nobody_before_its_disk_has_the_term",
+        by="test_message_filter.py test_h19_sole_voter_sends_nothing_until_its_term_is_durable",
     ),
     _mutant(
         "H20.1",
@@ -573,7 +573,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "            self.dropped += 1\n            return\n        handle(peer_id, message)",
             "            self._deliver(Node(peer_id), message)\n            return\n        handle(peer_id, message)",
         ),
-        by="test_message_filter.py test_messages_that_this_house_does_not_speak_are_dropped",
+        by="test_message_filter.py test_unsupported_messages_are_dropped",
     ),
     _mutant(
         "H20.2",
@@ -588,21 +588,21 @@ MUTANTS: tuple[Mutant, ...] = (
         "a message with fields of a wrong type is let through",
         MESSAGES,
         ("if type(value) is not wanted or (type(value) is int and not 0 <= value < _INT_MAX):", "if False:"),
-        by="test_messages.py test_anything_else_is_a_bad_message",
+        by="test_messages.py test_malformed_messages_are_refused",
     ),
     _mutant(
         "H20.4",
         "messages of another cluster are taken",
         MESSAGES,
         ("if parts[1] != cluster_id:", "if False:"),
-        by="test_messages.py test_anything_else_is_a_bad_message",
+        by="test_messages.py test_malformed_messages_are_refused",
     ),
     _mutant(
         "H20.5",
         "entries out of order are let through",
         MESSAGES,
         ("        _check_entries(message)", "        pass"),
-        by="test_messages.py test_anything_else_is_a_bad_message",
+        by="test_messages.py test_malformed_messages_are_refused",
     ),
     _mutant(
         "H20.6",
@@ -628,7 +628,7 @@ MUTANTS: tuple[Mutant, ...] = (
             '            link = self.links[peer_id] = Link(Member(peer_id, "", 0, "", ""))\n'
             "        if self._closed:",
         ),
-        by="test_log.py test_strangers_and_the_wrong_side_are_refused",
+        by="test_log.py test_connections_from_non_members_and_lower_ids_are_refused",
     ),
     _mutant(
         "H20.9",
@@ -671,7 +671,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a list whose entry was replaced stays in force",
         MEMBERSHIP,
         ("while self._lists[-1][0] >= first and len(self._lists) > 1:", "while False:"),
-        by="test_active_configuration.py test_h21_when_its_entry_is_replaced_the_list_before_is_in_force_again",
+        by="test_active_configuration.py test_h21_truncation_restores_the_previous_member_list",
     ),
     _mutant(
         "H21.3",
@@ -688,7 +688,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a removed server and a learner campaign",
         ELECTIONS,
         ("        if not self._votes_itself or self.disk_hangs:  # H21", "        if False:  # H21"),
-        by="test_message_filter.py test_h21_who_does_not_vote_never_campaigns",
+        by="test_message_filter.py test_h21_non_voter_never_campaigns",
     ),
     _mutant(
         "H21.5",
@@ -698,14 +698,14 @@ MUTANTS: tuple[Mutant, ...] = (
             "self._SyncObj__otherNodes: set[Node] = deciding\n",
             "self._SyncObj__otherNodes: set[Node] = deciding | told\n",
         ),
-        by="test_message_filter.py test_h21_learners_are_told_everything_and_count_for_nothing",
+        by="test_message_filter.py test_h21_learners_get_entries_but_do_not_count",
     ),
     _mutant(
         "H21.6",
         "the votes of learners count",
         ELECTIONS,
         (" or peer_id not in self._voters or vote", " or vote"),
-        by="test_message_filter.py test_h21_the_vote_of_a_learner_is_none",
+        by="test_message_filter.py test_h21_learner_vote_is_ignored",
     ),
     _mutant(
         "H21.7",
@@ -719,7 +719,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "who is not in a list that may be taken back is not heard any more",
         MEMBERSHIP,
         ("before = () if is_settled else self._lists[-2:][0][1]", "before = ()"),
-        by="test_promises.py test_h21_who_may_still_be_a_member_is_heard_until_the_list_without_it_is_committed",
+        by="test_promises.py test_h21_removed_member_is_accepted_until_the_removal_commits",
     ),
     _mutant(
         "H21.9",
@@ -880,7 +880,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "the log in memory has no bound",
         SNAPSHOTTING,
         ("return kept < self._limits.log_bytes_max or self._keeps_all", "return True"),
-        by="test_snapshotting.py test_at_its_bound_the_log_takes_nothing_more_until_a_snapshot_has_made_room",
+        by="test_snapshotting.py test_full_log_blocks_writes_until_a_snapshot",
     ),
     _mutant(
         "H22.4",
@@ -890,7 +890,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "while base < min(floor, first + TRIM_ENTRIES) and size > kept:",
             "while base < journal.last_index and size > kept:",
         ),
-        by="test_snapshotting.py test_what_no_snapshot_holds_stays_in_the_log",
+        by="test_snapshotting.py test_entries_after_the_snapshot_are_not_compacted",
     ),
     _mutant(
         "H23.1",
@@ -915,7 +915,7 @@ MUTANTS: tuple[Mutant, ...] = (
             'if message["type"] in _NEED_NO_SYNC or (self._journal.is_durable and not self._waiting):',
             "if True:",
         ),
-        by="""test_log.py test_a_vote_is_asked_and_given_only_when_the_disk_knows
+        by="""test_log.py test_votes_wait_for_the_disk
         test_log.py test_a_follower_answers_heartbeats_while_its_disk_is_slow""",
         seeds=SEEDS,
     ),
@@ -924,7 +924,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a follower says that it has a snapshot before its disk knows",
         TRANSPORT,
         ('"snapshot", "timeout_now"}', '"snapshot", "timeout_now", "snapshot_answer"}'),
-        by="test_snapshotting.py test_a_snapshot_is_acknowledged_only_when_the_disk_knows_of_it",
+        by="test_snapshotting.py test_snapshot_is_acknowledged_only_when_durable",
     ),
     _mutant(
         "LEASE.1",
@@ -938,7 +938,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "the lease goes on after leadership was offered to another",
         "server/raft/lease.py",
         ("        if self.transfer.offers and not self.transfer.are_declined():\n", "        if False:\n"),
-        by="test_promises.py test_from_the_offer_of_leadership_on_the_lease_is_void_until_the_heir_lets_it_pass",
+        by="test_promises.py test_transfer_voids_the_lease_until_declined",
     ),
     _mutant(
         "LEASE.3",
@@ -963,21 +963,21 @@ MUTANTS: tuple[Mutant, ...] = (
         "rounds of a leadership before count for the lease",
         REPLICATION,
         ("follower.echoed = follower.reset_floor = NEVER", "follower.reset_floor = NEVER"),
-        by="test_message_filter.py test_what_was_answered_in_a_leadership_before_is_no_lease",
+        by="test_message_filter.py test_responses_from_an_earlier_leadership_give_no_lease",
     ),
     _mutant(
         "LEASE.6",
         "the number of another leader's clock counts for the lease",
         SNAPSHOTTING,
         ('"r": message["r"] if message["term"] == self._syncobj.term() else 0,', '"r": message["r"],'),
-        by="test_snapshotting.py test_what_another_leaders_clock_said_is_not_told_to_the_next_one",
+        by="test_snapshotting.py test_round_of_a_previous_leader_is_not_echoed",
     ),
     _mutant(
         "LEASE.7",
         "an offer of leadership has passed although the heir may not have read it yet",
         TRANSFER,
         (" or (follower is not None and follower.echoed > round_):", " or follower is not None:"),
-        by="test_promises.py test_from_the_offer_of_leadership_on_the_lease_is_void_until_the_heir_lets_it_pass",
+        by="test_promises.py test_transfer_voids_the_lease_until_declined",
     ),
     _mutant(
         "LEASE.9",
@@ -1014,7 +1014,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "        self.waiting.append(waiter)\n",
             "        (self.rounds[-1][2] if self.rounds else self.waiting).append(waiter)\n",
         ),
-        by="test_promises.py test_a_read_never_joins_a_round_that_is_on_its_way",
+        by="test_promises.py test_read_never_joins_a_round_in_flight",
     ),
     _mutant(
         "READINDEX.3",
@@ -1111,21 +1111,21 @@ MUTANTS: tuple[Mutant, ...] = (
             "                if is_caught_up and loop.time() >= offer_at:",
             "                if loop.time() >= offer_at:",
         ),
-        by="test_promises.py test_leadership_is_offered_only_to_who_has_everything_and_nothing_new_is_begun",
+        by="test_promises.py test_transfer_waits_for_catch_up_and_blocks_writes",
     ),
     _mutant(
         "TRANSFER.2",
         "new entries are begun while leadership is handed over",
         DRIVER,
         ("\n            and not self.transfer.in_progress\n", "\n"),
-        by="test_promises.py test_leadership_is_offered_only_to_who_has_everything_and_nothing_new_is_begun",
+        by="test_promises.py test_transfer_waits_for_catch_up_and_blocks_writes",
     ),
     _mutant(
         "TRANSFER.3",
         "anyone may tell a server to stand for election",
         ELECTIONS,
         (" and syncobj.leader_id() == peer_id and self._votes_itself:", " and self._votes_itself:"),
-        by="test_promises.py test_who_is_offered_leadership_stands_at_once_and_its_voters_are_told_why",
+        by="test_promises.py test_transferee_campaigns_at_once_with_the_transfer_flag",
     ),
     _mutant(
         "SNAP.1",
@@ -1140,7 +1140,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a piece of a snapshot of an earlier leader is taken",
         FILTER,
         ('elif message["term"] == self._syncobj.term() and self._syncobj.leader_id() == peer_id:', "elif True:"),
-        by="test_message_filter.py test_a_piece_of_a_snapshot_counts_from_the_leader_of_this_term_only",
+        by="test_message_filter.py test_snapshot_chunk_is_accepted_only_from_the_current_leader",
     ),
     _mutant(
         "SNAP.3",
@@ -1162,7 +1162,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a snapshot gets its name before it is on the disk",
         SNAPSHOTS,
         ("        file.sync()\n        name", "        name"),
-        by="test_snapshots.py test_wherever_the_power_goes_the_old_one_or_the_new_one_is_there_and_whole",
+        by="test_snapshots.py test_power_failure_leaves_the_old_or_the_new_snapshot_intact",
         seeds=SEEDS,
     ),
     _mutant(
@@ -1170,7 +1170,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a received snapshot gets its name before it is on the disk",
         SNAPSHOTS,
         ("                file.sync()\n                self._disk.rename(", "                self._disk.rename("),
-        by="test_snapshots.py test_wherever_the_power_goes_a_snapshot_can_be_received_after_it",
+        by="test_snapshots.py test_transfer_succeeds_after_a_power_failure_at_any_point",
     ),
     _mutant(
         "SNAP.6",
@@ -1187,7 +1187,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "                if snapshot.index > syncobj.commit_index():\n                    if journal",
             "                if True:\n                    if journal",
         ),
-        by="test_snapshotting.py test_a_snapshot_that_the_log_has_overtaken_meanwhile_takes_nothing_back",
+        by="test_snapshotting.py test_outdated_snapshot_rolls_nothing_back",
     ),
     _mutant(
         "CRC.1",
@@ -1195,7 +1195,7 @@ MUTANTS: tuple[Mutant, ...] = (
         JOURNAL_FORMAT,
         ("return body if zlib.crc32(body, crc_seed(salt, at)) == crc else None", "return body"),
         by="""test_journal.py test_a_flipped_bit_in_the_middle_is_refused_and_nothing_is_touched
-        test_journal.py test_wherever_the_power_goes_all_that_was_synced_is_there_and_nothing_that_never_was""",
+        test_journal.py test_power_failure_at_any_point_keeps_synced_records_and_invents_none""",
         seeds=SEEDS,
     ),
     _mutant(
@@ -1275,7 +1275,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a journal that ends before what is noted is believed",
         JOURNAL,
         ("        if found.position < reached:\n", "        if False:\n"),
-        by="test_peer_history.py test_a_servers_own_notes_of_its_journal_are_believed",
+        by="test_peer_history.py test_journal_shorter_than_its_recorded_position_is_refused",
         seeds=SEEDS,
     ),
     _mutant(
@@ -1308,15 +1308,15 @@ MUTANTS: tuple[Mutant, ...] = (
         "a server that does not know a process of its own, which was seen, is heard",
         "server/raft/peer_history.py",
         ("        if seen_process not in lineage and seen_starts > starts - len(lineage):\n", "        if False:\n"),
-        by="""test_peer_history.py test_a_server_knows_its_former_processes_however_often_it_was_started_since
-        test_peer_history.py test_the_vote_of_who_has_lost_its_log_counts_for_nothing""",
+        by="""test_peer_history.py test_peer_must_list_the_incarnation_that_was_seen
+        test_peer_history.py test_vote_of_a_peer_with_lost_data_is_ignored""",
     ),
     _mutant(
         "LIVED.7",
         "a server whose log ends before what it has acknowledged is heard",
         "server/raft/peer_history.py",
         ('        if message["last_index"] < acknowledged:\n', "        if False:\n"),
-        by="""test_peer_history.py test_a_log_never_ends_before_what_it_has_acknowledged
+        by="""test_peer_history.py test_log_shorter_than_its_acknowledgements_is_reported
         test_peer_history.py test_a_follower_that_comes_back_with_less_than_it_acknowledged_is_told_so""",
     ),
     _mutant(
@@ -1324,14 +1324,14 @@ MUTANTS: tuple[Mutant, ...] = (
         "what a server says counts although it has lost its log",
         AMNESIA,
         ("            self.lost.add(peer_id)\n", ""),
-        by="test_peer_history.py test_the_vote_of_who_has_lost_its_log_counts_for_nothing",
+        by="test_peer_history.py test_vote_of_a_peer_with_lost_data_is_ignored",
     ),
     _mutant(
         "LIVED.9",
         "a running server does not note how far its journal is",
         STORAGE,
         ("            self._on_reached(self._reached)\n", ""),
-        by="test_peer_history.py test_how_far_the_journal_is_is_noted_while_the_server_runs",
+        by="test_peer_history.py test_journal_position_is_reported_periodically",
     ),
     _mutant(
         "LINK.1",
@@ -1348,14 +1348,14 @@ MUTANTS: tuple[Mutant, ...] = (
             "self._stood_still = since_s >= self._pause_s and not self._stood_still",
             "self._stood_still = False",
         ),
-        by="test_promises.py test_a_leader_that_stood_still_reads_before_it_judges_who_is_silent",
+        by="test_promises.py test_paused_leader_reads_messages_before_judging_peers",
     ),
     _mutant(
         "PAUSE.2",
         "a server each of whose turns is long never does its work",
         STALLS,
         (" and not self._stood_still", ""),
-        by="test_log.py test_a_server_each_of_whose_turns_is_long_works_all_the_same",
+        by="test_log.py test_server_makes_progress_when_every_turn_is_slow",
     ),
     _mutant(
         "HANG.1",
@@ -1370,7 +1370,7 @@ MUTANTS: tuple[Mutant, ...] = (
         ELECTIONS,
         (" or self.disk_hangs:", ":"),
         by="""test_log.py test_a_leader_whose_disk_hangs_lets_another_one_lead
-        test_log.py test_a_follower_whose_disk_hangs_says_so_once_and_names_no_leader_that_is_gone""",
+        test_log.py test_stalled_follower_logs_once_and_forgets_a_lost_leader""",
     ),
     _mutant(
         "HANG.3",
@@ -1387,7 +1387,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a pause of the process counts as one of its disk",
         STALLS,
         ("            self._disk_moved_s += since_s", "            pass"),
-        by="test_log.py test_a_pause_of_the_process_is_no_pause_of_its_disk",
+        by="test_log.py test_process_pause_is_not_a_disk_stall",
     ),
     _mutant(
         "ROOM.1",
@@ -1401,14 +1401,14 @@ MUTANTS: tuple[Mutant, ...] = (
         "the leader's log grows without end while no snapshot can be written",
         DRIVER,
         ("            and self.snapshots.has_room\n", ""),
-        by="test_snapshotting.py test_at_its_bound_the_log_takes_nothing_more_until_a_snapshot_has_made_room",
+        by="test_snapshotting.py test_full_log_blocks_writes_until_a_snapshot",
     ),
     _mutant(
         "ROOM.3",
         "a log that is full when the server starts stays full",
         SNAPSHOTTING,
         ("            self._start(self._trim())  # the process", "            pass  # the process"),
-        by="test_snapshotting.py test_a_process_that_ended_between_a_snapshot_and_the_shortening_of_the_log_shortens_it_when_it_starts",
+        by="test_snapshotting.py test_restart_completes_an_interrupted_compaction",
     ),
     _mutant(
         "ROOM.4",
@@ -1460,7 +1460,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "an entry counts as applied although its last command is half done",
         APPLYING,
         ("done += len(outcome)", "done += len(part)"),
-        by="test_log.py test_what_is_half_done_is_handed_over_again_before_anything_else",
+        by="test_log.py test_half_applied_proposal_is_resumed_first",
     ),
     _mutant(
         "PARTS.2",

@@ -66,7 +66,7 @@ def test_h20_a_list_that_cannot_be_read_stops_the_server(command: bytes) -> None
 # -- in force -------------------------------------------------------------------------------------------------------
 
 
-def test_h21_a_list_counts_from_when_it_is_in_the_log() -> None:
+def test_h21_member_list_applies_once_appended() -> None:
     changes: list[Members] = []
     membership = Membership(0, THREE)
     membership.on_change = lambda: changes.append(membership.members)
@@ -76,7 +76,7 @@ def test_h21_a_list_counts_from_when_it_is_in_the_log() -> None:
     assert changes == [FOUR]
 
 
-def test_h21_when_its_entry_is_replaced_the_list_before_is_in_force_again() -> None:
+def test_h21_truncation_restores_the_previous_member_list() -> None:
     membership = Membership(0, THREE)
     changes: list[Members] = []
     membership.appended([entry(8, FOUR), entry(12, PROMOTED)])
@@ -104,7 +104,7 @@ def test_a_snapshot_carries_the_list_of_its_own_index() -> None:
     assert membership.members == FOUR
 
 
-def test_an_installed_snapshot_brings_its_list_and_what_follows_it_in_the_log_counts() -> None:
+def test_installed_snapshot_sets_members_and_later_entries_override_them() -> None:
     membership = Membership(0, THREE)
     membership.replaced(8, FOUR, [])
     assert (membership.index, membership.members) == (8, FOUR)
@@ -149,7 +149,7 @@ def test_the_last_voter_stays() -> None:
 
 
 @pytest.mark.parametrize("what", ["id", "key_hash", "name"])
-def test_two_servers_never_share_what_tells_them_apart(what: str) -> None:
+def test_duplicate_id_key_or_name_is_refused(what: str) -> None:
     twin = replace(Member("d", "127.0.0.1", 8300, "key-d", "name-d", LEARNER), **{what: getattr(THREE[0], what)})
     with pytest.raises(BadRequest, match="same"):
         check_change(THREE, (*THREE, twin))

@@ -98,7 +98,7 @@ def test_files_are_private(disk: DirectoryDisk, tmp_path: Path) -> None:
     assert stat.S_IMODE((tmp_path / "raft" / "x").stat().st_mode) == 0o600
 
 
-async def test_work_of_a_lane_runs_in_order_and_no_lane_waits_for_another(disk: DirectoryDisk) -> None:
+async def test_lanes_are_ordered_and_independent(disk: DirectoryDisk) -> None:
     done: list[str] = []
     go = threading.Event()
     disk.submit(SNAPSHOT, lambda: go.wait(60), lambda result, error: done.append("slow"))
@@ -113,7 +113,7 @@ async def test_work_of_a_lane_runs_in_order_and_no_lane_waits_for_another(disk: 
     assert done == ["journal 2", "slow", "behind it"]
 
 
-async def test_whatever_work_raises_reaches_who_asked_for_it(disk: DirectoryDisk) -> None:
+async def test_lane_passes_exceptions_to_the_callback(disk: DirectoryDisk) -> None:
     errors: list[Exception | None] = []
 
     def fails() -> None:

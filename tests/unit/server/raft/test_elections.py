@@ -67,7 +67,7 @@ def exchange(*servers: Server) -> None:
             server.read()
 
 
-def test_of_two_that_ask_at_the_same_moment_exactly_one_may_campaign() -> None:
+def test_simultaneous_pre_votes_have_one_winner() -> None:
     network: dict[str, Server] = {}
     b, c = Server("b", network), Server("c", network)
     assert [b.elections.may_campaign(), c.elections.may_campaign()] == [False, False]
@@ -75,7 +75,7 @@ def test_of_two_that_ask_at_the_same_moment_exactly_one_may_campaign() -> None:
     assert [b.elections.may_campaign(), c.elections.may_campaign()] == [True, False]
 
 
-def test_who_has_the_longer_log_may_campaign_whatever_its_rank() -> None:
+def test_longer_log_wins_the_pre_vote_regardless_of_rank() -> None:
     network: dict[str, Server] = {}
     b, c = Server("b", network), Server("c", network, last=(b"", 9, 2))
     b.elections.may_campaign()
@@ -84,7 +84,7 @@ def test_who_has_the_longer_log_may_campaign_whatever_its_rank() -> None:
     assert [b.elections.may_campaign(), c.elections.may_campaign()] == [False, True]
 
 
-def test_who_granted_a_pre_vote_asks_for_itself_a_little_later_if_nothing_came_of_it() -> None:
+def test_granting_a_pre_vote_delays_own_pre_vote() -> None:
     network: dict[str, Server] = {}
     b, c = Server("b", network), Server("c", network)
     b.elections.may_campaign()

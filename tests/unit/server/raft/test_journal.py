@@ -101,7 +101,7 @@ def test_a_journal_that_was_not_closed_has_all_that_was_synced(disk: RecordedDis
     assert indexes_of(open_journal(disk.power_cut())) == [1, 2]
 
 
-def test_the_files_are_private_and_known_to_be_there(tmp_path: Path) -> None:
+def test_journal_files_are_private_and_detected(tmp_path: Path) -> None:
     assert not has_journal(tmp_path / "raft")
     disk = DirectoryDisk(tmp_path / "raft", inline=True)
     assert not has_journal(tmp_path / "raft")
@@ -314,7 +314,7 @@ def test_a_file_that_is_no_journal_is_refused(disk: RecordedDisk) -> None:
             open_journal(disk)
 
 
-def test_a_checksum_is_good_in_its_place_only(disk: RecordedDisk) -> None:
+def test_checksum_is_valid_only_at_its_offset(disk: RecordedDisk) -> None:
     journal = open_journal(disk)
     start = journal.bytes
     add(journal, 1)
@@ -330,7 +330,7 @@ def test_a_record_that_is_too_large_is_refused_before_it_is_written(disk: Record
         open_journal(disk).add(bytes(9 << 20), 1, 1)
 
 
-def test_an_entry_that_the_log_has_not_is_never_another_one(disk: RecordedDisk) -> None:
+def test_reading_a_missing_entry_raises(disk: RecordedDisk) -> None:
     journal = open_journal(disk)
     add(journal, *range(1, 10))
     journal.set_base(5)
@@ -393,7 +393,7 @@ def test_a_full_segment_is_closed_with_a_sync_and_the_log_goes_on_in_another(dis
     assert indexes_of(open_journal(disk.power_cut(), segment_bytes=1024)) == list(range(1, 50))
 
 
-def test_segments_go_when_nothing_in_them_is_needed_and_term_and_vote_stay(disk: RecordedDisk) -> None:
+def test_obsolete_segments_are_deleted_and_term_and_vote_survive(disk: RecordedDisk) -> None:
     journal = filled(disk)
     first_of_third = inspect_journal(disk).segments[2].first
     journal.set_base(first_of_third - 1)
@@ -441,7 +441,7 @@ def test_a_reset_removes_all_older_segments_once_it_is_on_the_disk(disk: Recorde
     assert (again.getCurrentTerm(), again.getVotedForNodeId()) == (3, "n2")
 
 
-def test_a_segment_whose_entries_were_all_replaced_in_later_ones_goes_with_the_base_below_it(
+def test_fully_replaced_segment_is_deleted(
     disk: RecordedDisk,
 ) -> None:
     journal = filled(disk)
@@ -457,7 +457,7 @@ def test_a_segment_whose_entries_were_all_replaced_in_later_ones_goes_with_the_b
     assert log_of(open_journal(disk, segment_bytes=1024)) == [(index, 4) for index in range(4, 8)]
 
 
-def test_what_is_added_while_a_segment_is_closed_goes_into_the_next(disk: RecordedDisk) -> None:
+def test_records_added_during_rotation_go_to_the_next_segment(disk: RecordedDisk) -> None:
     journal = open_journal(disk, segment_bytes=1024)
     disk.is_held = True
     add(journal, 1, size=300)
@@ -498,7 +498,7 @@ def test_nothing_is_written_on_the_loop_and_space_is_zeroed_before_it_is_used(di
     assert len(segments(disk)) == 3
 
 
-def test_a_bad_frame_in_an_earlier_segment_is_refused_whoever_vouches_for_it(disk: RecordedDisk) -> None:
+def test_bad_frame_in_an_earlier_segment_is_refused(disk: RecordedDisk) -> None:
     filled(disk).close()
     inspected = inspect_journal(disk)
     end = inspected.segments[1].end
@@ -579,7 +579,7 @@ def test_a_segment_that_was_being_made_is_made_again(disk: RecordedDisk) -> None
     assert disk.names() == [FIRST]
 
 
-def test_what_a_killed_process_had_written_is_on_the_disk_before_it_counts(disk: RecordedDisk) -> None:
+def test_open_syncs_the_writes_of_a_killed_process(disk: RecordedDisk) -> None:
     """Only then may the next process promise it again."""
     journal = open_journal(disk)
     add(journal, 1)
@@ -593,7 +593,7 @@ def test_what_a_killed_process_had_written_is_on_the_disk_before_it_counts(disk:
     assert indexes_of(open_journal(disk.power_cut())) == [1, 2]
 
 
-def test_the_name_of_a_segment_is_on_the_disk_before_what_is_in_it_counts(disk: RecordedDisk) -> None:
+def test_open_syncs_the_directory(disk: RecordedDisk) -> None:
     journal = open_journal(disk, segment_bytes=1024)
     disk.fails = lambda step: OSError(errno.EIO, "Input/output error") if step[0] == "directory" else None
     add(journal, 1, size=1000)
@@ -649,7 +649,7 @@ def story(disk: RecordedDisk, seed: int) -> tuple[list[Any], list[tuple[int, int
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3, 4])
-def test_wherever_the_power_goes_all_that_was_synced_is_there_and_nothing_that_never_was(seed: int) -> None:
+def test_power_failure_at_any_point_keeps_synced_records_and_invents_none(seed: int) -> None:
     disk = RecordedDisk()
     states, known = story(disk, seed)
     assert sum(step[0] == "rename" for step in disk.steps) >= 3
@@ -749,7 +749,7 @@ def slow(tmp_path: Path) -> Any:
     disk.close()
 
 
-async def test_what_is_added_during_a_sync_is_durable_with_the_next_one(slow: SlowDisk) -> None:
+async def test_records_added_during_a_sync_join_the_next_sync(slow: SlowDisk) -> None:
     journal = open_journal(slow)
     slow.is_slow = True
     journal.add(b"\0a", 1, 1)
@@ -803,7 +803,7 @@ async def test_closing_waits_for_the_sync_in_flight_and_writes_the_rest(slow: Sl
     assert indexes_of(open_journal(DirectoryDisk(tmp_path, lock=False, inline=True))) == [1, 2]
 
 
-def test_closing_does_what_no_lane_has_begun_and_the_lane_then_does_nothing(disk: RecordedDisk) -> None:
+def test_close_runs_pending_jobs_exactly_once(disk: RecordedDisk) -> None:
     journal = filled(disk)
     disk.is_held = True
     add(journal, 26, size=1000)
@@ -857,7 +857,7 @@ def write_golden_story(disk: RecordedDisk) -> Journal:
     return journal
 
 
-def test_the_bytes_on_disk_are_those_that_were_agreed_on(disk: RecordedDisk) -> None:
+def test_journal_format_is_stable(disk: RecordedDisk) -> None:
     write_golden_story(disk)
     assert segments(disk) == [SECOND]
     written = disk.image(SECOND)[: inspect_journal(disk).segments[0].end]
@@ -893,7 +893,7 @@ def test_a_journal_of_format_1_can_be_read_and_goes_on(disk: RecordedDisk) -> No
 # -- inspection -----------------------------------------------------------------------------------------------------
 
 
-def test_an_inspection_says_what_is_there_and_writes_nothing(disk: RecordedDisk) -> None:
+def test_inspection_reads_without_writing(disk: RecordedDisk) -> None:
     members = (Member("n1", "10.0.0.1", 8300, "k1", "one"), Member("n2", "10.0.0.2", 8300, "k2", "two"))
     journal = filled(disk)
     journal._segment_bytes = 1 << 20

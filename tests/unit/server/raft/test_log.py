@@ -108,7 +108,7 @@ async def test_a_slow_apply_is_cut_into_turns(machine: Machine, monkeypatch: pyt
     assert most == 1, "of one turn of the loop, however many timers were due in it"
 
 
-async def test_what_is_half_done_is_handed_over_again_before_anything_else(machine: Machine) -> None:
+async def test_half_applied_proposal_is_resumed_first(machine: Machine) -> None:
     parts: dict[bytes, int] = {}
 
     def apply(entries: Sequence[bytes]) -> list[Any]:
@@ -223,7 +223,7 @@ async def test_a_read_is_answered_by_a_round_that_began_after_it(machine: Machin
     assert await read == 2
 
 
-async def test_a_vote_is_asked_and_given_only_when_the_disk_knows(machine: Machine, tmp_path: Path) -> None:
+async def test_votes_wait_for_the_disk(machine: Machine, tmp_path: Path) -> None:
     raft = await machine.start(tmp_path, ["b", "c"])
     peer = Peer(raft, "b")
     await peer.hears("pre_vote")  # until then it would vote for nobody
@@ -290,7 +290,7 @@ async def test_a_follower_whose_disk_is_slow_applies_without_it(machine: Machine
         release.set()
 
 
-async def test_who_asks_what_is_committed_is_not_kept_waiting_for_the_next_notice(
+async def test_announce_commit_sends_the_commit_index_at_once(
     machine: Machine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(driver, "COMMIT_NOTICE_S", 30.0)
@@ -307,7 +307,7 @@ async def test_who_asks_what_is_committed_is_not_kept_waiting_for_the_next_notic
     assert [message["commit_index"] for message in peer.heard] == [raft.commit_index]
 
 
-async def test_writes_on_their_way_are_unknown_when_another_leader_appears(machine: Machine, tmp_path: Path) -> None:
+async def test_leader_change_makes_writes_in_flight_unknown(machine: Machine, tmp_path: Path) -> None:
     raft = await machine.start(tmp_path, ["b", "c"], timing=STEADY)
     peer = Peer(raft, "b")
     await peer.votes()
@@ -365,7 +365,7 @@ async def test_a_leader_whose_disk_hangs_lets_another_one_lead(
     assert (raft.is_leader, raft.term) == (True, 2)
 
 
-async def test_a_follower_whose_disk_hangs_says_so_once_and_names_no_leader_that_is_gone(
+async def test_stalled_follower_logs_once_and_forgets_a_lost_leader(
     machine: Machine, tmp_path: Path, told: io.StringIO, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stalls, "HUNG_DISK_S", 0.05)
@@ -390,7 +390,7 @@ async def test_a_follower_whose_disk_hangs_says_so_once_and_names_no_leader_that
     ]
 
 
-async def test_a_pause_of_the_process_is_no_pause_of_its_disk(machine: Machine, tmp_path: Path) -> None:
+async def test_process_pause_is_not_a_disk_stall(machine: Machine, tmp_path: Path) -> None:
     raft = await machine.start(tmp_path, ["b", "c"])
     moved = raft._stalls._disk_moved_s
     raft._stalls._stood_still, raft._stalls._looked_s = False, raft._stalls._looked_s - 5.0
@@ -428,7 +428,7 @@ async def test_a_disk_that_is_at_its_first_write_does_not_hang(
     assert "stalled" not in told.getvalue()
 
 
-async def test_a_server_each_of_whose_turns_is_long_works_all_the_same(machine: Machine, tmp_path: Path) -> None:
+async def test_server_makes_progress_when_every_turn_is_slow(machine: Machine, tmp_path: Path) -> None:
     class Dragging:
         """Whoever asks this loop for the time finds that long has passed: longer than what counts as standing still."""
 
@@ -448,7 +448,7 @@ async def test_a_server_each_of_whose_turns_is_long_works_all_the_same(machine: 
         assert await raft.propose(b"x") == 1
 
 
-async def test_the_log_exists_before_a_word_is_said(tmp_path: Path) -> None:
+async def test_journal_exists_before_the_first_message(tmp_path: Path) -> None:
     machine = Machine()
     found: list[tuple[list[str], bool]] = []
 
@@ -460,7 +460,7 @@ async def test_the_log_exists_before_a_word_is_said(tmp_path: Path) -> None:
     assert [(any(name.startswith("journal") for name in names), spoke) for names, spoke in found] == [(True, False)]
 
 
-async def test_the_lease_ends_while_the_leader_still_believes(machine: Machine, tmp_path: Path) -> None:
+async def test_lease_expires_before_the_leader_steps_down(machine: Machine, tmp_path: Path) -> None:
     raft = await machine.start(tmp_path, ["b", "c"], timing=STEADY)
     peer = Peer(raft, "b")
     await peer.votes()
@@ -482,7 +482,7 @@ async def test_a_new_connection_replaces_the_old_one(machine: Machine, tmp_path:
     assert not [message for message in old.heard if message["type"] == "append_entries"]
 
 
-async def test_strangers_and_the_wrong_side_are_refused(machine: Machine, tmp_path: Path) -> None:
+async def test_connections_from_non_members_and_lower_ids_are_refused(machine: Machine, tmp_path: Path) -> None:
     raft = await machine.start(tmp_path, ["b", "c"])
     assert not Peer(raft, "x").open
 
@@ -507,7 +507,7 @@ async def test_a_silent_link_is_dropped(machine: Machine, tmp_path: Path, monkey
             await asyncio.sleep(0.01)
 
 
-async def test_stopping_answers_everyone_who_waits(machine: Machine, tmp_path: Path) -> None:
+async def test_stop_fails_all_waiters(machine: Machine, tmp_path: Path) -> None:
     raft = await machine.start(tmp_path, ["b", "c"], timing=STEADY)
     peer = Peer(raft, "b")
     await peer.votes()

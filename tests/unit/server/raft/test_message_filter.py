@@ -176,7 +176,7 @@ def entries(start: int, end: int, term: int) -> list[tuple[bytes, int, int]]:
 # -- what a follower believes ---------------------------------------------------------------------------------------
 
 
-def test_h1_an_append_without_a_place_in_the_log_commits_nothing() -> None:
+def test_h1_append_without_log_position_commits_nothing() -> None:
     server = Server()
     server.lead()
     for index in range(3, 8):
@@ -255,14 +255,14 @@ def test_h11_a_follower_that_misses_entries_asks_for_what_follows_its_commit_ind
     assert (answer["reset"], answer["next_node_idx"]) == (True, 5)
 
 
-def test_h13_a_leader_of_the_past_is_told_the_term() -> None:
+def test_h13_stale_leader_is_told_the_term() -> None:
     server = Server()
     server.append("b", 68, 1, 0)
     assert server.append("c", 5, 1, 0) == {"type": "stale", "term": 68}
     assert server.core.leader_id() == "b"
 
 
-def test_h13_a_candidate_of_the_past_is_told_the_term() -> None:
+def test_h13_stale_candidate_is_told_the_term() -> None:
     server = Server()
     server.append("b", 68, 1, 0)
     asked = server.hear("c", type="request_vote", term=5, last_log_index=9, last_log_term=5, transfer=False)
@@ -294,7 +294,7 @@ def test_h13_a_leader_follows_a_higher_term_so_that_the_other_can_rejoin() -> No
 # -- what a leader believes -----------------------------------------------------------------------------------------
 
 
-def test_h10_an_answer_of_an_earlier_term_counts_for_nothing() -> None:
+def test_h10_response_of_an_earlier_term_is_dropped() -> None:
     server = Server()
     server.lead()
     server.answer("b", 3, term=server.core.term() - 1)
@@ -304,7 +304,7 @@ def test_h10_an_answer_of_an_earlier_term_counts_for_nothing() -> None:
     assert server.core.match_index(Node("b")) == 2
 
 
-def test_h10_an_answer_to_a_leader_that_is_none_any_more_counts_for_nothing() -> None:
+def test_h10_response_to_a_deposed_leader_is_dropped() -> None:
     server = Server()
     server.append("b", 3, 1, 0)
     dropped = server.guard.dropped
@@ -358,7 +358,7 @@ def test_h19_an_answer_counts_when_the_leaders_own_disk_has_the_entry(tmp_path: 
     assert server.core.commit_index() == noop
 
 
-def test_h19_who_elected_itself_alone_tells_nobody_before_its_disk_has_the_term(tmp_path: Path) -> None:
+def test_h19_sole_voter_sends_nothing_until_its_term_is_durable(tmp_path: Path) -> None:
     """No vote was asked for, so nothing waited for the disk; after a power cut it could lead the same term again."""
     disk = PatientDisk(tmp_path)
     server = Server(others=(), journal=Journal.open(disk, cluster_id="c1", node_id="a"))
@@ -385,7 +385,7 @@ def to_b(server: Server) -> list[tuple[int, int]]:
     return [(m["entries"][0][1], m["entries"][-1][1]) if m["entries"] else (0, 0) for m in said]
 
 
-def test_the_window_is_filled_at_once_and_freed_by_what_is_answered_and_nothing_is_sent_twice() -> None:
+def test_window_fills_and_is_freed_by_responses_without_resending() -> None:
     server = Server()
     server.lead()
     server.answer("b", 3)
@@ -415,7 +415,7 @@ def test_h12_an_answer_to_a_heartbeat_causes_no_message() -> None:
     assert server.sent == []
 
 
-def test_after_a_lost_link_what_was_on_its_way_is_sent_again() -> None:
+def test_entries_in_flight_are_resent_after_reconnect() -> None:
     server = Server()
     server.lead()
     server.answer("b", 3)
@@ -441,7 +441,7 @@ def test_rounds_grow_although_the_clock_stands_still() -> None:
     assert server.replication.send_appends() > max(rounds)
 
 
-def test_whoever_answers_for_a_snapshot_is_heard() -> None:
+def test_snapshot_response_counts_as_contact() -> None:
     server = Server()
     server.lead()
     server.answer("b", 3)
@@ -498,7 +498,7 @@ def test_an_isolated_server_asks_but_never_raises_its_term() -> None:
     assert server.journal.getCurrentTerm() == 0
 
 
-def test_who_heard_the_leader_lately_grants_nothing_and_does_not_campaign() -> None:
+def test_leader_stickiness_refuses_votes_and_campaigns() -> None:
     server = Server()
     server.append("b", 1, 1, 0)
     ask = {"last_log_index": 50, "last_log_term": 1}
@@ -549,7 +549,7 @@ def test_the_lease_ends_before_its_followers_may_elect_another() -> None:
     assert granted
 
 
-def test_what_was_answered_in_a_leadership_before_is_no_lease() -> None:
+def test_responses_from_an_earlier_leadership_give_no_lease() -> None:
     server = Server()
     server.lead()
     server.answer("b", 3)
@@ -584,7 +584,7 @@ def test_refusals_and_grants_for_another_term_are_no_grants() -> None:
         assert (server.core.term(), server.core.state()) == (0, FOLLOWER)
 
 
-def test_what_was_granted_for_another_term_is_no_grant() -> None:
+def test_pre_vote_for_another_term_is_ignored() -> None:
     server = Server()
     server.wait(1.0)
     server.core.campaign_in(-1.0)
@@ -596,7 +596,7 @@ def test_what_was_granted_for_another_term_is_no_grant() -> None:
     assert server.core.term() == 4
 
 
-def test_a_vote_is_given_at_once_where_the_leader_has_asked_for_the_election() -> None:
+def test_transfer_election_overrides_stickiness() -> None:
     server = Server()
     server.append("b", 1, 1, 0)
     asked = {"last_log_index": 50, "last_log_term": 1}
@@ -606,7 +606,7 @@ def test_a_vote_is_given_at_once_where_the_leader_has_asked_for_the_election() -
     ]
 
 
-def test_an_offer_of_leadership_of_another_term_is_none() -> None:
+def test_transfer_offer_of_another_term_is_ignored() -> None:
     server = Server()
     server.append("b", 3, 1, 0)
     for term in (2, 4):
@@ -629,7 +629,7 @@ def test_an_offer_of_leadership_is_taken_at_once_or_never() -> None:
     assert server.core.term() == 5, "the offer was for that election only"
 
 
-def test_who_loses_the_link_to_the_leader_campaigns_when_loyalty_is_over_and_never_later_than_before() -> None:
+def test_lost_leader_link_shortens_the_election_timeout() -> None:
     server = Server()
     server.append("b", 1, 1, 0)
     server.core.campaign_in(0.6)
@@ -655,7 +655,7 @@ def with_learners() -> Server:
     return server
 
 
-def test_h21_learners_are_told_everything_and_count_for_nothing() -> None:
+def test_h21_learners_get_entries_but_do_not_count() -> None:
     server = with_learners()
     server.lead()
     for learner in ("c", "d"):
@@ -669,7 +669,7 @@ def test_h21_learners_are_told_everything_and_count_for_nothing() -> None:
     assert server.lease_valid()
 
 
-def test_h21_the_vote_of_a_learner_is_none() -> None:
+def test_h21_learner_vote_is_ignored() -> None:
     server = with_learners()
     server.wait(1.0)
     server.core.campaign_in(-1.0)
@@ -709,7 +709,7 @@ def test_h21_entries_that_do_not_fit_change_no_members() -> None:
     assert [m.id for m in server.membership.members] == ["b"]
 
 
-def test_h21_who_does_not_vote_never_campaigns() -> None:
+def test_h21_non_voter_never_campaigns() -> None:
     server = Server()
     server.elections.set_voters(("b", "c"))
     for _ in range(5):
@@ -726,7 +726,7 @@ def test_h21_who_does_not_vote_never_campaigns() -> None:
 # -- what the core would do by itself -------------------------------------------------------------------------------
 
 
-def test_h3_h4_h22_the_core_never_drops_entries_for_a_snapshot_of_its_own() -> None:
+def test_h3_h4_h22_pysyncobj_never_compacts_the_log() -> None:
     server = Server()
     server.append("b", 1, 1, 0, entries(2, 40, 1), commit_index=40)
     server.core.forceLogCompaction()
@@ -736,14 +736,14 @@ def test_h3_h4_h22_the_core_never_drops_entries_for_a_snapshot_of_its_own() -> N
     assert server.log()[-1] == (40, 1)
 
 
-def test_h9_the_core_never_loads_a_snapshot_of_its_own() -> None:
+def test_h9_pysyncobj_never_loads_a_snapshot() -> None:
     """It would swallow a failure and go on with an empty state."""
     server = Server()
     with pytest.raises(Internal, match="snapshot of its own"):
         server.core._SyncObj__loadDumpFile(clearJournal=True)
 
 
-def test_h15_h16_the_core_never_applies_an_entry_by_itself() -> None:
+def test_h15_h16_pysyncobj_never_applies_an_entry() -> None:
     server = Server()
     server.append("b", 1, 1, 0, [(b"\3version", 2, 1)], commit_index=2)
     assert server.applied == [2]  # by its owner
@@ -764,7 +764,7 @@ def test_h20_a_pickle_in_the_log_is_never_loaded(tmp_path: Path) -> None:
 # -- what a follower gets that is far behind ------------------------------------------------------------------------
 
 
-def test_h12_who_waits_for_a_snapshot_gets_one_message_a_round_and_its_answers_cause_none() -> None:
+def test_h12_follower_awaiting_a_snapshot_gets_one_message_per_round() -> None:
     server = Server()
     server.lead()
     for index in range(3, 60):
@@ -788,7 +788,7 @@ def test_h12_who_waits_for_a_snapshot_gets_one_message_a_round_and_its_answers_c
     assert "b" not in server.needing
 
 
-def test_after_a_snapshot_entries_go_on_behind_it() -> None:
+def test_replication_resumes_after_a_snapshot() -> None:
     server = Server()
     server.lead()
     for index in range(3, 60):
@@ -821,7 +821,7 @@ def test_h10_a_follower_cannot_have_a_snapshot_beyond_what_is_committed() -> Non
         server.hear("b", type="snapshot_answer", term=server.core.term(), r=0, id="x", index=99, offset=9, done=True)
 
 
-def test_a_piece_of_a_snapshot_counts_from_the_leader_of_this_term_only() -> None:
+def test_snapshot_chunk_is_accepted_only_from_the_current_leader() -> None:
     server = Server()
     server.append("b", 3, 1, 0)
     piece = {"r": 1, "id": "x", "index": 9, "snap_term": 1, "size": 4, "offset": 0, "data": b"1234"}
@@ -849,7 +849,7 @@ def test_h20_a_term_from_the_far_future_is_not_written_down(message: Message) ->
     assert server.journal.getCurrentTerm() == 0
 
 
-def test_messages_that_this_house_does_not_speak_are_dropped() -> None:
+def test_unsupported_messages_are_dropped() -> None:
     server = Server()
     server.append("b", 1, 1, 0)
     for kind in ("serialized", "apply_command", "apply_command_response", "add"):

@@ -84,7 +84,7 @@ def test_fields_of_a_later_release_are_ignored_and_kinds_are_dropped() -> None:
         pack([3, "c1", 3, 5, 6, 2, 7, [7]]),
     ],
 )
-def test_anything_else_is_a_bad_message(payload: bytes) -> None:
+def test_malformed_messages_are_refused(payload: bytes) -> None:
     with pytest.raises(BadMessage):
         decode("c1", payload)
 
@@ -94,7 +94,7 @@ def test_a_request_for_a_vote_of_an_older_release_is_not_a_transfer() -> None:
     assert asked == {"type": "request_vote", "term": 4, "last_log_index": 9, "last_log_term": 3, "transfer": False}
 
 
-def test_a_piece_of_a_snapshot_lies_within_it() -> None:
+def test_snapshot_chunk_must_lie_within_the_file() -> None:
     piece = {"type": "snapshot", "term": 4, "r": 7, "id": "x", "index": 9, "snap_term": 3, "size": 4, "offset": 0}
     assert decode("c1", encode("c1", {**piece, "data": b"1234"})) is not None
     for bad in (

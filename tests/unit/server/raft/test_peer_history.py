@@ -36,7 +36,7 @@ async def start(machine: Machine, directory: Path | None, **more: Any) -> RaftLo
     return await machine.start(directory, members=MEMBERS, starts=1, lineage=("ours",), **more)
 
 
-def test_a_server_knows_its_former_processes_however_often_it_was_started_since() -> None:
+def test_peer_must_list_the_incarnation_that_was_seen() -> None:
     witness = PeerHistory(None)
     assert witness.problem("key", lived("abc")) == ""
     assert witness.problem("key", lived("abc")) == ""  # another connection
@@ -47,14 +47,14 @@ def test_a_server_knows_its_former_processes_however_often_it_was_started_since(
     assert witness.problem("other", lived("x")) == ""
 
 
-def test_who_was_away_for_long_believes_a_server_that_names_only_its_latest_processes() -> None:
+def test_incarnation_too_old_to_be_listed_is_not_required() -> None:
     witness = PeerHistory(None)
     witness.problem("key", lived("abc"))
     assert "as number 3" in witness.problem("key", lived("xyz", starts=5))
     assert witness.problem("key", lived("xyz", starts=6)) == ""
 
 
-def test_a_log_never_ends_before_what_it_has_acknowledged() -> None:
+def test_log_shorter_than_its_acknowledgements_is_reported() -> None:
     witness = PeerHistory(None)
     witness.acknowledged("key", 20)
     witness.acknowledged("key", 15)
@@ -62,7 +62,7 @@ def test_a_log_never_ends_before_what_it_has_acknowledged() -> None:
     assert witness.problem("key", lived("a", 20)) == ""
 
 
-def test_who_was_removed_is_forgotten_and_may_be_let_in_again() -> None:
+def test_removed_peer_is_forgotten_and_may_rejoin() -> None:
     witness = PeerHistory(None)
     witness.problem("key", lived("abc"))
     witness.acknowledged("key", 20)
@@ -70,7 +70,7 @@ def test_who_was_removed_is_forgotten_and_may_be_let_in_again() -> None:
     assert witness.problem("key", lived("x", 1)) == ""
 
 
-def test_what_was_seen_is_remembered_by_the_next_process(tmp_path: Path) -> None:
+def test_history_survives_a_restart(tmp_path: Path) -> None:
     disk = DirectoryDisk(tmp_path, inline=True)
     witness = PeerHistory(disk)
     witness.problem("key", lived("a"))
@@ -85,13 +85,13 @@ def test_what_was_seen_is_remembered_by_the_next_process(tmp_path: Path) -> None
     disk.close()
 
 
-async def test_the_first_word_on_a_connection_is_about_this_servers_life(machine: Machine, tmp_path: Path) -> None:
+async def test_first_message_lists_own_incarnations(machine: Machine, tmp_path: Path) -> None:
     peer = Peer(await start(machine, tmp_path), "b")
     first = peer.heard[0]
     assert (first["type"], first["starts"], first["lineage"]) == ("lived", 1, ("ours",))
 
 
-async def test_the_vote_of_who_has_lost_its_log_counts_for_nothing(machine: Machine) -> None:
+async def test_vote_of_a_peer_with_lost_data_is_ignored(machine: Machine) -> None:
     raft = await start(machine, None)  # a busy disk takes longer for its vote than an election may
     peer = Peer(raft, "b")
     peer.say(type="lived", **lived("ab"))
@@ -124,7 +124,7 @@ async def test_a_follower_that_comes_back_with_less_than_it_acknowledged_is_told
     assert "acknowledged entry" in (await peer.hears("outlived"))["reason"]
 
 
-async def test_a_member_that_knows_better_ends_this_server_for_good(machine: Machine, tmp_path: Path) -> None:
+async def test_lost_data_report_from_a_member_stops_the_server(machine: Machine, tmp_path: Path) -> None:
     ends: list[str] = []
     raft = await start(machine, tmp_path, on_log_lost=ends.append)
     peer = Peer(raft, "b")
@@ -133,7 +133,7 @@ async def test_a_member_that_knows_better_ends_this_server_for_good(machine: Mac
     assert not raft.is_leader
 
 
-async def test_a_servers_own_notes_of_its_journal_are_believed(machine: Machine, tmp_path: Path) -> None:
+async def test_journal_shorter_than_its_recorded_position_is_refused(machine: Machine, tmp_path: Path) -> None:
     reached: list[tuple[int, int]] = []
     raft = await machine.start(tmp_path, on_position=reached.append)
     await raft.propose(b"write")
@@ -146,7 +146,7 @@ async def test_a_servers_own_notes_of_its_journal_are_believed(machine: Machine,
         await machine.start(tmp_path / "empty", reached=reached[-1])
 
 
-async def test_how_far_the_journal_is_is_noted_while_the_server_runs(
+async def test_journal_position_is_reported_periodically(
     machine: Machine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("rostra.server.raft.storage.POSITION_EVERY_S", 0.01)

@@ -109,7 +109,7 @@ async def test_h8_whatever_a_turn_of_the_log_raises_stops_the_process(machine: M
 
 
 @pytest.mark.parametrize("where", ["a link comes up", "a link is lost", "the disk is done", "the timer", "a commit"])
-async def test_h8_so_does_what_is_raised_anywhere_else(machine: Machine, tmp_path: Path, where: str) -> None:
+async def test_h8_exception_in_any_callback_stops_the_process(machine: Machine, tmp_path: Path, where: str) -> None:
     raft, peer = await leading(machine, tmp_path)
 
     def broken(*_: Any) -> None:
@@ -149,7 +149,7 @@ async def test_h15_a_caller_that_gave_up_harms_nobody(machine: Machine, tmp_path
     following.cancel()
 
 
-async def test_h16_an_entry_of_a_kind_that_nobody_knows_stops_the_process(machine: Machine, tmp_path: Path) -> None:
+async def test_h16_unknown_entry_kind_stops_the_process(machine: Machine, tmp_path: Path) -> None:
     raft = await machine.start(tmp_path, ["b", "c"])
     Peer(raft, "b").say(**appended(3, 1, 0, b"\3\x80\x02K\x01.", commit=2))
     await until(lambda: machine.stops)
@@ -180,9 +180,7 @@ async def test_h23_a_write_leaves_at_once_and_not_with_the_next_heartbeat(machin
         assert (await peer.hears("append_entries", prevLogIdx=3))["commit_index"] == 3
 
 
-async def test_h17_a_write_that_never_left_is_not_done_and_one_that_left_is_unknown(
-    machine: Machine, tmp_path: Path
-) -> None:
+async def test_h17_queued_write_is_not_done_and_appended_write_is_unknown(machine: Machine, tmp_path: Path) -> None:
     raft, peer = await leading(machine, tmp_path)
     left = raft.propose(b"left")
     await peer.hears_entries()
@@ -198,7 +196,7 @@ async def test_h17_a_write_that_never_left_is_not_done_and_one_that_left_is_unkn
 # -- reads and the lease --------------------------------------------------------------------------------------------
 
 
-async def test_a_read_never_joins_a_round_that_is_on_its_way(machine: Machine, tmp_path: Path) -> None:
+async def test_read_never_joins_a_round_in_flight(machine: Machine, tmp_path: Path) -> None:
     raft, peer = await leading(machine, tmp_path)
     peer.heard.clear()
     first = asyncio.ensure_future(raft.read_index())
@@ -242,9 +240,7 @@ async def test_the_lease_counts_from_when_a_round_was_sent_and_not_from_its_answ
     await until(raft.lease_valid)
 
 
-async def test_from_the_offer_of_leadership_on_the_lease_is_void_until_the_heir_lets_it_pass(
-    machine: Machine, tmp_path: Path
-) -> None:
+async def test_transfer_voids_the_lease_until_declined(machine: Machine, tmp_path: Path) -> None:
     raft, heir = await leading(machine, tmp_path, timing=BRISK)
     following = asyncio.ensure_future(Peer(raft, "c").follows())
     heir.answers(await heir.hears("append_entries"))
@@ -288,9 +284,7 @@ async def test_an_offer_that_was_made_before_the_last_one_voids_the_lease_too(ma
     await until(raft.lease_valid)
 
 
-async def test_leadership_is_offered_only_to_who_has_everything_and_nothing_new_is_begun(
-    machine: Machine, tmp_path: Path
-) -> None:
+async def test_transfer_waits_for_catch_up_and_blocks_writes(machine: Machine, tmp_path: Path) -> None:
     raft, peer = await leading(machine, tmp_path)
     write = raft.propose(b"x")
     append = await peer.hears_entries()
@@ -309,9 +303,7 @@ async def test_leadership_is_offered_only_to_who_has_everything_and_nothing_new_
         await later
 
 
-async def test_who_is_offered_leadership_stands_at_once_and_its_voters_are_told_why(
-    machine: Machine, tmp_path: Path
-) -> None:
+async def test_transferee_campaigns_at_once_with_the_transfer_flag(machine: Machine, tmp_path: Path) -> None:
     raft = await machine.start(tmp_path, ["b", "c"], timing=Timing(0.05, 1.0, 2.0))
     b, c = Peer(raft, "b"), Peer(raft, "c")
     b.say(**appended(3, 1, 0))
@@ -327,7 +319,7 @@ async def test_who_is_offered_leadership_stands_at_once_and_its_voters_are_told_
 
 
 @pytest.mark.real_time
-async def test_a_leader_that_stood_still_reads_before_it_judges_who_is_silent(machine: Machine, tmp_path: Path) -> None:
+async def test_paused_leader_reads_messages_before_judging_peers(machine: Machine, tmp_path: Path) -> None:
     raft, peer = await leading(machine, tmp_path, timing=BRISK)
     append = await peer.hears("append_entries")
     raft._turns.schedule()
@@ -364,9 +356,7 @@ async def test_a_new_leader_changes_no_members_before_its_first_entry_is_committ
     following.cancel()
 
 
-async def test_h21_who_may_still_be_a_member_is_heard_until_the_list_without_it_is_committed(
-    machine: Machine, tmp_path: Path
-) -> None:
+async def test_h21_removed_member_is_accepted_until_the_removal_commits(machine: Machine, tmp_path: Path) -> None:
     """The entry may be replaced by a leader that only the old list knows."""
     raft = await machine.start(tmp_path, ["b", "c"])
     b, c = Peer(raft, "b"), Peer(raft, "c")

@@ -181,7 +181,7 @@ def check(history: History, survivors: Sequence[Server]) -> str:
 
 
 @pytest.mark.parametrize("size", [3, 4, 5, 7])
-def test_the_plan_is_true_of_every_history(size):
+def test_recovery_plan_is_correct_for_random_histories(size):
     seen: dict[str, int] = {}
     for seed in range(SEEDS):
         chance = random.Random(f"{size} {seed}")

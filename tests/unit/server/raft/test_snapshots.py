@@ -103,7 +103,7 @@ def disk() -> RecordedDisk:
 # -- writing and reading --------------------------------------------------------------------------------------------
 
 
-def test_what_was_added_is_read_back_in_order(disk: RecordedDisk) -> None:
+def test_chunks_are_read_back_in_order(disk: RecordedDisk) -> None:
     snapshot = write(disk)
     assert disk.names() == ["snapshot-00000000000000000040-0000000003"] == [snapshot.name]
     assert (snapshot.index, snapshot.term, snapshot.members, snapshot.members_index) == (40, 3, MEMBERS, 7)
@@ -113,7 +113,7 @@ def test_what_was_added_is_read_back_in_order(disk: RecordedDisk) -> None:
     assert list(chunks(disk, snapshot)) == CHUNKS
 
 
-def test_the_newest_one_counts(disk: RecordedDisk) -> None:
+def test_newest_snapshot_is_chosen(disk: RecordedDisk) -> None:
     assert newest(disk, "c1") == (None, [])
     for index, term in [(9, 9), (100, 2), (100, 10), (11, 3)]:
         write(disk, index, term)
@@ -186,7 +186,7 @@ def test_nothing_is_left_of_a_snapshot_that_the_disk_refused(disk: RecordedDisk,
     assert write(disk).index == 40
 
 
-def test_wherever_the_power_goes_the_old_one_or_the_new_one_is_there_and_whole(disk: RecordedDisk) -> None:
+def test_power_failure_leaves_the_old_or_the_new_snapshot_intact(disk: RecordedDisk) -> None:
     old = write(disk, index=30)
     disk.forget_steps()
     new = write(disk, parts=[random.Random(1).randbytes(900), b"x"])
@@ -224,7 +224,7 @@ def damaged(image: bytes) -> dict[str, bytes]:
     }
 
 
-def test_a_damaged_one_is_reported_kept_and_the_one_before_counts(disk: RecordedDisk) -> None:
+def test_damaged_snapshot_is_reported_and_the_previous_one_used(disk: RecordedDisk) -> None:
     old, new = write(disk, index=30), write(disk)
     image = disk.image(new.name)
     disk.read_only = True
@@ -238,7 +238,7 @@ def test_a_damaged_one_is_reported_kept_and_the_one_before_counts(disk: Recorded
         assert new.name in disk.names()
 
 
-def test_frames_that_are_whole_but_not_the_ones_that_belong_there_are_noticed(disk: RecordedDisk) -> None:
+def test_foreign_frames_are_detected(disk: RecordedDisk) -> None:
     """Of another file, at the same offsets: only the end knows."""
     one = write(disk, parts=[b"aaaa", b"bbbb"])
     image = disk.image(one.name)
@@ -340,7 +340,7 @@ def test_receiving_was_complete_before_a_restart(disk: RecordedDisk) -> None:
     assert finish(again).snapshot == snapshot
 
 
-def test_another_snapshot_begins_from_nothing_and_takes_the_place_of_the_unfinished_one(disk: RecordedDisk) -> None:
+def test_new_transfer_replaces_an_unfinished_one(disk: RecordedDisk) -> None:
     first, other = write(disk), RecordedDisk()
     receive(other, first, disk.image(first.name), stop=500)
     second = write(disk, index=60)
@@ -350,7 +350,7 @@ def test_another_snapshot_begins_from_nothing_and_takes_the_place_of_the_unfinis
     assert finish(receive(other, second, disk.image(second.name))).snapshot == second
 
 
-def test_what_is_not_the_announced_snapshot_is_dropped(disk: RecordedDisk) -> None:
+def test_snapshot_other_than_announced_is_dropped(disk: RecordedDisk) -> None:
     snapshot, other = write(disk), RecordedDisk()
     image = disk.image(snapshot.name)
     different = write(disk, parts=[*CHUNKS[:-1], b"tsal"])
@@ -386,7 +386,7 @@ def test_a_piece_that_the_disk_refused_does_not_count(disk: RecordedDisk) -> Non
     assert incoming.offset == 100
 
 
-def test_a_received_snapshot_of_another_cluster_is_none(disk: RecordedDisk) -> None:
+def test_received_snapshot_of_another_cluster_is_refused(disk: RecordedDisk) -> None:
     snapshot, other = write(disk), RecordedDisk()
     incoming = Incoming(other, "c2", snapshot.id, snapshot.index, snapshot.term, snapshot.size)
     incoming.write(0, disk.image(snapshot.name), Outcome())
@@ -410,7 +410,7 @@ def test_a_partial_file_that_went_away_meanwhile_is_noticed(disk: RecordedDisk) 
         incoming._file = None
 
 
-def test_wherever_the_power_goes_a_snapshot_can_be_received_after_it(disk: RecordedDisk) -> None:
+def test_transfer_succeeds_after_a_power_failure_at_any_point(disk: RecordedDisk) -> None:
     snapshot, other = write(disk), RecordedDisk()
     image = disk.image(snapshot.name)
     assert finish(receive(other, snapshot, image)).snapshot == snapshot
@@ -446,7 +446,7 @@ def test_a_file_that_is_being_sent_stays_readable_when_it_is_replaced_and_remove
     disk.close()
 
 
-def test_older_snapshots_and_what_was_received_of_them_go_and_nothing_else(disk: RecordedDisk) -> None:
+def test_remove_older_deletes_only_obsolete_files(disk: RecordedDisk) -> None:
     source = RecordedDisk()
     for index in (20, 30, 50):
         write(disk, index=index)
@@ -465,7 +465,7 @@ def test_older_snapshots_and_what_was_received_of_them_go_and_nothing_else(disk:
 # -- format ---------------------------------------------------------------------------------------------------------
 
 
-def test_the_bytes_on_disk_are_those_that_were_agreed_on(disk: RecordedDisk) -> None:
+def test_snapshot_format_is_stable(disk: RecordedDisk) -> None:
     written = disk.image(write(disk).name)
     if os.environ.get("ROSTRA_RECORD_GOLDEN"):
         GOLDEN.write_bytes(written)

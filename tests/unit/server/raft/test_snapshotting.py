@@ -92,7 +92,7 @@ class Leader:
 # -- at the start ---------------------------------------------------------------------------------------------------
 
 
-async def test_h3_a_restart_goes_on_with_the_entries_behind_the_snapshot(machine: Machine, tmp_path: Path) -> None:
+async def test_h3_restart_keeps_the_entries_after_the_snapshot(machine: Machine, tmp_path: Path) -> None:
     raft = await machine.start(tmp_path)
     await asyncio.gather(*(raft.propose(b"%d" % number) for number in range(50)))
     snapshot = await raft._snapshots.take()
@@ -107,7 +107,7 @@ async def test_h3_a_restart_goes_on_with_the_entries_behind_the_snapshot(machine
     await raft.stop()
 
 
-async def test_h3_what_a_crash_left_between_snapshot_and_log_is_put_right(machine: Machine, tmp_path: Path) -> None:
+async def test_h3_restart_reconciles_snapshot_and_log_after_a_crash(machine: Machine, tmp_path: Path) -> None:
     """The snapshot was received and is on the disk; the log is still what it was before: another leader's."""
     raft = await machine.start(tmp_path, ["b", "c"])
     peer = Peer(raft, "b")
@@ -215,7 +215,7 @@ async def test_a_snapshot_is_never_taken_in_the_middle_of_an_entry(machine: Mach
     await raft.stop()
 
 
-async def test_at_its_bound_the_log_takes_nothing_more_until_a_snapshot_has_made_room(
+async def test_full_log_blocks_writes_until_a_snapshot(
     machine: Machine, tmp_path: Path, told: io.StringIO, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshotting, "FULL_NOTICE_S", 0.05)
@@ -265,7 +265,7 @@ async def test_a_followers_log_is_bounded_too_and_goes_on_when_there_is_room(mac
     assert (await offer())["next_node_idx"] == last + 2
 
 
-async def test_a_process_that_ended_between_a_snapshot_and_the_shortening_of_the_log_shortens_it_when_it_starts(
+async def test_restart_completes_an_interrupted_compaction(
     machine: Machine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     raft = await machine.start(tmp_path, ["b", "c"], limits=SMALL)
@@ -322,7 +322,7 @@ async def fill(raft: RaftLog) -> asyncio.Future[Any]:
     raise AssertionError("nothing ever waits")
 
 
-async def test_what_no_snapshot_holds_stays_in_the_log(machine: Machine, tmp_path: Path) -> None:
+async def test_entries_after_the_snapshot_are_not_compacted(machine: Machine, tmp_path: Path) -> None:
     raft = await machine.start(tmp_path, limits=SMALL)
     for number in range(5):
         await raft.propose(b"%02d" % number)
@@ -391,7 +391,7 @@ async def test_a_snapshot_is_installed_whole_and_found_again_after_a_restart(mac
     await raft.stop()
 
 
-async def test_a_snapshot_is_acknowledged_only_when_the_disk_knows_of_it(machine: Machine, tmp_path: Path) -> None:
+async def test_snapshot_is_acknowledged_only_when_durable(machine: Machine, tmp_path: Path) -> None:
     raft = await machine.start(tmp_path / "a", ["b", "c"], timing=PATIENT)
     leader = Leader(raft, tmp_path / "b", [b"%d" % number for number in range(600)])
     answer = await leader.says(0, b"")
@@ -490,7 +490,7 @@ async def test_h22_a_piece_that_does_not_follow_is_not_taken(machine: Machine, t
     assert raft.applied_index == 900
 
 
-async def test_h22_what_was_received_before_a_restart_is_not_sent_again(machine: Machine, tmp_path: Path) -> None:
+async def test_h22_transfer_resumes_after_a_restart(machine: Machine, tmp_path: Path) -> None:
     raft = await machine.start(tmp_path / "a", ["b", "c"], timing=PATIENT)
     leader = Leader(raft, tmp_path / "b", [b"%d" % number for number in range(600)])
     assert (await leader.says(0, leader.data[:1000]))["offset"] == 1000
@@ -515,9 +515,7 @@ async def test_a_piece_that_comes_twice_is_taken_once(machine: Machine, tmp_path
     assert len(machine.applied) == 600
 
 
-async def test_what_was_complete_before_a_restart_is_installed_when_the_leader_asks(
-    machine: Machine, tmp_path: Path
-) -> None:
+async def test_complete_transfer_is_installed_after_a_restart(machine: Machine, tmp_path: Path) -> None:
     raft = await machine.start(tmp_path / "a", ["b", "c"], timing=PATIENT)
     leader = Leader(raft, tmp_path / "b", [b"%d" % number for number in range(600)])
     raft._snapshots._finish = lambda incoming, message: None  # type: ignore[method-assign]  # the power goes here
@@ -542,9 +540,7 @@ async def test_another_snapshot_takes_the_place_of_one_that_is_unfinished(machin
     assert (raft.applied_index, len(machine.applied)) == (950, 700)
 
 
-async def test_a_snapshot_that_the_log_has_overtaken_meanwhile_takes_nothing_back(
-    machine: Machine, tmp_path: Path
-) -> None:
+async def test_outdated_snapshot_rolls_nothing_back(machine: Machine, tmp_path: Path) -> None:
     class Slow(Loading):
         def feed(self, chunk: bytes) -> None:
             super().feed(chunk)
@@ -560,7 +556,7 @@ async def test_a_snapshot_that_the_log_has_overtaken_meanwhile_takes_nothing_bac
     assert machine.applied == [b"x"] * 6
 
 
-async def test_what_another_leaders_clock_said_is_not_told_to_the_next_one(machine: Machine, tmp_path: Path) -> None:
+async def test_round_of_a_previous_leader_is_not_echoed(machine: Machine, tmp_path: Path) -> None:
     """It would take the number for its own, and have a lease that nobody gave."""
 
     class Slow(Loading):
@@ -646,7 +642,7 @@ async def test_a_follower_that_says_nothing_about_its_snapshot_is_asked_again(
     assert (again["id"], again["offset"], again["data"]) == (question["id"], 0, b"")
 
 
-async def test_what_is_said_about_another_snapshot_counts_for_nothing(machine: Machine, tmp_path: Path) -> None:
+async def test_response_about_another_snapshot_is_ignored(machine: Machine, tmp_path: Path) -> None:
     raft, peer, _ = await sending(machine, tmp_path)
     question = await peer.hears("snapshot")
     wants(peer, {**question, "id": "another"}, question["size"], done=True)
@@ -655,7 +651,7 @@ async def test_what_is_said_about_another_snapshot_counts_for_nothing(machine: M
     assert raft.peers()[0].match_index == 0
 
 
-async def test_h22_after_a_lost_link_the_follower_says_where_to_go_on(machine: Machine, tmp_path: Path) -> None:
+async def test_h22_transfer_resumes_after_reconnect(machine: Machine, tmp_path: Path) -> None:
     raft, peer, _ = await sending(machine, tmp_path)
     wants(peer, await peer.hears("snapshot"), 0)
     await peer.hears("snapshot", offset=0)
