@@ -274,7 +274,7 @@ def _collection(path: tuple[str, ...], fields: Fields) -> tuple[Callable[[Any], 
     return lambda row: functools.reduce(lambda holder, name: holder.get(name) if holder else None, path, row), place
 
 
-def _item_of(place: Any) -> Kind | Fields:
+def _item_of(place: object) -> Kind | Fields:
     return place.fields if isinstance(place, Each) else Kind.TEXT
 
 
@@ -344,7 +344,7 @@ class _Leaf:
             found = functools.partial(_equals, self._value(kind))
         return (lambda value: not found(value)) if self.match.is_inverted else found
 
-    def _value(self, kind: Any) -> str | int | bool:
+    def _value(self, kind: object) -> str | int | bool:
         if kind is Kind.TEXT:
             return self.wanted
         try:
@@ -383,11 +383,11 @@ _OPERATORS: dict[Kind | type, tuple[str, ...]] = {
 }
 
 
-def _is_empty(value: Any) -> bool:
+def _is_empty(value: object) -> bool:
     return not value
 
 
-def _equals(wanted: Any, value: Any) -> bool:
+def _equals(wanted: object, value: object) -> bool:
     return bool(value == wanted) if value is not None else not wanted
 
 
@@ -395,7 +395,7 @@ def _has(wanted: str, value: Any) -> bool:
     return value is not None and wanted in value
 
 
-def _reach(path: tuple[str, ...], place: Any, leaf: _Leaf, at: int = 0) -> Test:
+def _reach(path: tuple[str, ...], place: Kind | Fields | Each | ByName, leaf: _Leaf, at: int = 0) -> Test:
     """Return the predicate that follows the rest of `path` from a value of type `place`, and applies `leaf`."""
     if at == len(path):
         return leaf.test(place)
@@ -417,7 +417,7 @@ def _reach(path: tuple[str, ...], place: Any, leaf: _Leaf, at: int = 0) -> Test:
     raise _invalid_selector(path, at, place)
 
 
-def _invalid_selector(path: tuple[str, ...], at: int, place: Any) -> BadRequest:
+def _invalid_selector(path: tuple[str, ...], at: int, place: object) -> BadRequest:
     name, selector = path[at], ".".join(path[: at + 1])
     known = list(place.of) if isinstance(place, Fields) else []
     near = difflib.get_close_matches(name, known, 1, 0.6) or [n for n in known if n.lower() == name.lower()]

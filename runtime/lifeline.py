@@ -61,7 +61,7 @@ class Lifeline:
             self._socket.settimeout(None)
         return unpack(self._received.popleft())
 
-    def send(self, message: Any) -> None:
+    def send(self, message: object) -> None:
         """Send a message to the parent. A missing parent is not an error here: `watch` notices it."""
         try:
             self._socket.sendall(frame(pack(message)))
@@ -111,7 +111,7 @@ class Child:
     def has_ended(self) -> bool:
         return self._process.poll() is not None
 
-    async def send(self, message: Any) -> None:
+    async def send(self, message: object) -> None:
         """Send a message to the child. Raises LifelineClosed."""
         try:
             await asyncio.get_running_loop().sock_sendall(self._socket, frame(pack(message)))

@@ -135,27 +135,27 @@ class Log:
     def __init__(self, name: str) -> None:
         self.name = name
 
-    def trace(self, event: str, **fields: Any) -> None:
+    def trace(self, event: str, **fields: object) -> None:
         if _threshold <= 5:
             self.write("trace", event, fields)
 
-    def debug(self, event: str, **fields: Any) -> None:
+    def debug(self, event: str, **fields: object) -> None:
         if _threshold <= 10:
             self.write("debug", event, fields)
 
-    def info(self, event: str, **fields: Any) -> None:
+    def info(self, event: str, **fields: object) -> None:
         if _threshold <= 20:
             self.write("info", event, fields)
 
-    def warn(self, event: str, **fields: Any) -> None:
+    def warn(self, event: str, **fields: object) -> None:
         if _threshold <= 30:
             self.write("warn", event, fields)
 
-    def err(self, event: str, **fields: Any) -> None:
+    def err(self, event: str, **fields: object) -> None:
         """Log an error. `exc_info=True`, or an exception, adds the traceback."""
         self.write("err", event, fields)
 
-    def write(self, level: str, event: str, fields: Mapping[str, Any]) -> None:
+    def write(self, level: str, event: str, fields: Mapping[str, object]) -> None:
         if LEVELS[level] < _threshold:
             return
         global _bound
@@ -181,14 +181,14 @@ class RateLimited:
         self._now = now
         self._last: OrderedDict[str, list[float]] = OrderedDict()  # key -> [time of its last line, held back since]
 
-    def info(self, event: str, *, key: str = "", **fields: Any) -> bool:
+    def info(self, event: str, *, key: str = "", **fields: object) -> bool:
         return self.write("info", event, key, fields)
 
-    def warn(self, event: str, *, key: str = "", **fields: Any) -> bool:
+    def warn(self, event: str, *, key: str = "", **fields: object) -> bool:
         """Log a warning unless it is suppressed. Return whether it was written."""
         return self.write("warn", event, key, fields)
 
-    def err(self, event: str, *, key: str = "", **fields: Any) -> bool:
+    def err(self, event: str, *, key: str = "", **fields: object) -> bool:
         return self.write("err", event, key, fields)
 
     def write(self, level: str, event: str, key: str, fields: dict[str, Any]) -> bool:
@@ -208,7 +208,7 @@ class RateLimited:
         return True
 
 
-def redact(value: Any, name: str = "") -> Any:
+def redact(value: object, name: str = "") -> object:
     """Return `value` with its secrets hidden: fields that are named like secrets, and private keys."""
     if name and _is_secret(name):
         return _HIDDEN if value not in ("", None, b"") else value
@@ -238,7 +238,7 @@ def _structlog() -> Any:
     from structlog.processors import TimeStamper, format_exc_info
 
     class Bound(BoundLoggerBase):
-        def emit(self, level: str, name: str, event: str, fields: dict[str, Any]) -> None:
+        def emit(self, level: str, name: str, event: str, fields: dict[str, object]) -> None:
             self._proxy_to_logger("msg", event, **{**fields, "level": level, "logger": name})
 
     class Stream:
@@ -247,7 +247,7 @@ def _structlog() -> Any:
             stream.write(line + "\n")  # one write, so that lines of several processes do not mix
             stream.flush()
 
-    def tell(_logger: Any, _method: str, fields: MutableMapping[str, Any]) -> str:
+    def tell(_logger: object, _method: str, fields: MutableMapping[str, Any]) -> str:
         """Pass the line to the followers in their formats, and return it for our own stream."""
         level, lines = LEVELS[fields["level"]], dict[bool, str]()
         for follower in _followers:
@@ -275,15 +275,15 @@ def _structlog() -> Any:
     )
 
 
-def _redact_fields(_logger: Any, _method: str, fields: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
+def _redact_fields(_logger: object, _method: str, fields: Mapping[str, object]) -> dict[str, object]:
     return {k: v if k in ("event", "level", "logger", "exc_info") else redact(v, k) for k, v in fields.items()}
 
 
-def _bound_fields(_logger: Any, _method: str, fields: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
+def _bound_fields(_logger: object, _method: str, fields: Mapping[str, object]) -> dict[str, object]:
     return {k: _cut(v, TRACE_CHARS_MAX if k == "exception" else VALUE_CHARS_MAX) for k, v in fields.items()}
 
 
-def _cut(value: Any, chars_max: int) -> Any:
+def _cut(value: object, chars_max: int) -> object:
     """Shorten a long value to its start and end, because errors may quote untrusted input."""
     if isinstance(value, (dict, list, tuple, bytes)):
         text = str(value) if len(str(value)) > chars_max else ""
@@ -319,7 +319,7 @@ def _render_json(fields: MutableMapping[str, Any]) -> str:
     return escape_json(json.dumps({**head, **fields}, default=_plain, ensure_ascii=False))
 
 
-def _text(value: Any) -> str:
+def _text(value: object) -> str:
     if isinstance(value, str):
         plain = value and value.isprintable() and not set(value) & set(' "=')
         return value if plain else escape_json(json.dumps(value, ensure_ascii=False))
@@ -333,7 +333,7 @@ def _one_line(text: str) -> str:
     return text if text.isprintable() else "".join(c if c.isprintable() else repr(c)[1:-1] for c in text)
 
 
-def _plain(value: Any) -> str:
+def _plain(value: object) -> str:
     return value.decode("utf-8", "backslashreplace") if isinstance(value, bytes) else str(value)
 
 

@@ -66,7 +66,7 @@ class Histogram:
         `bounds`.
         """
         self.buckets = list(told["buckets"].values())
-        if sum(self.buckets) < self.count:  # that process has begun anew
+        if sum(self.buckets) < self.count:  # that process has restarted
             self._looked = self._before = [0] * len(self.buckets)
         self.count = sum(self.buckets)
         self.total = times * told.get("sum_s", told.get("sum_ms", 0.0))
@@ -115,7 +115,7 @@ def counters_to_map(counted: Any) -> dict[str, Any]:
     return {field.name: plain(getattr(counted, field.name)) for field in fields(counted)}
 
 
-def plain(value: Any) -> Any:
+def plain(value: object) -> object:
     if isinstance(value, Histogram):
         return {"count": value.count, "sum_s": value.total, "max_s": value.high, "buckets": value.by_bound()}
     return dict(value) if isinstance(value, dict) else value
@@ -174,7 +174,7 @@ class Metrics:
         self._histograms |= other._histograms
         self._summaries |= other._summaries
 
-    def take(self, name: str, value: Any, *, counters: Container[str] = (), grows: bool = False) -> None:
+    def take(self, name: str, value: object, *, counters: Container[str] = (), grows: bool = False) -> None:
         """Import a nested map as metrics with dotted names.
 
         A map with `buckets` is a histogram. Values at or below a key in `counters` are counters, and all others gauges.
@@ -189,7 +189,7 @@ class Metrics:
             else:
                 self.gauge(name, float(value))
 
-    def _take_histogram(self, name: str, value: dict[str, Any]) -> dict[str, Any]:
+    def _take_histogram(self, name: str, value: dict[str, Any]) -> dict[str, object]:
         """Import a histogram, and return the other values of its map."""
         found = self._histograms[name, ()] = Histogram(tuple(float(b) for b in value["buckets"] if b != "inf"))
         found.follow(value)

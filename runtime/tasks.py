@@ -13,10 +13,12 @@ import os
 import random as _random
 import threading
 from collections.abc import Callable, Coroutine, Iterator
-from typing import Any, Self
+from typing import Self, TypeVar
 
 from rostra.runtime import log as _log
 from rostra.wire.errors import RostraError
+
+T = TypeVar("T")
 
 AGAIN_MIN_S, AGAIN_MAX_S = 0.2, 10.0
 #: A task that ran this long before it exited resets its backoff, and its exit is logged again.
@@ -38,10 +40,10 @@ class Tasks:
         """`on_crash(name, error)` runs on the loop after the crash was logged; with it, nothing is restarted."""
         self._log = _log.get(owner)
         self._on_crash = on_crash
-        self._running: dict[asyncio.Task[Any], str] = {}
+        self._running: dict[asyncio.Task[object], str] = {}
         self._stopped = False
 
-    def start(self, name: str, coro: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+    def start(self, name: str, coro: Coroutine[object, object, T]) -> asyncio.Task[T]:
         """Run `coro` until it ends or `stop` is called. After `stop` it is closed unrun and RuntimeError is raised."""
         if self._stopped:
             coro.close()
@@ -54,7 +56,7 @@ class Tasks:
     def supervise(
         self,
         name: str,
-        work: Callable[[], Coroutine[Any, Any, Any]],
+        work: Callable[[], Coroutine[object, object, object]],
         *,
         first_s: float = AGAIN_MIN_S,
         most_s: float = AGAIN_MAX_S,
@@ -92,7 +94,7 @@ class Tasks:
     async def _again(
         self,
         name: str,
-        work: Callable[[], Coroutine[Any, Any, Any]],
+        work: Callable[[], Coroutine[object, object, object]],
         new_delays: Callable[[], Iterator[float]],
         steady_s: float,
     ) -> None:
@@ -123,7 +125,7 @@ class Tasks:
                 self._log.err("task exited; restarting", what=name, reason=reason, in_s=round(in_s, 2), **fields)
             await asyncio.sleep(in_s)
 
-    def _ended(self, task: asyncio.Task[Any]) -> None:
+    def _ended(self, task: asyncio.Task[object]) -> None:
         name = self._running.pop(task, task.get_name())
         if task.cancelled():
             return

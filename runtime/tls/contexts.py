@@ -127,7 +127,7 @@ class Reloading(_Handing):
         self._version = identity.version
         return self
 
-    def __init__(self, *_: Any) -> None:
+    def __init__(self, *_: object) -> None:
         pass
 
     def renew(self) -> None:

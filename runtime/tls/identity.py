@@ -276,7 +276,7 @@ class NodeIdentity:
             return "", 0.0, ""  # all servers accept the secret; only newer ones an expired certificate
         anchors = x509.load_pem_x509_certificates("".join(cluster_pem).encode())
         issuer = _issuer_of(certificate, anchors)
-        # A node that is only now enrolling knows the secret but not the cluster CA. So the chain goes on with the
+        # A node that is only now enrolling knows the secret but not the cluster CA. So the chain continues with the
         # cluster CA as certified by the enrolment CA, which every holder of the secret can do. A peer that knows the
         # cluster CA itself stops there (trusted first).
         whole = chain + "".join(pem(cross_certify(e, anchor)) for anchor in cluster_pem for e in enrolment)

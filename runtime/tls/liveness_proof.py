@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import hashlib
 from pathlib import Path
-from typing import Any
 
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
@@ -35,7 +34,7 @@ class Prover:
         return self._public + self._key.sign(_signed(self._name, nonce), ec.ECDSA(hashes.SHA256()))
 
 
-def is_proof(proof: Any, name: str, key_hash: str, nonce: bytes) -> bool:
+def is_proof(proof: object, name: str, key_hash: str, nonce: bytes) -> bool:
     """Return whether `proof` is a signature of `nonce` by the node with this name and key."""
     if type(proof) is not bytes or hashlib.sha256(proof[:_KEY_BYTES]).hexdigest() != key_hash:
         return False

@@ -251,7 +251,7 @@ class TlsLayer(asyncio.Protocol):
     def get_write_buffer_size(self) -> int:
         return int(self._below.get_write_buffer_size())
 
-    def get_extra_info(self, name: str, default: Any = None) -> Any:
+    def get_extra_info(self, name: str, default: object = None) -> object:
         if name == "sslcontext":
             return self._tls.context
         return self._tls if name == "ssl_object" else self._below.get_extra_info(name, default)

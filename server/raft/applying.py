@@ -10,7 +10,6 @@ import asyncio
 import heapq
 import itertools
 from collections.abc import Callable, Sequence
-from typing import Any
 
 from rostra.server.raft.configuration import MEMBERSHIP
 from rostra.server.raft.journal import Journal
@@ -39,14 +38,14 @@ class Applier:
         proposals: Proposals,
         snapshots: Snapshots,
         *,
-        apply: Callable[[Sequence[bytes]], list[Any]],
+        apply: Callable[[Sequence[bytes]], Sequence[object]],
         members_committed: Callable[[int], None],
         perf: Callable[[], float],
         schedule: Callable[[], None],
     ) -> None:
         self._syncobj, self._journal, self._proposals, self._snapshots = syncobj, journal, proposals, snapshots
         self._apply, self._members_committed, self._perf, self._schedule = apply, members_committed, perf, schedule
-        self._partly: tuple[int, list[bytes], int, list[Any]] | None = None  # (index, proposals, done, results)
+        self._partly: tuple[int, list[bytes], int, list[object]] | None = None  # (index, proposals, done, results)
         self._waiters: list[tuple[int, int, asyncio.Future[None]]] = []
         self._sequence = itertools.count()
 

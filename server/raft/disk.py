@@ -69,7 +69,7 @@ class Disk(Protocol):
         """Remove a file if it exists. The removal is durable only after the next sync of the directory."""
 
     def sync_directory(self) -> None: ...
-    def submit(self, lane: str, work: Callable[[], Any], done: Done) -> None:
+    def submit(self, lane: str, work: Callable[[], object], done: Done) -> None:
         """Run `work` in its lane; `done` is called on the loop (before `submit` returns, where the disk is inline)."""
 
     def close(self) -> None:
@@ -178,7 +178,7 @@ class DirectoryDisk:
         finally:
             os.close(fd)
 
-    def submit(self, lane: str, work: Callable[[], Any], done: Done) -> None:
+    def submit(self, lane: str, work: Callable[[], object], done: Done) -> None:
         if self._inline:
             done(*_outcome(work))
             return
@@ -203,7 +203,7 @@ class _Lane(threading.Thread):
 
     def __init__(self, name: str) -> None:
         super().__init__(name=f"raft-{name}", daemon=True)
-        self.queue: SimpleQueue[tuple[Callable[[], Any], Done] | None] = SimpleQueue()
+        self.queue: SimpleQueue[tuple[Callable[[], object], Done] | None] = SimpleQueue()
         self._loop = asyncio.get_running_loop()
         self.start()
 
@@ -215,7 +215,7 @@ class _Lane(threading.Thread):
                 self._loop.call_soon_threadsafe(done, *outcome)
 
 
-def _outcome(work: Callable[[], Any]) -> tuple[Any, Exception | None]:
+def _outcome(work: Callable[[], object]) -> tuple[object, Exception | None]:
     try:
         return work(), None
     except Exception as e:  # whatever it was: the owner decides

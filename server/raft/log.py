@@ -290,12 +290,12 @@ class RaftLog:
 
     # -- writing
 
-    def propose(self, entry: bytes) -> asyncio.Future[Any]:
+    def propose(self, entry: bytes) -> asyncio.Future[object]:
         """Propose `entry`, and return a future of the result of applying it.
 
         It fails with NoLeader (never applied), Timeout (outcome unknown) or TooLarge.
         """
-        future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         self.propose_for(future, entry)
         return future
 

@@ -59,7 +59,7 @@ _FIELDS: dict[str, tuple[int, dict[str, type]]] = {
     "outlived": (14, {"reason": str}),
 }
 #: Defaults for trailing fields that older releases do not send.
-_DEFAULTS: dict[str, tuple[Any, ...]] = {"request_vote": (False,)}
+_DEFAULTS: dict[str, tuple[object, ...]] = {"request_vote": (False,)}
 _BY_NUMBER = {number: (kind, fields) for kind, (number, fields) in _FIELDS.items()}
 
 
@@ -126,7 +126,7 @@ def _check_entries(message: Message) -> None:
         term = entry[2]
 
 
-def _check_lineage(lineage: tuple[Any, ...]) -> None:
+def _check_lineage(lineage: tuple[object, ...]) -> None:
     if not 0 < len(lineage) <= LINEAGE_MAX:
         raise BadMessage("lived with a bad lineage")
     if not all(type(process) is str and 0 < len(process) <= PROCESS_CHARS_MAX for process in lineage):

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection
-from typing import Any
 
 from rostra.runtime import log as logging
 from rostra.server.raft.disk import SNAPSHOT, Disk
@@ -87,7 +86,7 @@ class PeerHistory:
             disk, data = self._disk, json.dumps({"format": FORMAT, "seen": self._seen}).encode()
             disk.submit(SNAPSHOT, lambda: disk.create(FILE_NAME, data).close(), self._saved)
 
-    def _saved(self, _result: Any, error: Exception | None) -> None:
+    def _saved(self, _result: object, error: Exception | None) -> None:
         self._is_writing = False
         if error is not None:
             log.warn("cannot write the record of other servers' restarts", error=str(error))

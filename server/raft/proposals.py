@@ -10,7 +10,6 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
 
 import msgpack
 
@@ -99,12 +98,12 @@ class Proposals:
         batch = self._batches.get(index)
         if batch is not None and batch.term == self._journal.term_at(index):
             return batch.entries
-        proposals: Any = msgpack.unpackb(memoryview(command)[1:])
+        proposals: object = msgpack.unpackb(memoryview(command)[1:])
         if not isinstance(proposals, list) or not all(type(proposal) is bytes for proposal in proposals):
             raise Internal(f"log entry {index} is not a batch of proposals")
         return proposals
 
-    def answer(self, index: int, results: list[Any]) -> None:
+    def answer(self, index: int, results: list[object]) -> None:
         """Deliver the results of entry `index` to its proposers, if it was proposed on this server."""
         batch = self._batches.pop(index, None)
         if batch is None:
@@ -127,5 +126,5 @@ class Proposals:
             fail_all(batch.outcomes, partial(Timeout, f"{why}: the write may or may not have been done"))
         fail_all((outcome for _, outcome in pending), NoLeader)
 
-    def metrics(self) -> dict[str, Any]:
+    def metrics(self) -> dict[str, object]:
         return {"pending": len(self.pending), **counters_to_map(self._counters)}

@@ -15,10 +15,10 @@ import _socket
 import functools
 import hashlib
 import socket
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Protocol
 
 import pysyncobj.syncobj as library
 from pysyncobj.config import SyncObjConf
@@ -50,7 +50,7 @@ def check_library() -> None:
         )
 
 
-def _create_journal(journal: Any = None, _original: Any = library.createJournal) -> Any:
+def _create_journal(journal: object = None, _original: Callable[[object], object] = library.createJournal) -> object:
     """Pass our journal object through. pysyncobj expects a file name here."""
     return journal if isinstance(journal, SyncObjJournal) else _original(journal)
 
@@ -85,8 +85,8 @@ def server(node_id: str) -> Server:
 class _NoPoller:
     """A poller that does nothing. pysyncobj has no sockets, and polling would cost a system call in each turn."""
 
-    def subscribe(self, *_: Any) -> None: ...
-    def unsubscribe(self, *_: Any) -> None: ...
+    def subscribe(self, *_: object) -> None: ...
+    def unsubscribe(self, *_: object) -> None: ...
     def poll(self, _timeout: float) -> None: ...
 
 

@@ -292,7 +292,7 @@ class SnapshotWriter:
 
     # -- in the lane
 
-    def _guarded(self, work: Callable[[], Any]) -> Any:
+    def _guarded(self, work: Callable[[], object]) -> object:
         """Run `work` unless an earlier step failed. On an error, remove the unfinished file."""
         if self._error is not None:
             raise self._error
@@ -379,7 +379,7 @@ class Incoming:
                 file.sync()
                 self._unsynced = 0
 
-        def written(_: Any, error: Exception | None) -> None:
+        def written(_: object, error: Exception | None) -> None:
             if error is None:
                 self.offset = offset + len(data)
             done(None, error)

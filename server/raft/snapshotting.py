@@ -64,7 +64,7 @@ class StateLoader(Protocol):
 class StateMachine(Protocol):
     """The replicated state machine to which the log applies its entries."""
 
-    def apply(self, entries: Sequence[bytes]) -> list[Any]:
+    def apply(self, entries: Sequence[bytes]) -> Sequence[object]:
         """Apply proposals in log order, and return their results. Called on every server, and again after a restart."""
 
     def capture(self) -> Iterator[bytes | None]:
@@ -510,7 +510,7 @@ class Snapshots:
         elif message["data"] and message["offset"] == incoming.offset:
             self._is_writing = True
 
-            def written(_: Any, error: Exception | None) -> None:
+            def written(_: object, error: Exception | None) -> None:
                 self._is_writing = False
                 if self._incoming is not incoming:
                     return
@@ -608,7 +608,7 @@ class Snapshots:
         )
         self._schedule()
 
-    def metrics(self) -> dict[str, Any]:
+    def metrics(self) -> dict[str, object]:
         journal, newest = self._journal, self.newest
         return {
             "first_index": journal.first_index,
@@ -624,17 +624,17 @@ class Snapshots:
 
     # -- work beside the loop
 
-    async def _in_lane(self, work: Callable[[], Any]) -> Any:
+    async def _in_lane(self, work: Callable[[], T]) -> T:
         """Run `work` in the SNAPSHOT lane, and return its result or raise its exception."""
         assert self._disk is not None
-        future: asyncio.Future[Any] = self._loop.create_future()
+        future: asyncio.Future[T] = self._loop.create_future()
         self._disk.submit(SNAPSHOT, work, lambda result, error: _settle(future, result, error))
         return await future
 
     def _or_fail(self, done: Done) -> Done:
         """Wrap a disk callback so that its exceptions end the process (H8)."""
 
-        def run(result: Any, error: Exception | None) -> None:
+        def run(result: object, error: Exception | None) -> None:
             try:
                 done(result, error)
             except Exception as e:
@@ -642,7 +642,7 @@ class Snapshots:
 
         return run
 
-    def _start(self, work: Coroutine[Any, Any, None]) -> None:
+    def _start(self, work: Coroutine[object, object, None]) -> None:
         task = self._loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._ended)
@@ -653,7 +653,7 @@ class Snapshots:
             self._failed(error if isinstance(error, Exception) else Conflict(repr(error)))
 
 
-def _settle(future: asyncio.Future[Any], result: Any, error: Exception | None) -> None:
+def _settle(future: asyncio.Future[T], result: Any, error: Exception | None) -> None:
     if future.done():
         return
     if error is not None:

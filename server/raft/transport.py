@@ -13,7 +13,6 @@ import random
 from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
 
 from pysyncobj.transport import Transport
 
@@ -22,7 +21,7 @@ from rostra.runtime.tasks import Tasks
 from rostra.server.raft.configuration import Member, Members
 from rostra.server.raft.journal import Journal
 from rostra.server.raft.messages import BadMessage, Message, decode, encode
-from rostra.server.raft.pysyncobj_adapter import Timing, server
+from rostra.server.raft.pysyncobj_adapter import Server, Timing, server
 from rostra.wire.connection import FrameConnection
 from rostra.wire.frames import RAFT_FRAME_BYTES_MAX
 
@@ -228,7 +227,7 @@ class Links(Transport):  # type: ignore[misc]
             self._detach(link, connection, "bad message")
             connection.abort("bad message")
 
-    def send(self, node: Any, message: Message) -> bool:
+    def send(self, node: Server, message: Message) -> bool:
         """Rewrite and send a message from pysyncobj."""
         message, is_urgent = self.rewrite(message)
         self.post(node.id, message)
@@ -268,7 +267,7 @@ class Links(Transport):  # type: ignore[misc]
         for connection in unflushed:
             connection.flush()
 
-    def metrics(self) -> dict[str, Any]:
+    def metrics(self) -> dict[str, object]:
         return {
             "links_up": sum(link.is_up for link in self.links.values()),
             "link_ups": self._link_ups,

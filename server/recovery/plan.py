@@ -608,7 +608,7 @@ def members_by_peers_json(plan: RecoveryPlan, keep: Found, text: bytes | str, wh
     return _with_kept(chosen, plan, keep, where)
 
 
-def _peer(item: Any, where: str) -> tuple[str, str, str]:
+def _peer(item: object, where: str) -> tuple[str, str, str]:
     """Parse one item of peers.json into (ID or "", address, suffrage)."""
     if isinstance(item, str):
         return "", item, VOTER

@@ -6,7 +6,6 @@ import shlex
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
 
 from rostra.server.raft.configuration import VOTER, Member
 from rostra.server.recovery.plan import (
@@ -57,7 +56,7 @@ def describe(found: Found, others: Sequence[Found]) -> Iterator[str]:
     yield ""
 
 
-def as_object(found: Found, others: Sequence[Found]) -> dict[str, Any]:
+def as_object(found: Found, others: Sequence[Found]) -> dict[str, object]:
     """Describe one directory as JSON, for programs that compare several hosts."""
     at_ms = newest_command_ms(found)
     return {
