@@ -1,12 +1,11 @@
-"""How long the loop is held: a timer that sees how late it is called.
+"""Measures event loop lag with a timer that notes how late it fires. `/v1/agent/metrics` shows the result.
 
-No step on an agent's or a core's loop may exceed 2 ms; this measures it, `/v1/agent/metrics` shows it, a test fails on
-it. Lateness alone would also count the time that other processes took from us. So a step is at most the processor time
-that this thread used since the last tick, less its wait for a processor.
+Lateness alone would include time that other processes took. So a step counts as the lateness minus the wait for a CPU,
+and at most as this thread's CPU time since the last tick.
 
-A tick does not see the part of a step before it is due. Of steps of 3 ms every hundredth counts as more than 2: that
-shows frequent steps, and costs next to nothing. ROSTRA_LOOP_TICK_MS in the environment makes the ticks
-finer: 1 costs 3 %, 0 measures each turn of the loop and never sleeps. bench/agent/loop_lag.py uses them.
+A tick misses the part of a step before it is due: of 3 ms steps, one in a hundred counts as over 2 ms. That reveals
+frequent long steps at almost no cost. ROSTRA_LOOP_TICK_MS in the environment makes the ticks finer, for
+bench/agent/loop_lag.py: 1 costs 3%, and 0 measures every turn of the loop and never sleeps.
 """
 
 from __future__ import annotations

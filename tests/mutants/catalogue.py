@@ -638,7 +638,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "    context.verify_mode = ssl.CERT_REQUIRED\n    context.verify_flags",
             "    context.verify_mode = ssl.CERT_NONE\n    context.verify_flags",
         ),
-        by="""tests/unit/runtime/tls/test_contexts.py test_a_certificate_that_ended_long_ago_is_refused
+        by="""tests/unit/runtime/tls/test_contexts.py test_long_expired_certificate_is_refused
         tests/unit/runtime/tls/test_contexts.py test_a_certificate_of_another_ca_with_the_same_name_is_refused""",
     ),
     _mutant(
@@ -789,14 +789,14 @@ MUTANTS: tuple[Mutant, ...] = (
         "who knows that a server has moved tells others what stands in the list",
         "server/members/roster.py",
         ("m.name, *self._where(m), m.key_hash", "m.name, m.host, m.port, m.key_hash"),
-        by="tests/sim/test_moves.py test_who_knows_where_all_are_tells_those_that_know_only_where_it_is",
+        by="tests/sim/test_moves.py test_server_that_knows_all_addresses_shares_them",
     ),
     _mutant(
         "MOVED.3",
         "a server is asked only where the list says that it is, not where it was heard from",
         "server/members/rediscovery.py",
         ("known = [host_port(*self._peers.where(m)) for m in others] + [", "known = ["),
-        by="tests/sim/test_moves.py test_who_knows_where_all_are_tells_those_that_know_only_where_it_is",
+        by="tests/sim/test_moves.py test_server_that_knows_all_addresses_shares_them",
     ),
     _mutant(
         "MOVED.4",

@@ -100,7 +100,7 @@ def test_a_server_that_knows_only_old_addresses_is_looked_for_by_those_that_have
 
 
 @pytest.mark.parametrize("story", SEEDS, indirect=True)
-def test_who_knows_where_all_are_tells_those_that_know_only_where_it_is(story: Callable[[int], Story]) -> None:
+def test_server_that_knows_all_addresses_shares_them(story: Callable[[int], Story]) -> None:
     told = story(5)
     middle, *rest = told.machines
     told.start()
@@ -119,9 +119,7 @@ def test_who_knows_where_all_are_tells_those_that_know_only_where_it_is(story: C
 
 @pytest.mark.parametrize("story", SEEDS, indirect=True)
 @pytest.mark.parametrize("voters", [3, 5])
-def test_servers_that_have_all_moved_find_each_other_by_what_each_was_told_at_its_start(
-    story: Callable[[int], Story], voters: int
-) -> None:
+def test_moved_servers_find_each_other_by_join_addresses(story: Callable[[int], Story], voters: int) -> None:
     told = story(voters)
     told.start()
     told.write()

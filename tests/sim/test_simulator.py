@@ -104,7 +104,7 @@ class _Machine:
         return file.read(0, file.size)
 
 
-def test_what_is_due_after_a_deadline_happens_when_time_goes_on() -> None:
+def test_events_after_a_deadline_run_when_time_advances() -> None:
     world, happened = World(0), list[float]()
     world.at(2.0, lambda: happened.append(world.now))
     world.run(lambda: False, 1.0)
@@ -157,7 +157,7 @@ def test_a_killed_process_leaves_what_it_wrote_to_the_system_until_the_power_goe
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_connection_that_is_cut_gives_a_prefix_of_what_was_sent_to_each_side_and_then_its_end(seed: int) -> None:
+def test_cut_connection_delivers_a_prefix_and_then_closes(seed: int) -> None:
     cluster = Cluster(World(seed), Profile(voters=2))
     network, world = cluster.network, cluster.world
     sent = [b"%03d" % number for number in range(100)]

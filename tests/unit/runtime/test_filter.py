@@ -142,7 +142,7 @@ def test_an_expression_means_these_rows(expression: str, names: str) -> None:
         ("Name == " + "a" * EXPRESSION_CHARS_MAX, "longer than"),
     ],
 )  # fmt: skip
-def test_what_is_no_filter_is_refused_by_its_place_and_reason(expression: str, why: str) -> None:
+def test_invalid_filter_is_refused_with_position_and_reason(expression: str, why: str) -> None:
     with pytest.raises(BadRequest) as refused:
         compiled(expression, FIELDS)
     assert why in refused.value.message
@@ -166,7 +166,7 @@ _WORDS = """any all as { } , _ .0 "/Tags"
 
 
 @given(st.lists(st.sampled_from(_WORDS.split()), max_size=12).map(" ".join) | st.text(max_size=30))
-def test_whatever_comes_is_a_filter_or_refused(expression: str) -> None:
+def test_random_input_compiles_or_is_refused(expression: str) -> None:
     try:
         test = compiled(expression, FIELDS)
     except BadRequest:

@@ -21,7 +21,7 @@ from tests.support.waiting import eventually
 SECRET = Secret(os.urandom(32))
 
 
-class Door:
+class Listener:
     """A listener whose connections all go through one `Handshakes`."""
 
     def __init__(self, identity: NodeIdentity, **limits) -> None:
@@ -64,11 +64,11 @@ def nodes(tmp_path):
     return [NodeIdentity.open(tmp_path / name, name, [SECRET]) for name in "ab"]
 
 
-async def knock(door, identity):
+async def knock(listening, identity):
     """The seconds that a node needs to get in."""
     began = time.perf_counter()
     async with asyncio.timeout(30):
-        _, writer = await asyncio.open_connection(*door.address, ssl=identity.client_context(), server_hostname="")
+        _, writer = await asyncio.open_connection(*listening.address, ssl=identity.client_context(), server_hostname="")
     took = time.perf_counter() - began
     writer.close()
     return took
@@ -87,9 +87,9 @@ def hello_of(identity) -> bytes:
     return out.read()
 
 
-async def stalling(door, data):
+async def stalling(listening, data):
     """A hundred connections that say `data` and no more."""
-    held = [await asyncio.open_connection(*door.address) for _ in range(100)]
+    held = [await asyncio.open_connection(*listening.address) for _ in range(100)]
     for _, writer in held:
         writer.write(data)
     return held
@@ -106,23 +106,23 @@ HALVES = {
 
 @pytest.mark.parametrize("loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 @pytest.mark.parametrize("part", HALVES)
-def test_a_hundred_that_stall_hold_up_nobody_and_are_closed_in_time(tmp_path, part, loop):
+def test_stalled_handshakes_block_no_others_and_time_out(tmp_path, part, loop):
     async def main():
         a, b = nodes(tmp_path)
         before = open_files()
         data = HALVES[part](hello_of(b))
-        async with Door(a, timeout_s=300.0) as door:
-            held = await stalling(door, data)
-            await eventually(lambda: door.handshakes.pending == 100)
-            await knock(door, b)
-            assert door.handshakes.pending >= 100  # it waited for none of them
+        async with Listener(a, timeout_s=300.0) as listening:
+            held = await stalling(listening, data)
+            await eventually(lambda: listening.handshakes.pending == 100)
+            await knock(listening, b)
+            assert listening.handshakes.pending >= 100  # it waited for none of them
             for _, writer in held:
                 writer.close()
-        async with Door(a, timeout_s=0.3) as door:
-            held = await stalling(door, data)
+        async with Listener(a, timeout_s=0.3) as listening:
+            held = await stalling(listening, data)
             await asyncio.wait_for(asyncio.gather(*(reader.read() for reader, _ in held), return_exceptions=True), 30)
-            await eventually(lambda: door.handshakes.pending == 0)
-            assert len(door.errors) == 100
+            await eventually(lambda: listening.handshakes.pending == 0)
+            assert len(listening.errors) == 100
             for _, writer in held:
                 writer.close()
         await eventually(lambda: open_files() <= before + 4)
@@ -134,38 +134,38 @@ def test_a_hundred_that_stall_hold_up_nobody_and_are_closed_in_time(tmp_path, pa
 @pytest.mark.parametrize(
     "garbage", [b"GET / HTTP/1.1\r\n\r\n", b"\x80\x02cos\nsystem\n", b"\x16\x03\x01\xff\xff", b"\x17"]
 )
-async def test_what_is_not_tls_is_closed_at_once(tmp_path, garbage):
+async def test_non_tls_connection_is_closed_at_once(tmp_path, garbage):
     a, _ = nodes(tmp_path)
-    async with Door(a, timeout_s=600) as door:
-        reader, writer = await asyncio.open_connection(*door.address)
+    async with Listener(a, timeout_s=600) as listening:
+        reader, writer = await asyncio.open_connection(*listening.address)
         writer.write(garbage.ljust(5, b"\0"))
         with contextlib.suppress(ConnectionResetError):
             assert await asyncio.wait_for(reader.read(), 60) == b""
-        await eventually(lambda: door.errors)
-        assert isinstance(door.errors[0], NotTls)
+        await eventually(lambda: listening.errors)
+        assert isinstance(listening.errors[0], NotTls)
         writer.close()
 
 
 @pytest.mark.parametrize("linger", [b"", struct.pack("ii", 1, 0)], ids=["closed", "reset"])
-async def test_who_only_looks_whether_the_door_opens_is_known_as_such(tmp_path, linger):
+async def test_connection_closed_without_data_is_recognized(tmp_path, linger):
     a, _ = nodes(tmp_path)
-    async with Door(a, timeout_s=600) as door:
-        with socket.create_connection(door.address) as visitor:
+    async with Listener(a, timeout_s=600) as listening:
+        with socket.create_connection(listening.address) as visitor:
             if linger:
                 visitor.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
-            await eventually(lambda: door.handshakes.pending)
-        await eventually(lambda: door.errors)
-        assert isinstance(door.errors[0], ClosedWithoutData)
+            await eventually(lambda: listening.handshakes.pending)
+        await eventually(lambda: listening.errors)
+        assert isinstance(listening.errors[0], ClosedWithoutData)
 
 
-async def test_of_too_many_strangers_the_oldest_must_go(tmp_path):
+async def test_oldest_pending_connection_is_evicted_at_the_limit(tmp_path):
     a, b = nodes(tmp_path)
-    async with Door(a, pending_max=3, timeout_s=600) as door:
-        held = [await asyncio.open_connection(*door.address) for _ in range(5)]
+    async with Listener(a, pending_max=3, timeout_s=600) as listening:
+        held = [await asyncio.open_connection(*listening.address) for _ in range(5)]
         for reader, _ in held[:2]:
             assert await asyncio.wait_for(reader.read(), 60) == b""
-        assert door.handshakes.pending == 3
-        await knock(door, b)
+        assert listening.handshakes.pending == 3
+        await knock(listening, b)
         for _, writer in held:
             writer.close()
 
@@ -203,8 +203,8 @@ async def test_a_handshake_waits_for_connected_peers_and_loses_none_of_its_time_
 
 async def test_a_greeting_that_comes_byte_by_byte_is_understood(tmp_path):
     a, b = nodes(tmp_path)
-    async with Door(a) as door:
-        reader, writer = await asyncio.open_connection(*door.address)
+    async with Listener(a) as listening:
+        reader, writer = await asyncio.open_connection(*listening.address)
         for byte in hello_of(b):
             writer.write(bytes([byte]))
             await asyncio.sleep(0)

@@ -97,7 +97,7 @@ async def test_a_child_that_ignores_sigterm_is_killed():
     assert await asyncio.wait_for(c.stop(grace_s=0.2), 10) == -signal.SIGKILL
 
 
-async def test_a_child_that_dies_at_start_is_noticed_by_who_waits_for_it():
+async def test_child_exit_at_startup_is_noticed():
     c = child("raise SystemExit(78)")
     with pytest.raises(LifelineClosed):
         await asyncio.wait_for(c.receive(), 10)

@@ -59,7 +59,7 @@ def test_levels_below_the_set_one_are_silent(lines, level, shown):
 
 
 @pytest.mark.parametrize("as_json", [False, True])
-def test_a_line_is_bounded_whatever_is_told_and_whatever_is_raised(lines, as_json):
+def test_long_fields_and_tracebacks_are_truncated(lines, as_json):
     def fall(n):
         return [fall(n + 1) for _ in (1,)]
 
@@ -126,7 +126,7 @@ def test_warnings_of_other_libraries_come_in_the_same_shape(lines):
     assert stream.getvalue().endswith("[WARN]  asyncio: slow callback\n")
 
 
-def test_a_closed_stderr_stops_nobody(lines):
+def test_closed_stderr_does_not_raise(lines):
     lines().close()
     log.get("x").info("event")
 
@@ -160,7 +160,7 @@ def test_structlog_is_imported_with_the_first_line_only():
     assert subprocess.run([sys.executable, "-c", code]).returncode == 0
 
 
-async def test_who_follows_the_log_gets_its_own_level_and_form_and_the_log_stays_as_it_is(lines):
+async def test_follower_has_its_own_level_and_format(lines):
     stream, part = lines("warn"), log.get("x")
     with follow_log("debug", as_json=False) as text, follow_log("info", as_json=True) as objects:
         part.debug("small", n=1)
@@ -178,7 +178,7 @@ async def test_who_follows_the_log_gets_its_own_level_and_form_and_the_log_stays
     assert log._threshold == log.LEVELS["warn"]  # nobody pays for lines that nobody wants
 
 
-async def test_who_follows_too_slowly_loses_lines_and_is_told_how_many(lines):
+async def test_slow_follower_loses_lines_and_gets_the_count(lines):
     lines("warn")
     with follow_log("info", as_json=False) as following:
         for i in range(LINES_MAX + 5):
@@ -187,7 +187,7 @@ async def test_who_follows_too_slowly_loses_lines_and_is_told_how_many(lines):
         assert b"lines were dropped: lines=5" in await following.take()
 
 
-async def test_lines_of_a_thread_reach_who_follows(lines):
+async def test_follower_gets_lines_from_other_threads(lines):
     lines("warn")
     with follow_log("info", as_json=False) as following:
         taking = asyncio.ensure_future(following.take())

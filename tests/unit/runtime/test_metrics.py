@@ -69,7 +69,7 @@ def test_a_summary_tells_quantiles_of_the_last_seconds_and_totals_since_the_star
     assert any(line.startswith('consul_api_http{method="GET",quantile="0.99"} 0.99') for line in lines)
 
 
-def test_quantiles_forget_what_came_before_somebody_looked():
+def test_quantiles_cover_only_recent_values():
     latencies = Histogram((1.0, 2.0, 4.0))
     latencies.quantiles(now=0.0)
     for value in (0.5, 0.5, 3.0, 3.0):
@@ -81,7 +81,7 @@ def test_quantiles_forget_what_came_before_somebody_looked():
     assert math.isnan(latencies.quantiles(now=30.0)[0.5])
 
 
-def test_numbers_of_nested_maps_have_dotted_names_and_the_type_of_what_they_are() -> None:
+def test_nested_maps_become_typed_metrics_with_dotted_names() -> None:
     commit = {"count": 3, "sum_s": 4.5, "max_s": 2.0, "buckets": {"0.1": 1, "inf": 2}}
     nested = {"raft": {"term": 3, "leader": "a", "elections": 4, "commit": commit}, "counts": {"reads": 5}, "up": True}
     metrics = Metrics()
@@ -120,7 +120,7 @@ def test_counters_in_fields_are_plain_maps_and_histograms_have_their_buckets() -
     assert {bound: n for bound, n in buckets.items() if n} == {"0.0002": 1, "inf": 1}
 
 
-def test_the_longest_rule_says_whether_a_number_is_shown():
+def test_longest_prefix_rule_decides_visibility():
     metrics = Metrics("shop", ["+shop.raft", "-shop.raft.state", "+shop.raft.state"], shows_others=False)
     for name in ("raft.apply", "raft.state.leader", "dns.queries"):
         metrics.count(name)

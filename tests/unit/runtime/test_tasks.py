@@ -90,7 +90,7 @@ def test_delays_double_up_to_the_most():
     assert all(0.5 <= d <= 1 for d in itertools.islice(backoff(1, 1), 50))
 
 
-async def test_kept_work_is_run_again_however_it_ends_and_the_same_end_is_said_once(capsys):
+async def test_supervised_task_restarts_and_repeated_exits_are_logged_once(capsys):
     waiting = asyncio.get_running_loop().create_future()
     lives: list[int] = []
 
@@ -123,7 +123,7 @@ async def test_kept_work_is_run_again_however_it_ends_and_the_same_end_is_said_o
     assert all("what=journal" in line for line in said)
 
 
-async def test_the_end_of_kept_work_that_was_steady_is_said_each_time_and_its_pauses_begin_anew(capsys):
+async def test_steady_task_resets_backoff_and_logs_each_exit(capsys):
     lives = []
 
     async def work():

@@ -128,7 +128,7 @@ def test_a_certificate_of_another_ca_with_the_same_name_is_refused(tmp_path, run
         run(exchange(contexts.server_context(a), fake))
 
 
-def test_a_certificate_that_ended_long_ago_is_refused(tmp_path, run):
+def test_long_expired_certificate_is_refused(tmp_path, run):
     a, b = node(tmp_path, "a"), node(tmp_path, "b")
     now_ms = time.time_ns() // 1_000_000
     ca_cert, ca_key = create_cluster_ca(now_ms - 10_000_000)
@@ -197,9 +197,9 @@ def test_contexts_follow_certificate_and_anchors_without_being_made_again(tmp_pa
     enrol(b, trust_enrolment=False)
     run(exchange(server, client))
     run(exchange(b.server_context(), a.client_context()))
-    stranger = node(tmp_path, "c")
+    untrusted = node(tmp_path, "c")
     with pytest.raises((ssl.SSLError, ConnectionError)):
-        run(exchange(server, stranger.client_context()))
+        run(exchange(server, untrusted.client_context()))
 
 
 def test_a_greeting_that_has_come_whole_waits_for_no_timer(run, monkeypatch):

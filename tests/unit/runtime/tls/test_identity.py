@@ -89,7 +89,7 @@ def _bytes(count: int) -> bytes:
         ("12345678901234567890123456789012", "looks like text"),
     ],
 )
-def test_what_a_person_could_think_up_is_refused_and_keygen_named(text, why):
+def test_guessable_secret_is_refused_with_a_keygen_hint(text, why):
     with pytest.raises(BadRequest) as e:
         parse_secret(text)
     assert why in e.value.message
@@ -310,7 +310,7 @@ def test_a_key_that_others_could_read_is_refused(tmp_path):
         NodeIdentity.open(tmp_path, "web-1", [FIXED])
 
 
-def test_agent_and_core_that_open_a_new_directory_at_once_get_the_same_identity(tmp_path):
+def test_concurrent_first_opens_get_the_same_identity(tmp_path):
     code = (
         "import sys; from rostra.runtime.tls.identity import *;"
         "n = NodeIdentity.open(sys.argv[1], 'n', [Secret(bytes.fromhex(sys.argv[2]))]); print(n.node_id, n.key_hash)"
@@ -390,7 +390,7 @@ def test_a_clock_that_is_off_does_not_take_a_node_its_certificate(tmp_path, ago_
     assert (node.renew_at < time.time()) is (ago_s > 0)
 
 
-def test_where_there_is_a_secret_it_opens_the_door_once_the_certificate_has_ended(tmp_path):
+def test_expired_certificate_falls_back_to_the_secret(tmp_path):
     """Servers of older versions take no certificate that has."""
     node = NodeIdentity.open(tmp_path, "web-1", [FIXED])
     node.install_certificate(*cluster_certificate(node, ago_s=7200, ttl_s=60))
@@ -398,7 +398,7 @@ def test_where_there_is_a_secret_it_opens_the_door_once_the_certificate_has_ende
     assert node.renew_at == 0.0
 
 
-def test_the_other_process_of_a_node_takes_over_what_the_first_installed(tmp_path):
+def test_reload_sees_a_certificate_installed_by_another_process(tmp_path):
     core, agent = (NodeIdentity.open(tmp_path, "web-1", [FIXED]) for _ in range(2))
     chain, cluster_ca = cluster_certificate(core)
     core.install_certificate(chain, cluster_ca)
@@ -439,7 +439,7 @@ def test_a_file_is_replaced_whole_or_not_at_all(tmp_path, monkeypatch):
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to be another user")
 @pytest.mark.parametrize("part", ["tls/node.key", "server", "tls", "node-id"])
-def test_what_another_user_made_in_a_data_directory_is_named_with_its_mending(part):
+def test_files_of_another_user_are_reported_with_a_fix(part):
     me = 65534
     with tempfile.TemporaryDirectory() as name:  # pytest's are closed to others
         root = Path(name)

@@ -24,7 +24,7 @@ from tests.support.waiting import eventually
 from tests.unit.agent.conftest import make_api
 from tests.unit.runtime.test_handshakes import hello_of
 
-STRANGERS = 24
+UNTRUSTED = 24
 
 
 @contextlib.asynccontextmanager
@@ -82,7 +82,7 @@ def new_loop(request):
 
 @pytest.fixture(params=[https, grpc])
 def run(request, new_loop, tmp_path, monkeypatch):
-    """Runs `test(port, address, strangers)`. The strangers are connected, and have said nothing."""
+    """Runs `test(port, address, untrusted_clients)`. The strangers are connected, and have said nothing."""
     monkeypatch.setattr("rostra.runtime.tls.listener.HANDSHAKE_S", 600.0)
 
     async def main(test):
@@ -90,20 +90,20 @@ def run(request, new_loop, tmp_path, monkeypatch):
         async with asyncio.timeout(120), request.param(port.context) as address:
             with contextlib.ExitStack() as stack:
                 stack.callback(lambda: port.counting.cancel())
-                strangers = [stack.enter_context(socket.create_connection(address)) for _ in range(STRANGERS)]
+                untrusted_clients = [stack.enter_context(socket.create_connection(address)) for _ in range(UNTRUSTED)]
                 port.counting.cancel()  # a loop that spins would starve the thread that imports
                 await port.let_in(address)  # it was accepted after them
                 port.greetings.clear()
                 port._count()
-                await test(port, address, strangers)
+                await test(port, address, untrusted_clients)
 
     with asyncio.Runner(loop_factory=new_loop) as runner:
         yield lambda test: runner.run(main(test))
 
 
-def is_closed(stranger):
+def is_closed(untrusted):
     try:
-        return not stranger.recv(1 << 16, socket.MSG_DONTWAIT)
+        return not untrusted.recv(1 << 16, socket.MSG_DONTWAIT)
     except BlockingIOError:
         return False
     except ConnectionResetError:
@@ -111,28 +111,28 @@ def is_closed(stranger):
 
 
 def test_greetings_that_come_at_once_are_handled_in_turns(run):
-    async def test(port, address, strangers):
+    async def test(port, address, untrusted_clients):
         hello = hello_of(port.node)
-        for stranger in strangers:
-            stranger.sendall(hello)
-        await eventually(lambda: port.greetings.total() == STRANGERS)
+        for untrusted in untrusted_clients:
+            untrusted.sendall(hello)
+        await eventually(lambda: port.greetings.total() == UNTRUSTED)
         assert max(port.greetings.values()) <= 2
 
     run(test)
 
 
 def test_stalled_handshakes_that_go_on_at_once_are_handled_in_turns(run):
-    async def test(port, address, strangers):
+    async def test(port, address, untrusted_clients):
         hello = hello_of(port.node)
         halves = [hello[:3] + len(half).to_bytes(2, "big") + half for half in (hello[5:50], hello[50:])]
-        for stranger in strangers:
-            stranger.sendall(halves[0])
+        for untrusted in untrusted_clients:
+            untrusted.sendall(halves[0])
         await port.let_in(address)  # it stood in line behind them
         port.greetings.clear()
-        for stranger in strangers:
-            stranger.sendall(halves[1])
-        await eventually(lambda: port.greetings.total() == STRANGERS)
-        assert max(port.greetings.values()) <= STRANGERS // 2
+        for untrusted in untrusted_clients:
+            untrusted.sendall(halves[1])
+        await eventually(lambda: port.greetings.total() == UNTRUSTED)
+        assert max(port.greetings.values()) <= UNTRUSTED // 2
 
     run(test)
 
@@ -140,11 +140,11 @@ def test_stalled_handshakes_that_go_on_at_once_are_handled_in_turns(run):
 def test_the_oldest_stalled_handshakes_make_room_for_a_client(run, monkeypatch):
     monkeypatch.setattr("rostra.runtime.tls.contexts.STALLED_MAX", 4)
 
-    async def test(port, address, strangers):
+    async def test(port, address, untrusted_clients):
         hello = hello_of(port.node)
-        for stranger in strangers:
-            stranger.sendall(hello)
-        await eventually(lambda: sum(map(is_closed, strangers)) == STRANGERS - 4)
+        for untrusted in untrusted_clients:
+            untrusted.sendall(hello)
+        await eventually(lambda: sum(map(is_closed, untrusted_clients)) == UNTRUSTED - 4)
         await port.let_in(address)
 
     run(test)
@@ -153,14 +153,14 @@ def test_the_oldest_stalled_handshakes_make_room_for_a_client(run, monkeypatch):
 def test_stalled_handshakes_of_one_address_end_none_of_another(run, monkeypatch):
     monkeypatch.setattr("rostra.runtime.tls.contexts.STALLED_MAX", 4)
 
-    async def test(port, address, strangers):
+    async def test(port, address, untrusted_clients):
         hello = hello_of(port.node)
         with socket.create_connection(address, source_address=("127.0.0.2", 0)) as slow:
             slow.sendall(hello)
             await eventually(lambda: port.greetings.total() == 1)
-            for stranger in strangers:
-                stranger.sendall(hello)
-            await eventually(lambda: sum(map(is_closed, strangers)) == STRANGERS - 3)
+            for untrusted in untrusted_clients:
+                untrusted.sendall(hello)
+            await eventually(lambda: sum(map(is_closed, untrusted_clients)) == UNTRUSTED - 3)
             assert not any(is_closed(slow) for _ in range(3))
 
     run(test)
@@ -169,7 +169,7 @@ def test_stalled_handshakes_of_one_address_end_none_of_another(run, monkeypatch)
 def test_a_handshake_does_not_wait_for_all_readers_of_a_busy_agent(run, monkeypatch):
     monkeypatch.setattr("rostra.runtime.tls.contexts.GIVE_WAY_S", 600)
 
-    async def test(port, address, strangers):
+    async def test(port, address, untrusted_clients):
         waiting = 5000
 
         def read():
@@ -181,7 +181,7 @@ def test_a_handshake_does_not_wait_for_all_readers_of_a_busy_agent(run, monkeypa
         for _ in range(waiting):
             get_scheduler().queue(read, of_many=True)
         port.context.sni_callback = lambda *_: port.greetings.update([waiting])
-        strangers[0].sendall(hello_of(port.node))
+        untrusted_clients[0].sendall(hello_of(port.node))
         await eventually(lambda: port.greetings)
         assert min(port.greetings) > 0
 
@@ -189,7 +189,7 @@ def test_a_handshake_does_not_wait_for_all_readers_of_a_busy_agent(run, monkeypa
 
 
 def test_a_client_does_not_wait_for_all_greetings_of_another_address(run):
-    async def test(port, address, strangers):
+    async def test(port, address, untrusted_clients):
         hello = hello_of(port.node)
         with socket.create_connection(address, source_address=("127.0.0.2", 0)) as other:
             await port.let_in(address)  # so that one was accepted, too
@@ -197,10 +197,10 @@ def test_a_client_does_not_wait_for_all_greetings_of_another_address(run):
             poll.register(other, select.POLLIN)
             answered = []  # for each greeting that is handled: whether the client has its answer by then
             port.context.sni_callback = lambda *_: answered.append(bool(poll.poll(0)))
-            for one in (*strangers, other):
+            for one in (*untrusted_clients, other):
                 one.sendall(hello)
-            await eventually(lambda: len(answered) == STRANGERS + 1)
-            assert answered.count(False) <= STRANGERS // 2
+            await eventually(lambda: len(answered) == UNTRUSTED + 1)
+            assert answered.count(False) <= UNTRUSTED // 2
 
     run(test)
 

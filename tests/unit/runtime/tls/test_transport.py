@@ -105,11 +105,11 @@ async def test_each_gets_its_own_bytes_while_others_send_garbage_or_end(identity
     assert (ending.got, ending.ended) == (b"last words", "closed")
 
 
-async def test_a_peer_that_is_not_trusted_is_told_so_and_reaches_nobody(identity, tmp_path):
-    link, stranger = Link(identity, Buffers()), NodeIdentity.open(tmp_path / "b", "b", [Secret(os.urandom(32))])
+async def test_untrusted_peer_gets_an_alert_and_reaches_no_protocol(identity, tmp_path):
+    link, untrusted = Link(identity, Buffers()), NodeIdentity.open(tmp_path / "b", "b", [Secret(os.urandom(32))])
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    context.load_cert_chain(stranger.cert_path, stranger.key_path)
+    context.load_cert_chain(untrusted.cert_path, untrusted.key_path)
     link.peer = context.wrap_bio(link.incoming, link.outgoing)
     await link.handshake()
     link.peer.do_handshake()
@@ -124,7 +124,7 @@ async def test_a_peer_that_is_not_trusted_is_told_so_and_reaches_nobody(identity
         link.read()
 
 
-async def test_what_a_peer_sends_after_our_end_is_dropped_with_pauses(identity):
+async def test_input_after_close_is_discarded_with_pauses(identity):
     (link,) = await links(identity, Buffers(), 1)
     link.layer.close()
     link.layer.data_received(bytes(100_000))
@@ -198,7 +198,7 @@ async def test_many_that_send_tiny_records_share_one_part_of_each_turn(identity,
     assert work.most <= work.units // 4
 
 
-async def test_a_large_frame_of_the_cluster_does_not_wait_for_those_who_flood(identity, monkeypatch):
+async def test_cluster_frame_does_not_wait_behind_a_flood(identity, monkeypatch):
     *flooders, server = await links(identity, Buffers(), 21)
     connection, heard_after = FrameConnection(), []
     server.layer._above = connection

@@ -31,7 +31,7 @@ def change_for(keep: Found, *others: Found, names: tuple[str, ...] = ("s1",), lo
 # -- looking ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_directory_tells_what_a_server_would_find(tmp_path):
+def test_look_reports_the_state_at_startup(tmp_path):
     found = look(make(tmp_path / "s1", "s1", "01122", commit=4))
     assert (found.name, found.node_id, found.cluster_id) == ("s1", node_id("s1"), CLUSTER)
     assert (found.term, found.first_index, found.last_index, found.last_term, found.committed) == (2, 1, 5, 2, 4)
@@ -65,7 +65,7 @@ def test_the_log_alone_can_be_compared_and_not_kept(tmp_path):
     assert any("node.key is missing" in problem for problem in found.problems)
 
 
-def test_what_is_no_data_directory_is_told(tmp_path):
+def test_other_directory_is_refused(tmp_path):
     with pytest.raises(BadRequest, match="no such directory"):
         look(tmp_path / "gone")
     with pytest.raises(BadRequest, match="is no data directory of a server: there is no server/raft in it"):
@@ -80,7 +80,7 @@ def test_a_directory_without_a_log_is_empty(tmp_path):
     assert (found.is_empty, found.node_id) == (True, node_id("s1"))
 
 
-def test_damage_is_told_with_file_and_offset_and_what_was_before_it_is_read(tmp_path):
+def test_damage_is_reported_with_file_and_offset(tmp_path):
     directory = make(tmp_path / "s1", "s1", "011111", commit=5)
     path = directory / "server" / "raft" / "journal-00000001"
     data = bytearray(path.read_bytes())
@@ -92,7 +92,7 @@ def test_damage_is_told_with_file_and_offset_and_what_was_before_it_is_read(tmp_
     assert (found.is_sound, found.last_index) == (False, 3)
 
 
-def test_a_torn_end_is_told_and_does_not_matter(tmp_path):
+def test_torn_tail_is_reported_as_harmless(tmp_path):
     directory = make(tmp_path / "s1", "s1", "011")
     path = directory / "server" / "raft" / "journal-00000001"
     data = bytearray(path.read_bytes())
@@ -112,7 +112,7 @@ def test_a_snapshot_ahead_of_the_log_counts(tmp_path):
     assert (found.members_index, len(found.members)) == (2, 2)
 
 
-def test_a_damaged_snapshot_is_told_and_matters_only_where_the_log_needs_it(tmp_path):
+def test_damaged_snapshot_matters_only_if_the_log_needs_it(tmp_path):
     directory = make(tmp_path / "s1", "s1", "0111")
     write_snapshot(directory, "s1", 3, 1, tuple(map(member, NAMES)))
     path = next((directory / "server" / "raft").glob("snapshot-*"))
@@ -141,7 +141,7 @@ def test_a_lost_log_is_no_empty_directory(tmp_path):
     assert "the log is gone" in found.problems[0]
 
 
-def test_an_identity_that_does_not_fit_is_told(tmp_path):
+def test_mismatched_identity_is_reported(tmp_path):
     directory = make(tmp_path / "s1", "s1", "011")
     (directory / "node-id").write_text(node_id("s2") + "\n")
     (directory / "tls" / "node.key").unlink()
@@ -185,7 +185,7 @@ def test_after_it_no_recovery_is_needed(tmp_path):
     assert [f.name for f in plan.startable] == ["s1"]
 
 
-def test_what_was_there_is_kept_as_it_was(tmp_path):
+def test_backup_holds_the_previous_state(tmp_path):
     directory = make(tmp_path / "s1", "s1", "01122", segment_bytes=2048, allocate_bytes=1024)
     write_snapshot(directory, "s1", 3, 1, tuple(map(member, NAMES)))
     before = everything_in(directory / "server")
@@ -269,7 +269,7 @@ def test_a_second_recovery_keeps_the_copy_of_the_first(tmp_path):
     assert first.exists()
 
 
-def test_a_disk_that_fails_is_told_with_the_place_of_the_copy(tmp_path, monkeypatch):
+def test_disk_error_names_the_backup(tmp_path, monkeypatch):
     directory = make(tmp_path / "s1", "s1", "011")
     change = change_for(look(directory))
 

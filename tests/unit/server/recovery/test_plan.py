@@ -122,7 +122,7 @@ def test_a_log_that_begins_under_a_snapshot_is_compared_from_there_on():
     assert compare(one, two).up_to == 7
 
 
-def test_a_log_that_ends_before_the_other_begins_agrees_in_what_both_know_to_be_committed():
+def test_disjoint_logs_agree_on_the_committed_prefix():
     behind = directory("s1", "01112", commit=3)
     ahead = directory("s2", "33", first=8, snapshot=(9, 3))
     shared = compare(behind, ahead)
@@ -229,7 +229,7 @@ def test_of_two_divergent_logs_the_one_of_the_later_term_is_kept():
     assert losses(found, "/data/s2") == {"/data/s1": (0, 0, 3, 0)}
 
 
-def test_what_conflicts_with_something_committed_was_never_acknowledged():
+def test_entries_conflicting_with_committed_ones_were_never_acknowledged():
     found = plan(directory("s1", "0111111", of=5, commit=3), directory("s2", "011122", of=5, commit=5))
     assert losses(found, "/data/s2") == {"/data/s1": (0, 0, 0, 3)}
 
@@ -249,12 +249,12 @@ def test_an_even_number_of_voters_can_lose_half_without_losing_anything_unseen()
     assert losses(found, "/data/s2") == {"/data/s1": (0, 1, 0, 0)}
 
 
-def test_what_a_later_leader_overtook_was_never_acknowledged_where_the_missing_are_no_majority():
+def test_overtaken_entries_were_never_acknowledged_if_a_minority_is_missing():
     found = plan(directory("s1", "01111", of=4), directory("s2", "0112", of=4))
     assert losses(found, "/data/s2") == {"/data/s1": (0, 0, 0, 2)}
 
 
-def test_a_missing_majority_may_have_acknowledged_what_nobody_here_has():
+def test_missing_majority_may_have_acknowledged_unseen_writes():
     assert plan(directory("s1", "011")).unseen
     assert [m.name for m in plan(directory("s1", "011")).missing] == ["s2", "s3"]
 
@@ -268,7 +268,7 @@ def test_a_snapshot_ahead_of_the_other_s_log_loses_nothing():
     assert losses(found, "/data/s2") == {"/data/s1": (6, 0, 0, 0)}
 
 
-def test_what_lies_in_the_other_s_snapshot_is_lost_although_it_cannot_be_listed():
+def test_entries_in_another_snapshot_count_as_lost():
     found = plan(directory("s1", "44", of=5, first=8, snapshot=(9, 4)), directory("s2", "0111", of=5, commit=4))
     choice = next(c for c in found.choices if c.keep.path == "/data/s2")
     assert (choice.losses[0].first, choice.losses[0].last, choice.losses[0].committed) == (5, 9, 5)
@@ -281,7 +281,7 @@ def test_an_end_that_cannot_be_compared_with_a_snapshot_does_not_count_as_a_part
     assert (choice.losses[0].first, choice.losses[0].committed) == (4, 6)
 
 
-def test_what_cannot_be_compared_is_neither_called_committed_nor_void():
+def test_incomparable_entries_are_neither_committed_nor_void():
     ahead = directory("s3", "33", of=7, first=6, snapshot=(7, 3))
     found = plan(directory("s1", "011", of=7), directory("s2", "0111122", of=7, commit=3), ahead)
     assert losses(found, "/data/s1")["/data/s2"] == (0, 2, 0, 2)
@@ -340,7 +340,7 @@ def test_a_list_before_a_committed_one_does_not_count():
 # -- what the lost entries are about ---------------------------------------------------------------------------------
 
 
-def test_lost_entries_are_told_by_key_and_never_by_value():
+def test_lost_entries_show_keys_but_never_values():
     commands = [SetKey("a/b", b"hush"), SetKey("a/b", b"hush again"), DeleteTree("c/"), Register(node="n")]
     packed = [encode_entry(each, cluster_id=CLUSTER, at_ms=7) for each in commands]
     found = contents_of([(b"\x00" + msgpack.packb(packed), 5, 1), (b"\x01", 6, 1), (b"\x02", 7, 1)])
@@ -364,7 +364,7 @@ def test_the_time_of_the_newest_command_is_found_behind_entries_without_one():
 # -- choosing --------------------------------------------------------------------------------------------------------
 
 
-def test_the_change_is_one_entry_of_a_term_that_nobody_has_seen():
+def test_change_is_one_entry_in_a_new_term():
     found = plan(directory("s1", "0112", of=5), directory("s2", "011", of=5, term=9))
     change = choose(found, found.found[0], members_by_name(found, found.found[0], ["s1"]), [])
     assert (change.index, change.term) == (5, 10)
@@ -516,13 +516,13 @@ def test_peers_json_finds_a_server_by_address_where_the_id_says_nothing():
         ([{"id": "id-s1", "address": "10.0.0.1:8300", "non_voter": True}], "the kept server must be a voter"),
     ],
 )
-def test_what_is_wrong_with_peers_json_is_said(text, problem):
+def test_peers_json_errors_are_explained(text, problem):
     with pytest.raises(BadRequest, match=r"peers\.json") as raised:
         by_peers(text, directory("s1", "011"))
     assert problem in raised.value.message
 
 
-def test_the_standing_of_lost_entries_is_told_in_words():
+def test_commit_status_of_lost_entries_is_described():
     found = plan(directory("s1", "011", of=5, commit=2), directory("s2", "011111", of=5, commit=5))
     choice = next(c for c in found.choices if c.keep.path == "/data/s1")
     assert standing(choice.losses[0]) == "2 known to be committed, 1 possibly acknowledged"
