@@ -7,11 +7,13 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 from rostra.acl.intention import KEEP
 from rostra.connect_proxy.source import AgentError, Forbidden
+
+T = TypeVar("T")
 
 
 class Callers:
@@ -20,10 +22,10 @@ class Callers:
     def __init__(self, authorize: Callable[[str], Any]) -> None:
         self._authorize = authorize
         self._lock = threading.Lock()
-        self._open: WeakKeyDictionary[Any, tuple[str, Callable[[Any], None]]] = WeakKeyDictionary()
+        self._open: WeakKeyDictionary[object, tuple[str, Callable[[Any], None]]] = WeakKeyDictionary()
         self._denied_since: dict[str, float] = {}  # by URI
 
-    def add(self, connection: Any, uri: str, close: Callable[[Any], None]) -> None:
+    def add(self, connection: T, uri: str, close: Callable[[T], None]) -> None:
         """Remember a connection until it is garbage. `close(connection)` may be called from another thread."""
         with self._lock:
             self._open[connection] = uri, close

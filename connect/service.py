@@ -197,13 +197,13 @@ class Service:
             made_of, _service(leaf["ServiceURI"]), server, tls_context(ssl.PROTOCOL_TLS_CLIENT, *made_of)
         )
 
-    def _ask(self, path: str, body: Any = None) -> Any:
+    def _ask(self, path: str, body: object = None) -> Any:
         try:
             return self._request(path, body)
         except AgentError as error:
             raise Refused(str(error)) from None
 
-    def _request(self, path: str, body: Any) -> Any:
+    def _request(self, path: str, body: object) -> Any:
         with closing(AgentClient(self._address, self._token, ca_file=os.environ.get("CONSUL_CACERT", ""))) as client:
             return client.ask("GET" if body is None else "POST", path, body)
 

@@ -11,14 +11,14 @@ import socket
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 _REQUEST_BYTES_MAX: Final = 8192
 _REQUEST_TIMEOUT_S: Final = 2.0
 _ACCEPT_AGAIN_S: Final = 0.1
 
 
-def serve_admin(address: str, stats: Callable[[], dict[str, Any]]) -> str:
+def serve_admin(address: str, stats: Callable[[], dict[str, object]]) -> str:
     """Starts it and returns the bound address. Raises ValueError or OSError if it cannot listen there."""
     host, _, port = address.rpartition(":")
     host = (host or "127.0.0.1").strip("[]")
@@ -60,7 +60,7 @@ def _request_path(sock: socket.socket) -> str:
     return words[1].decode("latin-1") if len(words) == 3 and words[0] == b"GET" else ""
 
 
-def _answer(path: str, stats: Callable[[], dict[str, Any]]) -> bytes:
+def _answer(path: str, stats: Callable[[], dict[str, object]]) -> bytes:
     if path == "/stats":
         return _response("200 OK", "application/json", json.dumps(stats(), indent=1).encode() + b"\n")
     if path == "/ready":

@@ -9,12 +9,12 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from rostra.connect_proxy.loop import Loop
 from rostra.connect_proxy.records import Records
 from rostra.connect_proxy.relay import Link
-from rostra.connect_proxy.session import Edge
+from rostra.connect_proxy.session import Edge, Policy
 from rostra.connect_proxy.snapshot import REPORT_ROWS_MAX
 from rostra.connect_proxy.source import AgentError, Unreachable
 
@@ -31,13 +31,13 @@ _Counted = dict[tuple[Edge, str, int], list[int]]
 class Flows:
     """Call on the loop. `tell(body)` is set by whoever knows the agent; it is called in a thread."""
 
-    def __init__(self, loop: Loop, links: dict[Any, Link]) -> None:
+    def __init__(self, loop: Loop, links: dict[Policy, Link]) -> None:
         self._loop, self._links = loop, links
-        self.tell: Callable[[dict[str, Any]], None] | None = None
+        self.tell: Callable[[dict[str, object]], None] | None = None
         self.is_on = False
         self.records = Records()
         self._counted: _Counted = {}
-        self._unsent: list[Any] = []
+        self._unsent: list[object] = []
         self._sender: threading.Thread | None = None
         self._is_due = self._is_looking = False
 

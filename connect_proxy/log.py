@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import sys
 import time
-from typing import Any, TextIO
+from typing import TextIO
 
 LEVELS = {"trace": 0, "debug": 1, "info": 2, "warn": 3, "warning": 3, "error": 4, "err": 4}
 _LABELS = ("[TRACE]", "[DEBUG]", "[INFO] ", "[WARN] ", "[ERROR]")
@@ -24,31 +24,31 @@ class Log:
     __slots__ = ("_about", "_is_json", "_level", "_rate_limits", "_stream")
 
     def __init__(self, level: str = "info", stream: TextIO | None = None, *, as_json: bool = False) -> None:
-        self._about: dict[str, Any] = {}
+        self._about: dict[str, object] = {}
         self._is_json = as_json
         self._level = LEVELS[level.lower()]
         self._stream = stream
         self._rate_limits: dict[tuple[str, str], list[float]] = {}
 
-    def about(self, **fields: Any) -> Log:
+    def about(self, **fields: object) -> Log:
         """Another one, whose lines all have these fields."""
         other = Log(stream=self._stream, as_json=self._is_json)
         other._level, other._about = self._level, fields
         return other
 
-    def debug(self, message: str, **fields: Any) -> None:
+    def debug(self, message: str, **fields: object) -> None:
         self._write(1, message, fields)
 
-    def info(self, message: str, **fields: Any) -> None:
+    def info(self, message: str, **fields: object) -> None:
         self._write(2, message, fields)
 
-    def warn(self, message: str, **fields: Any) -> None:
+    def warn(self, message: str, **fields: object) -> None:
         self._write(3, message, fields)
 
-    def error(self, message: str, **fields: Any) -> None:
+    def error(self, message: str, **fields: object) -> None:
         self._write(4, message, fields)
 
-    def limited(self, level: str, message: str, subject: str, **fields: Any) -> None:
+    def limited(self, level: str, message: str, subject: str, **fields: object) -> None:
         """Like the others, at most once a second for this message and subject; `suppressed` counts the rest."""
         rank = LEVELS[level]
         if rank < self._level:
@@ -65,7 +65,7 @@ class Log:
             fields["suppressed"] = int(seen[1])
         self._write(rank, message, fields)
 
-    def _write(self, rank: int, message: str, fields: dict[str, Any]) -> None:
+    def _write(self, rank: int, message: str, fields: dict[str, object]) -> None:
         if rank < self._level:
             return
         now = time.time()
@@ -84,7 +84,7 @@ class Log:
             pass  # whoever read our log is gone; traffic is more important
 
 
-def _quoted(value: Any) -> str:
+def _quoted(value: object) -> str:
     text = str(value)
     if text and text.isprintable() and not any(c in ' "=' for c in text):
         return text

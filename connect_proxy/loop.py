@@ -15,7 +15,7 @@ import signal
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 EDGE: Final = select.EPOLLIN | select.EPOLLOUT | select.EPOLLRDHUP | select.EPOLLET
 LEVEL: Final = select.EPOLLIN
@@ -45,7 +45,7 @@ class Loop:
         self._timers: list[tuple[float, int, Callable[[], None]]] = []
         self._order = itertools.count()
         self._deadlines: dict[float, dict[Waits, float]] = {}
-        self._posted: deque[Callable[[], Any]] = deque()
+        self._posted: deque[Callable[[], object]] = deque()
         self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._signals: tuple[int, int] | None = None
         self._fault = fault
@@ -90,7 +90,7 @@ class Loop:
                 waiting.pop(who, None)
             who.deadline_s = 0.0
 
-    def post(self, callback: Callable[[], Any]) -> None:
+    def post(self, callback: Callable[[], object]) -> None:
         """From any thread or signal handler: run it on the loop."""
         self._posted.append(callback)
         try:

@@ -21,7 +21,7 @@ class Records:
 
     def __init__(self) -> None:
         self.ppm = -1
-        self.waiting: deque[Any] = deque()
+        self.waiting: deque[object] = deque()
         self._lost = self._lost_told = 0
 
     def ended(self, link: Link, reason: str) -> None:

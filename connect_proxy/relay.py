@@ -15,7 +15,7 @@ import socket
 import struct
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 from rostra.connect_proxy import unix
 from rostra.connect_proxy.loop import Loop
@@ -592,7 +592,7 @@ class Link:
 
 def _errno_name(code: int | None) -> str:
     """A short constant for counters: `refused`, `timeout`, `unreachable`, else the errno's name."""
-    names: dict[Any, str] = {
+    names: dict[int | None, str] = {
         errno.ECONNREFUSED: "refused",
         errno.ETIMEDOUT: "timeout",
         errno.EHOSTUNREACH: "unreachable",

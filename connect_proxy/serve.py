@@ -206,19 +206,19 @@ class Proxy:
         self.loop.post(lambda: answer.put(self.snapshot is snapshot))
         return answer.get(timeout=_OBEY_S)
 
-    def obey(self, order: dict[str, Any]) -> dict[str, Any]:
+    def obey(self, order: dict[str, Any]) -> dict[str, object]:
         """From another thread: the report that the agent asks for. Raises queue.Empty where the loop is gone."""
-        answer: SimpleQueue[Any] = SimpleQueue()
+        answer: SimpleQueue[object] = SimpleQueue()
         self.loop.post(lambda: answer.put(self._stats_report() if "Numbers" in order else self._connections(order)))
         told = answer.get(timeout=_OBEY_S)
         # As a text, which the agent reads in a thread.
         return {"Numbers": json.dumps(told)} if "Numbers" in order else {"Connections": told}
 
-    def _stats_report(self) -> dict[str, Any]:
+    def _stats_report(self) -> dict[str, dict[str, int]]:
         own = of_process(len(self._process.proxies)) | {"denied": self.counters.denied, "no_room": self._no_room}
         return of_listeners(self._public, self._outbounds.values(), self.links.values(), self.loop.now) | {"": own}
 
-    def _connections(self, order: dict[str, Any]) -> list[dict[str, Any]]:
+    def _connections(self, order: dict[str, Any]) -> list[dict[str, object]]:
         """Those of `Source` and `Destination`, summed by who is at their ends. With `End` they are closed."""
         own = self.snapshot.service if self.snapshot else ""
         wanted = [order.get(end, "").lower() for end in ("Source", "Destination")]
@@ -237,7 +237,7 @@ class Proxy:
             self.log.warn("connections closed by an operator", connections=count, source=wanted[0], to=wanted[1])
         return [dict(zip(("Direction", "Source", "Destination", "Peer"), key), **rows[key]) for key in sorted(rows)]
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> dict[str, object]:
         """Counters and present state; may be called from any thread, then the sums are approximate."""
         counters, links = self.counters, list(self.links.values())
         outbound = sum(link.policy.dials_first for link in links)

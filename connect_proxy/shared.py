@@ -10,7 +10,7 @@ import json
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from rostra.connect_proxy.log import Log
 from rostra.connect_proxy.serve import Limits, Process, Proxy
@@ -62,7 +62,7 @@ class SharedProxies:
         for proxy, _ in list(self._running.values()):
             proxy.retire()
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> dict[str, object]:
         proxies = {proxy_id: proxy.stats() for proxy_id, (proxy, _) in list(self._running.items())}
         return {"proxy_id": ",".join(proxies), "proxies": proxies}
 

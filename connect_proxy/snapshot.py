@@ -11,7 +11,7 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sized
 from dataclasses import dataclass, field
 from functools import cache
 from typing import Annotated, Any, Final, NamedTuple, Self, get_type_hints
@@ -63,12 +63,15 @@ class Scalar:
     def __init__(self, kind: type) -> None:
         self._kind = kind
 
-    def read(self, value: Any) -> Any:
+    def read(self, value: object) -> object:
         return value
 
-    def check(self, value: Any) -> None:
+    def check(self, value: object) -> None:
         if type(value) is not self._kind:
-            raise SnapshotError(f"must be of type {self._kind.__name__}, not {type(value).__name__}")
+            raise self._wrong_type(value)
+
+    def _wrong_type(self, value: object) -> SnapshotError:
+        return SnapshotError(f"must be of type {self._kind.__name__}, not {type(value).__name__}")
 
 
 class Text(Scalar):
@@ -83,9 +86,9 @@ class Text(Scalar):
         self._is_name = is_name
         self._begins = begins
 
-    def check(self, value: Any) -> None:
+    def check(self, value: object) -> None:
         if type(value) is not str:
-            super().check(value)
+            raise self._wrong_type(value)
         if not value and not self._may_be_empty:
             raise SnapshotError("is empty")
         if len(value) > self._chars_max:
@@ -104,9 +107,9 @@ class Whole(Scalar):
         self._low = low
         self._high = high
 
-    def check(self, value: Any) -> None:
+    def check(self, value: object) -> None:
         if type(value) is not int:
-            super().check(value)
+            raise self._wrong_type(value)
         if not self._low <= value <= self._high:
             raise SnapshotError(f"is {value}; it must be {self._low} to {self._high}")
 
@@ -118,7 +121,7 @@ class OneOf(Scalar):
         super().__init__(str)
         self._words = words
 
-    def check(self, value: Any) -> None:
+    def check(self, value: object) -> None:
         if value not in self._words:
             raise SnapshotError(f"must be {' or '.join(map(repr, self._words))}, not {value!r}")
 
@@ -129,12 +132,12 @@ class Object:
     def __init__(self, part: type[Part]) -> None:
         self._part = part
 
-    def read(self, value: Any) -> Part:
+    def read(self, value: object) -> Part:
         if not isinstance(value, dict):
             raise SnapshotError(f"must be an object, not {type(value).__name__}")
         return self._part.read(value)
 
-    def check(self, value: Any) -> None:
+    def check(self, value: object) -> None:
         pass
 
 
@@ -145,7 +148,7 @@ class Many:
         self._kind = kind
         self._count_max = count_max
 
-    def read(self, value: Any) -> tuple[Any, ...]:
+    def read(self, value: object) -> tuple[object, ...]:
         if not isinstance(value, list):
             raise SnapshotError(f"must be a list, not {type(value).__name__}")
         self._check_count(value)
@@ -156,12 +159,12 @@ class Many:
         if not isinstance(self._kind, Object):
             self._each(value, self._kind.check)
 
-    def _check_count(self, value: Any) -> None:
+    def _check_count(self, value: Sized) -> None:
         if len(value) > self._count_max:
             raise SnapshotError(f"has {len(value)} entries; the limit is {self._count_max}")
 
-    def _each(self, items: Any, take: Callable[[Any], Any]) -> tuple[Any, ...]:
-        taken: list[Any] = []
+    def _each(self, items: Iterable[object], take: Callable[[object], object]) -> tuple[object, ...]:
+        taken: list[object] = []
         try:
             for item in items:
                 taken.append(take(item))
@@ -205,9 +208,9 @@ class Part:
             raise error.within(key) from None
 
     @classmethod
-    def read(cls, document: dict[str, Any]) -> Self:
+    def read(cls, document: dict[str, object]) -> Self:
         """From what `write` gives, and from what other versions make of it."""
-        values: dict[str, Any] = {}
+        values: dict[str, object] = {}
         for name, key, kind, is_required in fields_of(cls):
             value = document.get(key)
             if value is None:
@@ -233,7 +236,7 @@ def _fields_of(part: type) -> tuple[_Field, ...]:
 fields_of: Final[Callable[[type], tuple[_Field, ...]]] = cache(_fields_of)
 
 
-def write(part: Part) -> dict[str, Any]:
+def write(part: Part) -> dict[str, object]:
     """The object of the document, as a JSON encoder's `default`: it asks again for the parts in it."""
     return {key: getattr(part, name) for name, key, _, _ in fields_of(type(part))}
 

@@ -93,7 +93,7 @@ class AgentClient:
         """The agent's answer, whatever its status. Unreachable when there is none."""
         return self._request("GET", path, b"", timeout_s)
 
-    def ask(self, method: str, path: str, body: Any = None) -> Any:
+    def ask(self, method: str, path: str, body: object = None) -> Any:
         """The JSON of the answer to a request that bears repetition. Raises AgentError unless it is 200."""
         answer = self._request(method, path, b"" if body is None else json.dumps(body).encode(), TIMEOUT_S)
         if answer.status == 200:
@@ -217,7 +217,7 @@ class AgentSource(Source):
         proxy_id: str = "",
         sidecar_for: str = "",
         read_token: Callable[[], str] | None = None,
-        obey: Callable[[dict[str, Any]], Any] | None = None,
+        obey: Callable[[dict[str, Any]], object] | None = None,
         uses: Callable[[ProxySnapshot], bool] = lambda snapshot: True,
     ) -> None:
         """One of `proxy_id` and `sidecar_for`. `read_token` is asked again after a 403, for tokens that rotate.
@@ -236,7 +236,7 @@ class AgentSource(Source):
         self._is_closed = False  # by the last snapshot
         self._is_gone = False  # the last answer was that nobody knows this proxy
 
-    def tell_flows(self, body: dict[str, Any]) -> None:
+    def tell_flows(self, body: dict[str, object]) -> None:
         """From one other thread. Raises AgentError."""
         self._teller.token = self._client.token
         self._teller.ask("PUT", f"/v1/agent/connect/flows/{quote(self._proxy_id, safe='')}", body)

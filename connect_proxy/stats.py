@@ -8,7 +8,7 @@ from __future__ import annotations
 import resource
 import time
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import Final
 
 from rostra.connect_proxy.outbound import Outbound
 from rostra.connect_proxy.relay import Link
@@ -20,7 +20,7 @@ _STARTED: Final = time.monotonic()
 
 def of_listeners(
     public: ConnectionStats, outbounds: Iterable[Outbound], links: Iterable[Link], now_s: float
-) -> dict[str, Any]:
+) -> dict[str, dict[str, int]]:
     """The key of an upstream is its address."""
     present = dict.fromkeys(("open", "relaying", "up_buffered", "down_buffered"), 0)
     rows = {public: counters_to_map(public) | present | {"endpoints": 1, "healthy": 1}}

@@ -83,7 +83,7 @@ class Ads(Server):
         for connection in list(self._connections):
             connection.transport.abort()
 
-    async def _serve(self, is_delta: bool, stream: Stream[Any, Any]) -> None:
+    async def _serve(self, is_delta: bool, stream: Stream[Any, object]) -> None:
         try:
             async with asyncio.timeout(HELLO_S):
                 first = await stream.recv_message()
@@ -97,7 +97,7 @@ class Ads(Server):
             _limited.warn("an Envoy is not served", key=type(error).__name__, reason=why)
             raise GRPCError(_STATUSES.get(type(error), Status.UNAVAILABLE), why) from None  # type: ignore[arg-type]
 
-    async def _feed(self, is_delta: bool, stream: Stream[Any, Any], request: Any) -> None:
+    async def _feed(self, is_delta: bool, stream: Stream[Any, object], request: Any) -> None:
         envoys, name, clock = self._envoys, request.node.id, asyncio.get_running_loop().time
         if self._is_own:
             shares_ports = SHARES_PORTS in request.node.metadata.fields
@@ -144,7 +144,7 @@ class Ads(Server):
                 raise
 
 
-async def _close_listeners(stream: Stream[Any, Any], session: Session, is_delta: bool, request: Any = None) -> None:
+async def _close_listeners(stream: Stream[Any, object], session: Session, is_delta: bool, request: Any = None) -> None:
     """Remove the listeners of a refused Envoy, and close the routes of their open connections.
 
     The responses repeat the names that Envoy has sent, and contain nothing else.

@@ -10,7 +10,7 @@ import ssl
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from typing import Any
+from types import ModuleType
 
 from rostra.agent.envoy.admin import ADS_SOCKET, short_path
 from rostra.agent.envoy.instances import Envoys
@@ -18,7 +18,7 @@ from rostra.agent.xds.program import user_ids
 from rostra.runtime.tasks import Tasks
 
 
-async def load_ads() -> Any:
+async def load_ads() -> ModuleType:
     """Import `ads.py` in a thread and return it. The import takes a few tenths of a second and 15 MB."""
     return await asyncio.to_thread(importlib.import_module, "rostra.agent.envoy.ads")
 

@@ -1,6 +1,6 @@
 """The event loop's interface to the flow log. Proxy reports and queries all run in one worker thread.
 
-A host that has never had a proxy starts no thread, and no server queries it. Any other host keeps a stream open, on
+A host that has never had a proxy starts no thread, and no server queries it. Every other host keeps a stream open, on
 which its server sends queries (`server/methods/flows.py`).
 """
 
@@ -191,7 +191,7 @@ class FlowCollector:
         finally:
             self._questions -= 1
 
-    def _run(self, work: Callable[..., T], *args: Any) -> asyncio.Future[T]:
+    def _run(self, work: Callable[..., T], *args: object) -> asyncio.Future[T]:
         return asyncio.get_running_loop().run_in_executor(self._thread, work, *args)
 
     def _warn(self, event: str, **fields: Any) -> None:
@@ -200,7 +200,7 @@ class FlowCollector:
 
 def packed(answer: Answer) -> FlowBlocks:
     """Encode as many flows as fit in one RPC frame. Services take turns, so that none crowds out the others."""
-    of_service: dict[str, list[Any]] = {}
+    of_service: dict[str, list[tuple[Flow, list[int]]]] = {}
     for row in answer.tallies.items():
         of_service.setdefault(row[0].own, []).append(row)
     rows = (row for turn in zip_longest(*of_service.values()) for row in turn if row)

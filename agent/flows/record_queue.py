@@ -6,7 +6,6 @@ import asyncio
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Container
-from typing import Any
 
 import orjson
 
@@ -30,7 +29,7 @@ class RecordQueue:
             self.waiting += lines
             self.has_news.set()
 
-    def report(self, proxy_id: str, rows: list[Any], lost: int) -> None:
+    def report(self, proxy_id: str, rows: list[object], lost: int) -> None:
         """Queue the records of a built-in proxy, and count those that the proxy has `lost`."""
         self._lost += lost
         try:

@@ -96,7 +96,7 @@ async def _obey(agent: Agent, number: int, source: str, destination: str, ends: 
         await agent.servers.call(CONNECTIONS_RESPOND, told, once=True)
 
 
-def _as_fit(items: tuple[Any, ...], bytes_max: int) -> bytes:
+def _as_fit(items: tuple[object, ...], bytes_max: int) -> bytes:
     while len(packed := pack(items)) > bytes_max:
         items = items[: len(items) * 3 // 4]
     return packed
@@ -112,7 +112,7 @@ def read_host(about: bytes | None, rows: bytes | None) -> Host | None:
     return None
 
 
-def _is_row(row: Any) -> bool:
+def _is_row(row: object) -> bool:
     match row:
         case [str(), str(), str(), str(), str(), int(count), int(sent), int(received), *_]:
             return not (count >> 24 or (sent | received) >> 63)

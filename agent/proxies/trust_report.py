@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from typing import Any
 
 from rostra.agent.context import Agent
 from rostra.agent.definitions.proxy_kinds import SIDECAR
@@ -29,7 +28,7 @@ _IDLE_S = 60.0
 
 async def report_trust_bundles(agent: Agent) -> None:
     """Send a report whenever the trusted roots change during a rotation. Runs until cancelled."""
-    told: Any = None
+    told: object = None
     while True:
         try:
             live = agent.results.live(Roots())
@@ -63,7 +62,7 @@ def _holders(agent: Agent, roots: dict[str, RootRow]) -> Iterator[Holder]:
 
 def some_of_each(holders: Iterable[Holder]) -> list[Holder]:
     """Return at most HOLDERS_MAX holders. Each distinct bundle appears once before any twice, so none is hidden."""
-    seen: Counter[tuple[Any, ...]] = Counter()
+    seen: Counter[tuple[object, ...]] = Counter()
     ranked = []
     for holder in holders:
         seen[holder[1:]] += 1

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from rostra.acl.intention import decide
 from rostra.acl.permission import HttpIntention
@@ -90,7 +90,7 @@ class _Instances:
     """The endpoints of one chain. They change most often, so they are watched apart and nothing else is rebuilt."""
 
     watched: WatchSet
-    made_of: Any = None
+    made_of: tuple[Json, Json] | None = None
     found: dict[str, Priorities] | None = None
 
 
@@ -444,7 +444,7 @@ class EnvoyProxy(FollowedProxy):
         query = ServiceInstances(service.service)
         return {name: by_priority(self._of_entries.each(query, Located(subset))) for name, subset in subsets.items()}
 
-    def _expanded(self, named: dict[str, Any], all_names: Callable[[], Iterable[str]]) -> dict[str, Any]:
+    def _expanded(self, named: dict[str, Json], all_names: Callable[[], Iterable[str]]) -> dict[str, Json]:
         """Return `named` with the wildcard `*` expanded to `all_names()`."""
         others = dict.fromkeys(self._few(all_names()), named["*"]) if "*" in named else {}
         spelled = {name.lower(): name for name in (*others, *named) if can_be_service(name)}

@@ -19,7 +19,7 @@ REPORT_S = 3.0
 
 @dataclass(eq=False)
 class _Command:
-    text: dict[str, Any]
+    text: dict[str, object]
     taken: int = 0
     reports: list[dict[str, Any]] = field(default_factory=list)
     done: asyncio.Event = field(default_factory=asyncio.Event)
@@ -34,7 +34,7 @@ class ProxyCommands:
         self._looking = asyncio.Lock()  # at most one read-only command queues before one that closes connections
         self._open: _Command | None = None
 
-    async def give(self, text: dict[str, Any]) -> list[dict[str, Any]] | None:
+    async def give(self, text: dict[str, object]) -> list[dict[str, Any]] | None:
         """Send a command. Return the report of each process that took it, or None if one is missing after REPORT_S."""
         command = _Command(text | {"ID": uuid.uuid4().hex})
         with suppress(TimeoutError):
@@ -51,7 +51,7 @@ class ProxyCommands:
         """Return whether a command waits for a process that last ran `last_id` (None: it supports no commands)."""
         return last_id is not None and self._open is not None and self._open.text["ID"] != last_id
 
-    def take(self, last_id: str | None) -> dict[str, Any] | None:
+    def take(self, last_id: str | None) -> dict[str, object] | None:
         if self._open is None or not self.is_due(last_id):
             return None
         self._open.taken += 1

@@ -270,7 +270,7 @@ class FollowedProxy:
         snapshot = self._snapshot(answers, leaf)
         instances = {id(upstream): those for upstream, those in answers.resolved.upstreams}
 
-        def written(part: Part) -> dict[str, Any]:
+        def written(part: Part) -> dict[str, object]:
             document = write(part)
             if isinstance(part, Upstream) and part.endpoints:
                 document["Endpoints"] = [instance.encoded for instance in instances[id(part)]]

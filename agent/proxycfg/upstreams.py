@@ -205,7 +205,8 @@ def with_defaults(proxy: Json, watched: WatchSet) -> Json:
     chains = [ChainEntries(upstream["destination_name"]) for upstream in upstreams_of(proxy) if not is_query(upstream)]
     whole = [ConfigEntries(*GLOBAL), ConfigEntries("service-defaults", proxy["destination_service_name"])]
     entries: dict[EntryKey, Json] = {}
-    for query in (*chains, *whole):
+    queries: list[ChainEntries | ConfigEntries] = [*chains, *whole]
+    for query in queries:
         entries |= entries_in(watched.rows_if_any(query))
     return merged(proxy, entries.get)
 
@@ -250,7 +251,7 @@ def resolve(given: Json, watched: WatchSet, here: Options) -> tuple[Upstream, tu
     return upstream, instances
 
 
-def instances_of(target: Json, watched: WatchSet) -> tuple[Any, Subset]:
+def instances_of(target: Json, watched: WatchSet) -> tuple[ConnectInstances | GatewayInstances, Subset]:
     """Return the query for the instances of a chain's target, and the subset that filters its rows.
 
     Terminating gateways stand in for a service that has no instance in the mesh. They apply its subsets themselves.
@@ -264,13 +265,13 @@ def instances_of(target: Json, watched: WatchSet) -> tuple[Any, Subset]:
     return own, replace(Subset.of(target["Subset"]) if "ServiceSubset" in target else Subset(), port=port)
 
 
-def whole_in(config: Any, key: str, default: int = 0, most: int = 2**32 - 1) -> int:
+def whole_in(config: object, key: str, default: int = 0, most: int = 2**32 - 1) -> int:
     """Read a non-negative integer from an unvalidated config map: `default` if invalid, and at most `most`."""
     value = _value(config, key)
     return int(min(value, most)) if type(value) in (int, float) and value >= 0 else default
 
 
-def _value(config: Any, key: str) -> Any:
+def _value(config: object, key: str) -> Any:
     return config.get(key) if isinstance(config, dict) else None
 
 
@@ -285,7 +286,7 @@ def _balancing(given: Json) -> Balancing:
     return Balancing(policy, given.get("LeastRequestConfig", {}).get("ChoiceCount", 2))
 
 
-def _ejection(given: Any) -> Ejection:
+def _ejection(given: object) -> Ejection:
     usual, time = Ejection(), _value(given, "base_ejection_time")
     try:
         ns = parse_duration(time) if isinstance(time, str) else whole_in(given, "base_ejection_time", most=2**63)

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from rostra.agent.cluster.interface import Key, Row
+from rostra.server.state.protocols import Query
 from rostra.wire.errors import BadRequest, Denied
 
 if TYPE_CHECKING:
@@ -36,8 +37,8 @@ class WatchSet:
         #: Whether a result has changed since the last `gather`.
         self.is_stale = True
         self._token = token
-        self._held: dict[Any, _Watch] = {}
-        self._asked: set[Any] = set()
+        self._held: dict[object, _Watch] = {}
+        self._asked: set[object] = set()
         self._room, self._left_s = 0, 0.0
         self._is_lacking = False
 
@@ -61,27 +62,27 @@ class WatchSet:
         """Make the current `gather` return None, because something other than a query result is missing."""
         self._is_lacking = True
 
-    def is_empty(self, query: Any) -> bool:
+    def is_empty(self, query: Query[object]) -> bool:
         """Return whether the query's result has arrived and has no rows."""
         live = self._watch(query).live
         return live.is_ready and not live.rows
 
-    def rows(self, query: Any) -> Mapping[Key, Row]:
+    def rows(self, query: Query[object]) -> Mapping[Key, Row]:
         """Return the rows of `query`, empty until they arrive. Call this within `gather`."""
         return self._watch(query).live.rows
 
-    def rows_if_any(self, query: Any) -> Mapping[Key, Row]:
+    def rows_if_any(self, query: Query[object]) -> Mapping[Key, Row]:
         """Return `rows(query)`, or no rows if the servers are too old for the query or the token may not run it."""
         return self._watch(query, is_optional=True).live.rows
 
-    def rows_if_supported(self, query: Any) -> Mapping[Key, Row]:
+    def rows_if_supported(self, query: Query[object]) -> Mapping[Key, Row]:
         """Return `rows(query)`, or no rows if the servers are too old for the query."""
         live = self._watch(query, is_optional=True).live
         if live.refusal is not None:
             raise live.refusal
         return live.rows
 
-    def each(self, query: Any, make: Callable[[Row], T | None]) -> tuple[T, ...]:
+    def each(self, query: Query[object], make: Callable[[Row], T | None]) -> tuple[T, ...]:
         """Return `make(row)` for each row of the query, in key order, omitting None.
 
         Results are cached for an equal `make`: an unchanged row is not converted again, and while no row changes, the
@@ -103,7 +104,7 @@ class WatchSet:
         self.is_stale = True
         self._tell()
 
-    def _watch(self, query: Any, make: Any = None, *, is_optional: bool = False) -> _Watch:
+    def _watch(self, query: Query[object], make: object = None, *, is_optional: bool = False) -> _Watch:
         self._asked.add((query, make))
         if len(self._asked) > WATCHES_MAX:
             raise BadRequest(f"it needs more than {WATCHES_MAX} watches, which is the limit")
@@ -127,14 +128,14 @@ class _Watch:
         self.live = live
         self.end = end
         self._version = -1
-        self._of: dict[Key, tuple[Row, Any]] = {}
+        self._of: dict[Key, tuple[Row, object]] = {}
         self.made: tuple[Any, ...] = ()
 
     @property
     def is_refused(self) -> bool:
         return isinstance(self.live.error, BadRequest | Denied)
 
-    def make(self, make: Callable[[Row], Any], room: int, until: float) -> int:
+    def make(self, make: Callable[[Row], object], room: int, until: float) -> int:
         """Convert up to `room` new rows and return the room left. If that is 0, some rows may be unconverted."""
         live = self.live
         if self._version == live.version:

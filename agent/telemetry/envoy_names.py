@@ -9,7 +9,6 @@ import io
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any
 
 from rostra.connect_proxy.snapshot import Address, ProxySnapshot, Upstream
 from rostra.runtime.metrics import format_labels
@@ -110,7 +109,7 @@ def _source(service: str, series: bytes = b"") -> dict[str, str]:
 
 def _read(report: str) -> dict[str, dict[str, int]]:
     try:
-        told: Any = json.loads(report)
+        told: dict[str, dict[str, int]] = json.loads(report)
         is_fit = all(type(n) is int and 0 <= n < 1 << 64 for row in told.values() for n in row.values())
     except (ValueError, AttributeError, RecursionError):
         return {}

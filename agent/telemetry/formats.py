@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import orjson
 
@@ -132,10 +132,10 @@ def otlp_metrics(page: str, since_ns: int, now_ns: int) -> Iterator[Json]:
         yield {"name": name, kind.replace("counter", "sum"): {"dataPoints": [point], **more}}
 
 
-def _series(page: str) -> dict[Any, dict[str, float]]:
+def _series(page: str) -> dict[tuple[str, str, tuple[tuple[str, str], ...]], dict[str, float]]:
     """Parse a Prometheus page by name, type and labels. Inner keys are a bound, a quantile, `_sum`, `_count` or ""."""
     kinds = dict(re.findall(r"^# TYPE (\S+) (counter|gauge|histogram|summary)$", page, re.MULTILINE))
-    found: dict[Any, dict[str, float]] = {}
+    found: dict[tuple[str, str, tuple[tuple[str, str], ...]], dict[str, float]] = {}
     for sample in filter(None, map(_SAMPLE.match, page.split("\n"))):
         name, step, value = sample[1], "", float(sample[3])
         labels = {
@@ -181,7 +181,7 @@ def _by_resource(signal: str, items: str, batch: Batch, host: Json) -> bytes:
 
 
 #: Keyed by the field of `Backend`. The first backend that the config entry names gets the spans.
-TRACES: dict[str, tuple[Dialect, Callable[[Span, Json], Any]]] = {
+TRACES: dict[str, tuple[Dialect, Callable[[Span, Json], object]]] = {
     "Zipkin": (Dialect("/api/v2/spans", _listed), zipkin_span),
     "Datadog": (Dialect("/v0.4/traces", _listed), datadog_span),
     "OTLP": (Dialect("/v1/traces", partial(_by_resource, "Spans", "spans")), otlp_span),

@@ -13,9 +13,9 @@ deploy/packages/deb.py runs this file, so it imports only the standard library.
 from __future__ import annotations
 
 import hashlib
+import io
 import os
 import platform
-from typing import Any
 
 #: The binary's path in the wheel.
 MEMBER = "envoy/_bin/envoy"
@@ -34,7 +34,7 @@ SHA256 = {
 }
 
 
-def mismatch(binary: Any, version: str, architecture: str) -> str:
+def mismatch(binary: io.BufferedIOBase, version: str, architecture: str) -> str:
     """Return an error message if the open file differs from the pinned binary; "" if it matches or none is pinned."""
     pinned = SHA256.get((version, architecture))
     if pinned is None or (found := hashlib.file_digest(binary, "sha256").hexdigest()) == pinned:

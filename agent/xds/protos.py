@@ -64,7 +64,7 @@ def asked(request: Any, is_delta: bool) -> Asked:
     return found._replace(names=names, dropped=dropped, has=dict(request.initial_resource_versions))
 
 
-def response(update: Update, is_delta: bool) -> Any:
+def response(update: Update, is_delta: bool) -> object:
     url = _URLS[update.kind]
     packed = {name: {"type_url": url, "value": _payload(one)} for name, one in update.resources.items()}
     if not is_delta:

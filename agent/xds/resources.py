@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Any
 
 from rostra.agent.xds import bootstrap, gateways, sidecar, telemetry, tls
 from rostra.agent.xds.shapes import KINDS, Compiled, Own
@@ -13,7 +12,7 @@ from rostra.mesh.fields import Json
 from rostra.mesh.gateways import API, INGRESS, TERMINATING
 
 #: A part's name, the function that adds its resources, and that function's arguments.
-_Part = tuple[str, Callable[..., object], tuple[Any, ...]]
+_Part = tuple[str, Callable[..., object], tuple[object, ...]]
 
 
 class Compiler:
@@ -21,7 +20,7 @@ class Compiler:
 
     def __init__(self, scope: str = "") -> None:
         self._scope = scope
-        self._parts: dict[str, tuple[tuple[Any, ...], Compiled]] = {}
+        self._parts: dict[str, tuple[tuple[object, ...], Compiled]] = {}
 
     def compile(self, snapshot: ProxySnapshot, traffic: Traffic, *, is_behind: bool = False) -> Compiled:
         s, mesh = snapshot, traffic.own.entries.get(("mesh", "mesh"), {})
@@ -55,7 +54,7 @@ def dump(compiled: Compiled) -> Json:
     return {kind: [_redacted(body) for (its, _), body in ordered if its == kind] for kind in KINDS}
 
 
-def _redacted(value: Any) -> Any:
+def _redacted(value: object) -> object:
     if isinstance(value, dict):
         hidden = {key: {"inline_string": "***"} for key in ("private_key", "privateKey", "local_jwks")}
         return {key: hidden.get(key) or _redacted(one) for key, one in value.items()}

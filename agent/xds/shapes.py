@@ -6,7 +6,7 @@ import re
 import socket
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from rostra.connect_proxy.snapshot import Address
 from rostra.mesh.fields import Json
@@ -86,7 +86,7 @@ class Compiled:
         self.resources[kind, name] = body | {"cluster_name" if kind == ENDPOINTS else "name": name}
         return name
 
-    def listener(self, name: str, at: Address, chains: list[Json], **more: Any) -> None:
+    def listener(self, name: str, at: Address, chains: list[Json], **more: object) -> None:
         # With reuse_port, each worker has its own socket, and any two Envoys could share a port unnoticed.
         where = {"pipe": {"path": at.path, "mode": at.mode}} if at.path else address(at.host, at.port)
         body = {"address": where, "enable_reuse_port": False, "filter_chains": chains}
@@ -102,21 +102,21 @@ class Compiled:
         return some(socket_options=self.own.shares_ports and not at.path and options)
 
 
-def some(**fields: Any) -> Json:
+def some(**fields: object) -> Json:
     """Return the keyword arguments whose values are truthy."""
     return {name: value for name, value in fields.items() if value}
 
 
-def typed(message: str, **fields: Any) -> Json:
+def typed(message: str, **fields: object) -> Json:
     return {"@type": f"type.googleapis.com/envoy.extensions.{message}", **fields}
 
 
-def extension(message: str, **fields: Any) -> Json:
+def extension(message: str, **fields: object) -> Json:
     """Return a named extension config: `filters.http.router.v3.Router` is named `envoy.filters.http.router`."""
     return {"name": "envoy." + message.partition(".v3.")[0], "typed_config": typed(message, **fields)}
 
 
-def per_route(message: str, **fields: Any) -> Json:
+def per_route(message: str, **fields: object) -> Json:
     """Return one item of a `typed_per_filter_config`."""
     return {extension(message)["name"]: typed(message, **fields)}
 
@@ -208,7 +208,7 @@ def narrowed(route: Json, *tests: Json) -> Json:
     return route | {"match": route["match"] | {"headers": [*route["match"].get("headers", ()), *tests]}}
 
 
-def tcp_proxy(stat: str, cluster: str, **more: Any) -> Json:
+def tcp_proxy(stat: str, cluster: str, **more: object) -> Json:
     """Return a TCP proxy filter. Envoy's one-hour idle timeout is disabled, because the built-in proxy has none."""
     fields = {"stat_prefix": stat, "cluster": cluster, "idle_timeout": "0s"}
     return extension("filters.network.tcp_proxy.v3.TcpProxy", **fields, **some(**more))
@@ -230,7 +230,7 @@ def http_proxy(
     filters: Iterable[Json] = (),
     replies: Iterable[Json] = (),
     router: Json | None = None,
-    **more: Any,
+    **more: object,
 ) -> Json:
     """Return an HTTP connection manager. Its routes come by RDS, so that changing them closes no connection."""
     tracing = {k: v for one in config.get("envoy_listener_tracing_json", ()) for k, v in one.items() if k != "@type"}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
 
 from rostra.agent.xds.shapes import BY_ADS, SECRETS, Compiled, Own, extension, some
 from rostra.connect_proxy.snapshot import Leaf
@@ -78,7 +77,7 @@ def from_callers(settings: Json, protocol: str, shown: list[Json], callers: str 
     return {"transport_socket": socket, "transport_socket_connect_timeout": "10s"}
 
 
-def _upstream(sni: str, **fields: Any) -> Json:
+def _upstream(sni: str, **fields: object) -> Json:
     named = some(sni=len(sni.encode()) <= _SNI_BYTES_MAX and sni)
     return {"transport_socket": extension("transport_sockets.tls.v3.UpstreamTlsContext", **named, **fields)}
 
