@@ -1,4 +1,4 @@
-"""For applications in Python that take part in the mesh without a proxy. docs/guides/mesh.md has an example."""
+"""Native mesh integration for Python applications, without a proxy. docs/guides/mesh.md has an example."""
 
 from rostra.connect.service import Refused, Service
 

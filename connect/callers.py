@@ -1,4 +1,4 @@
-"""The connections that a native service has accepted, so that a later deny can close them."""
+"""Track the connections that a native service has accepted, so that a later deny can close them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 
 class Callers:
-    """For any thread. `authorize(uri)` returns the agent's response about one caller, and raises AgentError."""
+    """A thread-safe set of accepted connections. `authorize(uri)` asks the agent about a caller; raises AgentError."""
 
     def __init__(self, authorize: Callable[[str], Any]) -> None:
         self._authorize = authorize
@@ -26,12 +26,14 @@ class Callers:
         self._denied_since: dict[str, float] = {}  # by URI
 
     def add(self, connection: T, uri: str, close: Callable[[T], None]) -> None:
-        """Remember a connection until it is garbage. `close(connection)` may be called from another thread."""
+        """Track a connection until it is garbage collected. `close(connection)` may be called from another thread."""
         with self._lock:
             self._open[connection] = uri, close
 
     def close_denied(self) -> None:
-        """Ask about each caller again. During an outage of the agent or the servers, connections stay open."""
+        """Reauthorize each caller and close the denied ones. During an agent or server outage, connections stay
+        open.
+        """
         with self._lock:
             uris = {uri for uri, _ in self._open.values()}
         before, self._denied_since = self._denied_since, {}

@@ -1,8 +1,8 @@
-"""A service of the mesh inside an application: its certificates, who may call it, and the way to others.
+"""A Connect-native service: its certificates, the authorization of its callers, and connections to its upstreams.
 
-It asks the agent of its host by the routes that Consul has for native applications. A thread keeps leaf and roots
-current. It also asks again about the callers of `accept` and `start_server`, and closes the connections of those that
-are denied now, or all of them if the servers refuse the token.
+It uses the local agent through Consul's endpoints for native applications. A thread keeps the leaf and roots current.
+It also reauthorizes the callers of `accept` and `start_server`, and closes the connections of those that are now
+denied, or all of them if the servers refuse the token.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from rostra.connect_proxy.tls import TlsError, parse_certificate, tls_context
 from rostra.runtime.client_settings import address_from, choose_token
 from rostra.runtime.inputs import InputError
 
-#: Is given the name of the calling service, too.
+#: An asyncio stream handler that also receives the name of the calling service.
 Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter, str], Awaitable[None]]
 
 REFRESH_S = 2.0
@@ -39,7 +39,7 @@ _AUTHORIZE = "/v1/agent/connect/authorize"
 
 
 class Refused(ConnectionError):
-    """The peer is not allowed, is somebody else, or is not there; or the agent does not say."""
+    """The peer is denied, has the wrong identity or is unreachable, or the request to the agent failed."""
 
 
 class _Credentials(NamedTuple):
@@ -50,10 +50,10 @@ class _Credentials(NamedTuple):
 
 
 class Service:
-    """Speaks as the service `name`, for which the token needs `service:write`. Raises Refused.
+    """The mesh identity of the service `name`, for which the token needs `service:write`. Raises Refused.
 
     Address and token default to the variables that the CLI reads, such as CONSUL_HTTP_ADDR, CONSUL_HTTP_TOKEN_FILE and
-    CONSUL_HTTP_TOKEN. Making one waits for the agent. Close it, or use it in a `with`.
+    CONSUL_HTTP_TOKEN. The constructor blocks until the agent responds. Close the service, or use it in a `with`.
     """
 
     def __init__(self, name: str, *, http_addr: str = "", token: str = "") -> None:
@@ -75,20 +75,20 @@ class Service:
         self.close()
 
     def close(self) -> None:
-        """Certificates are no longer renewed. Connections go on, whatever is denied later."""
+        """Stop renewing certificates and reauthorizing callers. Open connections stay open, even if denied later."""
         self._closed.set()
 
     # -- for frameworks that take a context -----------------------------------------------------------------------
 
     def ssl_context(self, *, server_side: bool = True) -> ssl.SSLContext:
-        """It proves only that the peer belongs to the mesh: call `authorize` or `verify` after each handshake.
+        """Return a TLS context. It proves only mesh membership: call `authorize` or `verify` after each handshake.
 
-        A server's context follows renewals by itself. A client takes its context anew for each connection.
+        A server context picks up renewed certificates. A client must get a new context for each connection.
         """
         return self._now.server if server_side else self._now.client
 
     def authorize(self, connection: ssl.SSLSocket | ssl.SSLObject) -> str:
-        """The name of the service that has connected. Raises Refused unless the intentions allow it."""
+        """Return the name of the calling service. Raises Refused unless the intentions allow it."""
         peer = _identity(connection)
         told = self._ask(_AUTHORIZE, {"Target": self.name, "ClientCertURI": peer.uri})
         if told["Authorized"] is not True:
@@ -96,7 +96,7 @@ class Service:
         return peer.service
 
     def verify(self, connection: ssl.SSLSocket | ssl.SSLObject, upstream: str) -> None:
-        """Raises Refused unless the server at the other end is that service."""
+        """Raise Refused unless the server at the other end is the service `upstream`."""
         peer = _identity(connection)
         if peer.uri.lower() != dataclasses.replace(self._now.identity, service=upstream).uri.lower():
             raise Refused(f"{peer.uri} responded instead of {upstream}")
@@ -104,7 +104,7 @@ class Service:
     # -- with sockets ---------------------------------------------------------------------------------------------
 
     def accept(self, accepted: socket.socket) -> tuple[ssl.SSLSocket, str]:
-        """TLS on a connection of a listener, and who calls. Raises OSError, such as Refused; it is closed then."""
+        """Secure and authorize a socket. Return it with the caller's service, or close it and raise OSError."""
         timeout_s = accepted.gettimeout()
         accepted.settimeout(HANDSHAKE_S)
         secure = self.ssl_context().wrap_socket(accepted, server_side=True)
@@ -118,7 +118,7 @@ class Service:
             raise
 
     def dial(self, upstream: str, timeout_s: float = HANDSHAKE_S) -> ssl.SSLSocket:
-        """A connection to a healthy instance, with that timeout. Raises Refused. One that it denies ends at once."""
+        """Connect to a healthy instance. Raises Refused. If the upstream denies the call, it closes the connection."""
         problem = "it has no healthy instance in the mesh"
         for address in self._instances(upstream):
             secure = None
@@ -138,7 +138,7 @@ class Service:
     # -- with asyncio ---------------------------------------------------------------------------------------------
 
     async def start_server(self, handler: Handler, host: str, port: int) -> asyncio.Server:
-        """As asyncio's. `handler` gets only connections that the intentions allow; each is closed when it returns."""
+        """Start an asyncio server. `handler` gets only authorized connections; each is closed when it returns."""
 
         async def admit(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             with closing(writer):
@@ -153,7 +153,7 @@ class Service:
         return await asyncio.start_server(admit, host, port, ssl=self.ssl_context(), ssl_handshake_timeout=HANDSHAKE_S)
 
     async def open_connection(self, upstream: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """As `dial`, with streams."""
+        """Connect as `dial` does, and return asyncio streams."""
         problem = "it has no healthy instance in the mesh"
         for address in await asyncio.to_thread(self._instances, upstream):
             writer, name = None, self._server_name(upstream)
@@ -182,7 +182,7 @@ class Service:
     def _refresh(self) -> None:
         while not self._closed.wait(REFRESH_S):
             self._callers.close_denied()
-            with suppress(Refused, TlsError):  # the leaf at hand is good for hours, and the next look mends it
+            with suppress(Refused, TlsError):  # the current leaf is valid for hours; retry next time
                 self._now = self._fetch(self._now)
 
     def _fetch(self, known: _Credentials | None) -> _Credentials:
@@ -209,7 +209,7 @@ class Service:
 
 
 def _shut_down(secure: ssl.SSLSocket) -> None:
-    """Only the TCP connection: SSLSocket.shutdown would drop the TLS state under a thread that is reading."""
+    """Shut down only the TCP connection: SSLSocket.shutdown would drop the TLS state under a reading thread."""
     socket.socket.shutdown(secure, socket.SHUT_RDWR)
 
 

@@ -1,11 +1,11 @@
-"""The data plane: one small process that puts an application into the mesh.
+"""The built-in proxy: one small process that connects an application to the mesh.
 
-    run          flags, signals, composition            source, adhoc   where snapshots come from
-    snapshot     ProxySnapshot: all that it needs       serve           listeners, links, what a new snapshot changes
-    session      one connection's life, without IO      inbound         who may come in     outbound   where to go
-    relay        two sockets and the bytes              balance         which endpoint      tls        TLS, without IO
-    loop         one thread, one epoll, fair turns      admin, log      /stats and lines
+    run          flags, signals and wiring              source, adhoc   fetch snapshots from the agent
+    snapshot     ProxySnapshot, its configuration       serve           listeners, and applying a new snapshot
+    session      a connection's state machine           inbound         authorizes callers  outbound   dials upstreams
+    relay        copies bytes between two sockets       balance         load balancing      tls        TLS without I/O
+    loop         a single-threaded epoll event loop     admin, log      /stats, and the process log
     xds/         the entry point that starts Envoy
 
-Imports neither agent nor server, nor anything large: it starts in a tenth of a second and stays below 30 MB.
+It imports neither agent nor server, nor any large library: it starts in a tenth of a second and stays below 30 MB.
 """

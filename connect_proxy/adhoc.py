@@ -1,8 +1,8 @@
-"""A proxy for a service that nobody registered: `-service web -upstream db:9191`, for a developer at a terminal.
+"""An ad hoc proxy for an unregistered service, for development: `-service web -upstream db:9191`.
 
-The snapshot is put together here from the agent's ordinary endpoints (leaf, roots, healthy proxies, intentions), asked
-every two seconds. A registered sidecar gets the same from the agent in one piece and at once (`source.AgentSource`).
-While the servers refuse the token, the proxy is closed: it could not learn of a deny.
+The snapshot is built here by polling the agent's ordinary endpoints (leaf, roots, healthy proxies, intentions) every
+two seconds. A registered sidecar instead gets it whole and without delay (`source.AgentSource`). While the servers
+refuse the token, the proxy is closed, because it could not learn of a deny.
 """
 
 from __future__ import annotations
@@ -20,25 +20,25 @@ from rostra.connect_proxy.snapshot import Address, Endpoint, Leaf, ProxySnapshot
 from rostra.connect_proxy.source import AgentClient, AgentError, Forbidden, Source, with_addresses
 
 EVERY_S: Final = 2.0
-#: Asked about to learn the default when no intention is for '*'; the name cannot be a service's.
+#: An impossible service name, checked to learn the default policy when no intention has the source '*'.
 _NOBODY: Final = "-"
 
 
 @dataclass(frozen=True, slots=True)
 class AdHoc:
-    """What the command line says. `listen` and `local` None: this proxy only reaches out."""
+    """The flags of an ad hoc proxy. `listen` and `local` are None if it is outbound only."""
 
     service: str
     upstreams: tuple[tuple[str, Address], ...] = ()
     listen: Address | None = None
     local: Address | None = None
-    register_as: str = ""  # the id under which others find it
+    register_as: str = ""  # the service ID to register, if any
 
 
 def parse_ad_hoc(
     service: str, upstreams: Sequence[str], listen: str, service_addr: str, register_as: str = ""
 ) -> AdHoc:
-    """From the flags' values; ValueError names the wrong one."""
+    """Parse the flags' values. Raises ValueError, which names the invalid flag."""
     if bool(listen) != bool(service_addr):
         raise ValueError("-listen and -service-addr must be given together")
     return AdHoc(
@@ -51,7 +51,7 @@ def parse_ad_hoc(
 
 
 class AdHocSource(Source):
-    """Asks every two seconds and hands on what has changed."""
+    """A snapshot source that polls the agent every two seconds and passes on changes."""
 
     def __init__(self, client: AgentClient, log: Log, use: Callable[[ProxySnapshot], None], plan: AdHoc) -> None:
         super().__init__(log, use)
@@ -125,7 +125,7 @@ class AdHocSource(Source):
     def _intentions(self, name: str) -> tuple[tuple[Rule, ...], bool]:
         found = self._get(f"/v1/connect/intentions/match?by=destination&name={name}").get(self._plan.service) or []
         rules = tuple(
-            # Permissions instead of an action: this proxy does not look into requests, so none can be allowed.
+            # An intention with L7 permissions has no action. This proxy cannot inspect requests, so it denies.
             Rule(
                 i["SourceName"],
                 i.get("Action") or "deny",
@@ -163,7 +163,7 @@ class AdHocSource(Source):
     def stop(self) -> None:
         super().stop()
         if self._plan.register_as:
-            with self._asking, suppress(AgentError):  # without an agent, its check fails by itself
+            with self._asking, suppress(AgentError):  # without an agent, the TTL check expires
                 self._client.ask("PUT", f"/v1/agent/service/deregister/{quote(self._plan.register_as, safe='')}")
 
 
@@ -172,7 +172,7 @@ def _closed(snapshot: ProxySnapshot) -> ProxySnapshot:
 
 
 def _upstream_flag(text: str) -> tuple[str, Address]:
-    """`name:port` or `name:address:port`."""
+    """Parse `name:port` or `name:address:port`."""
     name, _, where = text.partition(":")
     if not name or not where:
         raise ValueError(f"-upstream={text!r} is not NAME:PORT")

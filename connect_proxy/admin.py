@@ -1,7 +1,6 @@
-"""A tiny HTTP server for the operator, on loopback only and only if asked for: /stats and /ready.
+"""The optional admin endpoint: a minimal HTTP server on loopback for /stats and /ready.
 
-One thread, one request at a time, each with a deadline: it cannot disturb the proxy's loop, of which it only reads
-counters.
+One thread serves one request at a time, each with a deadline. It only reads counters, so it cannot disturb the loop.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ _ACCEPT_AGAIN_S: Final = 0.1
 
 
 def serve_admin(address: str, stats: Callable[[], dict[str, object]]) -> str:
-    """Starts it and returns the bound address. Raises ValueError or OSError if it cannot listen there."""
+    """Start the server and return its bound address. Raises ValueError or OSError if it cannot listen there."""
     host, _, port = address.rpartition(":")
     host = (host or "127.0.0.1").strip("[]")
     if host == "localhost":
@@ -38,7 +37,7 @@ def serve_admin(address: str, stats: Callable[[], dict[str, object]]) -> str:
             with sock:
                 try:
                     sock.sendall(_answer(_request_path(sock), stats))
-                except (OSError, RuntimeError):  # RuntimeError: a dict changed while we were counting; ask again
+                except (OSError, RuntimeError):  # RuntimeError: a dict changed during iteration
                     pass
 
     threading.Thread(target=run, name="admin", daemon=True).start()

@@ -1,15 +1,14 @@
-"""Which endpoint of an upstream gets the next connection: pure, with time and chance passed in.
+"""Load balancing: pick the endpoint of an upstream for the next connection. Time and randomness are passed in.
 
-Every policy heeds weights:
+Every policy respects weights:
 
-    least_request   of two that are drawn, the one with fewer open connections; so not all proxies run to the same one
-    random          one that is drawn
-    round_robin     each in its turn
-    source_hash     always the same one for a source, at every proxy; only the sources of one that goes are moved
+    least_request   the less loaded of two random endpoints, so that not all proxies pick the same one
+    random          a random endpoint
+    round_robin     each endpoint in turn
+    source_hash     the same endpoint for a source at every proxy; removing one moves only its own sources
 
-The last one is rendezvous hashing. It keeps what a ring or Maglev promises, and has no table to build.
-An endpoint that failed rests, longer each time, and comes back by itself. When all rest, the one whose rest ends first
-is tried all the same.
+source_hash is rendezvous hashing, which has the guarantees of a ring or Maglev without a table. A failed endpoint is
+skipped with exponential backoff. If all are backing off, the one whose backoff ends first is tried anyway.
 """
 
 from __future__ import annotations
@@ -34,18 +33,18 @@ _SOURCES_MAX: Final = 64
 
 @dataclass(slots=True, eq=False)
 class Target:
-    """One endpoint and what this proxy knows about it."""
+    """One endpoint with its load and failure state."""
 
     endpoint: Endpoint
     active: int = 0  # connections that are open or being made
-    failures: int = 0  # in a row
+    failures: int = 0  # consecutive
     rests_until: float = 0.0
     ejections: int = 0  # since its last success
-    turn: float = 0.0  # of round robin: the lowest is next
+    turn: float = 0.0  # round robin deadline: the lowest is next
 
 
 class Balancer:
-    """The endpoints of one upstream. `random` returns a number in [0, 1)."""
+    """The load balancer of one upstream. `random` returns a number in [0, 1)."""
 
     __slots__ = ("_balancing", "_ejection", "_random", "_ranked", "_reach", "_turns", "targets")
 
@@ -58,7 +57,7 @@ class Balancer:
     def update(
         self, endpoints: Iterable[Endpoint], balancing: Balancing | None = None, ejection: Ejection | None = None
     ) -> None:
-        """Takes the new list; an endpoint that stays keeps what is known about it."""
+        """Replace the endpoints. An endpoint that remains keeps its load and failure state."""
         self._balancing, self._ejection = balancing or Balancing(), ejection
         self._ranked: dict[str, list[Target]] = {}
         self._turns: list[tuple[float, int]] = []
@@ -75,7 +74,7 @@ class Balancer:
         self._reach = list(accumulate(t.endpoint.weight if heavy else 1 for t in self.targets))
 
     def pick(self, now_s: float, tried: Collection[Target] = (), source: str = "") -> Target | None:
-        """The endpoint to try next, None when each has been tried. Counts as active until `released`."""
+        """Return the endpoint to try next, or None if all were tried. It counts as active until `released`."""
         policy = self._balancing.policy
         if policy in ("round_robin", "source_hash"):
 
@@ -107,7 +106,7 @@ class Balancer:
         target.active -= 1
 
     def _eject(self, target: Target, rule: Ejection, now_s: float) -> None:
-        """One may always be out, however few there are; the last one never is."""
+        """Eject a failing endpoint. At least one may always be ejected, but never the last one."""
         if target.failures < rule.failures or target.rests_until > now_s or self._random() * 100 >= rule.chance_percent:
             return
         count = len(self.targets)
@@ -121,8 +120,10 @@ class Balancer:
         return [t for t in self.targets if t.endpoint.weight] or self.targets
 
     def _in_turn(self, is_fit: Callable[[Target], bool]) -> Iterator[Target]:
-        """Earliest deadline first: a turn costs an endpoint the inverse of its weight. One that is passed over loses a
-        whole round, so that a heavy one that rests does not stand in the way of the others."""
+        """Yield endpoints in weighted round robin, earliest deadline first. A pick adds the inverse of the weight.
+
+        A skipped endpoint loses a whole round, so that a heavy one in backoff does not block the others.
+        """
         if not self._turns:
             weighty = set(self._weighty())
             self._turns = sorted((t.turn, at) for at, t in enumerate(self.targets) if t in weighty)
@@ -155,7 +156,7 @@ class Balancer:
         return best
 
     def _least_tired(self, tried: Collection[Target]) -> Target | None:
-        """Chance has found none: look at all. Weightless ones come last, then those that rest, by the rest's end."""
+        """Return the best untried endpoint when the policy found none: by end of backoff, nonzero weight, then load."""
         candidates = [t for t in self.targets if t not in tried]
         return min(candidates, key=lambda t: (t.rests_until, t.endpoint.weight == 0, _load(t)), default=None)
 
@@ -165,6 +166,6 @@ def _load(target: Target) -> float:
 
 
 def _distance(source: str, endpoint: Endpoint) -> float:
-    """Exponentially distributed, so that the nearest one is each endpoint as often as its weight says."""
+    """Return the rendezvous hash distance. It is exponential, so an endpoint wins in proportion to its weight."""
     digest = blake2b(f"{source} {endpoint.address} {endpoint.port}".encode(), digest_size=6).digest()
     return -math.log((int.from_bytes(digest) + 1) / 2**48) / (endpoint.weight or 1)

@@ -1,7 +1,7 @@
-"""What the built-in proxy tells the flow ledger of its host: connections and bytes, by who is at the other end.
+"""Report the built-in proxy's connections and bytes, by peer service, to the flow log of its host.
 
-A connection counts when it begins to relay or has failed, and its latency is the time until then. The loop only adds
-numbers. A thread takes them to the agent once a second; while the agent is away they add up, within a bound.
+A connection is counted when it starts relaying or fails, and its latency is the time until then. The loop only adds to
+counters. A thread sends them to the agent once a second; while the agent is down they accumulate, up to a limit.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from rostra.connect_proxy.snapshot import REPORT_ROWS_MAX
 from rostra.connect_proxy.source import AgentError, Unreachable
 
 EVERY_S: Final = 1.0
-#: So often open connections tell their bytes, and that they live.
+#: How often open connections report their bytes, which also shows that they are alive.
 OPEN_EVERY_S: Final = 10.0
 KEPT_MAX: Final = 32_768
 _LINKS_PER_TURN: Final = 256
 
-#: By edge, outcome and bucket: connections, tries, bytes that the source sent and received, microseconds.
+#: By edge, outcome and latency bucket: connections, attempts, the source's bytes sent and received, microseconds.
 _Counted = dict[tuple[Edge, str, int], list[int]]
 
 
 class Flows:
-    """Call on the loop. `tell(body)` is set by whoever knows the agent; it is called in a thread."""
+    """One proxy's flow counters, used on the loop. The owner sets `tell(body)`, which sends a report from a thread."""
 
     def __init__(self, loop: Loop, links: dict[Policy, Link]) -> None:
         self._loop, self._links = loop, links
@@ -42,7 +42,7 @@ class Flows:
         self._is_due = self._is_looking = False
 
     def began(self, link: Link) -> None:
-        """It relays from now on."""
+        """Count a connection that has started relaying."""
         if self.is_on:
             took_us = int((time.monotonic() - link.accepted_at) * 1e6)
             counts = self.counts_of(link.policy.edge, "ok", took_us.bit_length())
@@ -58,7 +58,7 @@ class Flows:
             self._report_later()
         if self.is_on and link.has_relayed:
             self._moved(link)
-        elif link.policy.edge.peer:  # a stranger has no flow
+        elif link.policy.edge.peer:  # an unidentified peer has no flow
             self.failed(link.policy.edge, link.policy.tries)
 
     def failed(self, edge: Edge, tries: int = 1) -> None:
@@ -121,6 +121,6 @@ class Flows:
             except Unreachable:
                 return
             except AgentError:
-                pass  # it would refuse them again; the source of snapshots says what is wrong
+                pass  # a retry would be refused too; the snapshot source logs the cause
             del self._unsent[-REPORT_ROWS_MAX:]
             self.records.told(records)

@@ -1,8 +1,8 @@
-"""Who may come in: the policy of the public listener.
+"""Authorize inbound connections: the policy of the public listener. No I/O.
 
-A peer is known by the SPIFFE URI of its verified certificate. It must be a service of our trust domain, and the
-intentions decide by `acl.intention`, as on the servers. Open sessions are asked again with each new snapshot
-(`Inbound.decide`), so that a deny ends them. Nothing here does IO.
+A peer is identified by the SPIFFE URI of its verified certificate. It must be a service of our trust domain, and
+`acl.intention` evaluates the intentions, as on the servers. Open connections are reauthorized with each new snapshot
+(`Inbound.decide`), so that a deny closes them.
 """
 
 from __future__ import annotations
@@ -19,27 +19,27 @@ from rostra.connect_proxy.snapshot import ProxySnapshot, Rule
 from rostra.connect_proxy.tls import PeerCertificate
 
 _DECISIONS_KEPT_MAX: Final = 4096
-#: Precedences from here on belong to intentions whose destination is the service itself.
+#: The lowest precedence of an intention whose destination is the service itself rather than '*'.
 _EXACT_DESTINATION: Final = 7
 _UNIDENTIFIED: Final = Edge()
 
 
 class Decision(NamedTuple):
-    """What the intentions say about one source. `rule` None: none fits and the default decided."""
+    """The intentions' decision about one source. `rule` is None if none matched and the default policy applied."""
 
     allowed: bool
     rule: Rule | None = None
-    overruled: tuple[Rule, ...] = ()  # those that fit too, with less precedence
+    overruled: tuple[Rule, ...] = ()  # other matching rules, of lower precedence
     edge: Edge = _UNIDENTIFIED
 
     @property
     def drain_s(self) -> float:
-        """For how long connections that it denies may go on."""
+        """Return how long open connections may continue after this decision denies them."""
         drain_ms = self.rule.drain_ms if self.rule else 0
         return math.inf if drain_ms == intention.KEEP else drain_ms / 1000
 
     def fields(self) -> dict[str, str | int]:
-        """For the log: which intention decided, and what it overruled."""
+        """Return log fields that name the deciding intention and those it overruled."""
         rule = self.rule
         if rule is None:
             return {"intention": "none", "default": "allow" if self.allowed else "deny"}
@@ -55,7 +55,7 @@ def _spelled(rule: Rule) -> str:
 
 
 def decide(snapshot: ProxySnapshot, source: str) -> Decision:
-    """What the intentions of `snapshot` say about `source`, by the rule that servers and agents use."""
+    """Evaluate the snapshot's intentions for `source`, with the same code that servers and agents use."""
     here, those = snapshot.service, (source, intention.ANY)
     rules = [_with_destination(rule, here) for rule in snapshot.intentions if rule.source in those]
     decision = intention.decide(source, here, rules, snapshot.default_allow)
@@ -66,7 +66,7 @@ def decide(snapshot: ProxySnapshot, source: str) -> Decision:
 
 
 def _with_destination(rule: Rule, here: str) -> Rule:
-    """An agent from before 0.1.0 names none."""
+    """Return the rule with its destination filled in: an agent from before 0.1.0 sends none."""
     if rule.destination:
         return rule
     return replace(rule, destination=intention.ANY if 0 < rule.precedence < _EXACT_DESTINATION else here)
@@ -74,13 +74,13 @@ def _with_destination(rule: Rule, here: str) -> Rule:
 
 @dataclass(slots=True, eq=False)
 class Inbound:
-    """The intentions of one snapshot, with the answers kept."""
+    """The inbound rules of one snapshot, with a cache of decisions."""
 
     _snapshot: ProxySnapshot
     _kept: dict[str, Decision] = field(default_factory=dict)
 
     def source(self, uri: str) -> ServiceIdentity | Refusal:
-        """The service behind `uri`, if it is one of our trust domain."""
+        """Return the service identity in `uri`, or a Refusal unless it is a service of our trust domain."""
         try:
             identity = parse(uri)
         except BadIdentity:
@@ -106,7 +106,7 @@ class Inbound:
         return not 0 < self._snapshot.inbound_connections_max <= admitted
 
     def local(self, port_name: str = "") -> Dial | None:
-        """Where the application listens; None when it does not. `port_name`: the server name of a named port."""
+        """Return the application's address, or None if it has none. `port_name` is the server name of a named port."""
         local, timeout_s = self._snapshot.local, self._snapshot.local_connect_timeout_ms / 1000
         if local is None:
             return None
@@ -116,27 +116,27 @@ class Inbound:
         return Dial(local.host, local.port, timeout_s, path=local.path) if local.port or local.path else None
 
 
-#: `refused(certificate, reason, decision)`: the shell logs and counts it.
+#: A callback `refused(certificate, reason, decision)` that logs and counts a refusal.
 Refused = Callable[[PeerCertificate, str, Decision | None], None]
 
 
 @dataclass(slots=True, eq=False)
 class InboundConnections:
-    """The connections to the public listener, each known by its policy, and the rules in force.
+    """The connections to the public listener, keyed by their policy objects, and the current rules.
 
-    The rules are the newest snapshot's: a deny that arrives during a handshake counts.
+    The rules are those of the newest snapshot, so a deny that arrives during a handshake applies.
     """
 
     refused: Refused
-    local_failed: Callable[[str], None]  # the shell's words for an application that cannot be dialled
+    local_failed: Callable[[str], None]  # logs and counts a failure to dial the application
     unidentified: dict[InboundPolicy, None] = field(default_factory=dict)  # oldest first
     by_source: dict[str, dict[InboundPolicy, None]] = field(default_factory=dict)
     rules: Inbound = field(init=False)
-    admitted: int = 0  # strangers do not count, or they could use the limit up
+    admitted: int = 0  # excludes unidentified peers, which could otherwise exhaust the limit
     _denied_since: dict[str, float] = field(default_factory=dict)
 
     def denied(self, now_s: float) -> list[tuple[str, Decision, float]]:
-        """The sources that were let in and would not be now, each with the seconds that its connections have left."""
+        """Return the connected sources that are now denied, each with its decision and its remaining drain time."""
         denied = {source: d for source in self.by_source if not (d := self.rules.decide(source)).allowed}
         since = self._denied_since = {source: self._denied_since.get(source, now_s) for source in denied}
         return [(source, d, since[source] + d.drain_s - now_s) for source, d in denied.items()]

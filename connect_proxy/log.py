@@ -1,8 +1,8 @@
-"""Log lines of the proxy, in the agent's format: `2026-01-01T00:00:00.000Z [INFO]  proxy: message: key=value`.
+"""The proxy's process log, in the agent's format: `2026-01-01T00:00:00.000Z [INFO]  proxy: message: key=value`.
 
-The proxy starts often and stays small, so it imports neither structlog nor logging. Events that a stranger can cause (a
-denied connection, garbage on the public port) go through `limited`: at most one line a second per event and subject,
-with the number of those left out. So nobody can fill a disk from outside.
+The proxy starts often and must stay small, so it imports neither structlog nor logging. Events that an untrusted client
+can cause (a denied connection, garbage on the public port) are rate limited by `limited` to one line a second per event
+and subject, with the number suppressed. So nobody can fill the disk from outside.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _REPEAT_S = 1.0
 
 
 class Log:
-    """Writes whole lines to one stream; `level` is the lowest that is written. Safe to call from any thread."""
+    """A thread-safe logger that writes whole lines of at least `level` to one stream."""
 
     __slots__ = ("_about", "_is_json", "_level", "_rate_limits", "_stream")
 
@@ -31,7 +31,7 @@ class Log:
         self._rate_limits: dict[tuple[str, str], list[float]] = {}
 
     def about(self, **fields: object) -> Log:
-        """Another one, whose lines all have these fields."""
+        """Return a new logger that adds these fields to every line."""
         other = Log(stream=self._stream, as_json=self._is_json)
         other._level, other._about = self._level, fields
         return other
@@ -49,7 +49,7 @@ class Log:
         self._write(4, message, fields)
 
     def limited(self, level: str, message: str, subject: str, **fields: object) -> None:
-        """Like the others, at most once a second for this message and subject; `suppressed` counts the rest."""
+        """Log at most once a second per message and subject. The field `suppressed` counts the omitted lines."""
         rank = LEVELS[level]
         if rank < self._level:
             return
@@ -81,7 +81,7 @@ class Log:
             stream.write(line + "\n")
             stream.flush()
         except (OSError, ValueError):
-            pass  # whoever read our log is gone; traffic is more important
+            pass  # the log's reader is gone; keep serving traffic
 
 
 def _quoted(value: object) -> str:

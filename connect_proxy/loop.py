@@ -1,8 +1,8 @@
-"""The proxy's event loop: one thread, one epoll, and turns that are fair.
+"""The proxy's event loop: one thread and one epoll, with fair scheduling.
 
-Sockets are registered once, edge-triggered, for everything: pausing a reader then costs no system call. A reader with
-more than one chunk says `again` and gets its next chunk in the next turn, after all others. Handshake steps cost a
-third of a millisecond each, so they go through `later_slow` and a turn takes at most a few. Other threads only `post`.
+Sockets are registered once, edge-triggered, for all events, so pausing a reader costs no system call. A reader with
+more than one chunk calls `again` and continues in the next iteration, after all others. TLS handshake steps cost a
+third of a millisecond each, so they go through `later_slow`, which runs a few per iteration. Other threads only `post`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _EVENTS_PER_TURN: Final = 512
 
 
 class Waits(Protocol):
-    """What can be given a deadline; `deadline_s` belongs to the loop."""
+    """An object that can be given a deadline. Only the loop may set `deadline_s`."""
 
     deadline_s: float
 
@@ -32,13 +32,13 @@ class Waits(Protocol):
 
 
 class Loop:
-    """Runs until `stop`. Everything but `post` and `stop` is for its own thread."""
+    """An event loop that runs until `stop`. Only `post` and `stop` may be called from other threads."""
 
     def __init__(self, fault: Callable[[Exception, Callable[..., None] | None], None]) -> None:
-        """`fault` hears of an exception that a callback let out, and whose; the loop goes on."""
+        """Create the loop. If a callback raises, `fault(error, callback)` is called and the loop continues."""
         self._epoll = select.epoll()
         self._handlers: dict[int, Callable[[int], None]] = {}
-        self._added: dict[int, Callable[[int], None]] = {}  # in this turn
+        self._added: dict[int, Callable[[int], None]] = {}  # in this iteration
         self._level: set[int] = set()
         self._again: deque[Callable[[], None]] = deque()
         self._slow: deque[Callable[[], None]] = deque()
@@ -56,29 +56,29 @@ class Loop:
         self.add(self._wake, self._woken, LEVEL)
 
     def add(self, fd: int, handler: Callable[[int], None], events: int = EDGE) -> None:
-        """From the next turn on: events of this one may be those of a closed socket that had the same number."""
+        """Register a handler from the next iteration on: current events may be of a closed socket with this number."""
         self._added[fd] = handler
         if events == LEVEL:
             self._level.add(fd)
         self._epoll.register(fd, events)
 
     def remove(self, fd: int) -> None:
-        """Before the socket is closed. Events of this turn for it are dropped."""
+        """Unregister a descriptor before closing it. Its pending events are dropped."""
         if self._handlers.pop(fd, None) or self._added.pop(fd, None):
             self._level.discard(fd)
             self._epoll.unregister(fd)
 
     def forget(self, fd: int) -> None:
-        """Like `remove` for a socket that is closed in the same breath: the kernel unregisters it then."""
+        """Drop the handler of a socket that is about to be closed, which unregisters it without a system call."""
         self._handlers.pop(fd, None)
         self._added.pop(fd, None)
 
     def call_later(self, delay_s: float, callback: Callable[[], None]) -> None:
-        """For rare things: it cannot be taken back."""
+        """Schedule a callback. It cannot be cancelled, so use this only for rare events."""
         heapq.heappush(self._timers, (time.monotonic() + delay_s, next(self._order), callback))
 
     def expect(self, who: Waits, within_s: float) -> None:
-        """Calls `who.expired()` unless `relieve`d before; a new deadline replaces the old one."""
+        """Call `who.expired()` after `within_s`, unless `relieve` cancels it. Replaces any earlier deadline."""
         self.relieve(who)
         who.deadline_s = within_s
         self._deadlines.setdefault(within_s, {})[who] = self.now + within_s
@@ -91,7 +91,7 @@ class Loop:
             who.deadline_s = 0.0
 
     def post(self, callback: Callable[[], object]) -> None:
-        """From any thread or signal handler: run it on the loop."""
+        """Run `callback` on the loop. Safe to call from any thread or a signal handler."""
         self._posted.append(callback)
         try:
             os.eventfd_write(self._wake, 1)
@@ -99,8 +99,10 @@ class Loop:
             pass
 
     def wake_on_signals(self) -> None:
-        """On the main thread: Python runs a handler between its own steps only. A signal that comes just before the
-        loop waits would wait as long."""
+        """Make signals wake the loop. Call this on the main thread.
+
+        Python runs signal handlers only between bytecodes, so a signal just before a poll would wait for that poll.
+        """
         ours, theirs = self._signals = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(theirs, warn_on_full_buffer=False)
         self.add(ours, self._signalled, LEVEL)
@@ -137,7 +139,7 @@ class Loop:
                 self._tell_again(events)
 
     def close(self) -> None:
-        """After `run`; later posts are dropped."""
+        """Release the loop's descriptors after `run`. Later posts are dropped."""
         self._epoll.close()
         wake, self._wake = self._wake, -1
         os.close(wake)
@@ -147,7 +149,7 @@ class Loop:
                 os.close(fd)
 
     def _tell_again(self, events: list[tuple[int, int]]) -> None:
-        """The rest of a turn was lost: an edge is told once, unless the registration is renewed."""
+        """Re-arm the descriptors whose events an exception skipped: epoll reports each edge only once."""
         for fd, _ in events:
             if fd in self._handlers and fd not in self._level:
                 try:
@@ -156,7 +158,7 @@ class Loop:
                     pass
 
     def _patience(self) -> float | None:
-        """Seconds until the next timer or deadline; None without one."""
+        """Return the seconds until the next timer or deadline, or None if there is none."""
         soonest = self._timers[0][0] if self._timers else None
         for waiting in self._deadlines.values():
             if waiting:

@@ -1,9 +1,8 @@
-"""Where to go: the policy of an upstream's listener.
+"""Route outbound connections: the policy of an upstream's listener. No I/O.
 
-A connection of the application gets an endpoint from the balancer. An endpoint that cannot be reached, fails its
-handshake or turns out to be someone else rests, and the next is tried, a few times. The peer is right only if its
-verified certificate says the identity that the snapshot names for this upstream, in whatever case. Nothing here does
-IO.
+The balancer picks an endpoint for each connection. If the endpoint is unreachable, fails its handshake or has the wrong
+identity, it is backed off and the next is tried, up to ATTEMPTS_MAX. The peer's verified certificate must have the
+identity that the snapshot names for this upstream, compared case-insensitively.
 """
 
 from __future__ import annotations
@@ -19,12 +18,14 @@ from rostra.connect_proxy.snapshot import PORT_SUFFIX, Endpoint, Upstream
 from rostra.connect_proxy.tls import PeerCertificate
 
 ATTEMPTS_MAX: Final = 4
-#: For a service whose name SNI cannot hold: a peer with `require_sni` wants some name.
+#: The SNI for a service whose name is not a valid one, because a peer with `require_sni` needs some name.
 _UNNAMED: Final = "unnamed.consul"
 
 
 class Outbound:
-    """One upstream with its balancer; it outlives snapshots as long as name, datacenter and listener stay."""
+    """One upstream with its balancer. It survives new snapshots while its name, datacenter and listener are the
+    same.
+    """
 
     __slots__ = (
         "balancer",
@@ -45,7 +46,7 @@ class Outbound:
         self.update(upstream, trust_domain)
 
     def update(self, upstream: Upstream, trust_domain: str) -> None:
-        """Takes the upstream's new endpoints, identity and timeout; connections that are open stay."""
+        """Apply the upstream's new endpoints, identity and timeout. Open connections are not affected."""
         self.upstream = upstream
         self.identity = _comparable(upstream.identity)
         self.service = unquote(upstream.identity.rpartition("/")[2])  # a resolver may have chosen another one
@@ -63,8 +64,7 @@ class Outbound:
 
 @dataclass(slots=True, eq=False)
 class OutboundPolicy:
-    """`session.Policy` of one connection of the application. `failed_at` logs and counts; it gets no endpoint where an
-    upstream has none."""
+    """The `session.Policy` of one outbound connection. `failed_at` logs a failure, with None if no endpoint exists."""
 
     dials_first = True
     _outbound: Outbound
@@ -114,7 +114,7 @@ class OutboundPolicy:
             self._outbound.balancer.succeeded(self._in_use)
 
     def closed(self) -> None:
-        """The endpoint has one connection less, if there was one."""
+        """Release the connection's endpoint, if it has one."""
         if self._in_use is not None:
             self._outbound.balancer.released(self._in_use)
             self._outbound.connections -= 1
@@ -122,7 +122,7 @@ class OutboundPolicy:
 
 
 def _comparable(uri: str) -> str:
-    """SPIFFE compares the trust domain without regard to case; services of the catalog do not differ by case either."""
+    """Normalize a SPIFFE URI for comparison: trust domains and catalog service names are case-insensitive."""
     scheme, _, rest = uri.partition("://")
     domain, slash, path = rest.partition("/")
     before, mark, service = path.rpartition("/svc/")
@@ -130,7 +130,7 @@ def _comparable(uri: str) -> str:
 
 
 def _server_name(upstream: Upstream, trust_domain: str) -> str:
-    """The name that Consul's proxies put into SNI, so that a gateway or Envoy can route by it."""
+    """Return the SNI that Consul's proxies send, so that a gateway or Envoy can route by it."""
     own = f"{upstream.name}.default.{upstream.datacenter or 'dc1'}.internal.{trust_domain}"
     name = (upstream.server_name or own).lower()
     labels = name.split(".")

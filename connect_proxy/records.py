@@ -1,7 +1,7 @@
-"""Single connections that have ended, of which the agent makes spans and lines of an access log.
+"""Sampled records of closed connections, from which the agent makes spans and access log lines.
 
-They travel with the reports of `flows.py`. The proxy knows one share; each record has its draw, so that the agent can
-take a smaller share for spans than for lines.
+They are sent with the reports of `flows.py`. The proxy has one sampling rate; each record carries its random draw, so
+that the agent can sample spans at a lower rate than log lines.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ WAITING_MAX: Final = 8192
 
 
 class Records:
-    """`ppm`: so many of a million connections are told, and all that fail; -1: none at all."""
+    """A queue of records. `ppm` is the sampling rate per million, or -1 for off. Failures are always recorded."""
 
     def __init__(self) -> None:
         self.ppm = -1
@@ -25,7 +25,7 @@ class Records:
         self._lost = self._lost_told = 0
 
     def ended(self, link: Link, reason: str) -> None:
-        """On the loop. A stranger, such as a health check of the port, has no record."""
+        """Sample a closed connection, on the loop. An unidentified peer, such as a TCP check, gets no record."""
         policy, dice = link.policy, randrange(10**6)  # noqa: S311
         if not policy.edge.peer or (link.has_relayed and dice >= self.ppm):
             return
@@ -39,7 +39,7 @@ class Records:
         self.waiting.append((policy.edge, policy.dials_first, link.has_relayed, texts, numbers))
 
     def report(self, count_max: int) -> dict[str, Any]:
-        """In the thread that sends. The records stay until `told`."""
+        """Return the oldest records as a report, in the sending thread. They stay queued until `told` confirms them."""
         rows = [self.waiting[i] for i in range(min(count_max, len(self.waiting)))]
         return {"Records": rows, "Lost": self._lost - self._lost_told} if rows else {}
 

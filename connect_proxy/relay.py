@@ -1,9 +1,9 @@
-"""One proxied connection's two sockets: carries out what its session says, and moves the bytes.
+"""The I/O of one proxied connection: performs its session's actions, and copies bytes between its two sockets.
 
-`up` is from the application into the mesh (encrypted), `down` the other way. A chunk is read only when the one before
-has left, so that a slow reader holds at most one chunk of memory in each direction and then fills the sender's TCP
-window. Scratch buffers belong to the proxy and are shared by all links: the loop has one thread. Everything decrypted
-is passed on or kept here, never left inside the TLS channel, which is what its `finish` needs.
+`up` is from the application into the mesh (encrypted), `down` the other way. A chunk is read only after the previous
+one was sent, so a slow reader holds at most one chunk per direction and then fills the sender's TCP window. All links
+share the proxy's scratch buffers, because the loop has one thread. Decrypted data is passed on or kept here, never left
+inside the TLS channel, as its `finish` requires.
 """
 
 from __future__ import annotations
@@ -57,13 +57,13 @@ def family_of(host: str, path: str) -> socket.AddressFamily:
 
 
 def tune(sock: socket.socket) -> None:
-    """No Nagle, and a peer that vanished is noticed within two minutes. Accepted sockets inherit it from a listener."""
+    """Disable Nagle, and enable keepalives that detect a dead peer in two minutes. Accepted sockets inherit both."""
     for level, option, value in _KEEPALIVE:
         sock.setsockopt(level, option, value)
 
 
 class Owner(Protocol):
-    """What a link needs of the proxy that it belongs to."""
+    """The part of `serve.Proxy` that a link uses."""
 
     loop: Loop
     scratch: memoryview
@@ -84,7 +84,7 @@ class Owner(Protocol):
 
 @dataclass(slots=True, eq=False)
 class Link:
-    """The two sockets of one session. Made by a listener, lives in the loop's handlers, ends by `Close`."""
+    """The two sockets of one connection. A listener creates it, the loop drives it, and a `Close` action ends it."""
 
     _proxy: Owner
     policy: Policy
@@ -94,7 +94,7 @@ class Link:
     _plain: socket.socket | None = None
     _secure: socket.socket | None = None
     _tls: TlsChannel | None = None
-    _dialled: Side | None = None  # the side whose connect() has not been answered
+    _dialled: Side | None = None  # the side whose connect() is in progress
     _dialled_at: Dial | None = None
     _host: str = ""
     has_spoken: bool = False  # the other end sent at least one byte
@@ -102,9 +102,9 @@ class Link:
     _step_queued: bool = False
     _up_queued: bool = False
     _down_queued: bool = False
-    _plain_in: bool = False  # may have bytes for us: an edge came and EAGAIN has not
+    _plain_in: bool = False  # may be readable: an edge came, and no EAGAIN since
     _secure_in: bool = False
-    _plain_at_end: bool = False  # an end or error is behind the bytes: read until it shows
+    _plain_at_end: bool = False  # EOF or an error follows the data: read until it shows
     _secure_at_end: bool = False
     _plain_ended: bool = False
     _secure_ended: bool = False
@@ -122,7 +122,7 @@ class Link:
     is_relaying: bool = False
     has_relayed: bool = False
     accepted_at: float = 0.0
-    told_up: int = 0  # so many bytes the flow ledger knows of
+    told_up: int = 0  # bytes already reported to the flow log
     told_down: int = 0
 
     def __post_init__(self) -> None:
@@ -130,7 +130,7 @@ class Link:
         self.accepted_at = self._proxy.loop.now
 
     def accept_secure(self, sock: socket.socket, host: str, handshake_timeout_s: float) -> None:
-        """Another proxy has connected to the public listener."""
+        """Start an inbound connection, which another proxy has made to the public listener."""
         self._secure = sock
         self._host = host
         self._tls = self._contexts.accept(host)
@@ -140,41 +140,41 @@ class Link:
         self._perform(self.session.accepted())
 
     def accept_plain(self, sock: socket.socket) -> None:
-        """The application has connected to an upstream's listener."""
+        """Start an outbound connection, which the application has made to an upstream's listener."""
         self._plain = sock
         self._proxy.loop.add(sock.fileno(), self._on_plain)
         self._perform(self.session.accepted())
 
     @property
     def grown_bytes(self) -> int:
-        """By how much its chunks have grown, to be given back to `Proxy.larger_chunk`."""
+        """Return how much the chunks have grown, which goes back to the budget of `Proxy.larger_chunk` on close."""
         return self._up_chunk + self._down_chunk - 2 * CHUNK_FIRST_BYTES
 
     @property
     def buffered_bytes(self) -> tuple[int, int]:
-        """That wait for the mesh, and for the application."""
+        """Return the bytes waiting to be sent to the mesh, and to the application."""
         return len(self._to_secure or b""), len(self._to_plain or b"")
 
     def close(self, reason: str) -> None:
-        """Ends it now; both sides see a broken connection."""
+        """Abort the connection now. Both sides see it as broken."""
         self._perform(self.session.broken(reason))
 
     def abandon(self) -> None:
-        """Not even `close` works: its proxy forgets it."""
+        """Make the proxy forget this link, as a last resort when `close` has failed."""
         self._proxy.link_closed(self, "internal")
 
     @property
     def peer(self) -> str:
-        """The host at the other end of the mesh."""
+        """Return the host of the peer proxy."""
         return self._host or (self._dialled_at.host if self._dialled_at else "")
 
     @property
     def dialled(self) -> str:
-        """Host and port of its last attempt."""
+        """Return the address that was dialed last, or ""."""
         return self._dialled_at.path or host_port(*self._dialled_at[:2]) if self._dialled_at else ""
 
     def expired(self) -> None:
-        """The loop: the deadline has passed."""
+        """Handle a handshake or connect timeout. The loop calls this."""
         if self._is_handshaking:
             self._handshake_failed(TlsError("timeout", "the handshake took too long"))
         else:
@@ -221,7 +221,7 @@ class Link:
     # -- the bytes ----------------------------------------------------------------------------------------------------
 
     def _pump_up(self) -> None:
-        """Application → mesh: one chunk."""
+        """Relay one chunk from the application to the mesh."""
         self._up_queued = False
         if self._to_secure is not None or not self.is_relaying or self._plain_ended:
             return
@@ -259,7 +259,7 @@ class Link:
             self._plain_in = False
 
     def _pump_down(self) -> None:
-        """Mesh → application: one chunk."""
+        """Relay one chunk from the mesh to the application."""
         self._down_queued = False
         if self._to_plain is not None or not self.is_relaying or self._secure_ended:
             return
@@ -287,9 +287,9 @@ class Link:
             self._secure_in = False
 
     def _pass_down(self) -> bool:
-        """Gives the application all that can be decrypted. False when the session ended or this direction did.
+        """Decrypt all input and send it to the application. Return False if the connection or this direction ended.
 
-        What the TLS layer has to say in answer (key updates, tickets) waits for our next data, as RFC 8446 allows.
+        TLS replies (key updates, tickets) wait for our next data, as RFC 8446 allows.
         """
         tls, plaintext = self._tls, self._proxy.plaintext
         try:
@@ -374,7 +374,7 @@ class Link:
             self._flush_secure()
 
     def _send_best_effort(self, data: bytes) -> None:
-        """The last words, an alert: sent only if there is room and nothing before it."""
+        """Send a final TLS alert, but only if the socket has room and no data is waiting."""
         if data and self._secure is not None and self._to_secure is None:
             try:
                 self._secure.send(data)
@@ -444,7 +444,7 @@ class Link:
         self._perform(self.session.unidentified(error.reason))
 
     def _remember_session(self) -> None:
-        """The peer's first data has come, and with it, or before, its ticket."""
+        """Save the TLS session for resumption. The ticket arrives with or before the peer's first data."""
         at = self._dialled_at
         if self._tls is not None and at is not None:
             self._wants_ticket = not self._contexts.remember(self._tls, at.identity, at.host, at.port)
@@ -485,7 +485,7 @@ class Link:
             else:
                 tune(sock)
                 code = sock.connect_ex((target.host, target.port))
-        except (OSError, ValueError, OverflowError):  # a host name that is no address, as far as it got
+        except (OSError, ValueError, OverflowError):  # an unresolved host name
             code = errno.EADDRNOTAVAIL
         if code not in (0, errno.EINPROGRESS):
             self._perform(self.session.dial_failed(_errno_name(code)))
@@ -532,7 +532,7 @@ class Link:
             self._pump_up()  # what the application has sent meanwhile goes out together with our Finished
             if self.is_relaying and tls.has_output:
                 self._send_secure(tls.output())
-        elif self._plain_in:  # the application has spoken or ended already
+        elif self._plain_in:  # the application has already sent data or EOF
             self._again_up()
         if self.is_relaying and tls.has_input and not self._pass_down():
             return
@@ -575,7 +575,7 @@ class Link:
         self.is_relaying = self._is_handshaking = False
         loop.relieve(self)
         if not was_relaying and self.session.certificate is None and self._tls is not None:
-            self._send_best_effort(self._tls.finish())  # refused: say so in order
+            self._send_best_effort(self._tls.finish())  # refused: send close_notify
         for sock in (self._plain, self._secure):
             if sock is None:
                 continue
@@ -591,7 +591,7 @@ class Link:
 
 
 def _errno_name(code: int | None) -> str:
-    """A short constant for counters: `refused`, `timeout`, `unreachable`, else the errno's name."""
+    """Return a short label for counters: `refused`, `timeout`, `unreachable`, `reset`, or the errno's name."""
     names: dict[int | None, str] = {
         errno.ECONNREFUSED: "refused",
         errno.ETIMEDOUT: "timeout",

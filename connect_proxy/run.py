@@ -1,7 +1,7 @@
-"""`rostra connect proxy`: flags, signals and the composition of source and proxy.
+"""`rostra connect proxy`: parse flags, handle signals, and connect the snapshot source to the proxy.
 
-Runs as the agent's child (`-lifeline-fd`: it dies with the agent) or as a unit of its own, which needs only the agent's
-HTTP address. Exit status: 0 after SIGTERM or SIGINT, 1 when it cannot begin, with one line that says why.
+It runs as the agent's child (with `-lifeline-fd` it dies with the agent) or as its own unit, which needs only the
+agent's HTTP address. Exit status: 0 after SIGTERM or SIGINT; 1, with a one-line reason, if it cannot start.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ _FDS_WANTED = 1024
 
 
 class UsageError(Exception):
-    """The command line cannot be understood; the message says what to change."""
+    """An invalid command line. The message says what to change."""
 
 
 @dataclass(slots=True)
@@ -99,7 +99,7 @@ class Options:
     register: bool = False
     register_id: str = ""
     log_json: bool = False
-    pprof_addr: str = ""  # Go's profiler, in units that were written for Consul: without effect
+    pprof_addr: str = ""  # accepted for units written for Consul, and ignored
     stale: bool = False  # Consul's flag only permits stale reads, and the proxy reads from its agent anyway
     datacenter: str = ""  # Consul's flag: refused by name
     shared: str = ""  # for the agent: the file that names the proxies of this process, see shared.py
@@ -108,7 +108,7 @@ class Options:
 
 
 def parse_options(argv: Sequence[str], env: dict[str, str]) -> Options:
-    """The options in `argv` (without the program's name), completed from `env`. Raises UsageError, InputError."""
+    """Parse `argv` (without the program name), with defaults from `env`. Raises UsageError or InputError."""
     options = Options(http_addr=address_from(env) or "http://127.0.0.1:8500")
     for attribute, variable in _TLS.items():
         setattr(options, attribute, env.get(variable, ""))
@@ -165,7 +165,7 @@ def _check(options: Options) -> None:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Runs until a signal or the end of the lifeline; returns the exit status."""
+    """Run the proxy until a signal arrives or the lifeline closes. Return the exit status."""
     try:
         options = parse_options(sys.argv[1:] if argv is None else argv, dict(os.environ))
         if options.help:
@@ -261,9 +261,9 @@ def _source(options: Options, log: Log, proxy: Proxy) -> Source:
 
 
 def _thread_died(log: Log, args: threading.ExceptHookArgs) -> None:
-    """Nobody would miss it: end, and let whoever supervises this proxy start it again.
+    """Exit when a thread dies, so that the supervisor restarts the proxy instead of it failing silently.
 
-    (`runtime.service.exit_on_thread_crash` is the same for the other programs.)
+    `runtime.tasks.end_with_threads` does the same for the other programs.
     """
     name = args.thread.name if args.thread is not None else "?"
     try:
@@ -273,9 +273,9 @@ def _thread_died(log: Log, args: threading.ExceptHookArgs) -> None:
 
 
 def _die_with(fd: int) -> None:
-    """The agent's child: Ctrl-C is the agent's business, and the end of `fd` is ours.
+    """Exit when the parent closes `fd`, and ignore Ctrl-C, which the agent handles.
 
-    (`runtime.lifeline` does the same, but brings asyncio along, which this program has no other use for.)
+    `runtime.lifeline` does the same, but imports asyncio, which this program does not otherwise need.
     """
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})

@@ -1,9 +1,9 @@
-"""The proxy process's inside: listeners, links and what changes when a new snapshot comes.
+"""The running proxy: its listeners and connections, and how a new snapshot changes them.
 
-One thread and one loop (`loop`). `apply` is the only way in for configuration. It keeps what did not change: a new
-endpoint or intention touches no listener and no connection. Only a source that is denied now loses its open
-connections, when its intention says; all do if the proxy's token is refused. Old connections keep the certificates
-they began with; new ones get the new leaf and roots.
+Everything runs on one thread (`loop`). All configuration enters through `apply`, which keeps what did not change: a new
+endpoint or intention touches no listener and no connection. Only a newly denied source loses its open connections,
+after its intention's drain time; all do if the proxy's token is refused. Old connections keep the certificates they
+began with; new ones get the new leaf and roots.
 """
 
 from __future__ import annotations
@@ -48,16 +48,16 @@ from rostra.connect_proxy.tls import DECRYPT_SLACK_BYTES, PeerCertificate, TlsCo
 from rostra.runtime.metrics import counters_to_map
 
 ACCEPTS_PER_TURN: Final = 16
-#: Unfinished handshakes on the public port; when a stranger opens more, the oldest gives way.
+#: Maximum unfinished handshakes on the public port. Beyond it, the oldest is evicted.
 HANDSHAKES_MAX: Final = 1024
-#: All links together may grow their chunks by this much: OpenSSL's buffers grow with them and do not shrink.
+#: Budget for the chunk growth of all links together: OpenSSL's buffers grow with the chunks and never shrink.
 GROWN_BYTES_MAX: Final = 16 << 20
 _BACKLOG: Final = 4096
 _FDS_RESERVED: Final = 64
-#: What a listener does with a new connection and the host that it comes from.
+#: A listener's callback for a new connection and its remote host.
 Accept = Callable[[socket.socket, str], None]
 _OBEY_S: Final = 2.0
-#: The rest of a report is summed up: it has to fit one request.
+#: Further rows of a report are summed into one, so that it fits in one request.
 _REPORT_ROWS_MAX: Final = 500
 _DRAIN_LOOK_S: Final = 0.1
 _BIND_RETRY_S: Final = (0.25, 1.0, 5.0)
@@ -65,7 +65,7 @@ _BIND_RETRY_S: Final = (0.25, 1.0, 5.0)
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """What the operator may set."""
+    """The connection limit and timeouts that flags can set."""
 
     connections_max: int = 0  # 0: as many as file descriptors allow
     handshake_timeout_s: float = 10.0
@@ -74,7 +74,7 @@ class Limits:
 
 @dataclass(slots=True)
 class Stats:
-    """Counters since the start; bytes of connections that are open are added by `Proxy.stats`."""
+    """Counters since startup. `Proxy.stats` adds the bytes of open connections."""
 
     inbound_total: int = 0
     outbound_total: int = 0
@@ -91,7 +91,7 @@ class Stats:
 
 
 class Process:
-    """What all proxies of a process have in common."""
+    """The state that all proxies of a process share: the loop, buffers and the descriptor budget."""
 
     def __init__(self, log: Log) -> None:
         self._log = log
@@ -103,14 +103,14 @@ class Process:
         self._connections_max = connections_allowed()
 
     def has_room_for(self, proxy: Proxy) -> bool:
-        """Half of the descriptors are shared out equally, and half are for whichever needs them."""
+        """Return whether the proxy may open a connection. Half the descriptors are split equally, half are pooled."""
         share = self._connections_max // (2 * len(self.proxies))
         if len(proxy.links) < share or len(self.proxies) == 1:
             return True
         return sum(max(0, len(other.links) - share) for other in self.proxies) < self._connections_max // 2
 
     def _fault(self, error: Exception, culprit: Callable[..., None] | None) -> None:
-        """A defect of ours: it costs one connection, not the proxy."""
+        """Handle a bug in a callback: log it and close only the affected connection."""
         owner = getattr(culprit, "__self__", None)
         where = error.__traceback__
         while where is not None and where.tb_next is not None:
@@ -125,7 +125,7 @@ class Process:
 
 
 class Proxy:
-    """All listeners and connections of one proxy. A method says so where other threads may call it."""
+    """All listeners and connections of one proxy. Methods are for the loop's thread unless they say otherwise."""
 
     def __init__(
         self,
@@ -138,9 +138,9 @@ class Proxy:
         process: Process | None = None,
         ended: Callable[[], None] | None = None,
     ) -> None:
-        """`succeeded`: this process takes over the ports of another; called once, when it listens on all of them.
+        """Create a proxy. In a hot restart, `succeeded` is called once, when it listens on all its ports.
 
-        One among others is given their `process`. It calls `ended` where one that is alone would stop the loop.
+        A proxy in a shared process is given that `process`, and calls `ended` instead of stopping the loop.
         """
         self.log = log
         self.wall_s = wall_s
@@ -168,7 +168,7 @@ class Proxy:
     # -- the life of the proxy ----------------------------------------------------------------------------------------
 
     def run(self) -> None:
-        """Serves until `stop`; then everything is closed."""
+        """Serve until `stop`, then close everything."""
         try:
             self.loop.run()
         finally:
@@ -176,7 +176,7 @@ class Proxy:
             self.loop.close()
 
     def close(self) -> None:
-        """Ends listeners and connections. A snapshot that is still on its way opens none."""
+        """Close all listeners and connections. A snapshot that arrives later opens none."""
         self._process.proxies.discard(self)
         self._is_retired, self.flows.is_on, self.flows.records.ppm = True, False, -1
         for listener in self._listeners.values():
@@ -185,33 +185,33 @@ class Proxy:
             link.close("stopping")
 
     def stop(self) -> None:
-        """From any thread or a signal handler."""
+        """Stop the loop. Safe to call from any thread or a signal handler."""
         self.loop.stop()
 
     def share_ports(self) -> None:
-        """From a signal handler: another process is about to listen on them, too."""
+        """Allow a successor process to listen on our ports. Safe to call from a signal handler."""
         self.loop.post(partial(self._share_ports, True))
 
     def retire(self) -> None:
-        """From a signal handler: another process has taken over. This one ends with its last connection."""
+        """Drain and exit, because a successor has taken over. Safe to call from a signal handler."""
         self.loop.post(self._retire)
 
     def post_snapshot(self, snapshot: ProxySnapshot) -> None:
-        """From any thread: use this one from now on."""
+        """Apply a snapshot on the loop. Safe to call from any thread."""
         self.loop.post(lambda: self.apply(snapshot))
 
     def uses(self, snapshot: ProxySnapshot) -> bool:
-        """From another thread: whether the one that was posted is in force. Raises queue.Empty, as `obey` does."""
+        """Return whether a posted snapshot is in effect. Call from another thread. Raises queue.Empty on timeout."""
         answer: SimpleQueue[bool] = SimpleQueue()
         self.loop.post(lambda: answer.put(self.snapshot is snapshot))
         return answer.get(timeout=_OBEY_S)
 
     def obey(self, order: dict[str, Any]) -> dict[str, object]:
-        """From another thread: the report that the agent asks for. Raises queue.Empty where the loop is gone."""
+        """Run an agent's command and return its report. Call from another thread. Raises queue.Empty on timeout."""
         answer: SimpleQueue[object] = SimpleQueue()
         self.loop.post(lambda: answer.put(self._stats_report() if "Numbers" in order else self._connections(order)))
         told = answer.get(timeout=_OBEY_S)
-        # As a text, which the agent reads in a thread.
+        # Stats are sent as a string, which the agent parses in a thread.
         return {"Numbers": json.dumps(told)} if "Numbers" in order else {"Connections": told}
 
     def _stats_report(self) -> dict[str, dict[str, int]]:
@@ -219,7 +219,7 @@ class Proxy:
         return of_listeners(self._public, self._outbounds.values(), self.links.values(), self.loop.now) | {"": own}
 
     def _connections(self, order: dict[str, Any]) -> list[dict[str, object]]:
-        """Those of `Source` and `Destination`, summed by who is at their ends. With `End` they are closed."""
+        """List the connections that match `Source` and `Destination`, summed by peer. With `End`, close them."""
         own = self.snapshot.service if self.snapshot else ""
         wanted = [order.get(end, "").lower() for end in ("Source", "Destination")]
         rows: dict[tuple[str, ...], Counter[str]] = {}
@@ -238,7 +238,7 @@ class Proxy:
         return [dict(zip(("Direction", "Source", "Destination", "Peer"), key), **rows[key]) for key in sorted(rows)]
 
     def stats(self) -> dict[str, object]:
-        """Counters and present state; may be called from any thread, then the sums are approximate."""
+        """Return counters and current state. From another thread, the sums are approximate."""
         counters, links = self.counters, list(self.links.values())
         outbound = sum(link.policy.dials_first for link in links)
         snapshot = self.snapshot
@@ -258,7 +258,7 @@ class Proxy:
     # -- configuration ------------------------------------------------------------------------------------------------
 
     def apply(self, snapshot: ProxySnapshot) -> bool:
-        """Makes it so. A snapshot whose leaf or roots OpenSSL refuses changes nothing and is False."""
+        """Apply a snapshot. Return False, and change nothing, if OpenSSL rejects its leaf or roots."""
         old = self.snapshot
         if old is None or old.leaf != snapshot.leaf or old.roots != snapshot.roots:
             try:
@@ -333,14 +333,14 @@ class Proxy:
         self.listening()
 
     def _end_drain(self, key: tuple[str, Address], stats: ConnectionStats) -> None:
-        """Close what is left of a listener that Envoy has taken over. Those connections bypass Envoy's routes."""
+        """Close the remaining connections of a listener that Envoy has taken over: they bypass Envoy's routes."""
         if key not in self._listeners and (left := [link for link in self.links.values() if link.stats is stats]):
             self.log.info("connections closed after the handover to Envoy", listener=key[0], connections=len(left))
             for link in left:
                 link.close("stopping")
 
     def listening(self) -> None:
-        """After each change of what it listens on."""
+        """Complete a hot restart once all listeners are bound. Call this after each change of the listeners."""
         if self._succeeded is not None and all(listener.bound for listener in self._listeners.values()):
             succeeded, self._succeeded = self._succeeded, None
             self._share_ports(False)  # two services that were given one port must not pass unnoticed
@@ -348,7 +348,7 @@ class Proxy:
 
     @property
     def is_succeeding(self) -> bool:
-        """Whether another process still has the ports."""
+        """Return whether a hot restart is in progress, so that the predecessor still has the ports."""
         return self._succeeded is not None
 
     def _share_ports(self, is_shared: bool) -> None:
@@ -406,7 +406,7 @@ class Proxy:
             sock.close()
             return
         self.counters.outbound_total += 1
-        # Applications of all hosts come from loopback. By that alone, all would be sent to one endpoint.
+        # Applications on all hosts connect from loopback, so add the node, or all would hash to one endpoint.
         source = f"{self.snapshot.node} {host}" if self.snapshot and host.startswith(("127.", "::")) else host
         policy = OutboundPolicy(outbound, lambda: self.loop.now, self._endpoint_failed, source)
         self._link(policy, outbound.stats).accept_plain(sock)
@@ -417,7 +417,7 @@ class Proxy:
         return link
 
     def has_room(self) -> bool:
-        """Whether one more connection may be made; otherwise it is counted and told."""
+        """Return whether another connection is within the limits. If not, count and log the refusal."""
         if len(self.links) < self._connections_max and self._process.has_room_for(self):
             return True
         self._no_room += 1
@@ -428,7 +428,7 @@ class Proxy:
     # -- what links tell ----------------------------------------------------------------------------------------------
 
     def larger_chunk(self, size: int) -> int:
-        """A link has filled a chunk of this size: the size of its next one."""
+        """Return the next chunk size for a link that has filled a chunk of `size`: double, within the limits."""
         if size >= CHUNK_BYTES_MAX or self._process.grown_bytes + size > GROWN_BYTES_MAX:
             return size
         self._process.grown_bytes += size
@@ -441,7 +441,7 @@ class Proxy:
     def handshake_failed(self, link: Link, error: TlsError) -> None:
         self.counters.handshake_failures[error.reason] += 1
         if not link.policy.dials_first:
-            level = "info" if link.has_spoken else "debug"  # our own TCP check connects and says nothing
+            level = "info" if link.has_spoken else "debug"  # our own TCP check connects and sends nothing
             self.log.limited(level, "handshake failed", error.reason, reason=error.reason, error=error)
 
     def _inbound_refused(self, certificate: PeerCertificate, reason: str, decision: Decision | None) -> None:
@@ -496,7 +496,7 @@ class Proxy:
             self._ended()
 
     def _watch_idle(self) -> None:
-        """Twice per timeout: a link that has moved nothing since the last look but one is closed."""
+        """Close links that have moved no bytes in two consecutive checks. Runs twice per idle timeout."""
         self.loop.call_later(self._limits.idle_timeout_s / 2, self._watch_idle)
         for link in list(self.links.values()):
             if not link.is_relaying:
@@ -509,12 +509,14 @@ class Proxy:
 
 
 class Listener:
-    """One listening socket. A port in use is told in one line and tried again until it is free."""
+    """One listening socket. If the port is in use, it logs that once and retries until the port is free."""
 
     def __init__(
         self, proxy: Proxy, key: tuple[str, Address], accept: Accept, fix: str, stats: ConnectionStats, handover: str
     ) -> None:
-        """`fix` names the setting to change when the address is taken. `stats` is shared by its connections."""
+        """Start listening. `fix` names the setting to change if the address is in use. Its connections share
+        `stats`.
+        """
         self.key, self.stats, self.handover = key, stats, handover
         self.bound = ""
         self._proxy = proxy
@@ -623,7 +625,7 @@ class Listener:
             self._accept(sock, "127.0.0.1" if self._inode else peer[0])
 
     def _pause(self) -> None:
-        """Out of descriptors or memory: let the backlog wait a moment instead of spinning."""
+        """Stop accepting briefly when out of descriptors or memory, instead of spinning."""
         listener = self._socket
         if listener is None:
             return
@@ -637,7 +639,7 @@ class Listener:
 
 
 def connections_allowed() -> int:
-    """How many connections the file descriptors allow: two sockets each."""
+    """Return how many connections the file descriptor limit allows, at two sockets each."""
     soft, _hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
         soft = 1 << 20

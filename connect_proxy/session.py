@@ -1,12 +1,12 @@
-"""The life of one proxied connection, without IO: what happens next, for the inbound and the outbound side alike.
+"""The state machine of one proxied connection, inbound or outbound. No I/O.
 
     inbound   ACCEPTED ─identified→ AUTHORIZED (dials the application) ─connected→ RELAYING → CLOSED
     outbound  ACCEPTED (dials an endpoint) ─connected→ CONNECTED ─identified→ RELAYING → CLOSED
 
-The shell (`relay`) reports events by calling the methods, named in the past tense, and carries out the actions that
-they return. The bytes do not come through here. While relaying, the two directions end separately; the session is over
-when both have been ended and flushed, or when either side breaks. Whether a peer may talk to us, and where to dial, is
-asked of a `Policy`: `inbound` and `outbound` are the two.
+`relay` reports events by calling the methods named in the past tense, and performs the actions that they return. The
+bytes do not pass through here. While relaying, the two directions end separately; the connection is over when both have
+ended and been flushed, or when either side breaks. A `Policy` (`inbound` or `outbound`) authorizes the peer and chooses
+where to dial.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ class Side(Enum):
 
 
 class Dial(NamedTuple):
-    """Open a connection there; a former attempt is to be dropped.
+    """Action: connect to this address, dropping any previous attempt.
 
-    `server_name` is said to a peer; TLS sessions with it are kept under `identity`.
+    `server_name` is the SNI to send. TLS sessions with the peer are cached under `identity`.
     """
 
     host: str
@@ -48,21 +48,21 @@ class Dial(NamedTuple):
 
 
 class Identify(NamedTuple):
-    """Begin the TLS handshake on the connection that was dialled."""
+    """Action: start the TLS handshake on the dialed connection."""
 
 
 class Relay(NamedTuple):
-    """Begin to pass bytes both ways."""
+    """Action: start copying bytes in both directions."""
 
 
 class Finish(NamedTuple):
-    """No more will be written to this side: send what is left, then its end mark, then report `flushed`."""
+    """Action: flush this side, half-close it, and then report `flushed`."""
 
     side: Side
 
 
 class Close(NamedTuple):
-    """The end. `abort`: both sides must see a broken connection, not an orderly end."""
+    """Action: close both sockets. With `abort`, both sides must see a reset rather than an orderly close."""
 
     reason: str
     abort: bool
@@ -72,13 +72,13 @@ Action = Dial | Identify | Relay | Finish | Close
 
 
 class Refusal(NamedTuple):
-    """Why a peer was not accepted: a constant to be counted."""
+    """The reason why a peer was refused, as a short constant for counters."""
 
     reason: str
 
 
 class Edge(NamedTuple):
-    """For the flow ledger: the service at the other end. Only a connection that comes in has a `decision`."""
+    """The peer service of a connection, for the flow log. Only an inbound connection has a `decision`."""
 
     peer: str = ""
     decision: str = ""
@@ -89,7 +89,7 @@ class Edge(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class ConnectionStats:
-    """What a listener has carried, see stats.py. `up` and `down` are bytes to the mesh and from it."""
+    """The counters of one listener (see stats.py). `up` and `down` are bytes to the mesh and from it."""
 
     accepted: int = 0
     relayed: int = 0
@@ -101,9 +101,9 @@ class ConnectionStats:
 
 
 class Policy(Protocol):
-    """What the two directions do differently about one connection; whoever must know which of them it is asks here."""
+    """The behaviour that differs between inbound and outbound connections. Each connection has its own policy."""
 
-    #: The application has connected to us, and the peer is dialled. Otherwise the peer has, and must say who it is.
+    #: True for outbound: we dial the peer. False for inbound: the peer has connected and must identify itself.
     dials_first: bool
 
     peer_service: str  # at the other end of the mesh, once it is admitted
@@ -111,19 +111,19 @@ class Policy(Protocol):
     tries: int
 
     def admit(self, certificate: PeerCertificate) -> Refusal | None:
-        """None when this peer is right; it may log and count."""
+        """Return None to accept the peer, or a Refusal. May log and count."""
 
     def target(self) -> Dial | None:
-        """Where to dial, and after `failed` where to dial next; None when there is nothing left."""
+        """Return the address to dial (the next one after `failed`), or None if none is left."""
 
     def failed(self, reason: str) -> None:
-        """The last target could not be used."""
+        """Record that the last target failed."""
 
     def succeeded(self) -> None:
-        """The last target is being used."""
+        """Record that the last target is in use."""
 
     def closed(self) -> None:
-        """The connection is over; called once."""
+        """Release the connection's state. Called once."""
 
 
 _NONE: Final[tuple[Action, ...]] = ()
@@ -135,14 +135,14 @@ class ProxiedConnection:
     state: State = State.ACCEPTED
     certificate: PeerCertificate | None = None
     _ended: set[Side] = field(default_factory=set)  # sides that will send us nothing more
-    _flushed: set[Side] = field(default_factory=set)  # sides that have everything, the end mark included
+    _flushed: set[Side] = field(default_factory=set)  # sides that were sent everything, including EOF
 
     def accepted(self) -> tuple[Action, ...]:
-        """The listener took the connection."""
+        """Handle a newly accepted connection."""
         return self._dial("no_endpoint") if self._policy.dials_first else _NONE
 
     def connected(self) -> tuple[Action, ...]:
-        """The dialled side answers."""
+        """Handle a successful dial."""
         if self.state is State.ACCEPTED and self._policy.dials_first:
             self.state = State.CONNECTED
             return (Identify(),)
@@ -151,7 +151,7 @@ class ProxiedConnection:
         return _NONE
 
     def identified(self, certificate: PeerCertificate) -> tuple[Action, ...]:
-        """The handshake is complete and the chain verified: this is who the peer is."""
+        """Handle a completed handshake, given the peer's verified certificate."""
         if self.state not in (State.ACCEPTED, State.CONNECTED):
             return _NONE
         refusal = self._policy.admit(certificate)
@@ -164,7 +164,7 @@ class ProxiedConnection:
         return self._dial("no_local_application")
 
     def dial_failed(self, reason: str) -> tuple[Action, ...]:
-        """The dialled side refused, was too slow, failed its handshake or is someone else."""
+        """Handle a dial that was refused, timed out, failed its handshake or reached the wrong identity."""
         if self.state in (State.RELAYING, State.CLOSED):
             return _NONE
         self._policy.failed(reason)
@@ -173,32 +173,32 @@ class ProxiedConnection:
         return self._dial(reason)
 
     def offer_refused(self, at: Dial) -> tuple[Action, ...]:
-        """The dialled peer wants another offer of TLS, and there is one. That is no failure of the peer."""
+        """Redial with a wider TLS offer after the peer refused the first. This is not a failure of the peer."""
         if self.state is not State.CONNECTED:
             return _NONE
         self.state = State.ACCEPTED
         return (at,)
 
     def unidentified(self, reason: str) -> tuple[Action, ...]:
-        """The handshake failed."""
+        """Handle a failed handshake."""
         return self.dial_failed(reason) if self._policy.dials_first else self.broken("handshake")
 
     def ended(self, side: Side) -> tuple[Action, ...]:
-        """`side` has sent its end mark; the other side is to hear of it."""
+        """Handle EOF from `side` by half-closing the other side."""
         if self.state is not State.RELAYING or side in self._ended:
             return _NONE
         self._ended.add(side)
         return (Finish(Side.SECURE if side is Side.PLAIN else Side.PLAIN),)
 
     def flushed(self, side: Side) -> tuple[Action, ...]:
-        """`side` has been sent everything after `Finish`."""
+        """Handle the completion of a `Finish` on `side`."""
         self._flushed.add(side)
         if self.state is State.RELAYING and len(self._flushed) == 2:
             return self._close("done", abort=False)
         return _NONE
 
     def broken(self, reason: str) -> tuple[Action, ...]:
-        """A side was reset, truncated, or sent what it may not; or time ran out; or an intention now forbids it."""
+        """Abort the connection after a reset, truncation, protocol error, timeout or new deny."""
         return self._close(reason) if self.state is not State.CLOSED else _NONE
 
     def _dial(self, reason_if_none: str) -> tuple[Action, ...]:

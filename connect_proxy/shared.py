@@ -1,7 +1,7 @@
-"""One process for the proxies of all services of a host (`proxy { shared = true }`): one loop, and one pair of buffers.
+"""One process for the proxies of all services of a host (`proxy { shared = true }`), sharing a loop and buffers.
 
-Each proxy has its own token, key, listeners and intentions, as in a process of its own. The supervisor says in a file
-which there are: a JSON object of tokens by proxy id. One comes or goes without touching the connections of the others.
+Each proxy has its own token, key, listeners and intentions. The supervisor lists the proxies in a file, as a JSON
+object of tokens by proxy ID. Adding or removing one does not affect the connections of the others.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from rostra.connect_proxy.serve import Limits, Process, Proxy
 from rostra.connect_proxy.source import AgentClient, AgentSource
 
 LOOK_EVERY_S: Final = 0.25
-#: So long one proxy that cannot listen keeps the former process from retiring.
+#: How long a proxy that cannot listen may keep the previous process from retiring.
 HOT_RESTART_S: Final = 60.0
 
 
 class SharedProxies:
-    """Is run, stopped and succeeded as one `Proxy` is. `client_for(token)` gives a new way to the agent."""
+    """All proxies of a shared process, with the lifecycle methods of `Proxy`. `client_for` creates an agent client."""
 
     def __init__(
         self,
@@ -68,7 +68,7 @@ class SharedProxies:
 
     def _follow(self) -> None:
         self.loop.call_later(LOOK_EVERY_S, self._follow)
-        with suppress(ValueError, OSError), open(self._file, "rb") as file:  # it is being written, or no fd is left
+        with suppress(ValueError, OSError), open(self._file, "rb") as file:  # mid-write, or out of descriptors
             self._tokens = json.load(file)
         for proxy_id in self._running.keys() - self._tokens.keys():
             self._end(proxy_id)

@@ -1,9 +1,9 @@
-"""ProxySnapshot: everything that one proxy needs to know, as one immutable value that checks itself.
+"""ProxySnapshot: the whole configuration of one proxy, as an immutable value that validates itself.
 
-The agent makes it of the catalog, the intentions and the CA (`agent/proxycfg/snapshots.py`) and serves it as JSON; the
-proxy knows nothing else. Each field is said once, in its annotation: the key in the document, and what its value may
-be. The keys are a contract with agents and proxies of other versions: one that is unknown is ignored, so a new field
-needs a default. A snapshot that exists is consistent and bounded: whoever holds one need not check again.
+The agent builds it from the catalog, the intentions and the CA (`agent/proxycfg/snapshots.py`) and serves it as JSON.
+Each field's annotation gives its JSON key and its valid values. The keys are a wire format shared with agents and
+proxies of other versions: an unknown key is ignored, so a new field needs a default. Every snapshot is validated on
+construction, so its users need not check it again.
 """
 
 from __future__ import annotations
@@ -33,16 +33,16 @@ WEIGHT_MAX: Final = 65535
 SOCKET_MODE: Final = 0o600
 #: The host of a listener that is a Unix socket. No TCP socket can bind it, so an older proxy opens no port instead.
 NO_HOST: Final = "ff00::"
-#: Ends the TLS server name by which a caller asks for a named port.
+#: The suffix of the TLS server name by which a caller requests a named port.
 PORT_SUFFIX: Final = ".port.consul"
 CONNECT_TIMEOUT_MS: Final = 5000
-#: Of one report of flows or records, which a proxy sends back to its agent.
+#: Maximum rows in one report of flows or records from a proxy to its agent.
 REPORT_ROWS_MAX: Final = 200
 CONNECT_TIMEOUT_MS_MAX: Final = 600_000
 
 
 class SnapshotError(ValueError):
-    """The snapshot cannot be used; the message names the field and what is wrong with it."""
+    """An invalid snapshot. The message names the field and its problem."""
 
     def __init__(self, problem: str, where: str = "") -> None:
         super().__init__(f"{where} {problem}" if where else problem)
@@ -50,7 +50,7 @@ class SnapshotError(ValueError):
         self.where = where
 
     def within(self, outer: str) -> SnapshotError:
-        """The same, seen from the object or list around it."""
+        """Return this error with the enclosing field `outer` prefixed to its path."""
         return SnapshotError(self.problem, f"{outer}.{self.where}" if self.where else outer)
 
 
@@ -58,7 +58,7 @@ class SnapshotError(ValueError):
 
 
 class Scalar:
-    """A value that is the same in JSON. As each kind, it has `read`, of JSON's value, and `check`, of the field's."""
+    """A validator for a JSON scalar. Every validator has `read` for the JSON value and `check` for the field's."""
 
     def __init__(self, kind: type) -> None:
         self._kind = kind
@@ -75,7 +75,7 @@ class Scalar:
 
 
 class Text(Scalar):
-    """Not empty, unless it may be."""
+    """A validator for a string of limited length, which by default must not be empty."""
 
     def __init__(
         self, chars_max: int = NAME_CHARS_MAX, *, may_be_empty: bool = False, is_name: bool = False, begins: str = ""
@@ -100,7 +100,7 @@ class Text(Scalar):
 
 
 class Whole(Scalar):
-    """A whole number within bounds."""
+    """A validator for an integer in a range."""
 
     def __init__(self, low: int, high: int) -> None:
         super().__init__(int)
@@ -115,7 +115,7 @@ class Whole(Scalar):
 
 
 class OneOf(Scalar):
-    """One of a few words."""
+    """A validator for one of a fixed set of strings."""
 
     def __init__(self, *words: str) -> None:
         super().__init__(str)
@@ -127,7 +127,7 @@ class OneOf(Scalar):
 
 
 class Object:
-    """A part with fields of its own, which has checked itself."""
+    """A validator for a nested `Part`, which checks its own fields."""
 
     def __init__(self, part: type[Part]) -> None:
         self._part = part
@@ -142,7 +142,7 @@ class Object:
 
 
 class Many:
-    """A list in JSON, a tuple here."""
+    """A validator for a JSON list of limited length, which is stored as a tuple."""
 
     def __init__(self, kind: Kind, count_max: int) -> None:
         self._kind = kind
@@ -195,7 +195,7 @@ class _Field(NamedTuple):
 
 
 class Part:
-    """An object of the document, whose fields are annotated with their key and kind."""
+    """Base class of the snapshot's JSON objects. Each field is annotated with its key and validator."""
 
     __slots__ = ()
 
@@ -209,7 +209,7 @@ class Part:
 
     @classmethod
     def read(cls, document: dict[str, object]) -> Self:
-        """From what `write` gives, and from what other versions make of it."""
+        """Parse and validate a JSON object written by any version. Raises SnapshotError."""
         values: dict[str, object] = {}
         for name, key, kind, is_required in fields_of(cls):
             value = document.get(key)
@@ -237,7 +237,7 @@ fields_of: Final[Callable[[type], tuple[_Field, ...]]] = cache(_fields_of)
 
 
 def write(part: Part) -> dict[str, object]:
-    """The object of the document, as a JSON encoder's `default`: it asks again for the parts in it."""
+    """Return a part's JSON object. Use it as a JSON encoder's `default`, which is called again for nested parts."""
     return {key: getattr(part, name) for name, key, _, _ in fields_of(type(part))}
 
 
@@ -266,13 +266,13 @@ class NamedPort(Part):
 
 
 def port_server_name(name: str) -> str:
-    """The TLS server name for a named port. It has a digest of the name, which need not be a valid DNS label."""
+    """Return the TLS server name of a named port. It holds a digest, as the name may not be a valid DNS label."""
     return "p" + hashlib.sha256(name.lower().encode()).hexdigest()[:32] + PORT_SUFFIX
 
 
 @dataclass(frozen=True, slots=True)
 class Leaf(Part):
-    """The certificate that proves who this proxy speaks for. Its key is never printed."""
+    """The proxy's leaf certificate and private key. The key is left out of `repr`."""
 
     cert_pem: Annotated[str, "CertPEM", PEM]
     key_pem: Annotated[str, "KeyPEM", PEM] = field(repr=False)
@@ -283,9 +283,9 @@ class Leaf(Part):
 
 @dataclass(frozen=True, slots=True)
 class Rule(Part):
-    """One intention whose destination is this service or '*'; acl/intention.py says which of those that fit decides.
+    """One intention whose destination is this service or '*'. acl/intention.py picks among the matching ones.
 
-    `destination` is "" where an agent from before 0.1.0 says nothing of it.
+    `destination` is "" if the agent is from before 0.1.0.
     """
 
     source: Annotated[str, "Source", NAME]
@@ -307,7 +307,7 @@ class Endpoint(Part):
 
 @dataclass(frozen=True, slots=True)
 class Balancing(Part):
-    """`policy`: "least_request" of so many `choices`, "random", "round_robin" or "source_hash"; see balance.py."""
+    """The load balancing policy: "least_request" among `choices`, "random", "round_robin" or "source_hash"."""
 
     policy: Annotated[str, "Policy", NAME] = "least_request"
     choices: Annotated[int, "Choices", Whole(1, 64)] = 2
@@ -315,7 +315,7 @@ class Balancing(Part):
 
 @dataclass(frozen=True, slots=True)
 class Ejection(Part):
-    """After so many `failures` in a row an endpoint is out for `first_ms`, and for as much longer each next time."""
+    """Outlier detection: consecutive `failures` eject an endpoint for `first_ms` times its number of ejections."""
 
     failures: Annotated[int, "Failures", COUNT] = 5
     chance_percent: Annotated[int, "ChancePercent", Whole(0, 100)] = 100
@@ -348,13 +348,13 @@ class Upstream(Part):
 
     @property
     def key(self) -> tuple[str, str, Address]:
-        """What stays the same while the upstream's endpoints come and go."""
+        """Return the identity of the upstream, which does not depend on its endpoints."""
         return (self.name, self.datacenter, self.bind)
 
 
 @dataclass(frozen=True, slots=True)
 class ProxySnapshot(Part):
-    """All that a proxy needs. `public` is None for a proxy that only reaches out; `local` None: no application."""
+    """A proxy's configuration. `public` is None if it is outbound only, and `local` if it has no application."""
 
     proxy_id: Annotated[str, "ProxyID", NAME]
     service: Annotated[str, "Service", NAME]
@@ -395,7 +395,7 @@ class ProxySnapshot(Part):
 
     @classmethod
     def from_json(cls, document: bytes | bytearray | str) -> ProxySnapshot:
-        """The checked snapshot in `document`; SnapshotError says which field is wrong."""
+        """Parse and validate a snapshot. Raises SnapshotError, which names the invalid field."""
         if len(document) > DOCUMENT_BYTES_MAX:
             raise SnapshotError(f"the snapshot is larger than {DOCUMENT_BYTES_MAX} bytes")
         try:
@@ -407,5 +407,5 @@ class ProxySnapshot(Part):
         return cls.read(value)
 
     def to_json(self) -> bytes:
-        """The document that `from_json` reads. It holds the private key."""
+        """Encode the snapshot for `from_json`. The result contains the private key."""
         return json.dumps(self, default=write, separators=(",", ":")).encode()

@@ -1,10 +1,9 @@
-"""Where snapshots come from: the local agent, by blocking requests in a thread of its own (or a file, for tests).
+"""Fetch snapshots from the local agent by blocking queries in a separate thread (or from a file, for tests).
 
-The agent answers when the snapshot's hash is no longer the one we name. While it is away the proxy goes on with the
-last snapshot; one line tells that, and one that it is back. If a token is refused, the agent sends a snapshot that
-closes the proxy. `wire/response.py` reads the answers, as it does for HTTP checks: http.client would bring the email
-package along, and aiohttp all of asyncio. Host names in a snapshot are resolved here, because the proxy's loop must not
-wait.
+The agent responds when the snapshot's hash differs from ours. While it is down, the proxy keeps its last snapshot and
+logs one line for the outage and one for the recovery. If a token is refused, the agent sends a snapshot that closes the
+proxy. Responses are read by the HTTP checks' small parser: http.client would import the email package, and aiohttp all
+of asyncio. Host names in a snapshot are resolved here, because the proxy's loop must not block.
 """
 
 from __future__ import annotations
@@ -34,20 +33,20 @@ from rostra.wire.targets import Targets
 WAIT_S: Final = 60
 TIMEOUT_S: Final = 10.0
 BACKOFF_FIRST_S: Final = 0.25
-#: A deny that was written while the agent was away waits this long at most.
+#: This limits how long a deny that was written during an agent outage is delayed after it.
 BACKOFF_MAX_S: Final = 3.0
-#: How long the agent may know no sidecar of a service before that is an error: it may be reading its definitions.
+#: How long to wait for the service's sidecar to be registered: the agent may still be loading its definitions.
 UNKNOWN_GRACE_S: Final = 10.0
 _HASH: Final = "x-consul-contenthash"
 _ORDER: Final = "x-rostra-order"
 
 
 class AgentError(Exception):
-    """The agent did not answer as hoped; the message is for the operator."""
+    """A failed request to the agent. The message is for the operator."""
 
 
 class Gone(AgentError):
-    """The agent does not know the proxy, or not any more."""
+    """The proxy is not registered with the agent."""
 
 
 class Forbidden(AgentError):
@@ -55,11 +54,11 @@ class Forbidden(AgentError):
 
 
 class Unreachable(AgentError):
-    """No agent answers there."""
+    """No agent responds at the address."""
 
 
 class AgentClient:
-    """Asks one agent over one kept connection: http, https or unix:///path. Not for several threads at once."""
+    """An HTTP client for one agent over a keep-alive connection (http, https or unix:///path). Not thread-safe."""
 
     def __init__(
         self,
@@ -72,7 +71,7 @@ class AgentClient:
         client_key: str = "",
         tls_server_name: str = "",
     ) -> None:
-        """`address` as in CONSUL_HTTP_ADDR: `host:port` or an URL."""
+        """Create a client. `address` is `host:port` or a URL, as in CONSUL_HTTP_ADDR."""
         parts = urlsplit(address if "://" in address else f"http://{address}")
         if parts.scheme not in ("http", "https", "unix"):
             raise AgentError(f"-http-addr {address!r}: the scheme must be http, https or unix")
@@ -90,11 +89,11 @@ class AgentClient:
         self._socket: socket.socket | None = None
 
     def get(self, path: str, timeout_s: float = TIMEOUT_S) -> Response:
-        """The agent's answer, whatever its status. Unreachable when there is none."""
+        """Send a GET and return the response, whatever its status. Raises Unreachable."""
         return self._request("GET", path, b"", timeout_s)
 
     def ask(self, method: str, path: str, body: object = None) -> Any:
-        """The JSON of the answer to a request that bears repetition. Raises AgentError unless it is 200."""
+        """Send an idempotent request and return its JSON. Raises AgentError unless the status is 200."""
         answer = self._request(method, path, b"" if body is None else json.dumps(body).encode(), TIMEOUT_S)
         if answer.status == 200:
             with suppress(ValueError):
@@ -109,7 +108,7 @@ class AgentClient:
             return self._once(method, path, body, timeout_s)
         except (OSError, AgentError, Malformed) as error:
             self.close()
-            if was_open and not isinstance(error, TimeoutError):  # the agent dropped the idle connection: once more
+            if was_open and not isinstance(error, TimeoutError):  # the agent closed the idle connection: retry
                 try:
                     return self._once(method, path, body, timeout_s)
                 except (OSError, AgentError, Malformed) as second:
@@ -174,20 +173,20 @@ class AgentClient:
 
 
 class Source:
-    """Hands each new snapshot to `use`, from a thread of its own, until it is stopped."""
+    """Base class of snapshot sources: a thread that passes each new snapshot to `use` until it is stopped."""
 
     def __init__(self, log: Log, use: Callable[[ProxySnapshot], None]) -> None:
         self._log = log
         self._use = use
-        self._is_unresolved = False  # a name of the last snapshot
+        self._is_unresolved = False  # whether the last snapshot has an unresolved host name
         self._is_stopped = False
 
     def start(self, failed: Callable[[str], None]) -> None:
-        """`failed` is called, on that thread, when there is no sense in going on."""
+        """Start the thread. It calls `failed` with the reason if it gives up."""
         threading.Thread(target=self._run, args=(failed,), name="source", daemon=True).start()
 
     def stop(self) -> None:
-        """The thread ends after its present request."""
+        """Make the thread exit after its current request."""
         self._is_stopped = True
 
     def _run(self, failed: Callable[[str], None]) -> None:
@@ -206,7 +205,7 @@ class Source:
 
 
 class AgentSource(Source):
-    """Asks the agent for the snapshots of one proxy."""
+    """A source that long-polls the agent for the snapshots of one registered proxy."""
 
     def __init__(
         self,
@@ -220,13 +219,13 @@ class AgentSource(Source):
         obey: Callable[[dict[str, Any]], object] | None = None,
         uses: Callable[[ProxySnapshot], bool] = lambda snapshot: True,
     ) -> None:
-        """One of `proxy_id` and `sidecar_for`. `read_token` is asked again after a 403, for tokens that rotate.
+        """Create a source for `proxy_id` or `sidecar_for`. `read_token` is called after a 403, as tokens may rotate.
 
-        `obey` does what the agent orders, and gives the report: see `agent/proxycfg/proxy_commands.py`. `uses` says
-        whether the proxy has taken a snapshot: a rotation of the CA waits until the agent hears that.
+        `obey` runs an agent's command and returns its report: see `agent/proxycfg/proxy_commands.py`. `uses` returns
+        whether the proxy has applied a snapshot: a CA rotation waits until the agent hears that.
         """
         super().__init__(log, use)
-        self._client, self._teller = client, copy.copy(client)  # the first waits for snapshots
+        self._client, self._teller = client, copy.copy(client)  # the first is busy long-polling
         self._proxy_id = proxy_id
         self._sidecar_for = sidecar_for
         self._read_token = read_token
@@ -234,10 +233,10 @@ class AgentSource(Source):
         self._uses, self._hash, self._used_hash = uses, "", ""
         self._complaint = ""
         self._is_closed = False  # by the last snapshot
-        self._is_gone = False  # the last answer was that nobody knows this proxy
+        self._is_gone = False  # the last response was 404
 
     def tell_flows(self, body: dict[str, object]) -> None:
-        """From one other thread. Raises AgentError."""
+        """Send a flow report. Only one thread besides the source's may call this. Raises AgentError."""
         self._teller.token = self._client.token
         self._teller.ask("PUT", f"/v1/agent/connect/flows/{quote(self._proxy_id, safe='')}", body)
 
@@ -302,8 +301,8 @@ class AgentSource(Source):
             try:
                 self._used_hash = new_hash if self._uses(snapshot) else self._used_hash
             except Empty:
-                return  # its loop is busy or gone: this snapshot is asked for again
-        self._hash = "" if self._is_unresolved else new_hash  # then it asks, and resolves, once more
+                return  # the loop is busy or gone: fetch this snapshot again
+        self._hash = "" if self._is_unresolved else new_hash  # so it fetches and resolves again
         self._is_gone = False
         if self._obey is not None and _ORDER in answer.fields:
             order = json.loads(answer.fields[_ORDER])
@@ -333,14 +332,14 @@ class AgentSource(Source):
         text = str(error)
         was_gone, self._is_gone = self._is_gone, isinstance(error, Gone)
         if text == self._complaint or (self._is_gone and not was_gone):
-            return  # whose service was deregistered is stopped by the agent in a moment
+            return  # on a first 404, the agent is probably about to stop this deregistered proxy
         self._complaint = text
         going_on = "with the last snapshot" if self._hash and not self._is_closed else "asking again until it answers"
         self._log.warn("no snapshot from the agent", error=text, going_on=going_on)
 
 
 class FileSource(Source):
-    """Reads the snapshot from a file and again whenever the file changes."""
+    """A source that reads the snapshot from a file, and again whenever the file changes."""
 
     def __init__(self, path: str, log: Log, use: Callable[[ProxySnapshot], None]) -> None:
         super().__init__(log, use)
@@ -365,7 +364,7 @@ class FileSource(Source):
 
 
 def sidecars_of(services: dict[str, Any], service_id: str) -> list[str]:
-    """The ids, among an agent's services, of the proxies that stand for `service_id`."""
+    """Return the IDs of the sidecar proxies of `service_id` among an agent's services."""
     proxies = {i: s for i, s in services.items() if isinstance(s, dict) and s.get("Kind") == "connect-proxy"}
     meant = {i: s for i, s in proxies.items() if (s.get("Proxy") or {}).get("DestinationServiceID") == service_id}
     return sorted(str(s.get("ID") or i) for i, s in meant.items())
@@ -381,15 +380,15 @@ def none_text(service_id: str) -> str:
 def with_addresses(
     snapshot: ProxySnapshot, resolve: Callable[[str], str], refused: Callable[[str], None]
 ) -> ProxySnapshot:
-    """The snapshot with every host name that will be bound or dialled replaced by an address.
+    """Return the snapshot with every host name to bind or dial resolved to an address.
 
-    Without what its `targets` do not allow, for which `refused` is told the reason.
+    Addresses that its `targets` forbid are removed, and `refused` is called with the reason.
     """
     known: dict[str, str] = {"localhost": "127.0.0.1"}
     targets = Targets(snapshot.targets)
 
     def may_dial(address: str) -> bool:
-        refusal = targets.refusal(address)  # also of a name that could not be resolved: nobody may do so later
+        refusal = targets.refusal(address)  # also refuses an unresolved name, which might resolve later
         if refusal:
             refused(refusal)
         return not refusal

@@ -1,6 +1,6 @@
-"""What each listener has carried since the start. The agent asks for it, and shows it under Envoy's names.
+"""Per-listener stats since startup. The agent requests them and exports them under Envoy's names.
 
-A link adds its bytes when it ends, and open links are looked at only for an answer: relaying counts nothing here.
+A link adds its bytes when it closes, and open links are read only for a report, so relaying pays nothing for stats.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _STARTED: Final = time.monotonic()
 def of_listeners(
     public: ConnectionStats, outbounds: Iterable[Outbound], links: Iterable[Link], now_s: float
 ) -> dict[str, dict[str, int]]:
-    """The key of an upstream is its address."""
+    """Return each listener's stats, keyed by "public" or by the upstream's local address."""
     present = dict.fromkeys(("open", "relaying", "up_buffered", "down_buffered"), 0)
     rows = {public: counters_to_map(public) | present | {"endpoints": 1, "healthy": 1}}
     found = {"public": rows[public]}
@@ -45,7 +45,7 @@ def of_listeners(
 
 
 def of_process(proxies: int) -> dict[str, int]:
-    """Each of its proxies has an equal share of its memory, so that a sum is right."""
+    """Return uptime and memory. Memory is divided equally among the process's proxies, so that sums are correct."""
     found = {"uptime": int(time.monotonic() - _STARTED)}
     try:
         with open("/proc/self/statm", "rb") as file:

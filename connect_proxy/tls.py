@@ -1,9 +1,9 @@
-"""The proxy's TLS, without sockets: bytes in, bytes out, over `ssl.MemoryBIO`.
+"""The proxy's TLS without sockets: bytes in and bytes out, over `ssl.MemoryBIO`.
 
 asyncio's and uvloop's transports can neither half-close nor resume a session, so the proxy drives SSLObject itself.
-Each direction ends by its own close_notify while the other goes on, as TCP's directions do. The caller must hand over
-everything it reads (`feed`) and then take all plaintext (`decrypt`): `finish` relies on nothing being left inside.
-`TlsContexts` is one generation of leaf and roots; a new snapshot makes a new one, open connections keep theirs.
+Each direction ends with its own close_notify while the other continues, as in TCP. The caller must `feed` everything it
+reads and then `decrypt` all plaintext: `finish` relies on nothing being left inside. `TlsContexts` holds one generation
+of leaf and roots; when they change a new one is made, and open connections keep theirs.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from weakref import WeakKeyDictionary
 from rostra.connect_proxy.snapshot import PORT_SUFFIX, Leaf
 from rostra.runtime.tls.group import GROUP
 
-#: Decrypting what one `feed` brought needs this much more room than was fed: a part of a record may lie inside already.
+#: Extra room that `decrypt` needs beyond the bytes just fed, because part of a record may already be buffered.
 DECRYPT_SLACK_BYTES: Final = 64 << 10
 _CERTIFICATES_KNOWN_MAX: Final = 1024
 _SESSIONS_MAX: Final = 512
@@ -29,7 +29,7 @@ _MONTHS: Final = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep",
 
 
 class TlsError(Exception):
-    """The peer or its certificate is not acceptable. `reason` is a short constant, to be counted; str() has details."""
+    """A TLS or certificate failure. `reason` is a short constant for counters, and str() has the details."""
 
     def __init__(self, reason: str, detail: str = "") -> None:
         super().__init__(detail or reason)
@@ -37,16 +37,16 @@ class TlsError(Exception):
 
 
 class PeerCertificate(NamedTuple):
-    """What the proxy needs from a certificate whose chain has been verified."""
+    """The fields that the proxy needs from a verified peer certificate."""
 
-    uri: str  # "" where there is not exactly one URI name
+    uri: str  # "" unless there is exactly one URI SAN
     not_after_s: float
     serial: str
     port_name: str = ""  # the server name by which the peer asked for a named port, if it did
 
 
 class TlsContexts:
-    """Server and client contexts of one (leaf, roots), with the sessions that can be resumed under them."""
+    """The server and client contexts for one leaf and set of roots, with their cache of resumable TLS sessions."""
 
     __slots__ = (
         "_certificates",
@@ -60,7 +60,7 @@ class TlsContexts:
     )
 
     def __init__(self, leaf: Leaf, roots: tuple[str, ...]) -> None:
-        """Raises TlsError("bad_leaf" | "bad_roots") when OpenSSL refuses them."""
+        """Build the contexts. Raises TlsError ("bad_leaf" or "bad_roots") if OpenSSL rejects them."""
         self.serial_number = leaf.serial_number
         self._certificates: dict[bytes, PeerCertificate] = {}
         self._sessions: dict[tuple[str, str, int], ssl.SSLSession] = {}
@@ -73,26 +73,26 @@ class TlsContexts:
             self._client.set_ecdh_curve(GROUP)
 
     def offer_more(self, refused: TlsChannel) -> bool:
-        """A peer has taken nothing of an offer: from now on all groups of the host. Whether that one had fewer."""
+        """Offer all key exchange groups from now on. Return whether the `refused` channel had offered fewer."""
         if self._made_of is not None:
             self._client, self._made_of = tls_context(ssl.PROTOCOL_TLS_CLIENT, *self._made_of), None
             self._sessions.clear()  # each belongs to its context
         return not refused.is_of(self._client)
 
     def require_sni(self, is_required: bool, *, has_ports: bool = False) -> None:
-        """`has_ports`: server names are read, since they may select a named port."""
+        """Set whether callers must send SNI. With `has_ports` it is read anyway, as it may select a named port."""
         read = partial(_read_server_name, is_required, self._port_names)
         self._server.sni_callback = read if is_required or has_ports else None
 
     def accept(self, host: str) -> TlsChannel:
-        """A channel for a peer that connected to us from `host`. It must show a certificate."""
-        # A ticket costs both sides 0.16 ms together, and proxies like this one use theirs many times, so a host gets
-        # new ones only around full handshakes. Setting it counts for channels made from now on.
+        """Return a server channel for a peer from `host`, which must present a certificate."""
+        # A ticket costs both sides 0.16 ms together, and this proxy reuses tickets, so a host gets new ones only around
+        # full handshakes. The setting applies to channels created from now on.
         self._server.num_tickets = 1 if self._tickets_due.get(host, 1) else 0
         return TlsChannel(self._server, server_side=True)
 
     def accepted(self, host: str, is_resumed: bool) -> None:
-        """How the handshake with a peer from `host` went: decides on tickets for the next ones."""
+        """Record whether a handshake from `host` was resumed, which decides whether its next ones get tickets."""
         due = self._tickets_due
         if not is_resumed:
             if len(due) >= _HOSTS_KNOWN_MAX and host not in due:
@@ -102,12 +102,12 @@ class TlsContexts:
             due[host] -= 1
 
     def connect(self, server_name: str, identity: str, host: str, port: int) -> TlsChannel:
-        """A channel to a peer that we connected to; resumes the last session with that identity there, if any."""
+        """Return a client channel. It resumes the last TLS session with that identity and address, if any."""
         session = self._sessions.get((identity, host, port))
         return TlsChannel(self._client, server_side=False, server_name=server_name, session=session)
 
     def remember(self, channel: TlsChannel, identity: str, host: str, port: int) -> bool:
-        """Keeps the channel's session for later ones. False while the peer has not sent a ticket yet."""
+        """Cache the channel's TLS session for resumption. Return False if the peer has not sent a ticket yet."""
         session = channel.ticket()
         if session is None:
             return False
@@ -120,14 +120,14 @@ class TlsContexts:
         return True
 
     def forget(self, identity: str, host: str, port: int) -> None:
-        """Drops the session: the next handshake there is a full one."""
+        """Drop the cached TLS session, so that the next handshake with that peer is a full one."""
         self._sessions.pop((identity, host, port), None)
 
     def peer_certificate(self, channel: TlsChannel, now_s: float) -> PeerCertificate:
-        """The verified certificate of the peer, not expired at `now_s`; TlsError otherwise.
+        """Return the peer's verified certificate. Raises TlsError if it is missing or has expired at `now_s`.
 
-        OpenSSL verifies the chain in full handshakes only; a resumed session brings the certificate of the first one,
-        so the expiry is looked at here every time. Roots cannot change under a session: they make new contexts.
+        OpenSSL verifies the chain only in full handshakes, and a resumed session carries the first one's certificate,
+        so the expiry is checked here every time. Roots cannot change under a session: new roots make new contexts.
         """
         der = channel.certificate_der()
         if der is None:
@@ -145,7 +145,7 @@ class TlsContexts:
 
 
 class TlsChannel:
-    """One TLS connection as a value machine: `feed`, then `handshake` or `decrypt`; send what `output` returns."""
+    """One TLS connection without I/O. Call `feed`, then `handshake` or `decrypt`, and send what `output` returns."""
 
     __slots__ = ("_incoming", "_object", "_outgoing", "_read", "_write", "is_input_ended")
 
@@ -172,20 +172,20 @@ class TlsChannel:
         return self._object.context is context
 
     def value_in(self, by_object: Mapping[object, str]) -> str | None:
-        """What a callback of the context has noted for this channel."""
+        """Return the value that a callback of the context stored for this channel."""
         return by_object.get(self._object)
 
     def feed(self, data: memoryview | bytes) -> None:
-        """Takes ciphertext from the peer."""
+        """Add ciphertext received from the peer."""
         self._incoming.write(data)
 
     def output(self) -> bytes:
-        """Ciphertext that must be sent now; empty when there is none."""
+        """Return the ciphertext to send now, which may be empty."""
         return self._outgoing.read()
 
     @property
     def has_input(self) -> bool:
-        """Something that was fed has not been looked at: data that came together with the end of the handshake."""
+        """Return whether fed data is still unread, such as data that arrived with the end of the handshake."""
         return self._incoming.pending > 0
 
     @property
@@ -193,7 +193,7 @@ class TlsChannel:
         return self._outgoing.pending > 0
 
     def handshake(self) -> bool:
-        """Goes on with the handshake; True once it is complete. TlsError ends it (`output` holds the alert)."""
+        """Continue the handshake and return whether it is complete. After a TlsError, `output` holds the alert."""
         try:
             self._object.do_handshake()
         except ssl.SSLWantReadError:
@@ -203,15 +203,17 @@ class TlsChannel:
         return True
 
     def encrypt(self, data: memoryview | bytes) -> bytes:
-        """All output, `data` included."""
+        """Encrypt `data` and return all pending output."""
         written = self._write(data)
         while written < len(data):
             written += self._write(data[written:])
         return self._outgoing.read()
 
     def decrypt(self, into: memoryview) -> int:
-        """Fills `into` with all plaintext there is and returns how much. It must have DECRYPT_SLACK_BYTES of room
-        beyond what was fed. Sets `is_input_ended` when the peer has ended its direction."""
+        """Decrypt all available plaintext into `into` and return its length. Sets `is_input_ended` at close_notify.
+
+        `into` must be DECRYPT_SLACK_BYTES larger than what was fed.
+        """
         read, incoming, filled, room = self._read, self._incoming, 0, len(into)
         try:
             while filled < room:
@@ -233,7 +235,7 @@ class TlsChannel:
         return filled
 
     def finish(self) -> bytes:
-        """Ends our direction: all output, close_notify included. Reading goes on. Call once."""
+        """Half-close: return all pending output and our close_notify. Reading continues. Call this only once."""
         try:
             # SSL_shutdown, which Python calls a second time to wait for the peer's answer; with nothing fed and not
             # read this second call only says that it wants to read.
@@ -243,7 +245,7 @@ class TlsChannel:
         return self._outgoing.read()
 
     def ticket(self) -> ssl.SSLSession | None:
-        """The session if it can be resumed; the peer's ticket comes with or before its first data."""
+        """Return the TLS session if it can be resumed. The peer's ticket arrives with or before its first data."""
         session = self._object.session
         return session if session is not None and session.has_ticket else None
 
@@ -263,7 +265,7 @@ class TlsChannel:
 
 
 def tls_context(protocol: int, leaf: Leaf, roots: tuple[str, ...]) -> ssl.SSLContext:
-    """Shows this leaf, and demands a certificate of these roots. Raises TlsError."""
+    """Return a context that presents `leaf` and requires a certificate signed by `roots`. Raises TlsError."""
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.check_hostname = False  # peers are known by their SPIFFE URI, which the caller compares
@@ -280,7 +282,7 @@ def tls_context(protocol: int, leaf: Leaf, roots: tuple[str, ...]) -> ssl.SSLCon
 
 
 def _load_leaf(context: ssl.SSLContext, leaf: Leaf) -> None:
-    """The ssl module reads keys from files only: a memory file keeps the key off every disk."""
+    """Load the leaf through a memfd: the ssl module reads keys only from files, and this one must stay off disk."""
     fd = os.memfd_create("leaf", os.MFD_CLOEXEC)
     try:
         os.write(fd, f"{leaf.cert_pem.strip()}\n{leaf.key_pem.strip()}\n".encode())
@@ -319,7 +321,7 @@ def _tls_error(error: ssl.SSLError) -> TlsError:
 
 
 def parse_certificate(decoded: dict[str, Any]) -> PeerCertificate:
-    """Of what `getpeercert` gives."""
+    """Extract the needed fields from the dict that `getpeercert` returns."""
     uris = [value for kind, value in decoded.get("subjectAltName", ()) if kind == "URI"]
     return PeerCertificate(
         uri=uris[0] if len(uris) == 1 else "",
@@ -329,8 +331,7 @@ def parse_certificate(decoded: dict[str, Any]) -> PeerCertificate:
 
 
 def _seconds(text: str) -> float:
-    """`Nov 22 18:03:31 2026 GMT` as seconds since 1970; 0, the past, for anything else. (`time.strptime` would import
-    the locale machinery for this one format.)"""
+    """Parse `Nov 22 18:03:31 2026 GMT` to Unix time, or return 0 (expired). `strptime` would import locale code."""
     try:
         month, day, clock, year, zone = text.split()
         if zone != "GMT":
@@ -342,7 +343,7 @@ def _seconds(text: str) -> float:
 
 
 def _days(year: int, month: int, day: int) -> int:
-    """Days from 1970-01-01 in the Gregorian calendar; years begin in March so that leap days come last."""
+    """Return the days since 1970-01-01. The formula starts years in March, so that leap days come last."""
     year -= month <= 2
     in_year = (153 * ((month + 9) % 12) + 2) // 5 + day - 1
     return year * 365 + year // 4 - year // 100 + year // 400 + in_year - 719468
