@@ -43,7 +43,7 @@ def test_weightless_endpoints_are_used_only_when_nothing_else_is_left():
     assert sum(shares(balancer(0, 0), 10).values()) == 10
 
 
-def test_there_is_nothing_to_pick_from_nothing():
+def test_pick_without_endpoints_returns_none():
     assert Balancer([], random.random).pick(0.0) is None
 
 
@@ -55,7 +55,7 @@ def test_each_endpoint_is_tried_once_and_then_none():
     assert len({t.endpoint for t in tried}) == 3
 
 
-def test_one_that_failed_rests_longer_each_time_and_comes_back():
+def test_failed_endpoint_backs_off_exponentially_and_recovers():
     chosen = balancer(1, 1)
     bad, good = chosen.targets
     rests = []
@@ -71,14 +71,14 @@ def test_one_that_failed_rests_longer_each_time_and_comes_back():
     assert bad.rests_until == 0.0
 
 
-def test_when_all_rest_the_first_to_wake_is_tried():
+def test_earliest_backoff_is_tried_when_all_have_failed():
     chosen = balancer(1, 1)
     chosen.failed(chosen.targets[0], 0.0)
     chosen.failed(chosen.targets[1], 5.0)
     assert chosen.pick(5.1) is chosen.targets[0]
 
 
-def test_what_is_known_of_an_endpoint_survives_an_update():
+def test_endpoint_state_survives_an_update():
     chosen = balancer(1, 1)
     chosen.failed(chosen.targets[0], 0.0)
     kept = chosen.targets[0]
@@ -88,7 +88,7 @@ def test_what_is_known_of_an_endpoint_survives_an_update():
     assert kept.endpoint.weight == 3
 
 
-def test_released_connections_count_no_more():
+def test_released_connections_are_no_longer_counted():
     chosen = balancer(1)
     target = chosen.pick(0.0)
     assert target
@@ -110,7 +110,7 @@ def _port(of: Balancer, source: str = "", now_s: float = 0.0) -> int:
 
 
 @pytest.mark.parametrize("policy", ["round_robin", "random", "source_hash", "least_request", "of a newer agent"])
-def test_every_policy_heeds_weights_and_passes_over_one_that_rests(policy: str) -> None:
+def test_every_policy_respects_weights_and_backoff(policy: str) -> None:
     made = _of_policy(policy, [1, 3, 0, 4])
     made.failed(made.targets[3], 0.0)
     ports = Counter(_port(made, str(n)) for n in range(2000))
@@ -118,7 +118,7 @@ def test_every_policy_heeds_weights_and_passes_over_one_that_rests(policy: str) 
     assert 2.5 < ports[2] / ports[1] < 3.5
 
 
-def test_round_robin_goes_on_where_it_was_when_the_list_comes_anew() -> None:
+def test_round_robin_keeps_its_position_across_updates() -> None:
     made, ports = _of_policy("round_robin", [1, 1, 1]), []
     for _ in range(6):
         ports.append(_port(made))
@@ -126,7 +126,7 @@ def test_round_robin_goes_on_where_it_was_when_the_list_comes_anew() -> None:
     assert ports == [1, 2, 3, 1, 2, 3]
 
 
-def test_only_the_sources_of_an_endpoint_that_goes_are_moved() -> None:
+def test_removing_an_endpoint_moves_only_its_sources() -> None:
     five, four = _of_policy("source_hash", [1] * 5), _of_policy("source_hash", [1] * 4)
     assert {_port(five, source) for source in map(str, range(200)) if _port(five, source) != _port(four, source)} == {5}
 

@@ -43,12 +43,12 @@ def test_the_default_decides_when_nothing_fits():
     assert decide(snapshot(default_allow=False), "other").fields() == {"intention": "none", "default": "deny"}
 
 
-def test_a_refusal_tells_what_it_overruled():
+def test_decision_lists_overruled_intentions():
     fields = decide(snapshot(EXACT_DENY, ANY_ALLOW), "api").fields()
     assert fields == {"intention": "ed", "rule": "api=>web:deny", "precedence": 9, "overruled": "*=>web:allow(8)"}
 
 
-def test_the_destination_that_an_agent_names_counts_whatever_the_precedence():
+def test_explicit_destination_overrides_the_precedence():
     far = Rule("*", "deny", 8, "fd", "*")
     exact = Rule("api", "allow", 5, "ea", "web")
     decision = decide(snapshot(far, exact), "api")

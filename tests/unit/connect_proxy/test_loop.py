@@ -16,7 +16,7 @@ def _fault(error: Exception, _whose: Any) -> None:
     raise error
 
 
-def test_a_signal_that_comes_just_before_the_loop_waits_ends_its_waiting() -> None:
+def test_signal_just_before_poll_wakes_the_loop() -> None:
     loop = Loop(_fault)
     loop.wake_on_signals()
     before = signal.signal(signal.SIGUSR1, lambda *_: None)
@@ -31,7 +31,7 @@ def test_a_signal_that_comes_just_before_the_loop_waits_ends_its_waiting() -> No
     assert signal.set_wakeup_fd(-1) == -1
 
 
-def test_a_new_socket_hears_nothing_of_the_one_that_had_its_number_in_the_same_turn() -> None:
+def test_reused_descriptor_gets_no_stale_events() -> None:
     loop, heard = Loop(_fault), []
     (one, ones_peer), (other, others_peer), (new, news_peer) = (socket.socketpair() for _ in range(3))
 

@@ -49,7 +49,7 @@ def start(mesh, tmp_path, eventually):
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_ends_it_with_0(start, number):
+def test_signal_exits_with_status_0(start, number):
     process = start("-log-level=debug")
     process.send_signal(number)
     assert process.wait(30) == 0
@@ -75,13 +75,13 @@ def test_a_changed_file_is_a_new_snapshot_and_a_bad_one_is_ignored(start, mesh, 
     eventually(lambda: "listener closed" in process.log.read_text())
 
 
-def test_it_says_what_is_wrong_with_a_snapshot_file_and_fails(start, tmp_path):
+def test_invalid_snapshot_file_is_reported_and_fatal(start, tmp_path):
     process = start("-snapshot", str(tmp_path / "none.json"), ready="")
     assert process.wait(10) == 1
     assert "none.json" in process.log.read_text()
 
 
-def test_few_file_descriptors_are_told(start):
+def test_low_descriptor_limit_is_logged(start):
     process = start(preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (128, 128)))
     assert process.log.read_text().count("low file descriptor limit: limit=128") == 1
 
@@ -114,7 +114,7 @@ def test_the_admin_address_answers_again_after_a_time_without_descriptors(start)
     assert urllib.request.urlopen(url, timeout=20).status == 200
 
 
-def test_a_client_that_drips_its_request_does_not_keep_the_admin_address(start):
+def test_slow_client_does_not_block_the_admin_endpoint(start):
     port = admin_port(start("-admin-addr=127.0.0.1:0"))
     with socket.create_connection(("127.0.0.1", port)) as drips, socket.create_connection(("127.0.0.1", port)) as waits:
         waits.sendall(b"GET /ready HTTP/1.1\r\n\r\n")

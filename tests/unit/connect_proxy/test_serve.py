@@ -109,7 +109,7 @@ def test_the_server_may_end_its_direction_and_still_receive(mesh, eventually):
     assert received == [b"late" * 100_000]
 
 
-def test_an_application_that_speaks_and_ends_before_the_relay_begins_is_heard(mesh):
+def test_data_and_eof_sent_before_the_relay_are_delivered(mesh):
     def speak_and_end(connection):
         with connection:
             connection.sendall(b"banner")
@@ -169,7 +169,7 @@ def test_64_mib_each_way_at_once_arrive_unchanged(mesh):
     assert received.digest() == sent.digest()
 
 
-def test_a_reader_that_stops_holds_up_the_sender_and_not_the_memory(mesh, eventually):
+def test_stalled_reader_applies_backpressure(mesh, eventually):
     def never_read(connection):
         threading.Event().wait(30)
 
@@ -332,7 +332,7 @@ def test_tls_1_1_is_refused(mesh, tmp_path, eventually):
     eventually(lambda: server.stats["handshake_failures"].get("protocol") == 1)
 
 
-def test_an_upstream_is_itself_in_whatever_case_it_was_registered(mesh):
+def test_upstream_identity_is_case_insensitive(mesh):
     server = mesh.server(mesh.app(), service="WEB")
     client = mesh.client(server)
     with client.connect("upstream:web") as connection:
@@ -478,7 +478,7 @@ def test_a_leaf_rotation_under_traffic_breaks_no_connection(mesh):
     assert done[0] >= seen + 10
 
 
-def test_a_removed_root_counts_for_new_connections_only(mesh):
+def test_removed_root_affects_only_new_connections(mesh):
     new_ca = MeshCA()
     server = mesh.server(mesh.app())
     client = mesh.client(server)
@@ -517,7 +517,7 @@ def test_sessions_are_resumed_and_a_new_leaf_ends_that(mesh, eventually):
     assert server.stats["handshakes_resumed"] == 3
 
 
-def test_an_endpoint_that_is_down_is_skipped_and_rests(mesh):
+def test_down_endpoint_is_skipped_and_backed_off(mesh):
     server = mesh.server(mesh.app())
     dead = ("127.0.0.1", kept_port())
     upstream = mesh.upstream("web", dead, server.address())
@@ -530,7 +530,7 @@ def test_an_endpoint_that_is_down_is_skipped_and_rests(mesh):
     assert client.stats["dial_failures"].get("refused", 0) <= 3 + (time.monotonic() - began) // 2
 
 
-def test_an_upstream_without_endpoint_refuses_and_gets_better(mesh, eventually):
+def test_upstream_without_endpoints_refuses_then_recovers(mesh, eventually):
     server = mesh.server(mesh.app())
     client = mesh.proxy("caller", upstreams=(mesh.upstream("web"),))
     assert is_refused(client)
@@ -542,7 +542,7 @@ def test_an_upstream_without_endpoint_refuses_and_gets_better(mesh, eventually):
         assert exchange(connection, b"x") == b"x"
 
 
-def test_an_application_that_is_down_is_told_and_counted(mesh, eventually):
+def test_down_application_is_logged_and_counted(mesh, eventually):
     dead = ("127.0.0.1", kept_port())
     server = mesh.proxy("web", public=Address("127.0.0.1", 0), local=Address(*dead))
     client = mesh.client(server)
@@ -570,7 +570,7 @@ def test_upstreams_come_and_go_without_touching_the_others(mesh):
     kept.close()
 
 
-def test_a_port_in_use_is_told_in_one_line_and_taken_when_free(mesh):
+def test_port_in_use_is_logged_once_and_bound_when_free(mesh):
     blocker = socket.create_server(("127.0.0.1", kept_port()))
     taken = Address(*blocker.getsockname())
     server = mesh.server(mesh.app())
@@ -666,7 +666,7 @@ def test_endpoints_may_be_ipv6(mesh):
         assert exchange(connection, b"x") == b"x"
 
 
-def test_a_tcp_check_of_the_public_port_is_not_worth_a_line_and_a_broken_handshake_is(mesh, eventually):
+def test_broken_handshake_is_logged_but_a_tcp_check_is_not(mesh, eventually):
     for said, level in ((b"", "[DEBUG]"), (b"\x16", "[INFO] ")):
         server = mesh.server(mesh.app())
         with socket.create_connection(server.address()) as peer:

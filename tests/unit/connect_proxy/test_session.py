@@ -121,7 +121,7 @@ def test_the_session_waits_for_what_is_not_flushed():
     assert session.flushed(Side.SECURE) == (Close("done", False),)
 
 
-def test_a_second_end_of_the_same_side_means_nothing():
+def test_second_eof_is_ignored():
     session = relaying()
     session.ended(Side.PLAIN)
     assert session.ended(Side.PLAIN) == ()
@@ -132,7 +132,7 @@ def test_inbound_is_over_when_the_peer_cannot_be_identified():
     assert session.unidentified("hung_up") == (Close("handshake", True),)
 
 
-def test_a_break_aborts_once_and_the_policy_hears_of_it_once():
+def test_abort_happens_once_and_notifies_the_policy_once():
     policy = Scripted(FIRST, dials_first=False)
     session = ProxiedConnection(policy)
     session.identified(PEER)

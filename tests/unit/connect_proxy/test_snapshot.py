@@ -76,18 +76,18 @@ def holds(new: Any, old: Any) -> bool:
 
 
 @pytest.mark.parametrize(("path", "destinations", "targets"), VERSIONS)
-def test_what_agents_of_any_version_write_is_read(
+def test_snapshots_of_any_agent_version_are_read(
     path: Path, destinations: tuple[str, str], targets: tuple[str, ...]
 ) -> None:
     assert ProxySnapshot.from_json(path.read_bytes()) == golden(destinations, targets)
 
 
 @pytest.mark.parametrize("path", [path for path, *_ in VERSIONS])
-def test_proxies_of_any_version_find_what_they_look_for(path: Path) -> None:
+def test_snapshot_has_the_keys_that_every_proxy_version_needs(path: Path) -> None:
     assert holds(json.loads(golden(("web", "*"), ("10.0.0.0/8",)).to_json()), json.loads(path.read_bytes()))
 
 
-def test_a_document_survives_the_way_in_and_out():
+def test_json_round_trip():
     snapshot = ProxySnapshot.from_json(json.dumps(document()))
     assert json.loads(snapshot.to_json()) == document()
     assert ProxySnapshot.from_json(snapshot.to_json()) == snapshot
@@ -153,6 +153,6 @@ def test_a_wrong_field_is_named(path, value, told):
 
 
 @pytest.mark.parametrize("text", [b"", b"[]", b"{", b"null", b"[" * 100_000, b" " * (9 << 20)])
-def test_what_is_no_object_is_refused(text):
+def test_non_object_is_refused(text):
     with pytest.raises(SnapshotError):
         ProxySnapshot.from_json(text)

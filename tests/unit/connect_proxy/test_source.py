@@ -142,7 +142,7 @@ def test_the_last_snapshot_stays_while_the_agent_is_gone(mesh, eventually):
     agent.stop()
 
 
-def test_a_proxy_that_is_about_to_be_stopped_does_not_complain_and_a_forgotten_one_does(mesh, agent, eventually):
+def test_only_a_repeated_404_is_logged(mesh, agent, eventually):
     got = Received(agent.url, proxy_id="p")
     agent.set(mesh.snapshot("web").to_json())
     eventually(lambda: got.snapshots)
@@ -151,7 +151,7 @@ def test_a_proxy_that_is_about_to_be_stopped_does_not_complain_and_a_forgotten_o
     assert sum("hash=" in path for path in agent.paths) >= 2  # the first refusal says nothing
 
 
-def test_an_unusable_snapshot_is_told_once_and_not_handed_over(mesh, agent, eventually):
+def test_invalid_snapshot_is_logged_once_and_not_applied(mesh, agent, eventually):
     got = Received(agent.url, proxy_id="p")
     agent.set(b'{"ProxyID": ""}')
     eventually(lambda: "cannot be used: Service is missing" in got.out.getvalue())
@@ -271,7 +271,7 @@ def test_an_agent_behind_a_unix_socket_is_asked(tmp_path):
     listener.close()
 
 
-def test_an_address_that_makes_no_sense_is_refused():
+def test_invalid_agent_address_is_refused():
     with pytest.raises(AgentError, match="scheme"):
         AgentClient("ftp://x")
     with pytest.raises(AgentError, match="port"):

@@ -140,7 +140,7 @@ def test_a_forged_record_is_refused(as_leaf):
 
 
 @pytest.mark.parametrize("spoil", ["key", "cert", "other key", "roots"])
-def test_unusable_pem_is_refused_without_asking_anybody(as_leaf, spoil):
+def test_unusable_pem_is_refused_without_a_password_prompt(as_leaf, spoil):
     leaf, roots = as_leaf(CA.leaf("web")), (CA.cert_pem,)
     if spoil == "roots":
         roots = ("-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----",)

@@ -17,7 +17,7 @@ def totals(tally: CanaryCounter) -> dict[Any, int]:
     return dict(+tally.total)
 
 
-def test_failures_are_split_by_cause_and_responses_with_403_are_no_requests() -> None:
+def test_failures_are_split_by_cause_and_403s_are_not_counted() -> None:
     tally = CanaryCounter()
     tally.take(counters(1000, s5xx=500), False)  # from before this agent looked
     tally.take(counters(1020, s5xx=506, s500=1, s503=5, healthy=2, fail=1, s403=4), False)
@@ -25,7 +25,7 @@ def test_failures_are_split_by_cause_and_responses_with_403_are_no_requests() ->
     assert totals(tally) == {"requests": 16, "denied": 4, "failures": 6} | causes
 
 
-def test_a_caller_counts_again_some_rounds_after_it_is_allowed_and_across_a_restart_of_envoy() -> None:
+def test_allowed_caller_counts_again_after_a_delay_and_across_envoy_restarts() -> None:
     tally = CanaryCounter()
     for refused, is_denied in ((0, True), (10, True), (12, False), (13, False)):
         tally.take(counters(refused, s5xx=refused, s503=refused), is_denied)

@@ -43,7 +43,7 @@ def test_a_crash_loses_only_the_present_minute(tmp_path: Path) -> None:
     assert {file.stat().st_mode & 0o777 for file in tmp_path.iterdir()} == {0o600}
 
 
-def test_minutes_go_after_a_day_and_days_after_fourteen(tmp_path: Path) -> None:
+def test_minutes_expire_after_a_day_and_days_after_fourteen(tmp_path: Path) -> None:
     flow_log, _ = filled(tmp_path)
     assert total(flow_log, 14 * DAY, NOON + 14 * DAY) == (10, False)
     assert [file.name for file in tmp_path.iterdir()] == [f"86400-{20_000 * DAY}"]
@@ -51,7 +51,7 @@ def test_minutes_go_after_a_day_and_days_after_fourteen(tmp_path: Path) -> None:
     assert not any(tmp_path.iterdir())
 
 
-def test_old_minutes_make_room_and_an_answer_that_lacks_them_says_so(tmp_path: Path) -> None:
+def test_size_limit_evicts_old_minutes_and_marks_results_partial(tmp_path: Path) -> None:
     filled(tmp_path, 500)
     flow_log, _ = opened(tmp_path)
     assert sum(file.stat().st_size for file in tmp_path.iterdir()) <= 500
@@ -60,7 +60,7 @@ def test_old_minutes_make_room_and_an_answer_that_lacks_them_says_so(tmp_path: P
     assert total(flow_log, 14 * DAY, NOON + 600) == (9, False)
 
 
-def test_a_damaged_file_is_set_aside_and_said_and_the_rest_is_read(tmp_path: Path) -> None:
+def test_damaged_file_is_renamed_logged_and_skipped(tmp_path: Path) -> None:
     flow_log, said = filled(tmp_path)
     file = tmp_path / f"60-{NOON}"
     file.write_bytes(file.read_bytes()[:-6] + bytes(6))
@@ -70,20 +70,20 @@ def test_a_damaged_file_is_set_aside_and_said_and_the_rest_is_read(tmp_path: Pat
     assert flow_log.metrics().counter("ledger.damaged_total") == 1
 
 
-def test_it_goes_on_where_nothing_can_be_stored(tmp_path: Path) -> None:
+def test_unwritable_directory_is_not_fatal(tmp_path: Path) -> None:
     flow_log, said = filled(tmp_path / "not" / "there")
     assert total(flow_log, HOUR, NOON + 540) == (1, True)
     assert set(said) == {"flows cannot be stored"}
     assert flow_log.metrics().counter("ledger.dropped_total") == 9
 
 
-def test_a_clock_that_is_set_back_by_years_destroys_nothing(tmp_path: Path) -> None:
+def test_clock_jump_loses_no_data(tmp_path: Path) -> None:
     flow_log, _ = filled(tmp_path)
     assert total(flow_log, HOUR, 1000 * DAY) == (0, False)
     assert total(flow_log, HOUR, NOON + 600) == (10, False)
 
 
-def test_neither_paths_nor_peers_make_flows_without_end(monkeypatch: Any) -> None:
+def test_path_and_peer_cardinality_is_limited(monkeypatch: Any) -> None:
     monkeypatch.setattr(module, "OF_SERVICE_MAX", 200)
     flow_log, _ = opened(None)
     flow_log.take([(FLOW._replace(route=f"/{i}/x"), ONE) for i in range(1000)], NOON)
@@ -95,7 +95,7 @@ def test_neither_paths_nor_peers_make_flows_without_end(monkeypatch: Any) -> Non
     assert total(flow_log, 60, NOON + 60) == (2001, False)
 
 
-def test_a_service_that_claims_too_much_spoils_no_flow_of_another(tmp_path: Path) -> None:
+def test_oversized_reports_do_not_affect_other_services(tmp_path: Path) -> None:
     flow_log, _ = opened(tmp_path, 1 << 30)
     flow_log.take([(FLOW, (1, 1, 2**70, 0, 0))], NOON)
     flow_log.take([(FLOW._replace(rule=os.urandom(600).hex()), ONE) for _ in range(2000)], NOON)
@@ -105,7 +105,7 @@ def test_a_service_that_claims_too_much_spoils_no_flow_of_another(tmp_path: Path
     assert {FLOW, other} < {read_row(row)[0] for block in told["blocks"] for row in rows_in(block)}
 
 
-def test_a_day_that_has_lost_calls_says_so_after_a_restart(tmp_path: Path) -> None:
+def test_partial_day_stays_partial_after_restart(tmp_path: Path) -> None:
     flow_log, _ = filled(tmp_path)
     flow_log.drop(3)
     flow_log.store(NOON + 600)

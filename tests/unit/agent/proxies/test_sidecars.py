@@ -65,7 +65,7 @@ async def test_a_registered_sidecar_gets_a_process_that_knows_its_agent(tmp_path
         assert set(await eventually(w.processes.pids)) == {"web-sidecar-proxy"}
 
 
-async def test_a_sidecar_that_the_user_runs_is_left_to_them(tmp_path: Path) -> None:
+async def test_user_run_sidecar_is_not_supervised(tmp_path: Path) -> None:
     async with world(tmp_path) as w:
         await w.register("mine", supervise=False)
         proxy = {"Name": "p", "Kind": "connect-proxy", "Port": 1, "Proxy": {"DestinationServiceName": "a"}}
@@ -82,7 +82,7 @@ async def test_a_deregistered_sidecar_loses_its_process(tmp_path: Path) -> None:
         await eventually(lambda: not alive(pid) and not w.processes.pids())
 
 
-async def test_a_process_that_ends_is_started_again(tmp_path: Path) -> None:
+async def test_exited_process_is_restarted(tmp_path: Path) -> None:
     (tmp_path / "fail").touch()
     async with world(tmp_path) as w:
         await w.register()
@@ -99,7 +99,7 @@ async def test_a_registration_with_another_configuration_keeps_the_process(tmp_p
         assert w.processes.pids() == pids
 
 
-async def test_the_end_of_the_agent_ends_even_a_stubborn_process(tmp_path: Path) -> None:
+async def test_agent_shutdown_kills_a_process_that_ignores_sigterm(tmp_path: Path) -> None:
     (tmp_path / "stubborn").touch()
     async with world(tmp_path) as w:
         await w.register("a")

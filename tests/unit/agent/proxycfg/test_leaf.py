@@ -47,7 +47,7 @@ async def test_a_leaf_has_the_key_that_was_signed_and_the_identity_of_its_servic
     assert names.get_values_for_type(x509.UniformResourceIdentifier) == [leaf.uri]
 
 
-async def test_all_who_ask_share_one_leaf_and_another_token_gets_its_own() -> None:
+async def test_leaf_is_cached_per_service_and_token() -> None:
     servers = LocalServers()
     async with leaves(servers) as held:
         first = await asyncio.gather(*(held.get("web") for _ in range(20)))
@@ -73,7 +73,7 @@ async def test_a_leaf_is_renewed_while_somebody_follows_it() -> None:
         stop()
 
 
-async def test_a_leaf_that_begins_after_a_clock_that_was_set_back_is_renewed_once() -> None:
+async def test_clock_set_back_renews_the_leaf_once() -> None:
     servers = LocalServers()
     set_by_s = 0.0
     wall = WallClock(lambda: time.time() + set_by_s, look_s=0.01)
@@ -87,7 +87,7 @@ async def test_a_leaf_that_begins_after_a_clock_that_was_set_back_is_renewed_onc
         assert servers.signed == 2
 
 
-async def test_a_leaf_that_is_past_its_renewal_when_it_comes_is_not_asked_for_without_pause(
+async def test_leaf_that_arrives_overdue_is_renewed_with_backoff(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     servers = LocalServers()
@@ -99,7 +99,7 @@ async def test_a_leaf_that_is_past_its_renewal_when_it_comes_is_not_asked_for_wi
     assert "the clocks of this host and of the servers differ" in capsys.readouterr().err
 
 
-async def test_a_defect_in_a_renewal_does_not_end_the_renewals() -> None:
+async def test_unexpected_error_does_not_stop_renewals() -> None:
     servers = LocalServers()
     set_by_s = 0.0
     wall = WallClock(lambda: time.time() + set_by_s, look_s=0.01)
@@ -126,13 +126,13 @@ async def test_a_new_root_replaces_the_leaf_soon() -> None:
         assert second.index > first.index
 
 
-async def test_waiting_for_a_newer_leaf_ends_with_the_present_one() -> None:
+async def test_wait_returns_the_current_leaf_on_timeout() -> None:
     async with leaves(LocalServers()) as held:
         first = await held.get("web")
         assert await held.wait("web", first.index, 0.02) is first
 
 
-async def test_a_refused_leaf_is_told_and_asked_for_again_next_time() -> None:
+async def test_signing_error_is_raised_and_not_cached() -> None:
     servers = LocalServers()
     servers.refuse["connect.sign"] = Denied("service:write on web is needed")
     async with leaves(servers) as held:

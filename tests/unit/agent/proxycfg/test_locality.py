@@ -10,7 +10,7 @@ from rostra.server.state.rows import NodeRow, ServiceRow
 NEAR, FAR, SPARE = Endpoint("near", 1), Endpoint("far", 1), Endpoint("spare", 1, weight=0)
 
 
-def test_a_tier_spills_over_when_less_than_half_of_it_is_healthy() -> None:
+def test_priority_spills_over_when_less_than_half_is_healthy() -> None:
     half = [(0, SPARE), (2, FAR), (0, NEAR), (0, None)]
     assert by_priority(half) == ((NEAR,), (FAR,), (SPARE,))
     assert by_priority([*half, (0, None)]) == ((NEAR, FAR), (SPARE,))

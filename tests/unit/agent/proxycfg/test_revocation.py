@@ -173,7 +173,7 @@ async def test_a_refusal_by_a_server_without_a_leader_closes_nothing():
 
 
 @pytest.mark.parametrize(("left", "reason"), LOSSES[:2], ids=["deleted", "narrowed"])
-async def test_the_leaf_of_a_refused_token_is_forgotten_and_its_waiters_are_told(left, reason):
+async def test_refused_token_evicts_its_leaf_and_wakes_waiters(left, reason):
     async with world() as w:
         leaf, other = await w.leaves.get("db", token="first-secret"), await w.leaves.get("db", token="second-secret")
         waiting = asyncio.create_task(w.leaves.wait("db", leaf.index, 600.0, token="first-secret"))
@@ -186,7 +186,7 @@ async def test_the_leaf_of_a_refused_token_is_forgotten_and_its_waiters_are_told
         assert (await w.leaves.get("db", token="first-secret")).serial != leaf.serial
 
 
-async def test_a_token_is_no_longer_watched_once_nothing_is_kept_for_it(monkeypatch):
+async def test_unused_token_is_no_longer_watched(monkeypatch):
     monkeypatch.setattr(token_watches, "LINGER_S", 0.0)
     async with world() as w:
         await w.register()
@@ -240,7 +240,7 @@ async def test_a_deregistered_proxy_may_drain_only_with_the_token_of_a_service()
         assert [await must_close(PROXY, token) for token in ("first-secret", "", "gone")] == [False, True, True]
 
 
-def test_the_closed_snapshot_denies_everyone_also_at_a_proxy_that_does_not_know_its_flag():
+def test_closed_snapshot_also_denies_all_in_older_proxies():
     snapshot = ProxySnapshot.from_json(closed_snapshot.closed_snapshot())
     assert (snapshot.is_closed, snapshot.public, snapshot.upstreams) == (True, None, ())
     assert (decide(snapshot, "web").allowed, decide(snapshot, "web").drain_s) == (False, 0)

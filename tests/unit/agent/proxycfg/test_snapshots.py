@@ -57,14 +57,14 @@ async def world() -> AsyncIterator[World]:
         await w.results.close()
 
 
-def test_intentions_are_in_the_order_in_which_they_decide() -> None:
+def test_intentions_are_sorted_by_precedence() -> None:
     pairs = [("*", "*", "deny"), ("a", "*", "allow"), ("*", "web", "deny"), ("a", "web", "allow"), ("b", "web", "deny")]
     rules = in_order(rule_of(IntentionRow(*pair, id="i")) for pair in pairs)
     shown = [(r.source, r.action, r.precedence) for r in rules]
     assert shown == [("b", "deny", 9), ("a", "allow", 9), ("*", "deny", 8), ("a", "allow", 6), ("*", "deny", 5)]
 
 
-async def test_a_snapshot_is_what_the_proxy_accepts_and_complete() -> None:
+async def test_snapshot_is_valid_and_complete() -> None:
     async with world() as w:
         w.instance("n1", "passing")
         w.instance("n2", "passing", address="10.9.9.9")
@@ -108,7 +108,7 @@ async def test_an_intention_reaches_the_proxy_at_once() -> None:
             assert len(served.snapshot.intentions) == left
 
 
-async def test_an_intention_for_a_name_that_no_certificate_can_have_stops_no_proxy() -> None:
+async def test_intention_with_an_invalid_source_is_skipped() -> None:
     async with world() as w:
         for source in ("x" * 300, "a\nb"):
             w.servers.apply(SetIntention(source, "*", "deny"))
@@ -117,7 +117,7 @@ async def test_an_intention_for_a_name_that_no_certificate_can_have_stops_no_pro
         assert [(rule.source, rule.action) for rule in served.snapshot.intentions] == [("api", "deny")]
 
 
-async def test_an_upstream_that_fails_leaves_the_snapshot() -> None:
+async def test_failing_upstream_endpoint_leaves_the_snapshot() -> None:
     async with world() as w:
         w.instance("n1", "passing")
         proxy_id = await w.register(Proxy={"Upstreams": [UPSTREAM]})
@@ -152,7 +152,7 @@ async def test_a_proxy_that_is_registered_differently_gets_another_snapshot() ->
         assert [u.name for u in (await waiting).snapshot.upstreams] == ["api"]
 
 
-async def test_a_waiting_proxy_hears_that_it_was_deregistered() -> None:
+async def test_deregistration_ends_a_blocking_query() -> None:
     async with world() as w:
         proxy_id = await w.register()
         served = await w.proxies.wait(proxy_id)
@@ -164,7 +164,7 @@ async def test_a_waiting_proxy_hears_that_it_was_deregistered() -> None:
 
 
 @pytest.mark.parametrize("refused", ["intention.match", "connect.sign"])
-async def test_a_refusal_is_told_to_the_proxy_and_asked_for_again_next_time(refused: str) -> None:
+async def test_refusal_is_raised_and_not_cached(refused: str) -> None:
     async with world() as w:
         await w.proxies.tokens.give("default", "a")
         w.servers.refuse[refused] = Denied("no")
@@ -185,7 +185,7 @@ async def eventually_served(w: World, proxy_id: str) -> Served:
                 await asyncio.sleep(0.01)
 
 
-async def test_what_is_not_a_proxy_has_no_snapshot() -> None:
+async def test_non_proxy_service_has_no_snapshot() -> None:
     async with world() as w:
         await w.register()
         with pytest.raises(BadRequest, match="web is not a connect-proxy"):
@@ -202,7 +202,7 @@ async def test_the_listener_binds_where_config_or_the_sidecar_says() -> None:
         assert (await w.proxies.wait(configured)).snapshot.public == Address("127.0.0.9", 5)
 
 
-async def test_a_proxy_that_waits_while_the_agent_stops_is_told_so() -> None:
+async def test_agent_shutdown_ends_a_blocking_query() -> None:
     async with world() as w:
         proxy_id = await w.register()
         served = await w.proxies.wait(proxy_id)

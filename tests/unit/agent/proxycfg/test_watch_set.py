@@ -86,7 +86,7 @@ async def callers() -> AsyncIterator[Callers]:
         await results.close()
 
 
-async def test_an_answer_that_names_more_leads_to_more_watches_and_a_value_is_never_made_of_half_of_them() -> None:
+async def test_value_waits_for_all_dependent_watches() -> None:
     async with callers() as c:
         await c.become({})
         c.instance("api", "n1", 1)
@@ -98,7 +98,7 @@ async def test_an_answer_that_names_more_leads_to_more_watches_and_a_value_is_ne
         assert c.values == [{}, {"api": (1,)}, {"api": (1,), "db": (2,)}]
 
 
-async def test_a_watch_that_nobody_asks_for_any_more_ends() -> None:
+async def test_unused_watch_is_ended() -> None:
     async with callers() as c:
         c.allow("api")
         c.allow("db")
@@ -114,7 +114,7 @@ async def test_a_watch_that_nobody_asks_for_any_more_ends() -> None:
         assert len(c.values) == values + 1
 
 
-async def test_a_row_that_stays_is_not_made_anew() -> None:
+async def test_unchanged_row_is_not_converted_again() -> None:
     async with callers() as c:
         c.allow("api")
         for i in range(1, 4):
@@ -129,7 +129,7 @@ async def test_a_row_that_stays_is_not_made_anew() -> None:
         assert c.values[-1]["api"] is c.values[-2]["api"] is not before
 
 
-async def test_the_reason_why_there_is_no_answer_is_told() -> None:
+async def test_query_error_is_raised() -> None:
     async with callers() as c:
         c.servers.refuse["health.connect"] = Denied("no")
         c.allow("api")
@@ -141,7 +141,7 @@ async def test_the_reason_why_there_is_no_answer_is_told() -> None:
         assert c.values in ([], [{}])
 
 
-async def test_there_are_only_so_many_watches(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_number_of_watches_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch_set, "WATCHES_MAX", 3)
     async with callers() as c:
         for name in ("api", "db", "more"):
@@ -154,7 +154,7 @@ async def test_there_are_only_so_many_watches(monkeypatch: pytest.MonkeyPatch) -
         assert len(c.watched) <= 3
 
 
-async def test_many_new_rows_are_taken_in_several_turns_and_give_one_value(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_many_rows_are_converted_over_several_iterations(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch_set, "ROWS_MAX", 2)
     monkeypatch.setattr(watch_set, "ROWS_S", 60.0)
     async with callers() as c:

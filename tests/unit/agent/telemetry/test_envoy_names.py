@@ -16,7 +16,7 @@ def values(page, name):
 
 
 @pytest.mark.parametrize("report", ["", "[]", "{}", '{"": 1}', '{"": {"uptime": "1\\nforged 1"}}', "[" * 5000])
-def test_a_proxy_that_talks_nonsense_counts_as_down(report):
+def test_proxy_with_a_malformed_report_is_down(report):
     page = Page()
     page.add_builtin(WEB, (), [report])
     assert (values(page, "rostra_proxy_up"), values(page, "envoy_server_uptime")) == ([0], [])
@@ -31,6 +31,6 @@ def test_a_name_has_one_type_and_the_memory_of_a_shared_envoy_is_counted_once():
 
 
 @pytest.mark.parametrize("tags", [["le=1"], ["a.b", "a_b"], ["1=x"], ["rostra.process=x"], ["consul_source_service=x"]])
-def test_a_tag_is_ignored_for_which_prometheus_would_refuse_the_page(tags):
+def test_tag_that_prometheus_would_reject_is_ignored(tags):
     assert usable(PROXY, {TAGS: ["team=x", "local_cluster=y"]})
     assert not usable(PROXY, {TAGS: tags})

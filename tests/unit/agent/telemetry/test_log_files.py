@@ -10,7 +10,7 @@ from rostra.agent.telemetry.log_files import write_lines
 from rostra.agent.telemetry.outbox import Refused
 
 
-def test_a_full_file_is_set_aside_and_the_oldest_goes(tmp_path: Path) -> None:
+def test_full_file_is_rotated_and_the_oldest_removed(tmp_path: Path) -> None:
     logs = {"Type": "file", "Path": "a", "RotateBytes": 4, "RotateFiles": 2}
     for numbers in (range(5), range(5, 9)):
         write_lines(logs, tmp_path, [b"%d\n" % i for i in numbers])
@@ -19,7 +19,7 @@ def test_a_full_file_is_set_aside_and_the_oldest_goes(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", ["../out", "{}/out", "..", "a/", "a\0b"])
-def test_no_path_leads_out_of_the_directory(tmp_path: Path, path: str) -> None:
+def test_path_cannot_escape_the_directory(tmp_path: Path, path: str) -> None:
     write_lines({"Type": "file", "Path": path.format(tmp_path)}, tmp_path / "logs", [b"x"])
     assert [one.parent.name for one in tmp_path.rglob("*") if one.is_file()] == ["logs"]
 

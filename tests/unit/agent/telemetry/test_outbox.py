@@ -37,7 +37,7 @@ async def way() -> AsyncIterator[Any]:
         await client.close()
 
 
-async def test_a_collector_that_is_away_costs_bounded_memory_and_then_gets_the_newest(way: Any) -> None:
+async def test_collector_outage_keeps_only_the_newest_items(way: Any) -> None:
     way.collector.status = lambda: 503
     tracemalloc.start()
     for i in range(12_000):
@@ -53,7 +53,7 @@ async def test_a_collector_that_is_away_costs_bounded_memory_and_then_gets_the_n
     assert way.count("sent") == len(came) > 1000
 
 
-async def test_failures_are_all_counted_and_said_once_a_minute(way: Any) -> None:
+async def test_failures_are_all_counted_and_logged_once_a_minute(way: Any) -> None:
     way.collector.status = lambda: 429
     way.add("a")
     for way.now in range(0, 120, 10):
@@ -61,7 +61,7 @@ async def test_failures_are_all_counted_and_said_once_a_minute(way: Any) -> None
     assert (way.count("failures"), len(way.said)) == (12, 2)
 
 
-async def test_a_collector_that_hangs_is_given_up(way: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_hung_collector_times_out(way: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(outbox, "ANSWER_S", 0.05)
     way.collector.status, client = lambda: None, outbox.Collector(lambda: ANYWHERE, "")
     with pytest.raises(OSError, match="did not respond"):
@@ -70,7 +70,7 @@ async def test_a_collector_that_hangs_is_given_up(way: Any, monkeypatch: pytest.
 
 
 @pytest.mark.parametrize("status", [307, 400])
-async def test_what_a_collector_refuses_does_not_hold_up_the_rest(way: Any, status: int) -> None:
+async def test_refused_batch_does_not_block_the_queue(way: Any, status: int) -> None:
     way.collector.status = lambda: status
     way.add("a")
     assert await way.box.flush()

@@ -77,14 +77,14 @@ async def test_each_sink_gets_consuls_keys(key, more, wanted):
     assert key == "statsite_address" or max(map(len, sink.packets)) <= PACKET_BYTES_MAX
 
 
-async def test_a_sink_that_is_away_is_counted_and_tried_again():
+async def test_unreachable_sink_is_counted_and_retried():
     agent = agent_with(dogstatsd_addr="unix:///nowhere/dsd.socket")
     async with Tasks("test") as tasks:
         tasks.start("push", push_to_statsd(agent, 0.01))
         await eventually(lambda: agent.metrics.counter("telemetry.failures", {"sink": "dogstatsd"}) >= 3)
 
 
-def test_nothing_is_counted_twice_when_a_core_is_silent_or_begins_anew():
+def test_silent_or_restarted_server_process_is_not_counted_twice():
     changes, sent = Changes(), []
     for total in (5, 5, None, 7, 1):
         seen = Metrics()

@@ -70,7 +70,7 @@ def test_resources_are_as_recorded_and_have_only_fields_of_envoys_api(kind: str)
 
 @pytest.mark.parametrize("records", ["../shared.records", ""])
 @pytest.mark.parametrize("kind", ["connect-proxy", "api-gateway", "ingress-gateway", "terminating-gateway"])
-def test_telemetry_tells_envoy_no_address_file_or_tag_and_sampling_changes_no_listener(kind: str, records: str) -> None:
+def test_telemetry_hides_its_sinks_from_envoy_and_sampling_changes_no_listener(kind: str, records: str) -> None:
     def resources(percent: int) -> dict[tuple[str, str], dict]:
         general = {
             "Backend": {"OTLP": "http://chosen"},
@@ -88,7 +88,7 @@ def test_telemetry_tells_envoy_no_address_file_or_tag_and_sampling_changes_no_li
     assert {key[0] for key in after if after[key] != before[key]} <= {"routes"}
 
 
-def test_a_new_endpoint_or_leaf_changes_nothing_else_and_other_parts_are_not_made_anew() -> None:
+def test_new_endpoint_or_leaf_recompiles_only_its_own_part() -> None:
     compiler, traffic = Compiler(), traffic_of("connect-proxy")
     api, db = traffic.outbound
     before = compiler.compile(SNAPSHOT, traffic).resources
@@ -107,7 +107,7 @@ def test_proxies_that_share_an_envoy_name_only_their_own_resources() -> None:
     assert {*named} <= {name for _, name in made.resources if name.startswith("own~")}
 
 
-def test_a_clouds_metadata_is_no_application() -> None:
+def test_cloud_metadata_address_is_refused_as_local_service() -> None:
     made = Compiler().compile(replace(SNAPSHOT, local=Address("169.254.169.254", 80)), traffic_of("connect-proxy"))
     assert ("169.254" in str(made.resources), "cloud metadata" in made.notes[0]) == (False, True)
 
@@ -120,7 +120,7 @@ def test_a_header_cannot_ask_for_envoys_environment() -> None:
 
 
 @pytest.mark.parametrize("pattern", [r"^/a\$$", r"/\Qa$", r"/a[$]\z", r"/b$|/a[]$]"])
-def test_a_pattern_for_a_path_bears_a_query(pattern: str) -> None:
+def test_path_regex_allows_a_query_string(pattern: str) -> None:
     fits = whole_pattern(path_test({"PathRegex": pattern})["string_match"]["safe_regex"]["regex"])
     assert [*map(fits, ("/a$", "/a$?q", "/a$b"))] == [True, True, False]
 
@@ -132,7 +132,7 @@ def test_a_subset_cannot_take_the_cluster_of_a_service_with_a_dot() -> None:
     )
 
 
-def test_a_request_that_may_take_long_may_be_silent_as_long() -> None:
+def test_long_request_timeout_extends_the_idle_timeout() -> None:
     given = by_key(*example("Begin"), *example("Timeouts", {'IdleTimeout    = "2s"': ""}))
     slow = Outbound(compile_chain("api", given.get, Options("dc1", "td.consul")).chain, {}, {})
     made = Compiled(Own("web", "td.consul", "dc1", True, {}, (), ""))
@@ -140,7 +140,7 @@ def test_a_request_that_may_take_long_may_be_silent_as_long() -> None:
     assert (report["timeout"], report["idle_timeout"], "idle_timeout" in other) == ("600s", "600s", False)
 
 
-def test_a_gateway_shows_an_inline_certificate_whose_key_no_dump_has() -> None:
+def test_inline_certificate_is_served_and_its_key_redacted() -> None:
     traffic = traffic_of("api-gateway")
     inline = entry("inline-certificate", "shop", Certificate="its chain", PrivateKey="its secret")
     given = by_key(inline, *example("API gateway", {'[{ Kind = "file-system-': '[{ Kind = "inline-'}))
@@ -153,7 +153,7 @@ def test_a_gateway_shows_an_inline_certificate_whose_key_no_dump_has() -> None:
     assert (made.problems, "its secret" in str(dump(made))) == ([], False)
 
 
-def test_the_rate_of_service_defaults_counts_as_that_of_a_rate_limit_which_comes_first() -> None:
+def test_rate_limit_entry_overrides_the_rate_of_service_defaults() -> None:
     def rates(*given: Any) -> Any:
         return limits.rates(Inbound("api", {}, (), by_key(*given)))
 
@@ -185,7 +185,7 @@ NAMES = st.text("ab+-", min_size=1, max_size=3)
 
 
 @given(st.sets(NAMES), NAMES, st.booleans())
-def test_a_handshake_accepts_just_those_who_are_allowed(named: set[str], name: str, default_allow: bool) -> None:
+def test_handshake_accepts_only_allowed_sources(named: set[str], name: str, default_allow: bool) -> None:
     rules = tuple(HttpIntention(one, "db", "deny" if default_allow else "allow") for one in named)
     matchers = rbac.callers(Compiled(Own("db", "td", "dc1", default_allow, {}, (), "")), Inbound("db", {}, rules, {}))
     patterns = [one["safe_regex"]["regex"] for one in matchers if "safe_regex" in one]

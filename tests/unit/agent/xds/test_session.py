@@ -42,7 +42,7 @@ def session() -> Session:
 MOVE = {(CLUSTERS, "new"): ONE, (ENDPOINTS, "new"): ONE, (ROUTES, "r"): TWO, (CLUSTERS, "old"): None}
 
 
-def test_a_route_waits_for_its_cluster_and_the_former_cluster_goes_last(session: Session) -> None:
+def test_route_waits_for_its_cluster_and_the_old_cluster_is_removed_last(session: Session) -> None:
     session.want(MOVE, 0)
     (cluster,) = session.updates(0)
     session.receive(Asked(ENDPOINTS, names=("new",)), 0)
@@ -58,12 +58,12 @@ def test_a_cluster_that_never_gets_warm_does_not_hold_up_a_deny_for_long(session
     assert settle(session, WARMING_S) == ["routes r"]
 
 
-def test_a_changed_cluster_gets_its_endpoints_again_and_what_is_equal_is_not_sent(session: Session) -> None:
+def test_changed_cluster_resends_endpoints_and_unchanged_resources_are_skipped(session: Session) -> None:
     session.want({(CLUSTERS, "old"): TWO, (ROUTES, "r"): ONE}, 0)
     assert settle(session) == ["clusters old", "endpoints old"]
 
 
-def test_what_is_refused_is_found_among_the_others_and_offered_again(session: Session) -> None:
+def test_rejected_resource_is_isolated_and_retried(session: Session) -> None:
     session.want({(LISTENERS, "bad"): ONE, (LISTENERS, "good"): ONE}, 0)
     assert settle(session, refuses="bad") == ["listeners bad good", "listeners bad", "listeners good"]
     assert (list(session.refused), session.due_at(0)) == ([(LISTENERS, "bad")], AGAIN_S)
@@ -76,7 +76,7 @@ def test_the_last_good_route_keeps_its_cluster(session: Session) -> None:
     assert settle(session, LINGER_S, refuses="r") == ["routes r"]
 
 
-def test_after_a_restart_envoy_keeps_what_is_equal_and_all_of_proxies_that_are_not_known_yet() -> None:
+def test_agent_restart_keeps_unchanged_and_unknown_resources() -> None:
     session = Session(is_delta=True)
     session.receive(Asked(LISTENERS, has={"a~same": "1", "a~other": "1", "a~gone": "1", "b~late": "1"}), 0)
     assert settle(session) == []
@@ -97,6 +97,6 @@ def test_state_of_the_world_names_all_clusters_each_time() -> None:
     assert settle(session) == ["clusters a b"]
 
 
-def test_nobody_makes_a_session_remember_names_without_end(session: Session) -> None:
+def test_subscribed_names_are_limited(session: Session) -> None:
     with pytest.raises(BadRequest, match="more than"):
         session.receive(Asked(ROUTES, names=tuple(map(str, range(NAMES_MAX)))), 0)
