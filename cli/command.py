@@ -105,18 +105,16 @@ class Call:
 
 
 class Command(NamedTuple):
-    """`http_flags` says which HTTP flags it takes: "agent", "server" (with -datacenter and -stale) or "" for none.
+    """A CLI command: its help, its flags and the function that runs it.
 
-    `max_args` is how many arguments it has at most; None where it looks at them itself.
-    `example` has one command line per line, each starting with "rostra"; a line starting with "#" is a comment.
+    `http_flags` is "agent", "server" (adds -datacenter and -stale) or "" for none. `max_args` is None if the command
+    checks its arguments itself. `example` has one command line per line; a line starting with "#" is a comment. Flags
+    may come before, between or after the arguments, with three exceptions:
 
-    Flags may come before, between or after the arguments, with three exceptions:
-
-    - `child_at` is the position of the argument at which another program's command line begins. All words from there
-      on belong to that program.
+    - `child_at` is the position of the argument at which another program's command line begins.
     - `second_is_data` tells, given the first argument, whether the second one is data even if it starts with a dash,
       as the value in `kv put KEY -5` is.
-    - With `second_is_name`, a last word that follows the first argument is the second argument, unless it is one of the
+    - With `second_is_name`, a last word after the first argument is the second argument, unless it is one of the
       command's flags. `rtt a -b` names the node "-b".
     """
 

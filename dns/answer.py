@@ -96,14 +96,13 @@ class DnsConfig:
 
 
 class AnswerPlan(NamedTuple):
-    """`records` in any order: the resolver shuffles and cuts them. `is_cname`: a CNAME admits no second record, and its
-    `target` says where it leads. `lead` stands before them, `extras` in Additional, if there is room.
-    `needs_all_records`:
-    the number of answers is not limited, for none stands for the others. `is_ordered`: the first are the best.
-    `is_for_client`: they are so for the subnet that the question names.
+    """The rcode and records of a reply, before the resolver shuffles and truncates `records`.
 
-    `is_cacheable`: the answer is about something that exists, so it may be kept until that changes. Answers about other
-    names are never remembered: random ones would fill the cache.
+    - `is_cname`: the records are CNAMEs, of which a reply may have only one.
+    - `lead` precedes the records. `extras` go into Additional if there is room.
+    - `needs_all_records`: the records are not interchangeable, so their number is not limited.
+    - `is_ordered`: the best come first; with `is_for_client`, for the query's client subnet.
+    - `is_cacheable`: the name exists, so the plan may be cached until it changes. Random names would fill the cache.
     """
 
     rcode: int = NOERROR

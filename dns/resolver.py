@@ -1,10 +1,8 @@
-"""Packet in, packet out, no sockets: finds the plan for a question and keeps what was encoded for it.
+"""The resolver: turns a query packet into a reply packet, with caches and without sockets.
 
-Three layers, each forgotten the moment its service changes.
-`fast_path`: whole replies by the packet's bytes without the id,
-all that the busiest queries touch. Rotations: encoded orders per (name, type, room), for every spelling, all flags and
-EDNS options. Each instance stands first in one of them, and they are drawn anew every second. Watched: the live views.
-A name that nobody registered is refused from memory and remembered nowhere: a flood of them costs nothing.
+The caches are invalidated as soon as a service changes. `fast_path` holds whole replies, keyed by the packet without
+its ID. Rotations hold the encoded record orders per (name, type, size), and are reshuffled every second. They are built
+from the watched live views. An unregistered name is refused from memory and never cached, so a flood of them is cheap.
 """
 
 from __future__ import annotations
@@ -112,7 +110,7 @@ class AliasLookup(NamedTuple):
 
 
 class Explain(NamedTuple):
-    """TXT of `_explain.NAME`: have this name explained, and `explain_reply` the lines."""
+    """The query is for the TXT of `_explain.NAME`: explain this name, and pass the lines to `explain_reply`."""
 
     name: bytes
 
@@ -334,9 +332,9 @@ class Resolver:
     def resolve(
         self, packet: bytes, *, tcp: bool = False, known: Known | None = None, may_ask: bool = True
     ) -> bytes | Wait | AliasLookup | Forward | Explain | None:
-        """The reply; or what it waits for; or None where no reply is due.
+        """Return the reply to a packet, what it must wait for, or None if no reply is due.
 
-        `known` is what recursors said to the `AliasLookup` before; without `may_ask` the reply does without more of it.
+        `known` has the recursors' results for an earlier `AliasLookup`. Without `may_ask`, no further one is requested.
         """
         query = parse_query(packet)
         if not isinstance(query, Query):

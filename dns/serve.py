@@ -1,9 +1,9 @@
-"""The sockets: UDP and TCP on one port, for as many addresses as configured.
+"""The DNS server's UDP and TCP sockets, on one port at each configured address.
 
-A query that `Resolver.fast_path` knows is answered at once. `Resolver.resolve` answers the others, but only so many
-per turn of the loop (`wire/scheduler.py`): then a connection is read no further, and datagrams wait in line. Queries
-that wait for a view are parked together, one task per view. All is bounded: parked queries, datagrams in line,
-connections, what one connection may send and leave unread. No packet can raise past this module.
+A query in `Resolver.fast_path` is answered at once. `Resolver.resolve` answers the others within the scheduler's budget
+(`wire/scheduler.py`); beyond it, connections pause and datagrams are queued. Queries that wait for a view are parked,
+with one task per view. Parked queries, queued datagrams, connections and their buffers are all limited. No packet can
+raise past this module.
 """
 
 from __future__ import annotations

@@ -45,7 +45,7 @@ class Listener(NamedTuple):
 
 
 class Request(NamedTuple):
-    """What to send. Without `path` the connection only has to outlast `attempts` times `connect_timeout_s`.
+    """A test request. Without `path`, the connection only has to outlast `attempts` times `connect_timeout_s`.
 
     `is_chosen`: the user gave the path, so a refusal of it is a failure and not a reason to try another.
     """
