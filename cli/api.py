@@ -128,7 +128,7 @@ class Client:
         answer = self.request("GET", path, query)
         return None if answer.status == 404 else self.decoded(answer)
 
-    def put(self, path: str, body: Any = None, query: Query | None = None, *, method: str = "PUT") -> HttpReply:
+    def put(self, path: str, body: object = None, query: Query | None = None, *, method: str = "PUT") -> HttpReply:
         """Send `body`: bytes unchanged, anything else as JSON. Raises ApiError unless the status is 2xx."""
         data = body if isinstance(body, bytes) else b"" if body is None else json.dumps(body).encode()
         return self._check_status(self.request(method, path, query, data))

@@ -8,7 +8,7 @@ not import anything slow.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rostra.cli.errors import HelpWanted, UsageError
@@ -29,7 +29,7 @@ class Flag(NamedTuple):
     name: str
     help: str
     kind: str = "text"
-    default: Any = None
+    default: str | float | None = None
     values: tuple[str, ...] = ()
     refusal: str = ""
 
@@ -96,12 +96,16 @@ class Call:
             self._client = client_for(self.flags)
         return self._client
 
-    def print_if_json(self, value: Any) -> bool:
+    def print_if_json(self, value: object) -> bool:
         """Print `value` as JSON if -format=json was given. Return whether it was printed."""
         if self.flags.get("format") != "json":
             return False
         say(tabbed_json(value))
         return True
+
+
+#: The function of a command. It returns the exit status; None means 0.
+Run = Callable[[Call], int | None]
 
 
 class Command(NamedTuple):
@@ -120,7 +124,7 @@ class Command(NamedTuple):
 
     usage: str
     summary: str
-    run: Callable[[Call], int | None] | None = None
+    run: Run | None = None
     flags: tuple[Flag, ...] = ()
     http_flags: str = ""
     text: str = ""
@@ -232,7 +236,7 @@ def check_arguments(call: Call, max_args: int | None) -> None:
         raise UsageError(f"too many arguments (expected {max_args}, got {len(call.args)})")
 
 
-def _default(flag: Flag) -> Any:
+def _default(flag: Flag) -> object:
     if flag.kind == "switch":
         return False
     if flag.kind == "texts":
@@ -278,7 +282,7 @@ def _seconds(flag: Flag, text: str) -> float:
     return seconds
 
 
-def did_you_mean(word: str, known: Mapping[str, Any], prefix: str = "") -> str:
+def did_you_mean(word: str, known: Iterable[str], prefix: str = "") -> str:
     """Return `; did you mean "x"?` if a known word is similar to `word`, else ""."""
     import difflib
 

@@ -6,7 +6,7 @@ A test that should have run but could not is skipped. It makes the verdict "inco
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from rostra.cli.output import joined, paint, say
 
@@ -26,7 +26,7 @@ class Result(NamedTuple):
     found: str
     fix: str = ""
 
-    def as_json(self) -> dict[str, Any]:
+    def as_json(self) -> dict[str, object]:
         status, is_skipped = _JSON_STATUSES[self.status], self.status == SKIP
         return {"Name": self.name, "Status": status, "Skipped": is_skipped, "Found": self.found, "Mend": self.fix}
 
@@ -38,7 +38,7 @@ def show(status: str, text: str, fix: str = "", indent: int = 0) -> None:
         say(f"{'':<{6 + indent}}Fix: {fix}")
 
 
-def verdict(results: Sequence[Result]) -> dict[str, Any]:
+def verdict(results: Sequence[Result]) -> dict[str, object]:
     """Return the JSON fields that summarize a report."""
     statuses = {one.status for one in results}
     word = "failed" if FAIL in statuses else "incomplete" if SKIP in statuses else "healthy"
@@ -46,7 +46,7 @@ def verdict(results: Sequence[Result]) -> dict[str, Any]:
 
 
 def exit_status(results: Sequence[Result], if_failed: int) -> int:
-    return {"failed": if_failed, "incomplete": INCOMPLETE, "healthy": 0}[verdict(results)["Verdict"]]
+    return {"failed": if_failed, "incomplete": INCOMPLETE, "healthy": 0}[str(verdict(results)["Verdict"])]
 
 
 def show_verdict(results: Sequence[Result]) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from urllib.parse import quote
 
 from rostra.cli.command import Flag
@@ -43,8 +43,8 @@ def report(findings: Sequence[Finding], form: str, tool: str, nothing: str) -> i
     return 1 if any(finding.level == "error" for finding in findings) else 2 if findings else 0
 
 
-def _result(finding: Finding) -> dict[str, Any]:
-    result: dict[str, Any] = {"ruleId": finding.rule, "level": finding.level, "message": {"text": finding.message}}
+def _result(finding: Finding) -> dict[str, object]:
+    result: dict[str, object] = {"ruleId": finding.rule, "level": finding.level, "message": {"text": finding.message}}
     if place := re.fullmatch(r"(.+?)(?::(\d+):(\d+))?", finding.where):
         region = {"startLine": int(place[2] or 1), "startColumn": int(place[3] or 1)}
         result["locations"] = [{"physicalLocation": {"artifactLocation": {"uri": quote(place[1])}, "region": region}}]

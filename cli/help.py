@@ -70,7 +70,7 @@ def description(flag: Flag) -> str:
     if flag.kind in ("texts", "pairs") and "repeat" not in text.lower():
         text += " Can be repeated."
     if flag.default and "default" not in text.lower():
-        text += f" Default: {_duration(flag.default) if flag.kind == 'duration' else flag.default}."
+        text += f" Default: {_duration(float(flag.default)) if flag.kind == 'duration' else flag.default}."
     return text
 
 

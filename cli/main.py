@@ -10,7 +10,8 @@ import os
 import re
 import sys
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
+from types import ModuleType
+from typing import TYPE_CHECKING
 
 from rostra.cli.output import OutputError, block, discard_output, flush, note, open_standard_files, progress, say
 from rostra.runtime.inputs import InputError
@@ -170,7 +171,7 @@ def _complete(is_wanted: bool) -> int:
     return 0
 
 
-def _module_of(noun: str) -> Any:
+def _module_of(noun: str) -> ModuleType:
     import importlib
 
     return importlib.import_module(f"rostra.cli.commands.{noun.replace('-', '_')}")
@@ -262,8 +263,8 @@ def _overview() -> list[str]:
     return [*lines, "", "Run 'rostra COMMAND -h' for the options of a command and an example."]
 
 
-def _noun_overview(noun: str, name: str, module: object) -> list[str]:
-    commands = {c: command for c, command in module.COMMANDS.items() if c.startswith(name)}  # type: ignore[attr-defined]
+def _noun_overview(noun: str, name: str, module: ModuleType) -> list[str]:
+    commands = {c: command for c, command in module.COMMANDS.items() if c.startswith(name)}
     width = max(map(len, commands))
     lines = [f"    {c:<{width}}    {command.summary}" for c, command in sorted(commands.items())]
     title = f"rostra {noun} {name}".rstrip()

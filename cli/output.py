@@ -14,7 +14,6 @@ import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any
 
 from rostra.runtime.escape import escape, escape_block, escape_json
 
@@ -91,14 +90,14 @@ def wide_columns(rows: Sequence[tuple[str, str]]) -> Escaped:
     return joined(joined([escape(name).ljust(width), value], "") for name, value in rows)
 
 
-def as_json(value: Any, indent: int | str | None = None, *, ensure_ascii: bool = False) -> Escaped:
+def as_json(value: object, indent: int | str | None = None, *, ensure_ascii: bool = False) -> Escaped:
     """Format a value as JSON, in which control characters are JSON escapes; with `ensure_ascii`, all but ASCII are."""
     import json
 
     return json_text(json.dumps(value, indent=indent, ensure_ascii=ensure_ascii))
 
 
-def tabbed_json(value: Any) -> Escaped:
+def tabbed_json(value: object) -> Escaped:
     return as_json(value, "\t")
 
 

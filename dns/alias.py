@@ -8,7 +8,7 @@ once.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple, TypeVar
 
 from rostra.dns.message import (
     TYPE_A,
@@ -22,6 +22,8 @@ from rostra.dns.message import (
     owner_is_question,
     pointer,
 )
+
+Pending = TypeVar("Pending")
 
 NAMES_MAX = 8
 #: Limit of addresses per name in the Additional section, to leave room for other names.
@@ -57,11 +59,11 @@ def follow(
     question: bytes,
     first: Step,
     qtype: int,
-    own: Callable[[bytes, int], AliasChain | Any | None],
+    own: Callable[[bytes, int], AliasChain | Pending | None],
     known: Known | None,
     *,
     may_ask: bool,
-) -> AliasChain | Ask | Any:
+) -> AliasChain | Ask | Pending:
     """Follow a CNAME. Return the whole chain, the next query for a recursor, or whatever `own` is waiting for.
 
     `own(name, qtype)` returns a chain for a name in our zones and None for other names; any other result is returned as

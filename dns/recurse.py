@@ -13,7 +13,6 @@ import math
 import secrets
 import time
 from collections.abc import Sequence
-from typing import Any
 
 from rostra.dns.alias import Ask
 from rostra.dns.message import (
@@ -181,7 +180,7 @@ class _Exchange(asyncio.DatagramProtocol):
         self._question = question
         self.answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
-    def datagram_received(self, data: bytes, addr: Any) -> None:
+    def datagram_received(self, data: bytes, addr: object) -> None:
         if not self.answer.done() and is_answer_to(self._question, data):
             self.answer.set_result(data)
 

@@ -18,7 +18,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from time import perf_counter
-from typing import Any
+from typing import cast
 
 from rostra.dns.alias import Ask
 from rostra.dns.answer import DnsConfig
@@ -67,6 +67,7 @@ _SO_MEMINFO, _MEMINFO = 55, struct.Struct("I28xI")
 #: 127.0.0.53:53, where systemd-resolved listens, as the kernel's table of sockets has it.
 _RESOLVED = ": 3500007F:0035 "
 
+_Address = tuple[str, int]
 Reply = Callable[[bytes], None]
 #: Returns the lines that explain a name in wire form. Raises RostraError.
 Explainer = Callable[[bytes], Awaitable[Sequence[str]]]
@@ -358,10 +359,10 @@ class _UdpProtocol(asyncio.DatagramProtocol):
         self._blocked = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport: Any = transport
-        self._sendto: Callable[[bytes, Any], None] = transport.sendto  # type: ignore[attr-defined]
+        self._transport = cast(asyncio.DatagramTransport, transport)
+        self._sendto = self._transport.sendto
 
-    def datagram_received(self, data: bytes, addr: Any) -> None:
+    def datagram_received(self, data: bytes, addr: _Address) -> None:
         self._until_look -= 1
         if self._until_look <= 0:
             if not self._backlog.admits(addr):
@@ -378,7 +379,7 @@ class _UdpProtocol(asyncio.DatagramProtocol):
         else:
             self._server.receive(data, lambda reply: self._reply(reply, addr))
 
-    def _reply(self, reply: bytes, addr: Any) -> None:
+    def _reply(self, reply: bytes, addr: _Address) -> None:
         if self._blocked or self._transport.is_closing():
             return  # drop the reply, so that the send buffer cannot grow
         try:
@@ -399,7 +400,7 @@ class _UdpProtocol(asyncio.DatagramProtocol):
 class _OpenUdpProtocol(_UdpProtocol):
     """A UDP listener that untrusted clients can reach, with rate and size limits. Other listeners trust all clients."""
 
-    def datagram_received(self, data: bytes, addr: Any) -> None:
+    def datagram_received(self, data: bytes, addr: _Address) -> None:
         untrusted = self._server.untrusted
         if untrusted.is_trusted(addr[0]):
             _UdpProtocol.datagram_received(self, data, addr)
@@ -410,13 +411,13 @@ class _OpenUdpProtocol(_UdpProtocol):
         else:
             self._send_to_tcp(data, addr)
 
-    def _reply_if_small(self, data: bytes, addr: Any, reply: bytes) -> None:
+    def _reply_if_small(self, data: bytes, addr: _Address, reply: bytes) -> None:
         if len(reply) <= AMPLIFICATION_MAX * len(data):
             self._reply(reply, addr)
         else:
             self._send_to_tcp(data, addr)
 
-    def _send_to_tcp(self, data: bytes, addr: Any) -> None:
+    def _send_to_tcp(self, data: bytes, addr: _Address) -> None:
         self._server.limited += 1
         if reply := over_tcp(data):
             self._reply(reply, addr)
@@ -441,8 +442,8 @@ class _TcpConnection(asyncio.Protocol):
         self._last = self._clock()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport: Any = transport
-        transport.set_write_buffer_limits(high=TCP_UNREAD_BYTES_MAX)  # type: ignore[attr-defined]
+        self._transport = cast(asyncio.Transport, transport)
+        self._transport.set_write_buffer_limits(high=TCP_UNREAD_BYTES_MAX)
         connections = self._server.connections
         if len(connections) >= TCP_CONNECTIONS_MAX:
             min(connections, key=lambda c: c._last).abort()

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from dnslib import QTYPE, RCODE, DNSRecord
 
 
@@ -15,7 +13,7 @@ def type_of(name: str) -> int:
     return int(number)
 
 
-def read_reply(reply: bytes) -> tuple[str, list[dict[str, Any]]]:
+def read_reply(reply: bytes) -> tuple[str, list[dict[str, object]]]:
     """Return a reply's rcode and the records of its Answer section."""
     record = DNSRecord.parse(reply)
     answer = [

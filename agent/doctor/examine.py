@@ -60,7 +60,7 @@ def gather(
     ]
     secrets += [config.token_default.reveal(), config.token_files.reveal()]
     secrets += [config.token_dns.reveal(), config.token_recovery.reveal()]
-    probes: dict[str, Callable[[], Any]] = {
+    probes: dict[str, Callable[[], object]] = {
         "config_files": lambda: host.config_files(config_paths, secrets),
         "foreign_addresses": lambda: host.foreign_addresses(config),
         "dns": lambda: host.ask_agent_dns(config),
@@ -119,12 +119,12 @@ def _format(data_dir: Path) -> tuple[int, int] | None:
         return None
 
 
-def _within(seconds: float, probes: Mapping[str, Callable[[], Any]]) -> tuple[dict[str, Any], dict[str, str]]:
+def _within(seconds: float, probes: Mapping[str, Callable[[], object]]) -> tuple[dict[str, Any], dict[str, str]]:
     """Return the results that arrived in time, and why each other probe has none. Hanging threads are abandoned."""
     found: dict[str, Any] = {}
     errors: dict[str, str] = {}
 
-    def run(name: str, probe: Callable[[], Any]) -> None:
+    def run(name: str, probe: Callable[[], object]) -> None:
         try:
             found[name] = probe()
         except (OSError, ValueError, TypeError, RostraError) as error:

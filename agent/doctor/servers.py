@@ -11,7 +11,7 @@ import os
 import ssl
 import tempfile
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -165,7 +165,7 @@ async def _ask_all(
     return Found(tuple(sorted(told, key=lambda one: (one.name, one.address))), joins, uses_join_token=token is not None)
 
 
-async def _check_admission(address: str, identity: NodeIdentity, about: dict[str, Any]) -> ServerStatus:
+async def _check_admission(address: str, identity: NodeIdentity, about: Mapping[str, object]) -> ServerStatus:
     try:
         answer = await _greet(address, identity, "knock", about)
     except RostraError as e:
@@ -178,7 +178,7 @@ async def _check_admission(address: str, identity: NodeIdentity, about: dict[str
     return answer
 
 
-async def _greet(address: str, identity: NodeIdentity, protocol: str, about: dict[str, Any]) -> ServerStatus:
+async def _greet(address: str, identity: NodeIdentity, protocol: str, about: Mapping[str, object]) -> ServerStatus:
     """Connect to a server, exchange hellos, and return its status. Raises RostraError if the server refuses."""
     host, _, port = address.rpartition(":")
     connection, is_tls = FrameConnection(), False

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -452,8 +453,14 @@ _EXAMPLES = {
 
 
 def _command(
-    words: str, summary: str, run: Any, *flags: Flag, max_args: int = 0, text: str = "", usage: str = ""
-) -> Any:
+    words: str,
+    summary: str,
+    run: Callable[[Call, str], int | None],
+    *flags: Flag,
+    max_args: int = 0,
+    text: str = "",
+    usage: str = "",
+) -> Command:
     kind, _, verb = words.partition(" ")
     if kind in _IDS and verb in ("create", "read", "update", "list"):
         flags += (auth_method.META,)

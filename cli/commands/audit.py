@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag
@@ -17,7 +16,7 @@ from rostra.runtime.inputs import InputError, read_lines
 SILENT_S = 300.0
 
 
-def _lines(call: Call, **asked: Any) -> Iterator[bytes]:
+def _lines(call: Call, **asked: str | int | None) -> Iterator[bytes]:
     """Yield the lines of the audit log that match the query. The last line is the server's signature."""
     rest = b""
     with failing("Error reading the audit log"):

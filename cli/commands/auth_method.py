@@ -8,7 +8,7 @@ from typing import Any
 
 from rostra.cli.api import path
 from rostra.cli.arguments import json_argument
-from rostra.cli.command import FORMAT, Call, Command, Flag, unsupported
+from rostra.cli.command import FORMAT, Call, Command, Flag, Run, unsupported
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import as_json, say
 
@@ -178,7 +178,7 @@ _EXAMPLES = {
 }
 
 
-def _command(words: str, summary: str, run: Any, *flags: Flag) -> tuple[str, Command]:
+def _command(words: str, summary: str, run: Run, *flags: Flag) -> tuple[str, Command]:
     flags += () if words.endswith("delete") else (META,)
     example = f"rostra acl {words} {_EXAMPLES.get(words, '')}".rstrip()
     return words, Command(

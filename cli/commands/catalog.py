@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from rostra.cli.api import path
+from rostra.cli.api import Query, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import columns, note, pairs, say, wide_columns
@@ -65,7 +65,7 @@ def _services(call: Call) -> None:
             say(name)
 
 
-def _ask(call: Call, what: str, where: str, query: dict[str, Any]) -> Any:
+def _ask(call: Call, what: str, where: str, query: Query) -> Any:
     with failing(f"Error listing {what}"):
         return call.client.get(where, query)
 

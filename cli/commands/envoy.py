@@ -6,7 +6,6 @@ import json
 import os
 import re
 from pathlib import Path
-from typing import Any
 from urllib.parse import urlsplit
 
 from rostra.cli.api import path
@@ -111,7 +110,7 @@ def _host_port(text: str) -> Json:
     return {"Address": found[1], "Port": int(found[2])}
 
 
-def _bootstrap(call: Call, proxy: Json, features: tuple[str, ...] = ()) -> Any:
+def _bootstrap(call: Call, proxy: Json, features: tuple[str, ...] = ()) -> object:
     from rostra.agent.xds.bootstrap import Start, bootstrap
     from rostra.mesh.proxy_config import PROXY, usable
 

@@ -10,7 +10,6 @@ import json
 import math
 import re
 import time
-from typing import Any
 
 from rostra.cli.api import key_path, path
 from rostra.cli.command import Call, Command, Flag
@@ -56,7 +55,7 @@ def _exec(call: Call) -> int:
     return 2 if answers.acks - answers.exits.keys() or any(answers.exits.values()) else 0
 
 
-def _job(call: Call) -> dict[str, Any]:
+def _job(call: Call) -> dict[str, object]:
     if call.args == ["-"]:
         return {"Script": binascii.b2a_base64(read_bytes(STDIN, _SCRIPT_BYTES_MAX), newline=False).decode()}
     return {"Command": " ".join(call.args)} if call["shell"] else {"Args": call.args}

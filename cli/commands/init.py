@@ -16,7 +16,7 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from rostra.cli.api import Client, path
 from rostra.cli.command import Call, Command, Flag
@@ -25,6 +25,9 @@ from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import despite_output_errors, joined, say
 from rostra.runtime.consul_version import ANNOUNCED, CURRENT, is_called_consul
 from rostra.runtime.inputs import STDIN, read_secret
+
+if TYPE_CHECKING:
+    from rostra.agent.config import Config
 
 T = TypeVar("T")
 Process = subprocess.Popen[bytes]
@@ -162,7 +165,7 @@ def _prepare_bootstrap(call: Call, file: Path, data_dir: Path) -> tuple[Client, 
 def _first_tokens(call: Call, client: Client, agent: Process, node: str, *, has_encrypt: bool) -> tuple[str, str, str]:
     """Create the management token, the agent's token and a join token, and return their secrets."""
 
-    def ask(where: str, body: Any = None, token: str = "", method: str = "PUT") -> Any:
+    def ask(where: str, body: object = None, token: str = "", method: str = "PUT") -> Any:
         return json.loads(
             _retry(agent, lambda: client.with_token(token).put(where, body, method=method)).body or "null"
         )
@@ -221,7 +224,7 @@ def start_in_background(call: Call, file: Path, data_dir: Path, node: str, token
     say(f"Its agent is running as process {agent.pid}, and logs to {log}.")
 
 
-def _load(file: Path) -> Any:
+def _load(file: Path) -> Config:
     """Return the agent's configuration: other files in the directory may set its ports and addresses."""
     from rostra.agent.config import ConfigErrors, load
 
@@ -231,7 +234,7 @@ def _load(file: Path) -> Any:
         raise Failed(joined(map(str, e.problems))) from None
 
 
-def _client_of(call: Call, config: Any) -> Client:
+def _client_of(call: Call, config: Config) -> Client:
     """Return a client without a token for this node's agent. CONSUL_HTTP_ADDR may well name another node's."""
     host = next(iter(config.http_addrs or config.client_addrs), "")
     if call["http-addr"] or not host or (config.http_port <= 0 and not host.startswith("unix://")):
@@ -295,7 +298,7 @@ def _start(file: Path) -> str:
     return f"rostra agent -config-dir={shlex.quote(str(file.parent))}"
 
 
-def _write(file: Path, call: Call, data_dir: Path, node: str, datacenter: str, **settings: Any) -> None:
+def _write(file: Path, call: Call, data_dir: Path, node: str, datacenter: str, **settings: object) -> None:
     """Write the configuration file of a node of a cluster with ACLs."""
     common = {"node_name": node, "datacenter": datacenter, "data_dir": str(data_dir.absolute())}
     if call["bind"]:

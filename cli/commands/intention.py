@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Mapping
 from datetime import datetime
 from typing import Any
 
@@ -172,7 +173,7 @@ def _find(client: Client, source: str, destination: str) -> dict[str, Any] | Non
     return next((r for r in rows if (r["SourceName"], r["DestinationName"]) == (source, destination)), None)
 
 
-def _write(client: Client, wanted: dict[str, Any], old: dict[str, Any] | None) -> None:
+def _write(client: Client, wanted: Mapping[str, str], old: Mapping[str, str] | None) -> None:
     query = {"source": wanted["SourceName"], "destination": wanted["DestinationName"]}
     try:
         for warning in client.put(_EXACT, wanted, query).warnings:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import binascii
 import re
-from typing import Any
+from collections.abc import Mapping
 
 from rostra.cli.api import ApiError, key_path
 from rostra.cli.arguments import bytes_argument, json_argument, text_argument
@@ -46,9 +46,9 @@ def _get(call: Call) -> int | None:
     return 0
 
 
-def _details(row: dict[str, Any], value: str) -> str:
+def _details(row: Mapping[str, object], value: str) -> str:
     head = [(name, str(row[name])) for name in ("CreateIndex", "Flags", "Key", "LockIndex", "ModifyIndex")]
-    table = wide_columns([*head, ("Session", row.get("Session") or "-"), ("Value", tabbed(value))])
+    table = wide_columns([*head, ("Session", str(row.get("Session") or "-")), ("Value", tabbed(value))])
     return table if value else block(table.rstrip())
 
 
@@ -64,7 +64,7 @@ def _put(call: Call) -> None:
             raise Failed(f"Error! Cannot base 64 decode data: {e}") from None
     if key.startswith("/"):
         raise Failed(f"Error! Failed writing data: Invalid key. Key must not begin with a '/': {key}")
-    query: dict[str, Any] = {"flags": call["flags"] or None}
+    query: dict[str, str | int | None] = {"flags": call["flags"] or None}
     if call["cas"]:
         if call["modify-index"] is None:
             raise Failed("Must specify -modify-index with -cas!")
@@ -133,7 +133,7 @@ def _import(call: Call) -> None:
             progress(f"{i + 1} of {len(entries)} keys")
 
 
-def _checked(entries: Any) -> list[tuple[str, int, bytes]]:
+def _checked(entries: object) -> list[tuple[str, int, bytes]]:
     """Validate all entries before any is imported, and return them as (key, flags, value)."""
     if not isinstance(entries, list):
         raise Failed("Cannot import data: expected a list such as 'rostra kv export' prints")

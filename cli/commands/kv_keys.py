@@ -10,18 +10,18 @@ from __future__ import annotations
 import binascii
 import json
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from rostra.cli.api import ApiError, Client, key_path, path
+from rostra.cli.api_types import KvEntry
 
 #: An agent's limit for the request line is 64 KiB.
 _PATH_CHARS_MAX = 60_000
 
 T = TypeVar("T")
-Json = dict[str, Any]
 
 
-def read_keys(client: Client, key: str, *, recurse: bool = False) -> list[Json]:
+def read_keys(client: Client, key: str, *, recurse: bool = False) -> list[KvEntry]:
     """Return the entry of a key, or all entries with that prefix. The list is empty if there is none."""
     return _by_path_or_transaction(
         key,
@@ -78,7 +78,7 @@ def _by_path_or_transaction(key: str, by_path: Callable[[], T], by_transaction: 
         return by_transaction()  # the agent's Python knows an older version of Unicode
 
 
-def _transact(client: Client, verb: str, key: str, *, unless: str = "", **fields: Any) -> list[Json] | None:
+def _transact(client: Client, verb: str, key: str, *, unless: str = "", **fields: object) -> list[KvEntry] | None:
     """Return the entries that one operation gives, or None if its error ends with `unless`. Raises ApiError."""
     body = json.dumps([{"KV": {"Verb": verb, "Key": key, **fields}}], ensure_ascii=False).encode()
     try:

@@ -13,9 +13,10 @@ import signal
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
+from types import FrameType
 from typing import Any
 
 from rostra.cli.api import Client, client_for, key_path
@@ -64,7 +65,7 @@ def _lock(call: Call) -> int:
     return 0 if ended_well or not call["child-exit-code"] else 2
 
 
-def _on_stop(handler: Callable[[int, Any], Any]) -> None:
+def _on_stop(handler: Callable[[int, FrameType | None], object]) -> None:
     """Install a handler for SIGINT, SIGTERM and SIGHUP, except those that are ignored, as under nohup."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) != signal.SIG_IGN:
@@ -235,7 +236,7 @@ def _shown(about: dict[str, Any]) -> str:
     return wide_columns(lines)
 
 
-def _session(hold: dict[str, Any]) -> str:
+def _session(hold: Mapping[str, object]) -> str:
     name = f' "{hold["Name"]}"' if hold["Name"] else ""
     return f"{hold['Session']} on {hold['Node']}{name}"
 

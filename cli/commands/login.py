@@ -6,7 +6,6 @@ import json
 import secrets
 import time
 from pathlib import Path
-from typing import Any
 
 from rostra.cli.api import is_port, path
 from rostra.cli.command import Call, Command, Flag, unsupported
@@ -27,24 +26,24 @@ def _login(call: Call) -> None:
     if not is_oidc and not call["bearer-token-file"]:
         raise Failed("Missing required '-bearer-token-file' flag")
     with failing("Error logging in"):
-        made = _with_browser(call) if is_oidc else _with_file(call)
+        secret = _with_browser(call) if is_oidc else _with_file(call)
         from rostra.runtime.files import write_durably
 
         try:
-            write_durably(Path(call["token-sink-file"]), made["SecretID"].encode())
+            write_durably(Path(call["token-sink-file"]), secret.encode())
         except OSError as e:
             raise Failed(f"cannot write {call['token-sink-file']}: {e.strerror}") from None
 
 
-def _with_file(call: Call) -> Any:
+def _with_file(call: Call) -> str:
     bearer = read_token_file(call["bearer-token-file"])
     if not bearer:
         raise Failed(f"No bearer token found in {call['bearer-token-file']}")
     body = {"AuthMethod": call["method"], "BearerToken": bearer, "Meta": call["meta"]}
-    return json.loads(call.client.put(path("acl", "login"), body, method="POST").body)
+    return str(json.loads(call.client.put(path("acl", "login"), body, method="POST").body)["SecretID"])
 
 
-def _with_browser(call: Call) -> Any:
+def _with_browser(call: Call) -> str:
     """Log in with OIDC: serve the callback on this host until the identity provider redirects the browser to it."""
     from http.server import BaseHTTPRequestHandler, HTTPServer
     from urllib.parse import parse_qs, urlsplit
@@ -66,7 +65,7 @@ def _with_browser(call: Call) -> Any:
             self.end_headers()
             self.wfile.write(b"You may close this page, and go back to your terminal.\n" if is_it else b"")
 
-        def log_message(self, format: str, *args: Any) -> None:
+        def log_message(self, format: str, *args: object) -> None:
             pass
 
     host, _, port = call["oidc-callback-listen-addr"].rpartition(":")
@@ -92,7 +91,7 @@ def _with_browser(call: Call) -> Any:
     if "code" not in found:
         raise Failed(f"the identity provider says: {found.get('error_description') or found.get('error') or 'nothing'}")
     body = {"AuthMethod": call["method"], "State": found.get("state", ""), "Code": found["code"], "ClientNonce": nonce}
-    return json.loads(call.client.put(path("acl", "oidc", "callback"), body, method="POST").body)
+    return str(json.loads(call.client.put(path("acl", "oidc", "callback"), body, method="POST").body)["SecretID"])
 
 
 _NO_AWS = "there is no aws-iam auth method; use a jwt method and -bearer-token-file"

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 import time
-from typing import Any
 
 from rostra.cli.api import path
+from rostra.cli.api_types import Member
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import columns, is_terminal, note, pairs, say
@@ -39,7 +39,7 @@ def _members(call: Call) -> int:
     return 0
 
 
-def _plain(members: list[dict[str, Any]], servers_in: str) -> list[list[str]]:
+def _plain(members: list[Member], servers_in: str) -> list[list[str]]:
     rows = [["Node", "Address", "Status", "Type", "Build", "Protocol", "DC", "Segment"]]
     for m in members:
         tags = _tags(m, servers_in)
@@ -61,7 +61,7 @@ def _plain(members: list[dict[str, Any]], servers_in: str) -> list[list[str]]:
     return [[*row, version] for row, version in zip(rows, ["Rostra", *versions])]
 
 
-def _detailed(members: list[dict[str, Any]], servers_in: str) -> list[list[str]]:
+def _detailed(members: list[Member], servers_in: str) -> list[list[str]]:
     rows = [["Node", "Address", "Status", "Tags"]]
     rows += [
         [m["Name"], _address(m), _STATUS.get(m.get("Status", 0), "unknown"), pairs(_tags(m, servers_in), ",")]
@@ -70,13 +70,13 @@ def _detailed(members: list[dict[str, Any]], servers_in: str) -> list[list[str]]
     return rows
 
 
-def _tags(member: dict[str, Any], servers_in: str) -> dict[str, str]:
+def _tags(member: Member, servers_in: str) -> dict[str, str]:
     tags = dict(member.get("Tags") or {})
     tags["segment"] = tags.get("segment") or (servers_in if tags.get("role") == "consul" else "<default>")
     return tags
 
 
-def _address(member: dict[str, Any]) -> str:
+def _address(member: Member) -> str:
     host = member.get("Addr", "")
     return f"[{host}]:{member.get('Port', 0)}" if ":" in host else f"{host}:{member.get('Port', 0)}"
 

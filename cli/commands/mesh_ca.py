@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from rostra.cli.api import path
-from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, Flag
+from rostra.cli.api_types import CaStatus
+from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, Flag, Run
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import block, columns, note, say, tabbed_json
 from rostra.cli.rotation_progress import RotationProgress
@@ -96,14 +95,14 @@ def _follow(call: Call) -> int:
     return 0 if found["Step"] == "retiring" else 2
 
 
-def _step_of(found: dict[str, Any]) -> str:
+def _step_of(found: CaStatus) -> str:
     ends = [root["TrustedUntil"] for root in found["Roots"] if root["Role"] == "former"]
     if found["Step"] == "retiring" and ends:
         return f"{_STEPS['retiring']} The old root stays trusted until {max(ends)}."
     return _STEPS[found["Step"]]
 
 
-def _say_plan(found: dict[str, Any]) -> None:
+def _say_plan(found: CaStatus) -> None:
     if found["Step"] not in ("", "retiring"):
         say(f"A rotation is already under way. {_step_of(found)}")
         _say_stragglers(found)
@@ -121,7 +120,7 @@ def _say_plan(found: dict[str, Any]) -> None:
     say("Nothing was changed.")
 
 
-def _say_status(found: dict[str, Any]) -> None:
+def _say_status(found: CaStatus) -> None:
     say(f"Provider: {found['Provider']}", f"Health:   {found['Health']}")
     if found["Step"]:
         say(f"Step:     {found['Step']}")
@@ -146,7 +145,7 @@ def _say_status(found: dict[str, Any]) -> None:
     _say_stragglers(found)
 
 
-def _say_stragglers(found: dict[str, Any]) -> None:
+def _say_stragglers(found: CaStatus) -> None:
     if not found["Stragglers"]:
         return
     say(
@@ -165,19 +164,20 @@ def _straggler(one: dict[str, str]) -> str:
     return f"{one['Node']}: {one['Holder'] or 'its agent'} {one['Why']}"
 
 
-def _how_to_skip(found: dict[str, Any]) -> list[str]:
+def _how_to_skip(found: CaStatus) -> list[str]:
     if found["Step"] != "distributing":
         return []
     fate = "still accepts new leaf certificates" if found["CrossSigned"] else "is cut off until it has the new root"
     return [f"To continue without a node: rostra connect ca rotate -resume -force=NODE. That node {fate}."]
 
 
-def _get_status(call: Call) -> Any:
+def _get_status(call: Call) -> CaStatus:
     with failing("Error querying the CA"):
-        return call.client.get(_STATUS)
+        status: CaStatus = call.client.get(_STATUS)
+    return status
 
 
-def _change(call: Call, what: str, body: Any = None, **query: str) -> bool:
+def _change(call: Call, what: str, body: object = None, **query: str) -> bool:
     """Send a change to the CA and print its warnings. Return whether it started a rotation."""
     answer = call.client.put(path("connect", "ca", what), body, {**query, "force": call["force"]})
     for warning in answer.warnings:
@@ -185,7 +185,7 @@ def _change(call: Call, what: str, body: Any = None, **query: str) -> bool:
     return "x-rostra-rotation" in map(str.lower, answer.headers)
 
 
-def _command(usage: str, summary: str, run: Any, *flags: Flag, text: str = "", max_args: int | None = 0) -> Command:
+def _command(usage: str, summary: str, run: Run, *flags: Flag, text: str = "", max_args: int | None = 0) -> Command:
     example = "\n".join(f"rostra connect ca {line}" for line in _EXAMPLES[usage.split()[0]])
     return Command(f"connect ca {usage}", summary, run, flags, "server", text, max_args, example=example)
 

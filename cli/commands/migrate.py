@@ -12,7 +12,17 @@ from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.consul_agent import defined_besides, definitions, write
 from rostra.cli.commands.migrate_consul_api import advice, setting_for
 from rostra.cli.commands.migration_record import Record, digest
-from rostra.cli.commands.resources import RESOURCES, Keys, Resource, check_sides, each, left_behind, may_miss
+from rostra.cli.commands.resources import (
+    RESOURCES,
+    Keys,
+    Listed,
+    Resource,
+    Value,
+    check_sides,
+    each,
+    left_behind,
+    may_miss,
+)
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import as_json, columns, joined, note, progress, say
 from rostra.runtime.client_settings import read_token_file
@@ -33,9 +43,9 @@ class Pass(NamedTuple):
 def _cluster(call: Call) -> int:
     source, until = _source(call), time.monotonic() + call["within"]
     check_sides(source, call.client)
-    resources = [of(source, call.client) for of in RESOURCES]
+    resources: list[Resource[Any, Any]] = [of(source, call.client) for of in RESOURCES]
     record = Record(call["record"], [source.address, call.client.get(path("connect", "ca", "roots"))["TrustDomain"]])
-    found: dict[Resource, Pass] = {}
+    found: dict[Resource[Any, Any], Pass] = {}
     # Delete dependencies last. By then, the tokens of a renamed policy link to the new one.
     for resource in [*resources, *(one for one in reversed(resources) if one.is_linked)]:
         with failing(f"Error migrating {resource.name}"):
@@ -60,7 +70,9 @@ def _cluster(call: Call) -> int:
     return DIFFERS if any(one.differ for one in found.values()) else 0
 
 
-def _sync(resource: Resource, copied: dict[str, str], call: Call, until: float, *, deletes: bool) -> Pass:
+def _sync(
+    resource: Resource[Listed, Value], copied: dict[str, str], call: Call, until: float, *, deletes: bool
+) -> Pass:
     """Copy the differences of a resource, then compare again, so that the report shows the actual state."""
     if call["preview"] or not resource.is_copied:
         return _compare(resource, copied, until)
@@ -73,7 +85,7 @@ def _sync(resource: Resource, copied: dict[str, str], call: Call, until: float, 
 
 
 def _compare(
-    resource: Resource,
+    resource: Resource[Listed, Value],
     copied: dict[str, str],
     until: float,
     *,
@@ -130,7 +142,9 @@ def _compare(
     return Pass(len(there), written + len(gone) - len(why), differ | why, sorted(only_here.difference(gone)))
 
 
-def _why_kept(resource: Resource, gone: dict[str, Any], copied: dict[str, str], *, deletes: bool) -> dict[str, str]:
+def _why_kept(
+    resource: Resource[Listed, Value], gone: dict[str, Listed], copied: dict[str, str], *, deletes: bool
+) -> dict[str, str]:
     """Return, by name, why copied objects that Consul no longer has must not be deleted here."""
     if not deletes:
         return dict.fromkeys(gone, "was deleted in Consul, and is still here")
@@ -147,16 +161,16 @@ def _why_kept(resource: Resource, gone: dict[str, Any], copied: dict[str, str], 
     }
 
 
-def _difference(wanted: Any, present: Any) -> str:
+def _difference(wanted: object, present: object) -> str:
     if present is None:
         return "is not here"
-    if not isinstance(wanted, Mapping):
+    if not isinstance(wanted, Mapping) or not isinstance(present, Mapping):
         return "has another value here"
     names = sorted(name for name in wanted.keys() | present.keys() if wanted.get(name) != present.get(name))
     return f"differs in {', '.join(names)}"
 
 
-def _show(found: Mapping[Resource, Pass], left: list[str]) -> None:
+def _show(found: Mapping[Resource[Listed, Value], Pass], left: list[str]) -> None:
     table = [["", "in Consul", "written", "differ", "only here"]]
     for of, one in found.items():
         table.append([of.name, *map(str, (one.there, one.written, len(one.differ), len(one.only_here)))])

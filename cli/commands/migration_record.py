@@ -10,7 +10,6 @@ import hashlib
 import json
 from collections import defaultdict
 from pathlib import Path
-from typing import Any
 
 from rostra.cli.errors import Failed
 from rostra.runtime.inputs import read_json
@@ -44,5 +43,5 @@ class Record:
             raise Failed(f"-record: {self._file}: {e.strerror}") from None
 
 
-def digest(value: Any) -> str:
+def digest(value: object) -> str:
     return hashlib.blake2b(json.dumps(value, sort_keys=True).encode(), digest_size=16).hexdigest()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from rostra.cli.api import ApiError, path
@@ -64,7 +65,7 @@ def _list_peers(call: Call) -> None:
         note(f"{name} ({server['Address']}, id {server['ID']}{heard}) is waiting to be admitted: {step}")
 
 
-def _state_of(server: dict[str, Any]) -> str:
+def _state_of(server: Mapping[str, object]) -> str:
     suffrage = str(server.get("Suffrage") or "voter")
     if server["Leader"]:
         return "leader"
@@ -128,7 +129,7 @@ def _get_config(call: Call) -> None:
         say(f"AutoAdmitServers = {_shown(config['AutoAdmitServers'])}")
 
 
-def _shown(value: Any) -> str:
+def _shown(value: object) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
@@ -275,7 +276,7 @@ def _instances(call: Call) -> None:
         _say_table("Connect Services", ["Type", "Service instances"], rows, is_everywhere)
 
 
-def _say_table(title: str, head: list[str], rows: list[list[Any]], shows_datacenter: bool) -> None:
+def _say_table(title: str, head: list[str], rows: Sequence[Sequence[object]], shows_datacenter: bool) -> None:
     """Print a titled table. Each row starts with its datacenter, which is dropped unless `shows_datacenter`."""
     lines = [["Datacenter", *head], *([str(cell) for cell in row] for row in rows)]
     say("", title, columns(lines if shows_datacenter else [line[1:] for line in lines]))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from typing import Any
 
 from rostra.cli.api import path
 from rostra.cli.arguments import json_argument
@@ -82,7 +81,7 @@ def _name(call: Call) -> str:
     return call.args[0]
 
 
-def _named(call: Call, name: str) -> dict[str, Any] | None:
+def _named(call: Call, name: str) -> dict[str, str] | None:
     """Return the prepared query with this name, or None. An empty name matches only the catch-all template."""
     for query in call.client.get(path("query")):
         if query["Name"].lower() == name.lower() and (name or query["Template"]["Type"]):

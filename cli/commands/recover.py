@@ -6,7 +6,7 @@ report.py formats the result.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -79,7 +79,7 @@ def _read_directories(paths: Sequence[str]) -> list[Any]:
     return found
 
 
-def _say(lines: Any) -> None:
+def _say(lines: Iterable[str]) -> None:
     for line in lines:
         say(line)
 

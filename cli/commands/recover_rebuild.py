@@ -11,7 +11,7 @@ import os
 import shlex
 import socket
 import uuid
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -125,7 +125,7 @@ def _configuration(call: Call, rebuild: Rebuild, datacenter: str) -> tuple[Confi
         raise Failed(joined(map(str, e.problems))) from None
 
 
-def _hcl(settings: dict[str, Any], indent: str = "") -> str:
+def _hcl(settings: Mapping[str, object], indent: str = "") -> str:
     return "".join(f"{indent}{name} = {json.dumps(value)}\n" for name, value in settings.items() if value)
 
 

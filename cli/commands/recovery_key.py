@@ -9,7 +9,7 @@ from __future__ import annotations
 import base64
 import json
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from rostra.cli.api import ApiError, Client, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
@@ -35,7 +35,7 @@ def read_key(name: str) -> RecoveryKey:
             raise Failed(f"{name}: {e.message}") from None
 
 
-def create_key(client: Client, file: Path, *, replace: bool = False) -> dict[str, Any]:
+def create_key(client: Client, file: Path, *, replace: bool = False) -> dict[str, str]:
     """Write a new key to `file`, make it the cluster's, and return its status. Raises Failed."""
     from rostra.runtime.recovery_key import RecoveryKey
 

@@ -10,7 +10,7 @@ import binascii
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import zip_longest
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 from rostra.acl.auth_method import SECRETS, TYPES
 from rostra.cli.api import ApiError, Client, path
@@ -19,6 +19,8 @@ from rostra.cli.errors import Failed
 from rostra.mesh.entries import INTENTIONS, KINDS, decode, title
 
 Json = dict[str, Any]
+Listed = TypeVar("Listed")  # an object as `listed` returns it
+Value = TypeVar("Value")  # its normalized value
 
 #: Limits of one transaction: operations, and bytes of values, which must fit into its body as base64.
 BATCH, BATCH_BYTES = 64, 256 * 1024
@@ -28,7 +30,7 @@ HIDDEN = "<hidden>"
 _OF_A_CLUSTER = ("CreateIndex", "ModifyIndex", "Hash")
 
 
-class Resource:
+class Resource(Generic[Listed, Value]):
     """One kind of object to migrate: how to list, compare, write and delete it."""
 
     name = ""
@@ -41,23 +43,23 @@ class Resource:
         self.source, self.target = source, target
         self.written: set[str] = set()  # in this run
 
-    def listed(self, client: Client) -> dict[str, Any]:
+    def listed(self, client: Client) -> dict[str, Listed]:
         """List a cluster's objects by name, each with the data that `load` needs."""
         raise NotImplementedError
 
-    def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
+    def load(self, client: Client, some: Mapping[str, Listed]) -> dict[str, Value]:
         """Return the normalized values of a batch of listed objects. Objects deleted meanwhile are omitted."""
-        return dict(some)
+        raise NotImplementedError
 
-    def write(self, name: str, wanted: Any, there: Any) -> None:
+    def write(self, name: str, wanted: Value, there: Listed | None) -> None:
         """Create or update an object in the target. `there` is the target's listing of it, or None. Raises Failed."""
         raise NotImplementedError
 
-    def write_all(self, wanted: Mapping[str, Any], there: Mapping[str, Any]) -> dict[str, str]:
+    def write_all(self, wanted: Mapping[str, Value], there: Mapping[str, Listed]) -> dict[str, str]:
         """Write several objects. Return the errors by name."""
         return each(wanted, lambda name: self.write(name, wanted[name], there.get(name)))
 
-    def delete(self, name: str, there: Any) -> None:
+    def delete(self, name: str, there: Listed) -> None:
         raise NotImplementedError
 
 
@@ -83,24 +85,24 @@ def normalized(value: Any) -> Any:
 # -- ACLs --------------------------------------------------------------------------------------------------------------
 
 
-class Policies(Resource):
+class Policies(Resource[str, Json]):
     name = "policies"
     is_linked = True
 
-    def listed(self, client: Client) -> dict[str, Any]:
+    def listed(self, client: Client) -> dict[str, str]:
         rows = client.get(path("acl", "policies"))
         return {row["Name"]: row["ID"] for row in rows if not row["ID"].startswith(BUILT_IN)}
 
-    def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
+    def load(self, client: Client, some: Mapping[str, str]) -> dict[str, Json]:
         found = {name: normalized(client.get(path("acl", "policy", policy_id))) for name, policy_id in some.items()}
         for one in found.values():
             del one["ID"]
         return found
 
-    def write(self, name: str, wanted: Any, there: Any) -> None:
+    def write(self, name: str, wanted: Json, there: str | None) -> None:
         self.target.put(path("acl", "policy", *([there] if there else [])), wanted)
 
-    def delete(self, name: str, there: Any) -> None:
+    def delete(self, name: str, there: str) -> None:
         self.target.put(path("acl", "policy", there), method="DELETE")
 
 
@@ -119,39 +121,39 @@ def _links(row: Json) -> Json:
     return dict(normalized(found))
 
 
-class Roles(Resource):
+class Roles(Resource[Json, Json]):
     name = "roles"
     is_linked = True
 
-    def listed(self, client: Client) -> dict[str, Any]:
+    def listed(self, client: Client) -> dict[str, Json]:
         return {row["Name"]: row for row in client.get(path("acl", "roles"))}
 
-    def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
+    def load(self, client: Client, some: Mapping[str, Json]) -> dict[str, Json]:
         return {name: _links(row) for name, row in some.items()}
 
-    def write(self, name: str, wanted: Any, there: Any) -> None:
+    def write(self, name: str, wanted: Json, there: Json | None) -> None:
         self.target.put(path("acl", "role", *([there["ID"]] if there else [])), {"Name": name, **wanted})
 
-    def delete(self, name: str, there: Any) -> None:
+    def delete(self, name: str, there: Json) -> None:
         self.target.put(path("acl", "role", there["ID"]), method="DELETE")
 
 
-class Tokens(Resource):
+class Tokens(Resource[Json, Json]):
     """ACL tokens, by AccessorID. Each is copied with its secret."""
 
     name = "tokens"
 
-    def listed(self, client: Client) -> dict[str, Any]:
+    def listed(self, client: Client) -> dict[str, Json]:
         rows = client.get(path("acl", "tokens"))
         return {row["AccessorID"]: row for row in rows if not row.get("AuthMethod") and not row.get("Legacy")}
 
-    def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
+    def load(self, client: Client, some: Mapping[str, Json]) -> dict[str, Json]:
         return {
             name: {**_links(row), **normalized({"Name": row.get("Name")}), "Local": bool(row.get("Local"))}
             for name, row in some.items()
         }
 
-    def write(self, name: str, wanted: Any, there: Any) -> None:
+    def write(self, name: str, wanted: Json, there: Json | None) -> None:
         if there:
             self.target.put(path("acl", "token", name), wanted)
             return
@@ -163,21 +165,21 @@ class Tokens(Resource):
             body["ExpirationTTL"] = f"{_seconds_until(ends)}s"
         self.target.put(path("acl", "token"), body)
 
-    def delete(self, name: str, there: Any) -> None:
+    def delete(self, name: str, there: Json) -> None:
         self.target.put(path("acl", "token", name), method="DELETE")
 
 
-class AuthMethods(Resource):
+class AuthMethods(Resource[Json, Json]):
     """Auth methods of the types that Rostra has, by name. Rostra hides client secrets, so only their presence is
     compared.
     """
 
     name = "auth methods"
 
-    def listed(self, client: Client) -> dict[str, Any]:
+    def listed(self, client: Client) -> dict[str, Json]:
         return {row["Name"]: row for row in client.get(path("acl", "auth-methods")) or () if row["Type"] in TYPES}
 
-    def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
+    def load(self, client: Client, some: Mapping[str, Json]) -> dict[str, Json]:
         found = {}
         for name in some:
             if row := client.find(path("acl", "auth-method", name)):
@@ -186,17 +188,17 @@ class AuthMethods(Resource):
                 found[name] = normalized(row) | {"Config": hidden}  # here, false and 0 are not the same as absent
         return found
 
-    def write(self, name: str, wanted: Any, there: Any) -> None:
+    def write(self, name: str, wanted: Json, there: Json | None) -> None:
         config = self.source.get(path("acl", "auth-method", name)).get("Config") or {}
         if any(one == HIDDEN for key, one in config.items() if key.lower() in SECRETS):
             raise ApiError(403, "Consul hides its client secret: the Consul token needs acl:write")
         self.target.put(path("acl", "auth-method", *([name] if there else [])), {**wanted, "Config": config})
 
-    def delete(self, name: str, there: Any) -> None:
+    def delete(self, name: str, there: Json) -> None:
         self.target.put(path("acl", "auth-method", name), method="DELETE")
 
 
-class BindingRules(Resource):
+class BindingRules(Resource[list[Json], list[Json]]):
     """Binding rules, grouped by method and by what they grant, because each cluster assigns its own rule IDs.
 
     So a selector that was narrowed in Consul replaces the wider one here, and is not added beside it.
@@ -204,7 +206,7 @@ class BindingRules(Resource):
 
     name = "binding rules"
 
-    def listed(self, client: Client) -> dict[str, Any]:
+    def listed(self, client: Client) -> dict[str, list[Json]]:
         methods = AuthMethods(self.source, self.target).listed(client)
         found: dict[str, list[Json]] = {}
         for row in client.get(path("acl", "binding-rules")) or ():
@@ -215,16 +217,16 @@ class BindingRules(Resource):
                 found.setdefault(f"{row['AuthMethod']}: {row['BindType']} {row['BindName']}{variables}", []).append(row)
         return found
 
-    def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
+    def load(self, client: Client, some: Mapping[str, list[Json]]) -> dict[str, list[Json]]:
         rules = {name: [normalized({**row, "ID": ""}) for row in rows] for name, rows in some.items()}
         return {name: sorted(rows, key=lambda row: json.dumps(row, sort_keys=True)) for name, rows in rules.items()}
 
-    def write(self, name: str, wanted: Any, there: Any) -> None:
+    def write(self, name: str, wanted: list[Json], there: list[Json] | None) -> None:
         self.delete(name, (there or [])[len(wanted) :])
         for rule, old in zip_longest(wanted, (there or [])[: len(wanted)]):
             self.target.put(path("acl", "binding-rule", *([old["ID"]] if old else [])), rule)
 
-    def delete(self, name: str, there: Any) -> None:
+    def delete(self, name: str, there: list[Json]) -> None:
         for row in there:
             self.target.put(path("acl", "binding-rule", row["ID"]), method="DELETE")
 
@@ -238,7 +240,7 @@ def _seconds_until(text: str) -> int:
 # -- keys --------------------------------------------------------------------------------------------------------------
 
 
-class Keys(Resource):
+class Keys(Resource[None, tuple[int, str]]):
     """KV keys. Only one batch of values from each cluster is in memory at a time."""
 
     name = "keys"
@@ -248,10 +250,10 @@ class Keys(Resource):
         super().__init__(source, target)
         self.locked: set[str] = set()
 
-    def listed(self, client: Client) -> dict[str, Any]:
+    def listed(self, client: Client) -> dict[str, None]:
         return dict.fromkeys(client.find("/v1/kv/", {"keys": ""}) or ())
 
-    def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
+    def load(self, client: Client, some: Mapping[str, None]) -> dict[str, tuple[int, str]]:
         operations = [{"KV": {"Verb": "get", "Key": key}} for key in some]
         try:
             answer = json.loads(client.put(path("txn"), operations).body)["Results"] if some else []
@@ -265,7 +267,7 @@ class Keys(Resource):
             self.locked |= {row["Key"] for row in rows if row.get("Session")}
         return {row["Key"]: (row["Flags"], row["Value"] or "") for row in rows}
 
-    def write_all(self, wanted: Mapping[str, Any], there: Mapping[str, Any]) -> dict[str, str]:
+    def write_all(self, wanted: Mapping[str, tuple[int, str]], there: Mapping[str, None]) -> dict[str, str]:
         failed: dict[str, str] = {}
         for keys in _batches(wanted):
             sets = [{"Verb": "set", "Key": key, "Flags": wanted[key][0], "Value": wanted[key][1]} for key in keys]
@@ -275,15 +277,15 @@ class Keys(Resource):
                 failed |= each(keys, lambda key: self.write(key, wanted[key], None))
         return failed
 
-    def write(self, name: str, wanted: Any, there: Any) -> None:
+    def write(self, name: str, wanted: tuple[int, str], there: None) -> None:
         flags, value = wanted
         write_key(self.target, name, binascii.a2b_base64(value), flags)
 
-    def delete(self, name: str, there: Any) -> None:
+    def delete(self, name: str, there: None) -> None:
         delete_keys(self.target, name)
 
 
-def _batches(wanted: Mapping[str, Any]) -> Iterator[list[str]]:
+def _batches(wanted: Mapping[str, tuple[int, str]]) -> Iterator[list[str]]:
     batch, size = list[str](), 0
     for key, (_, value) in wanted.items():
         if batch and size + len(value) > BATCH_BYTES:
@@ -298,7 +300,7 @@ def _batches(wanted: Mapping[str, Any]) -> Iterator[list[str]]:
 # -- nodes without an agent --------------------------------------------------------------------------------------------
 
 
-class ExternalNodes(Resource):
+class ExternalNodes(Resource[Json, Json]):
     """Nodes that are registered in the catalog without an agent, with their services and checks."""
 
     name = "external nodes"
@@ -308,12 +310,12 @@ class ExternalNodes(Resource):
         super().__init__(source, target)
         self.with_agent: dict[Client, set[str]] = {}
 
-    def listed(self, client: Client) -> dict[str, Any]:
+    def listed(self, client: Client) -> dict[str, Json]:
         rows = client.get(path("health", "state", "any"))
         agents = self.with_agent[client] = {row["Node"].lower() for row in rows if row["CheckID"] == "serfHealth"}
         return {row["Node"]: row for row in client.get(path("catalog", "nodes")) if row["Node"].lower() not in agents}
 
-    def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
+    def load(self, client: Client, some: Mapping[str, Json]) -> dict[str, Json]:
         found = {}
         for name, node in some.items():
             services = client.get(path("catalog", "node", name))
@@ -325,7 +327,7 @@ class ExternalNodes(Resource):
             }
         return found
 
-    def write(self, name: str, wanted: Any, there: Any) -> None:
+    def write(self, name: str, wanted: Json, there: Json | None) -> None:
         if name.lower() in self.with_agent[self.target]:
             raise ApiError(409, "a Rostra agent has this node name, and manages the node's registrations itself")
         present = self.load(self.target, {name: there})[name] if there else {"Services": {}, "Checks": {}}
@@ -341,7 +343,7 @@ class ExternalNodes(Resource):
         for at in range(0, len(operations), BATCH):
             self.target.put(path("txn"), operations[at : at + BATCH])
 
-    def delete(self, name: str, there: Any) -> None:
+    def delete(self, name: str, there: Json) -> None:
         self.target.put(path("catalog", "deregister"), {"Node": name})
 
 
@@ -353,26 +355,26 @@ def _check(row: Json) -> Json:
 # -- intentions and queries --------------------------------------------------------------------------------------------
 
 
-class JwtRequirements(Resource):
+class JwtRequirements(Resource[Json, Json]):
     """The `JWT` of each service-intentions entry, by destination. It arrives before the intentions that it limits."""
 
     name = "JWT requirements"
     is_linked = True
 
-    def listed(self, client: Client) -> dict[str, Any]:
+    def listed(self, client: Client) -> dict[str, Json]:
         return {one["Name"]: one for one in _entries(client, INTENTIONS) or () if one.get("JWT") and _sources(one)}
 
-    def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
+    def load(self, client: Client, some: Mapping[str, Json]) -> dict[str, Json]:
         return {name: {"JWT": normalized(entry["JWT"])} for name, entry in some.items()}
 
-    def write(self, name: str, wanted: Any, there: Any) -> None:
+    def write(self, name: str, wanted: Json, there: Json | None) -> None:
         entry = self.target.find(path("config", INTENTIONS, name))
         if entry is None:  # an entry cannot exist without sources
             sources = _sources(self.source.get(path("config", INTENTIONS, name)))
             entry = {"Kind": INTENTIONS, "Name": name, "Sources": sources}
         self._replace(entry | wanted)
 
-    def delete(self, name: str, there: Any) -> None:
+    def delete(self, name: str, there: Json) -> None:
         self._replace({key: one for key, one in there.items() if key != "JWT"})
 
     def _replace(self, entry: Json) -> None:
@@ -393,7 +395,7 @@ def _is_foreign(intention: Json) -> bool:
     return bool(intention.get("SourcePeer") or intention.get("SourceSamenessGroup"))
 
 
-class Intentions(Resource):
+class Intentions(Resource[Json, Json]):
     name = "intentions"
     can_prune = True
 
@@ -401,22 +403,22 @@ class Intentions(Resource):
         super().__init__(source, target)
         self._require_jwt: dict[Client, set[str]] = {}  # destinations
 
-    def listed(self, client: Client) -> dict[str, Any]:
+    def listed(self, client: Client) -> dict[str, Json]:
         self._require_jwt[client] = set(JwtRequirements(self.source, self.target).listed(client))
         rows = [row for row in client.get(path("connect", "intentions")) or () if not _is_foreign(row)]
         return {f"{row['SourceName']} => {row['DestinationName']}": row for row in rows}
 
-    def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
+    def load(self, client: Client, some: Mapping[str, Json]) -> dict[str, Json]:
         names = ("SourceName", "DestinationName", "Action", "Permissions", "Description", "Meta")
         return {key: normalized({name: row.get(name) for name in names}) for key, row in some.items()}
 
-    def write(self, name: str, wanted: Any, there: Any) -> None:
+    def write(self, name: str, wanted: Json, there: Json | None) -> None:
         is_unprotected = wanted["DestinationName"] in self._require_jwt[self.source] - self._require_jwt[self.target]
         if is_unprotected and wanted.get("Action") != "deny":
             raise ApiError(409, "its destination requires a JWT in Consul but not here; copy that requirement first")
         self.target.put(path("connect", "intentions", "exact"), wanted, _pair(wanted))
 
-    def delete(self, name: str, there: Any) -> None:
+    def delete(self, name: str, there: Json) -> None:
         self.target.put(path("connect", "intentions", "exact"), None, _pair(there), method="DELETE")
 
 
@@ -424,7 +426,7 @@ def _pair(row: Json) -> dict[str, str]:
     return {"source": row["SourceName"], "destination": row["DestinationName"]}
 
 
-class ConfigEntries(Resource):
+class ConfigEntries(Resource[Json, Json]):
     """Configuration entries, except intentions. They refer to each other, so they are written in one transaction."""
 
     name = "configuration entries"
@@ -435,18 +437,18 @@ class ConfigEntries(Resource):
         super().__init__(source, target)
         self._kinds = _ENTRY_KINDS
 
-    def listed(self, client: Client) -> dict[str, Any]:
+    def listed(self, client: Client) -> dict[str, Json]:
         """List the source first. Kinds that its version lacks are not listed here either, so -prune spares them."""
         by_kind = {kind: _entries(client, kind) for kind in self._kinds}
         self._kinds = [kind for kind, entries in by_kind.items() if entries is not None]
         return {title(one): one for entries in by_kind.values() for one in entries or ()}
 
-    def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
+    def load(self, client: Client, some: Mapping[str, Json]) -> dict[str, Json]:
         """Decode the entries. An invalid one stays as Consul has it, so that its write is refused with the errors."""
         decoded = {name: decode(one) for name, one in some.items()}
         return {name: some[name] if faults else entry for name, (entry, faults) in decoded.items()}
 
-    def write_all(self, wanted: Mapping[str, Any], there: Mapping[str, Any]) -> dict[str, str]:
+    def write_all(self, wanted: Mapping[str, Json], there: Mapping[str, Json]) -> dict[str, str]:
         try:
             self.target.put(path("config", "apply"), {"Write": list(wanted.values())})
         except ApiError:
@@ -454,10 +456,10 @@ class ConfigEntries(Resource):
             return super().write_all(dict(in_order), there)
         return {}
 
-    def write(self, name: str, wanted: Any, there: Any) -> None:
+    def write(self, name: str, wanted: Json, there: Json | None) -> None:
         self.target.put(path("config"), wanted)
 
-    def delete(self, name: str, there: Any) -> None:
+    def delete(self, name: str, there: Json) -> None:
         self.target.put(path("config", there["Kind"], there["Name"]), method="DELETE")
 
 
@@ -473,20 +475,20 @@ def _entries(client: Client, kind: str) -> list[Json] | None:
     return [unnamed | {key: one for key, one in row.items() if key not in ("Hash", "Status")} for row in rows]
 
 
-class Queries(Resource):
+class Queries(Resource[Json, Json]):
     """Prepared queries, by name, or by content if unnamed. Queries that are tied to a session are skipped."""
 
     name = "prepared queries"
     can_prune = True
 
-    def listed(self, client: Client) -> dict[str, Any]:
+    def listed(self, client: Client) -> dict[str, Json]:
         rows = [row for row in client.get(path("query")) or () if not row["Session"]]
         return {row["Name"] or json.dumps(_query(row), sort_keys=True): row for row in rows}
 
-    def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
+    def load(self, client: Client, some: Mapping[str, Json]) -> dict[str, Json]:
         return {name: _query(row) for name, row in some.items()}
 
-    def write(self, name: str, wanted: Any, there: Any) -> None:
+    def write(self, name: str, wanted: Json, there: Json | None) -> None:
         token = self.listed(self.source)[name]["Token"] if wanted.get("Token") else ""
         if token == HIDDEN:
             raise ApiError(403, "Consul hides the query's token: the Consul token needs acl:write")
@@ -496,7 +498,7 @@ class Queries(Resource):
         else:
             self.target.put(path("query"), body, method="POST")
 
-    def delete(self, name: str, there: Any) -> None:
+    def delete(self, name: str, there: Json) -> None:
         self.target.put(path("query", there["ID"]), method="DELETE")
 
 
@@ -514,7 +516,7 @@ class AgentServices(ExternalNodes):
     name = "agents' services"
     can_prune = is_copied = False
 
-    def listed(self, client: Client) -> dict[str, Any]:
+    def listed(self, client: Client) -> dict[str, Json]:
         super().listed(client)
         found = {}
         for name in client.get(path("catalog", "services")):
@@ -523,7 +525,7 @@ class AgentServices(ExternalNodes):
                     found[f"{row['Service']['ID']} on {row['Node']['Node']}"] = row
         return found
 
-    def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
+    def load(self, client: Client, some: Mapping[str, Json]) -> dict[str, Json]:
         order = ("passing", "warning", "critical")
         found = {}
         for name, row in some.items():

@@ -73,7 +73,7 @@ def _why_unhealthy(call: Call, node: str, service_id: str) -> str:
     return ""
 
 
-def _check_token_can_be_created(call: Call, service: dict[str, Any]) -> None:
+def _check_token_can_be_created(call: Call, service: Mapping[str, object]) -> None:
     """Fail before anything is changed. An older agent would ignore the request and store the caller's own token."""
     with failing(f"Error registering service {service['Name']!r}"):
         try:
@@ -103,8 +103,8 @@ def _deregister(call: Call) -> None:
         say(f"Deregistered service: {service_id}")
 
 
-def _from_flags(call: Call) -> dict[str, Any]:
-    service: dict[str, Any] = {key: call[flag] for flag, key in _FIELDS.items() if call[flag]}
+def _from_flags(call: Call) -> dict[str, object]:
+    service = {key: call[flag] for flag, key in _FIELDS.items() if call[flag]}
     if not service.get("Name"):
         raise Failed("Service registration requires -name.")
     if call["tagged-address"]:
@@ -112,7 +112,7 @@ def _from_flags(call: Call) -> dict[str, Any]:
     return service
 
 
-def _address_port(text: str) -> dict[str, Any]:
+def _address_port(text: str) -> dict[str, object]:
     host, colon, port = text.rpartition(":")
     if not colon or text.endswith("]"):
         return {"Address": text.strip("[]")}
@@ -126,7 +126,7 @@ def _from_files(files: list[str]) -> list[dict[str, Any]]:
     from rostra.agent import config
     from rostra.agent.definitions import schema
 
-    services: list[dict[str, Any]] = []
+    services: list[dict[str, object]] = []
     problems: list[str] = []
     for file in files:
         if os.path.isdir(file):
@@ -148,12 +148,12 @@ def _from_files(files: list[str]) -> list[dict[str, Any]]:
     return services
 
 
-def api_form(value: Mapping[str, Any], table: Any) -> dict[str, Any]:
+def api_form(value: Mapping[str, Any], table: Any) -> dict[str, object]:
     """Convert a definition's keys to the API's spelling. Keys inside meta, config and header are unchanged."""
     return {table.in_files[name].api: _api_value(one, table.in_files[name].type) for name, one in value.items()}
 
 
-def _api_value(value: Any, form: Any) -> Any:
+def _api_value(value: Any, form: object) -> object:
     from rostra.mesh.fields import Many, MapOf, Table
 
     if isinstance(form, Table):

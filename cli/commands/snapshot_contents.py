@@ -71,7 +71,7 @@ def _stats(sizes: Iterable[tuple[str, int]]) -> list[Json]:
     return [{"Name": name, "Sum": sums[name], "Count": counts[name]} for name in largest_first]
 
 
-def _rows(saved: Saved) -> Iterator[tuple[str, Any]]:
+def _rows(saved: Saved) -> Iterator[tuple[str, object]]:
     for table in saved.tables.all:
         if table.make is not None:  # the others hold indexes, counters and sealed keys
             name = _TYPES.get(table.name) or _camel_case(table.name)
@@ -82,8 +82,8 @@ def _camel_case(name: str) -> str:
     return "".join("ID" if word == "id" else word.capitalize() for word in name.replace("-", "_").split("_"))
 
 
-def _as_json(value: Any) -> Any:
-    if hasattr(value, "_fields"):
+def _as_json(value: object) -> object:
+    if isinstance(value, tuple) and hasattr(value, "_fields"):
         return {_camel_case(name): _as_json(one) for name, one in zip(value._fields, value)}
     if isinstance(value, Mapping):
         return {str(name): _as_json(one) for name, one in value.items()}
@@ -92,7 +92,7 @@ def _as_json(value: Any) -> Any:
     return base64.b64encode(value).decode() if isinstance(value, bytes) else value
 
 
-def _size(value: Any) -> int:
+def _size(value: object) -> int:
     if isinstance(value, str):
         return len(value.encode(errors="replace"))
     if isinstance(value, Mapping):

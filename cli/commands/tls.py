@@ -16,6 +16,8 @@ from rostra.runtime.inputs import STDIN, InputError, read_bytes, read_pem, read_
 
 if TYPE_CHECKING:
     from cryptography import x509
+    from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
+    from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPrivateKeyTypes
 
 _CA, _CA_KEY = "{}-agent-ca.pem", "{}-agent-ca-key.pem"
 _SEALED = b"rostra tls seal v1"
@@ -47,7 +49,7 @@ def _create_ca(call: Call) -> None:
     if call["name-constraint"]:
         allowed = [x509.DNSName(one) for one in ("localhost", domain, *call["additional-name-constraint"])]
         builder = builder.add_extension(x509.NameConstraints(allowed, None), critical=True)
-    _write(files, key, _signed(builder, key, key))
+    _write(files, key, _signed(builder, key))
 
 
 def _create_cert(call: Call) -> None:
@@ -87,10 +89,12 @@ def _create_cert(call: Call) -> None:
     say(f"==> Using {ca_file} and {key_file}")
     number = next(n for n in range(10_000) if not os.path.exists(f"{dc}-{kind}-{domain}-{n}.pem"))
     file = f"{dc}-{kind}-{domain}-{number}"
-    _write((f"{file}.pem", f"{file}-key.pem"), key, _signed(builder, key, ca_key))
+    _write((f"{file}.pem", f"{file}-key.pem"), key, _signed(builder, ca_key))
 
 
-def _new_certificate(days: int, name: x509.Name, serial: int) -> tuple[Any, x509.CertificateBuilder]:
+def _new_certificate(
+    days: int, name: x509.Name, serial: int
+) -> tuple[EllipticCurvePrivateKey, x509.CertificateBuilder]:
     """Generate a key, and return it with a certificate builder that has the fields common to all certificates."""
     from datetime import UTC, datetime, timedelta
 
@@ -107,7 +111,7 @@ def _new_certificate(days: int, name: x509.Name, serial: int) -> tuple[Any, x509
     return key, builder.add_extension(about, critical=False)
 
 
-def _signed(builder: x509.CertificateBuilder, key: Any, by: Any) -> bytes:
+def _signed(builder: x509.CertificateBuilder, by: CertificateIssuerPrivateKeyTypes) -> bytes:
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes
     from cryptography.hazmat.primitives.serialization import Encoding
@@ -140,7 +144,7 @@ def _pem(name: str, hint: str = "") -> bytes:
         raise Failed(f"{e}{hint}") from None
 
 
-def _write(files: tuple[str, str], key: Any, certificate: bytes) -> None:
+def _write(files: tuple[str, str], key: EllipticCurvePrivateKey, certificate: bytes) -> None:
     """Write a certificate and its key to new files. Only this user may read the key."""
     from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 

@@ -114,17 +114,17 @@ def _tags(holder: Any) -> tuple[tuple[str, str], ...]:
     return tuple((str(pair["key"]), str(value)) for pair in pairs for value in pair.get("value", {}).values())
 
 
-def _summary(trace: str, spans: list[_Span]) -> dict[str, Any]:
+def _summary(trace: str, spans: list[_Span]) -> dict[str, object]:
     return {
         "TraceID": trace,
         "Name": spans[0].label,
-        "DurationNs": max(span.end_ns for span in spans) - spans[0].start_ns,
+        "DurationNs": _duration_ns(spans),
         "SpanCount": len(spans),
         "FailedCount": sum(bool(span.error) for span in spans),
     }
 
 
-def _span_as_json(span: _Span) -> dict[str, Any]:
+def _span_as_json(span: _Span) -> dict[str, object]:
     return {
         "SpanID": span.id,
         "ParentID": span.parent,
@@ -138,7 +138,11 @@ def _span_as_json(span: _Span) -> dict[str, Any]:
 
 def _title(trace: str, spans: list[_Span]) -> str:
     summary = _summary(trace, spans)
-    return f"{trace}  {_ms(summary['DurationNs'])}  {len(spans)} spans, {summary['FailedCount']} failed"
+    return f"{trace}  {_ms(_duration_ns(spans))}  {len(spans)} spans, {summary['FailedCount']} failed"
+
+
+def _duration_ns(spans: list[_Span]) -> int:
+    return max(span.end_ns for span in spans) - spans[0].start_ns
 
 
 def _ms(ns: int) -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import socket
+from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from urllib.parse import urlsplit
@@ -47,7 +48,7 @@ def _upstreams(call: Call) -> None:
     note("Check one with `rostra mesh check SERVICE UPSTREAM`; `rostra proxy clusters SERVICE` lists all endpoints")
 
 
-def _bind_address(upstream: dict[str, Any]) -> str:
+def _bind_address(upstream: Mapping[str, object]) -> str:
     port = upstream.get("LocalBindPort")
     return f"{upstream.get('LocalBindAddress') or '127.0.0.1'}:{port}" if port else "-"
 

@@ -43,7 +43,7 @@ class HandlersProgram:
     agent.
     """
 
-    def __init__(self, settings: Mapping[str, Any], send: Callable[[list[Any]], None]) -> None:
+    def __init__(self, settings: Mapping[str, Any], send: Callable[[list[object]], None]) -> None:
         self._settings, self._send = settings, send
         self._log_lock = threading.Lock()
         self._jobs = threading.Semaphore(_JOBS_MAX)
@@ -54,7 +54,7 @@ class HandlersProgram:
         if self._settings["remote_exec"]:
             threading.Thread(target=self._run_jobs, daemon=True).start()
 
-    def log(self, level: str, event: str, **fields: Any) -> None:
+    def log(self, level: str, event: str, **fields: object) -> None:
         with self._log_lock:
             self._send([level, event, fields])
 
@@ -116,7 +116,7 @@ class HandlersProgram:
                 self._jobs.acquire()
                 threading.Thread(target=self._run_job, args=(client, event), daemon=True).start()
 
-    def _run_job(self, client: Client, event: Mapping[str, Any]) -> None:
+    def _run_job(self, client: Client, event: Mapping[str, str]) -> None:
         try:
             run_job(client, self._settings["node"], event, self.log)
         except Exception as e:

@@ -11,14 +11,22 @@ from __future__ import annotations
 import json
 import posixpath
 from binascii import a2b_base64
-from typing import Any
+from typing import TypedDict
 
-from rostra.cli.api import Client, key_path
+from rostra.cli.api import Client, Query, key_path
+from rostra.cli.api_types import KvEntry
 from rostra.cli.errors import Failed
 from rostra.cli.jobs.kept_session import Session
 from rostra.runtime.inputs import parse_json
 
 LOCK_FLAGS, SEMAPHORE_FLAGS = 0x2DDCCBC058A50C18, 0xE0F69A2BAA414DE0
+
+
+class SemaphoreState(TypedDict):
+    """The value of a semaphore's key. `Holders` has session IDs."""
+
+    Limit: int
+    Holders: dict[str, bool]
 
 
 class Lock:
@@ -31,17 +39,17 @@ class Lock:
         self.client, self.session = client, session
         self.key = below(prefix, ".lock")
 
-    def read(self, index: int, wait_s: float, **how: str) -> tuple[list[dict[str, Any]], int]:
+    def read(self, index: int, wait_s: float, **how: str) -> tuple[list[KvEntry], int]:
         """Return the lock's entries and their index, blocking until it exceeds `index` or `wait_s` is over. Raises
         Failed.
         """
         return _rows(self.client, self.key, {**how, **_waiting(index, wait_s)})
 
-    def is_held(self, rows: list[dict[str, Any]]) -> bool:
+    def is_held(self, rows: list[KvEntry]) -> bool:
         """Return whether our session holds the lock."""
         return any(row.get("Session") == self.session.id for row in rows)
 
-    def take(self, rows: list[dict[str, Any]]) -> bool | None:
+    def take(self, rows: list[KvEntry]) -> bool | None:
         """Try to acquire the lock. Return True on success, None if it is held, False to retry after `retry_s`."""
         if rows and rows[0]["Flags"] != LOCK_FLAGS:
             raise Failed(f"{self.key} exists and is not a lock; for a semaphore, give -n")
@@ -72,14 +80,14 @@ class Semaphore:
     def _own_key(self) -> str:
         return self._prefix + self.session.id
 
-    def read(self, index: int, wait_s: float, **how: str) -> tuple[list[dict[str, Any]], int]:
+    def read(self, index: int, wait_s: float, **how: str) -> tuple[list[KvEntry], int]:
         """Return the entries under the prefix and their index, blocking like `Lock.read`."""
         return _rows(self.client, self._prefix, {"recurse": "", **how, **_waiting(index, wait_s)})
 
-    def is_held(self, rows: list[dict[str, Any]]) -> bool:
+    def is_held(self, rows: list[KvEntry]) -> bool:
         return self.session.id in self._holders(rows)
 
-    def take(self, rows: list[dict[str, Any]]) -> bool | None:
+    def take(self, rows: list[KvEntry]) -> bool | None:
         holders = self._holders(rows)
         return None if len(holders) >= self.limit else self._write(rows, {*holders, self.session.id})
 
@@ -94,7 +102,7 @@ class Semaphore:
         lock = _row(rows, self.key)
         return lock is None or (not _sessions(rows) and _delete(self.client, lock))
 
-    def _holders(self, rows: list[dict[str, Any]]) -> set[str]:
+    def _holders(self, rows: list[KvEntry]) -> set[str]:
         """Return the live holders' session IDs. Raises Failed if the key is not a semaphore, or has another limit."""
         lock = _row(rows, self.key)
         if lock is None:
@@ -106,7 +114,7 @@ class Semaphore:
             raise Failed(f"semaphore limit conflict (lock: {state['Limit']}, local: {self.limit})")
         return set(state["Holders"]) & _sessions(rows)
 
-    def _write(self, rows: list[dict[str, Any]], holders: set[str]) -> bool:
+    def _write(self, rows: list[KvEntry], holders: set[str]) -> bool:
         """Store the holders with check-and-set. Return False if the key has changed since `rows`."""
         lock = _row(rows, self.key)
         value = json.dumps({"Limit": self.limit, "Holders": dict.fromkeys(sorted(holders), True)}).encode()
@@ -119,8 +127,8 @@ def below(prefix: str, name: str) -> str:
     return f"{clean}/{name}" if clean else name
 
 
-def holders_in(row: dict[str, Any]) -> dict[str, Any] | None:
-    """Parse a semaphore's key as {"Limit": int, "Holders": {session: true}}. Return None if it is not a semaphore."""
+def holders_in(row: KvEntry) -> SemaphoreState | None:
+    """Parse a semaphore's key. Return None if it is not a semaphore."""
     if row["Flags"] != SEMAPHORE_FLAGS:
         return None
     try:
@@ -130,29 +138,29 @@ def holders_in(row: dict[str, Any]) -> dict[str, Any] | None:
         return None
 
 
-def _row(rows: list[dict[str, Any]], key: str) -> dict[str, Any] | None:
+def _row(rows: list[KvEntry], key: str) -> KvEntry | None:
     return next((row for row in rows if row["Key"] == key), None)
 
 
-def _sessions(rows: list[dict[str, Any]]) -> set[str]:
+def _sessions(rows: list[KvEntry]) -> set[str]:
     """Return the IDs of the sessions that hold their contender key."""
     return {row["Session"] for row in rows if row.get("Session") and row["Key"].endswith(row["Session"])}
 
 
-def _waiting(index: int, wait_s: float) -> dict[str, Any]:
+def _waiting(index: int, wait_s: float) -> Query:
     return {"index": index, "wait": f"{max(1, round(wait_s * 1000))}ms"} if index else {}
 
 
-def _rows(client: Client, key: str, query: dict[str, Any]) -> tuple[list[dict[str, Any]], int]:
+def _rows(client: Client, key: str, query: Query) -> tuple[list[KvEntry], int]:
     answer = client.request("GET", key_path(key), query)
     rows = [] if answer.status == 404 else client.decoded(answer)
     return rows, int(answer.headers.get("X-Consul-Index") or 0)
 
 
-def _put(client: Client, key: str, value: bytes, **query: Any) -> bool:
+def _put(client: Client, key: str, value: bytes, **query: str | int) -> bool:
     return client.put(key_path(key), value, query).text == "true"
 
 
-def _delete(client: Client, row: dict[str, Any]) -> bool:
+def _delete(client: Client, row: KvEntry) -> bool:
     """Delete a key with check-and-set. Return False if it has changed since `row`."""
     return client.put(key_path(row["Key"]), None, {"cas": row["ModifyIndex"]}, method="DELETE").text == "true"

@@ -39,7 +39,7 @@ class Abandoned(Exception):
     """The session of the job's caller was invalidated."""
 
 
-def run_job(client: Client, node: str, event: Mapping[str, Any], log: Callable[..., None]) -> None:
+def run_job(client: Client, node: str, event: Mapping[str, str], log: Callable[..., None]) -> None:
     """Run the job that an event announces, and store its results. `log(level, event, **fields)` writes a log line.
 
     Raises Failed if the results cannot be stored. A malformed job, which anyone may write, can raise any exception.
