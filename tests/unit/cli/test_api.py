@@ -75,7 +75,7 @@ def test_a_missing_unix_socket_is_one_line(rostra_cli: Any) -> None:
         ("host.invalid:8500", "unknown host name"),
     ],
 )
-def test_an_address_that_is_none_is_one_line(rostra_cli: Any, address: str, words: Any) -> None:
+def test_invalid_address_gives_one_line_error(rostra_cli: Any, address: str, words: Any) -> None:
     done = rostra_cli("members", f"-http-addr={address}")
     assert done.status == 1
     assert words in done.err
@@ -130,7 +130,7 @@ def test_a_refusal_shows_the_agents_reason(rostra_cli: Any, agent: Any) -> None:
     )
 
 
-def test_something_that_is_no_agent_is_recognised(rostra_cli: Any, agent: Any) -> None:
+def test_response_that_is_not_from_an_agent_is_detected(rostra_cli: Any, agent: Any) -> None:
     agent.on("GET", "/v1/agent/self", b"<html>hello</html>")
     assert "the response is not JSON" in rostra_cli("info", f"-http-addr={agent.address}").err
 

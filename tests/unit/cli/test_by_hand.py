@@ -26,7 +26,7 @@ def test_a_reload_says_what_needs_a_restart_and_why_it_failed(rostra_cli: Any, a
     )
 
 
-def test_a_node_leaves_or_is_told_why_not(rostra_cli: Any, agent: Any) -> None:
+def test_leave_succeeds_or_reports_the_error(rostra_cli: Any, agent: Any) -> None:
     agent.on("PUT", "/v1/agent/leave", b"")
     assert rostra_cli("leave") == (0, "Graceful leave complete\n", "")
     agent.on("PUT", "/v1/agent/leave", b"it is needed", 409)
@@ -54,7 +54,7 @@ def test_a_join_works_if_one_address_does(rostra_cli: Any, agent: Any) -> None:
         ("-remove=x", "DELETE", b'{"Key": "x"}', "Removing gossip encryption key..."),
     ],
 )
-def test_the_keyring_says_that_there_is_none(
+def test_keyring_reports_that_there_are_no_gossip_keys(
     flag: str, method: str, body: bytes, said: str, rostra_cli: Any, agent: Any
 ) -> None:
     agent.on(method, "/v1/operator/keyring", b"Keyring is empty", 500)
@@ -73,12 +73,12 @@ def test_the_keyring_says_that_there_is_none(
         (["-use=x", "-local-only"], "Error validating local-only: local-only can only be set for list requests"),
     ],
 )
-def test_a_keyring_that_is_asked_wrongly_asks_nobody(flags: list[str], said: str, rostra_cli: Any, agent: Any) -> None:
+def test_invalid_keyring_flags_send_no_request(flags: list[str], said: str, rostra_cli: Any, agent: Any) -> None:
     assert rostra_cli("keyring", *flags) == (1, "", f"{said}\n")
     assert agent.asked == []
 
 
-def test_usage_is_told_in_consuls_tables(rostra_cli: Any, agent: Any) -> None:
+def test_usage_has_consuls_tables(rostra_cli: Any, agent: Any) -> None:
     agent.on("GET", "/v1/operator/usage", {"Usage": {"dc1": USAGE}})
     assert rostra_cli("operator", "usage", "instances").out == (
         "Billable Service Instances Total: 2\n"

@@ -43,7 +43,7 @@ def test_members(rostra_cli: Any, agent: Any) -> None:
         ("operator feature list", "/v1/operator/features"),
     ],
 )
-def test_what_is_listed_can_be_had_as_the_agent_said_it(rostra_cli: Any, agent: Any, words: str, path: str) -> None:
+def test_json_format_prints_the_agents_response(rostra_cli: Any, agent: Any, words: str, path: str) -> None:
     said = [{"Name": "é"}]
     agent.on("GET", path, said)
     done = rostra_cli(*words.split(), "-format=json")
@@ -57,7 +57,7 @@ def test_servers_of_one_segment_are_shown_in_it(rostra_cli: Any, agent: Any) -> 
     assert agent.asked[-1].query == {"segment": ""}
 
 
-def test_members_without_a_leader_say_of_when_they_are(rostra_cli: Any, agent: Any) -> None:
+def test_members_without_a_leader_shows_the_lists_age(rostra_cli: Any, agent: Any) -> None:
     agent.on("GET", "/v1/agent/members", MEMBERS)
     agent.headers = {"X-Consul-KnownLeader": "false", "X-Consul-LastContact": "4000"}
     done = rostra_cli("members")
@@ -167,7 +167,7 @@ def test_services_are_filtered_on_one_node_only(rostra_cli: Any, agent: Any) -> 
     assert (refused.status, refused.err) == (1, "-filter applies to the services of one node: name it with -node\n")
 
 
-def test_a_namespace_is_told_to_the_agent(rostra_cli: Any, agent: Any) -> None:
+def test_namespace_is_sent_to_the_agent(rostra_cli: Any, agent: Any) -> None:
     agent.on("GET", "/v1/catalog/services", {"a": []})
     rostra_cli("catalog", "services", "-namespace=x")
     assert agent.asked[-1].query == {"ns": "x"}
@@ -182,6 +182,6 @@ def test_catalog_takes_no_arguments_and_shows_the_servers_refusal(rostra_cli: An
     )  # fmt: skip
 
 
-def test_info_prints_groups_and_figures_sorted(rostra_cli: Any, agent: Any) -> None:
+def test_info_prints_sorted_stats(rostra_cli: Any, agent: Any) -> None:
     agent.on("GET", "/v1/agent/self", {"Stats": {"raft": {"term": "2", "state": "Leader"}, "agent": {"checks": "0"}}})
     assert rostra_cli("info").out == "agent:\n\tchecks = 0\nraft:\n\tstate = Leader\n\tterm = 2\n"

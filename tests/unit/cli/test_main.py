@@ -1,4 +1,4 @@
-"""The front door: nouns, help, flags, and how each ending is told."""
+"""The entry point: top-level commands, help, flags and exit statuses."""
 
 import resource
 import signal
@@ -82,7 +82,7 @@ def test_every_noun_and_subcommand_has_help(rostra_cli: Any, flag: str) -> None:
             assert done.out.startswith(f"Usage: rostra {noun} {' '.join(words)}"), words
 
 
-def test_a_command_that_is_none_is_one_line_and_exit_127(rostra_cli: Any) -> None:
+def test_unknown_command_exits_with_127(rostra_cli: Any) -> None:
     assert rostra_cli("bogus") == (127, "", "rostra: there is no command 'bogus' (rostra -h lists them)\n")
     said = "rostra: there is no command 'membrs'; did you mean \"members\"? (rostra -h lists them)\n"
     assert rostra_cli("membrs") == (127, "", said)
@@ -127,7 +127,7 @@ def test_a_wrong_command_line_is_one_line_and_exit_1(rostra_cli: Any, words: Any
     ],
     ids=" ".join,
 )
-def test_an_argument_that_nobody_looks_at_is_refused(rostra_cli: Any, agent: Any, words: list[str]) -> None:
+def test_extra_argument_is_refused(rostra_cli: Any, agent: Any, words: list[str]) -> None:
     done = rostra_cli(*words, "x")
     assert (done.status, done.out) == (1, "")
     assert "unexpected argument 'x': this command takes only flags" in done.err
@@ -167,7 +167,7 @@ def test_keygen_makes_keys_that_the_agent_accepts(rostra_cli: Any) -> None:
     assert load(["-dev", f"-encrypt={key}"]).encrypt.reveal() == key
 
 
-def test_a_defect_of_ours_is_one_line_too(rostra_cli: Any, agent: Any) -> None:
+def test_internal_error_is_one_line(rostra_cli: Any, agent: Any) -> None:
     agent.on("GET", "/v1/agent/members", [{"no": "name"}])
     done = rostra_cli("members")
     assert done.status == 1
@@ -187,7 +187,7 @@ def test_ctrl_c_is_quiet_and_130(rostra_process: Any) -> None:
     assert (process.returncode, out, err) == (130, b"", b"")
 
 
-def test_a_reader_that_goes_away_is_no_error(rostra_process: Any, agent: Any) -> None:
+def test_closed_pipe_is_not_an_error(rostra_process: Any, agent: Any) -> None:
     agent.on("GET", "/v1/kv/", [f"key-{i:06}" for i in range(50_000)])
     with rostra_process(
         "kv", "get", "-keys", f"-http-addr={agent.address}", stdout=subprocess.PIPE, stderr=subprocess.PIPE

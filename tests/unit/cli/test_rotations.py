@@ -1,4 +1,4 @@
-"""What the two CA rotations print while they wait."""
+"""The progress output of the two CA rotations."""
 
 import pytest
 

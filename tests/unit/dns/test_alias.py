@@ -125,7 +125,7 @@ def world(web: Any, asking: Any) -> Recursing:
         ("n6.node.consul", ["n6.node.consul CNAME host6.example.com"]),
     ],
 )
-def test_an_alias_is_answered_with_what_stands_behind_it(name: str, expected: list[str], world: Recursing) -> None:
+def test_cname_is_answered_with_its_target_records(name: str, expected: list[str], world: Recursing) -> None:
     reply = world.ask(name)
     found = shown(reply)
     aliases = [row for row in found if " CNAME " in row]
@@ -135,7 +135,7 @@ def test_an_alias_is_answered_with_what_stands_behind_it(name: str, expected: li
 
 
 @pytest.mark.parametrize("name", ["to-loop1", "to-round", "self", "to-c0"])
-def test_aliases_that_lead_nowhere_come_to_an_end(name: str, world: Recursing) -> None:
+def test_dead_end_cname_chains_terminate(name: str, world: Recursing) -> None:
     reply = world.ask(f"{name}.service.consul")
     assert 1 <= len(reply.rr) <= NAMES_MAX + 1
     assert all(dnslib.QTYPE[rr.rtype] == "CNAME" for rr in reply.rr)
@@ -144,12 +144,12 @@ def test_aliases_that_lead_nowhere_come_to_an_end(name: str, world: Recursing) -
 
 
 @pytest.mark.parametrize("qtype", ["AAAA", "MX", "TXT"])
-def test_the_type_that_was_asked_is_asked_of_the_recursor(qtype: str, world: Recursing) -> None:
+def test_recursor_is_queried_for_the_same_type(qtype: str, world: Recursing) -> None:
     assert shown(world.ask("ext.service.consul", qtype)) == ["ext.service.consul CNAME www.example.com"]
     assert world.asked == [("www.example.com", qtype)]
 
 
-def test_whoever_asks_for_the_alias_itself_gets_nothing_else(world: Recursing) -> None:
+def test_cname_query_gets_only_the_cname(world: Recursing) -> None:
     assert shown(world.ask("ext.service.consul", "CNAME")) == ["ext.service.consul CNAME www.example.com"]
     assert not world.asked
 
@@ -184,7 +184,7 @@ def test_a_change_behind_an_alias_shows_at_once(world: Recursing, web: Any) -> N
     assert shown(world.ask("to-home.service.consul"))[-1] == "web.service.consul A 10.0.0.9"
 
 
-def test_an_alias_and_its_records_keep_to_the_size_that_the_client_takes(world: Recursing) -> None:
+def test_cname_reply_respects_the_clients_size(world: Recursing) -> None:
     world.answers = {"www.example.com": [f"www.example.com. 1 A 192.0.2.{n}" for n in range(200)]}
     small = world.ask("ext.service.consul", tcp=False)
     assert (len(small.rr), small.header.tc) == (1 + 3, 0)

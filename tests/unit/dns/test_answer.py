@@ -26,14 +26,14 @@ def test_a_tag_selects_whatever_its_case() -> None:
     assert select_instances(rows, "primary", only_passing=False) == rows[:1]
 
 
-def test_the_weight_is_the_statuss_and_fits_into_16_bits() -> None:
+def test_weight_depends_on_status_and_fits_16_bits() -> None:
     assert instance(status="warning", weight_passing=5, weight_warning=2).weight == 2
     assert instance(weight_passing=70000).weight == 65535
     assert instance(weight_passing=-1).weight == 0
 
 
 @pytest.mark.parametrize(("service", "ttl_s"), [("web", 5), ("web-two", 10), ("webs", 10), ("db", 30), ("WEB", 30)])
-def test_the_ttl_is_the_exact_names_else_the_longest_prefixs(service: str, ttl_s: int) -> None:
+def test_ttl_by_exact_name_then_longest_prefix(service: str, ttl_s: int) -> None:
     config = DnsConfig(service_ttl_s={"web": 5, "web*": 10, "w*": 20, "*": 30})
     assert config.ttl_of(service) == ttl_s
 

@@ -1,4 +1,4 @@
-"""Who is answered while a socket overflows."""
+"""Load shedding on a socket that overflows."""
 
 from rostra.dns.load_shedding import OVERFLOWS, SHARE, WINDOW_S, Backlog
 
@@ -21,17 +21,17 @@ class Socket:
         return self
 
 
-def test_what_fits_in_the_socket_is_answered_however_long_it_is_full() -> None:
+def test_nothing_is_shed_without_overflow() -> None:
     socket = Socket()
     assert {socket.window(waiting=1 << 20) for _ in range(1000)} == {MANY}
 
 
-def test_bursts_that_overflow_now_and_then_lose_nothing_more() -> None:
+def test_occasional_overflows_do_not_start_shedding() -> None:
     socket = Socket()
     assert {socket.window(lost=1000, after_s=0.2) for _ in range(100)} == {MANY}
 
 
-def test_in_a_flood_each_sender_has_its_share_of_each_window_until_the_socket_is_empty() -> None:
+def test_flood_limits_each_sender_until_the_socket_is_empty() -> None:
     socket = Socket().flooded()
     for _ in range(2):
         assert socket.window(MANY + "bab") == "a" * SHARE + "bb"
@@ -39,7 +39,7 @@ def test_in_a_flood_each_sender_has_its_share_of_each_window_until_the_socket_is
     assert socket.window() == MANY
 
 
-def test_a_flood_that_goes_on_is_known_by_its_next_overflow_and_one_that_has_ended_is_forgotten() -> None:
+def test_shedding_resumes_for_an_ongoing_flood_but_not_after_it() -> None:
     socket = Socket().flooded()
     socket.window(waiting=0)
     assert socket.window(lost=1) == "a" * SHARE

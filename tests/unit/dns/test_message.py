@@ -34,7 +34,7 @@ def header(flags: int = 0x0100, qd: int = 1, an: int = 0, ns: int = 0, ar: int =
     return struct.pack(">HHHHHH", 7, flags, qd, an, ns, ar)
 
 
-def test_a_question_keeps_its_spelling_and_is_compared_without_it() -> None:
+def test_question_keeps_its_case_and_compares_without_it() -> None:
     query = parse_query(header() + b"\x03WeB\x07service\x06CONSUL\0\0\x01\0\x01")
     assert isinstance(query, Query)
     assert query.labels == ("web", "service", "consul")
@@ -68,7 +68,7 @@ def test_edns_size_version_and_do_are_read() -> None:
         (header(flags=0x2800), NOTIMP),
     ],
 )
-def test_a_malformed_packet_is_told_so_and_nothing_more(packet: bytes, rcode: int) -> None:
+def test_malformed_packet_gets_a_header_only_error(packet: bytes, rcode: int) -> None:
     answer = parse_query(packet)
     assert isinstance(answer, bytes)
     assert len(answer) == 12
@@ -96,7 +96,7 @@ def test_no_packet_raises(packet: bytes) -> None:
 
 
 @given(st.lists(st.from_regex(r"[a-zA-Z0-9_-]{1,63}", fullmatch=True), min_size=1, max_size=3), st.integers(0, 65535))
-def test_what_the_library_asks_is_what_we_read(labels: Any, qtype: int) -> None:
+def test_parser_agrees_with_dnslib(labels: Any, qtype: int) -> None:
     record = dnslib.DNSRecord(q=dnslib.DNSQuestion(".".join(labels), qtype))
     query = parse_query(bytes(record.pack()))
     assert isinstance(query, Query)
@@ -125,13 +125,13 @@ def test_glue_points_at_the_target_that_it_belongs_to() -> None:
     assert [str(rr.rname) for rr in reply.ar] == [str(rr.rdata.target) for rr in reply.rr]
 
 
-def test_glue_beyond_the_reach_of_pointers_is_spelled_out() -> None:
+def test_glue_beyond_pointer_range_is_uncompressed() -> None:
     reply, sections = read([srv(n) for n in range(700)], 65000)
     assert not sections.truncated
     assert [str(rr.rname) for rr in reply.ar] == [str(rr.rdata.target) for rr in reply.rr]
 
 
-def test_glue_gives_way_before_answers_do_and_that_is_no_truncation() -> None:
+def test_glue_is_dropped_first_without_truncation() -> None:
     records = [srv(n) for n in range(20)]
     answers_only = sum(len(r.wire) for r in records)
     reply, sections = read(records, answers_only + 40)
@@ -171,7 +171,7 @@ def test_a_long_text_is_cut_into_strings_of_255_bytes() -> None:
 # -- what a recursor answered -----------------------------------------------------------------------------------------
 
 
-def test_names_in_a_recursors_records_are_read_whole_whatever_they_point_to() -> None:
+def test_names_in_recursor_records_are_decompressed() -> None:
     reply = dnslib.DNSRecord.question("Www.example.com", "ANY").reply()
     zone = [
         "www.example.com. 5 A 192.0.2.1",
@@ -201,7 +201,7 @@ def test_no_answer_of_a_recursor_raises(junk: bytes) -> None:
             assert len(found.owner) <= 255
 
 
-def test_pointers_that_run_in_circles_end() -> None:
+def test_pointer_loops_terminate() -> None:
     head = b"\0\0\x81\x80\0\0\0\1\0\0\0\0"
     for circle in (b"\xc0\x0c", b"\xc0\x0e\xc0\x0c", b"\1a\xc0\x0c", b"\xff\xff"):
         assert read_answers(head + circle + b"\0\1\0\1\0\0\0\0\0\4\1\2\3\4") == []

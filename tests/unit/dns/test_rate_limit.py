@@ -1,4 +1,4 @@
-"""Who is a stranger, and how many answers its network gets."""
+"""The classification and rate limit of untrusted clients."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def test_private_networks_are_trusted_unless_others_are_named() -> None:
     assert list(filter(UntrustedClients(["203.0.113.1/24"], 1).is_trusted, private + public)) == ["203.0.113.9"]
 
 
-def test_a_socket_on_loopback_need_not_look_at_who_asks() -> None:
+def test_loopback_socket_needs_no_client_check() -> None:
     hosts = ["127.0.0.1", "127.9.9.9", "::1", "0.0.0.0", "::", "10.0.0.1"]
     assert list(filter(UntrustedClients((), 1).can_reach, hosts)) == hosts[3:]
     assert list(filter(UntrustedClients(["127.0.0.1/32"], 1).can_reach, hosts)) == hosts
@@ -28,7 +28,7 @@ def test_a_socket_on_loopback_need_not_look_at_who_asks() -> None:
     ("one", "neighbour", "other"),
     [("203.0.113.1", "203.0.113.254", "203.0.114.1"), ("2001:db8:0:1::1", "2001:db8:0:ff::1", "2001:db8:0:100::1")],
 )
-def test_a_network_shares_its_answers_of_a_second_and_takes_nobody_elses(one: str, neighbour: str, other: str) -> None:
+def test_rate_limit_is_per_network_and_second(one: str, neighbour: str, other: str) -> None:
     limits = UntrustedClients((), 2)
     for _ in range(2):
         assert list(map(limits.admits, (one, neighbour, one, neighbour, other))) == [True, True, False, False, True]
@@ -36,7 +36,7 @@ def test_a_network_shares_its_answers_of_a_second_and_takes_nobody_elses(one: st
     assert all(map(UntrustedClients((), 0).admits, 1000 * [one]))
 
 
-def test_forged_addresses_fill_no_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_spoofed_addresses_use_limited_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rate_limit, "PREFIXES_MAX", 10)
     limits = UntrustedClients((), 2)
     assert sum(limits.admits(f"203.0.{n}.1") for n in range(100)) == 10
@@ -44,7 +44,7 @@ def test_forged_addresses_fill_no_memory(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.parametrize("edns", [0, 4096])
-def test_the_way_to_tcp_is_no_longer_than_the_question(edns: int) -> None:
+def test_truncated_reply_is_no_longer_than_the_query(edns: int) -> None:
     packet = query("web.service.consul", edns=edns)
     reply = over_tcp(packet)
     assert reply is not None

@@ -31,7 +31,7 @@ def test_a_recursor_has_an_address_and_perhaps_a_port(text: str, address: Any) -
     assert parse_recursor(text) == address
 
 
-def test_only_the_answer_to_our_question_under_our_id_counts() -> None:
+def test_reply_must_match_id_and_question() -> None:
     question = dnslib.DNSRecord.question("www.example.com")
     question.header.id = 7
     answer = question.reply()
@@ -45,7 +45,7 @@ def test_only_the_answer_to_our_question_under_our_id_counts() -> None:
     assert not is_answer_to(bytes(question.pack()), b"\0" * 5)
 
 
-def test_an_answer_that_repeats_no_question_or_one_of_another_type_does_not_count() -> None:
+def test_reply_with_missing_or_different_question_is_ignored() -> None:
     question = dnslib.DNSRecord.question("www.example.com", "A")
     asked = bytes(question.pack())
     bare = asked[:2] + b"\x81\x80\0\0\0\1\0\0\0\0" + bytes(question.reply().pack())[12:]
@@ -87,7 +87,7 @@ async def upstreams(*rcodes: int | None) -> AsyncIterator[list[Upstream]]:
 @pytest.mark.parametrize(
     ("rcodes", "rcode", "asked"), [((2, 5, 0), 0, [1, 1, 1]), ((3, 0), 3, [1, 0]), ((2, 5), 5, [1, 1])]
 )
-async def test_the_next_recursor_is_asked_where_one_says_nothing_about_the_name(
+async def test_next_recursor_is_tried_after_a_failure_rcode(
     rcodes: tuple[int, ...], rcode: int, asked: list[int]
 ) -> None:
     async with upstreams(*rcodes) as found:
@@ -96,7 +96,7 @@ async def test_the_next_recursor_is_asked_where_one_says_nothing_about_the_name(
         assert (answer[3], [len(one.asked) for one in found]) == (rcode, asked)
 
 
-async def test_at_random_each_recursor_is_the_first_at_times() -> None:
+async def test_random_strategy_varies_the_first_recursor() -> None:
     async with upstreams(0, 0) as found:
         recursor = Recursor([one.address for one in found], timeout_s=60, is_random=True)
         for _ in range(60):
@@ -131,7 +131,7 @@ async def test_a_dead_recursor_is_asked_last_until_it_answers_again(monkeypatch:
         assert await rcode() == 0
 
 
-async def test_clients_who_ask_the_same_share_one_exchange_and_each_gets_its_id_and_spelling() -> None:
+async def test_identical_queries_share_one_exchange() -> None:
     cookie = b"\0\x0c\0\x0a\0\x08" + 8 * b"c"
     packets = [query(name, qid=n, edns=1232) for n, name in enumerate(("a.example", "A.eXample"))]
     async with upstreams(0) as (upstream,):
@@ -141,7 +141,7 @@ async def test_clients_who_ask_the_same_share_one_exchange_and_each_gets_its_id_
         assert len(upstream.asked) == 1
 
 
-async def test_a_recursor_that_hands_questions_back_is_asked_once_and_named_in_the_log() -> None:
+async def test_forwarding_loop_is_stopped_and_logged() -> None:
     lines: list[str] = []
     leave = log.follow(lines.append, "err")
     async with upstreams(None) as (upstream,):

@@ -47,7 +47,7 @@ def test_the_answer_follows_health_at_once(web: Any, asking: Any) -> None:
     assert asker.answers("web.service.consul") == ["10.0.0.9"]
 
 
-def test_another_configuration_counts_at_once_and_no_watch_is_started_again(web: Any, asking: Any) -> None:
+def test_new_configuration_applies_without_restarting_watches(web: Any, asking: Any) -> None:
     asker = asking(web)
     for _ in range(40):
         assert {record.ttl for record in asker.ask("web.service.consul", "SRV").rr} == {0}
@@ -97,7 +97,7 @@ def test_a_name_without_that_type_is_nodata_with_the_soa(name: str, qtype: str, 
         ("none.service.consul", "A", "NXDOMAIN"),
     ],
 )
-def test_what_is_not_ours_is_refused(name: str, qtype: str, rcode: str, web: Any, asking: Any) -> None:
+def test_name_outside_the_domain_is_refused(name: str, qtype: str, rcode: str, web: Any, asking: Any) -> None:
     assert asking(web).rcode(name, qtype) == rcode
 
 
@@ -108,7 +108,7 @@ def test_another_class_than_in_is_refused(web: Any, asking: Any) -> None:
     assert asker.raw(packet[:-1] + b"\xff")[3] & 15 == 0
 
 
-def test_an_unknown_edns_version_is_told_so(web: Any, asking: Any) -> None:
+def test_unknown_edns_version_gets_badvers(web: Any, asking: Any) -> None:
     reply = asking(web).ask("web.service.consul", edns=4096, version=1)
     assert reply.header.rcode == 0
     assert reply.ar[0].ttl >> 24 == 1  # BADVERS is 16: the upper bits stand in the OPT
@@ -153,7 +153,7 @@ def test_caches_are_bounded_by_count_and_bytes(catalog: Any, asking: Any) -> Non
     assert len(asker.resolver.fast_path) < 300
 
 
-def test_watches_are_bounded_and_the_least_used_is_let_go(catalog: Any, asking: Any) -> None:
+def test_least_recently_used_watch_is_evicted(catalog: Any, asking: Any) -> None:
     for n in range(10):
         catalog.set(f"s{n}", many(1))
     asker = asking(catalog, watched_max=4)
@@ -163,7 +163,7 @@ def test_watches_are_bounded_and_the_least_used_is_let_go(catalog: Any, asking: 
     assert sum(bool(view.callbacks) for view in catalog.services.values()) == 4
 
 
-def test_a_watch_nobody_asks_for_ends_and_one_in_use_stays(catalog: Any, asking: Any) -> None:
+def test_only_idle_watches_are_released(catalog: Any, asking: Any) -> None:
     catalog.set("idle", many(1))
     catalog.set("busy", many(1))
     asker = asking(catalog)
@@ -177,7 +177,7 @@ def test_a_watch_nobody_asks_for_ends_and_one_in_use_stays(catalog: Any, asking:
     assert catalog.services["busy"].callbacks
 
 
-def test_a_deregistered_service_is_let_go_and_found_again(catalog: Any, asking: Any) -> None:
+def test_deregistered_service_is_released_and_found_again(catalog: Any, asking: Any) -> None:
     catalog.set("web", many(1))
     asker = asking(catalog)
     assert asker.rcode("web.service.consul") == "NOERROR"
@@ -216,7 +216,7 @@ def test_a_hundred_addresses_fill_what_the_client_takes(
     assert len(reply.pack()) <= 65535
 
 
-def test_tc_tells_of_records_cut_by_size_and_not_of_the_answer_limit_unless_asked_to(catalog: Any, asking: Any) -> None:
+def test_tc_is_set_for_size_and_optionally_for_the_answer_limit(catalog: Any, asking: Any) -> None:
     catalog.set("big", many(100))
     name = "big.service.consul"
     assert [asking(catalog, truncation_flag=f).ask(name, edns=1232).header.tc for f in ("size", "always", "never")] == [
@@ -313,7 +313,7 @@ def _shares(asker: Any, qtype: str, edns: int | None, a_second: int) -> tuple[Co
         (1000, "A", None, 10_000),
     ],
 )
-def test_of_10_000_answers_each_instance_has_its_share_and_stands_first_as_often_as_any(
+def test_equal_weights_are_balanced(
     size: int, qtype: str, edns: int | None, a_second: int, catalog: Any, asking: Any
 ) -> None:
     catalog.set("big", [Instance(f"n{n:04}", "dc1", f"10.0.{n >> 8}.{n & 255}") for n in range(size)])
@@ -334,7 +334,7 @@ def test_of_10_000_answers_each_instance_has_its_share_and_stands_first_as_often
         ([0, 5], None, 10_000),
     ],
 )
-def test_of_10_000_answers_each_instance_has_the_share_of_its_weight(
+def test_answers_are_proportional_to_weights(
     weights: list[int], edns: int | None, a_second: int, catalog: Any, asking: Any
 ) -> None:
     catalog.set("big", [Instance(f"n{n}", "dc1", f"10.0.0.{n}", weight_passing=w) for n, w in enumerate(weights)])
@@ -346,7 +346,7 @@ def test_of_10_000_answers_each_instance_has_the_share_of_its_weight(
             assert counted[bytes((10, 0, 0, n))] == pytest.approx(counted.total() * weight / sum(weights), rel=0.2)
 
 
-def test_1000_names_are_all_kept_and_answered_from_their_bytes(catalog: Any, asking: Any) -> None:
+def test_1000_names_fit_in_the_fast_path(catalog: Any, asking: Any) -> None:
     for n in range(1000):
         catalog.set(f"s{n}", many(3))
     asker = asking(catalog)
@@ -359,7 +359,7 @@ def test_1000_names_are_all_kept_and_answered_from_their_bytes(catalog: Any, ask
     assert len(catalog.asked) == 1000
 
 
-def test_no_watch_is_let_go_while_no_server_could_give_it_again(catalog: Any, asking: Any) -> None:
+def test_no_watch_is_released_while_disconnected(catalog: Any, asking: Any) -> None:
     catalog.set("rare", many(1))
     asker = asking(catalog)
     asker.ask("rare.service.consul")
@@ -370,7 +370,7 @@ def test_no_watch_is_let_go_while_no_server_could_give_it_again(catalog: Any, as
         assert bool(catalog.services["rare"].callbacks) == is_held
 
 
-def test_orders_are_drawn_anew_every_second(catalog: Any, asking: Any) -> None:
+def test_orders_are_reshuffled_every_second(catalog: Any, asking: Any) -> None:
     catalog.set("big", many(20))
     asker = asking(catalog)
     firsts = set()
@@ -390,7 +390,7 @@ def test_the_heavier_instance_stands_first_more_often(catalog: Any, asking: Any)
     assert 800 < first["10.0.0.0"] < 970
 
 
-def test_the_same_query_again_is_answered_from_its_bytes(web: Any, asking: Any) -> None:
+def test_repeated_query_uses_the_fast_path(web: Any, asking: Any) -> None:
     asker = asking(web)
     packet = asker.packet("web.service.consul")
     for _ in range(17):
@@ -420,14 +420,14 @@ def test_targets_are_named_in_the_domain_that_was_asked(web: Any, asking: Any) -
     assert str(asker.ask("nope.service.corp.example").auth[0].rname) == "corp.example."
 
 
-def test_a_name_for_an_address_is_in_the_domain_and_not_in_the_other_one(web: Any, asking: Any) -> None:
+def test_ptr_target_is_in_the_primary_domain(web: Any, asking: Any) -> None:
     asker = asking(web, domain="corp.example", alt_domain="zz")
     assert asker.answers("1.0.0.10.in-addr.arpa", "PTR") == ["n1.node.dc1.corp.example."]
     asker = asking(web, domain="a", alt_domain="much.longer.example")
     assert asker.answers("1.0.0.10.in-addr.arpa", "PTR") == ["n1.node.dc1.a."]
 
 
-def test_an_address_that_no_node_has_is_a_services(web: Any, asking: Any) -> None:
+def test_reverse_lookup_falls_back_to_services(web: Any, asking: Any) -> None:
     web.addresses.services = {
         bytes([10, 9, 9, 9]): "sa",
         bytes([10, 0, 0, 1]): "no",
@@ -443,7 +443,7 @@ def test_an_address_that_no_node_has_is_a_services(web: Any, asking: Any) -> Non
     assert isinstance(asker.ask("9.9.9.10.in-addr.arpa", "PTR"), Wait)
 
 
-def test_connect_names_what_speaks_for_a_service_in_the_mesh(web: Any, asking: Any) -> None:
+def test_connect_name_returns_mesh_endpoints(web: Any, asking: Any) -> None:
     view = web.meshed["web"] = type(web.services["web"])()
     view.rows = [Instance("n1", "dc1", "10.0.0.1", port=21000), Instance("n2", "dc1", "10.0.0.2", status="critical")]
     asker = asking(web)
@@ -539,7 +539,7 @@ def test_a_foreign_name_goes_to_the_recursors_if_the_client_wants_recursion(web:
     assert isinstance(asker.ask("99.0.0.10.in-addr.arpa", "PTR"), Forward)
 
 
-def test_counts_tell_what_happened(web: Any, asking: Any) -> None:
+def test_metrics_count_the_queries(web: Any, asking: Any) -> None:
     asker = asking(web)
     asker.ask("web.service.consul")
     asker.ask("none.service.consul")

@@ -124,7 +124,7 @@ async def test_dig_finds_nothing_to_complain_about(web: Any) -> None:
 
 
 @needs_dig
-async def test_dig_comes_back_over_tcp_for_what_udp_cut(catalog: Any) -> None:
+async def test_dig_retries_over_tcp_after_truncation(catalog: Any) -> None:
     catalog.set("big", [Instance(f"m{i}", "dc1", f"10.0.0.{i}", port=i) for i in range(1, 201)])
     async with serving(catalog) as server:
         assert len(await dig(server, "+short", "+bufsize=1232", "big.service.consul")) == 200
@@ -219,7 +219,7 @@ async def test_tcp_answers_all_before_it_closes_when_the_client_half_closes(web:
         writer.close()
 
 
-async def test_tcp_closes_on_a_length_that_no_query_has(web: Any) -> None:
+async def test_tcp_closes_on_an_invalid_length(web: Any) -> None:
     async with serving(web) as server:
         for junk in (b"\0\x05hello", b"\xff\xff" + b"x" * 100, b"GET / HTTP/1.1\r\n\r\n"):
             reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
@@ -237,9 +237,7 @@ async def test_tcp_closes_a_connection_that_asks_nothing(web: Any) -> None:
         writer.close()
 
 
-async def test_tcp_connections_are_bounded_and_the_longest_silent_one_goes(
-    web: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_connection_limit_evicts_the_longest_idle(web: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(serve, "TCP_CONNECTIONS_MAX", 2)
     async with serving(web) as server:
         streams = []
@@ -316,7 +314,7 @@ def numbered(name: str, count: int, qtype: str = "A") -> list[bytes]:
 
 
 @both_loops
-def test_a_connection_that_pipelines_gets_its_share_of_each_turn_and_its_answers_in_order(
+def test_pipelined_queries_are_throttled_and_answered_in_order(
     new_loop: Any, web: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def body() -> None:
@@ -383,7 +381,7 @@ def test_a_client_that_reads_late_does_not_get_all_its_answers_in_one_turn(
 
 
 @both_loops
-def test_datagrams_beyond_a_turns_share_stand_in_line_and_all_are_answered(
+def test_datagrams_over_the_budget_are_queued_and_answered(
     new_loop: Any, web: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def body() -> None:
@@ -405,7 +403,7 @@ def test_datagrams_beyond_a_turns_share_stand_in_line_and_all_are_answered(
 
 @both_loops
 @pytest.mark.parametrize("trusted", ["127.0.0.0/8", "10.0.0.0/8"])
-def test_who_floods_the_socket_loses_datagrams_and_the_client_behind_it_none(
+def test_only_the_flooding_sender_loses_datagrams(
     new_loop: Any, trusted: str, web: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(serve, "UDP_BUFFER_BYTES", 200_000)
@@ -437,9 +435,7 @@ def test_who_floods_the_socket_loses_datagrams_and_the_client_behind_it_none(
         runner.run(body())
 
 
-async def test_the_line_of_datagrams_is_bounded_and_what_does_not_fit_is_counted(
-    web: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_datagram_queue_is_limited_and_drops_are_counted(web: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(serve, "LINE_BYTES_MAX", 3000)
     shares = Shares(monkeypatch)
     async with serving(web) as server:
@@ -476,7 +472,7 @@ async def test_queries_that_waited_for_a_view_are_answered_turn_by_turn(
 
 
 @pytest.mark.parametrize("kind", [socket.SOCK_DGRAM, socket.SOCK_STREAM])
-async def test_a_port_in_use_is_named_with_the_way_out(catalog: Any, kind: Any) -> None:
+async def test_port_in_use_error_has_a_hint(catalog: Any, kind: Any) -> None:
     with socket.socket(socket.AF_INET, kind) as taken:
         taken.bind(("127.0.0.1", 0))
         if kind == socket.SOCK_STREAM:
@@ -488,7 +484,7 @@ async def test_a_port_in_use_is_named_with_the_way_out(catalog: Any, kind: Any) 
         assert "ports.dns" in e.value.message
 
 
-def test_port_53_is_named_with_who_has_it_or_what_it_needs() -> None:
+def test_port_53_error_names_its_owner_or_the_capability() -> None:
     resolved = "  sl  local_address rem_address\n 1234: 3500007F:0035 00000000:0000 07\n"
     assert "systemd-resolved has 127.0.0.53:53" in bind_error_hint(errno.EADDRINUSE, 53, resolved)
     assert "-dns-port" in bind_error_hint(errno.EADDRINUSE, 8600, resolved)
@@ -496,7 +492,7 @@ def test_port_53_is_named_with_who_has_it_or_what_it_needs() -> None:
     assert "CAP_NET_BIND_SERVICE" in bind_error_hint(errno.EACCES, 53, resolved)
 
 
-async def test_a_stranger_is_sent_to_tcp_for_what_is_large_or_beyond_its_rate(web: Any) -> None:
+async def test_untrusted_client_is_sent_to_tcp_above_size_or_rate(web: Any) -> None:
     web.set("big", [Instance(f"n{n}", "dc1", f"10.0.0.{n}") for n in range(20)])
     async with serving(web, trusted_networks=("10.0.0.0/8",), rate_limit=2, udp_answer_limit=0) as server:
         server.untrusted.tick = lambda: None  # type: ignore[method-assign]  # it is one second, however long it takes
@@ -513,7 +509,7 @@ async def test_a_stranger_is_sent_to_tcp_for_what_is_large_or_beyond_its_rate(we
         client.close()
 
 
-async def test_few_explanations_are_under_way_and_one_that_fails_is_servfail(web: Any) -> None:
+async def test_explanations_are_limited_and_fail_with_servfail(web: Any) -> None:
     may_end = asyncio.Event()
 
     async def explain(name: bytes) -> list[str]:
@@ -604,9 +600,7 @@ async def test_an_alias_of_another_zone_is_answered_with_the_recursors_address(w
         client.close()
 
 
-async def test_an_alias_of_which_no_recursor_knows_more_is_answered_alone_and_in_time(
-    web: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_unresolvable_cname_is_answered_alone_in_time(web: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(serve, "LOOK_TIMEOUT_S", 0.1)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent:
         silent.bind(("127.0.0.1", 0))
@@ -619,9 +613,7 @@ async def test_an_alias_of_which_no_recursor_knows_more_is_answered_alone_and_in
             client.close()
 
 
-async def test_what_waits_for_recursors_is_bounded_and_the_rest_is_answered_without_them(
-    web: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_queries_waiting_for_recursors_are_limited(web: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rostra.dns.recurse.IN_FLIGHT_MAX", 3)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent:
         silent.bind(("127.0.0.1", 0))

@@ -1,4 +1,4 @@
-"""What `rostra doctor` concludes from facts. tests/e2e/test_doctor.py makes the faults themselves."""
+"""The evaluation of facts by `rostra doctor`. tests/e2e/test_doctor.py causes the real problems."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def node_certificate(begin: float, end: float) -> tuple[Certificate, ...]:
     return (Certificate("issued.pem", NOW + begin * DAY_S, NOW + end * DAY_S),)
 
 
-def test_a_healthy_host_has_no_fault_and_nothing_is_said_of_what_it_does_not_have() -> None:
+def test_healthy_host_has_no_problem_and_absent_features_are_not_reported() -> None:
     findings = examine(WELL)
     assert faults(WELL) == {}
     assert [one.name for one in findings] == [test.name for test in TESTS]
@@ -137,7 +137,7 @@ CASES: list[tuple[str, str, dict[str, Any]]] = [
 
 
 @pytest.mark.parametrize(("name", "found", "changes"), CASES)
-def test_a_fault_is_one_line_of_one_test(name: str, found: str, changes: dict[str, Any]) -> None:
+def test_each_problem_gives_one_finding(name: str, found: str, changes: dict[str, Any]) -> None:
     told = faults(replace(WELL, **changes))
     assert list(told) == [name]
     assert found in told[name]
@@ -155,11 +155,11 @@ def test_note_says_when_to_choose_the_other_token_secrets(value: str, advice: st
     assert [(one.status, advice in one.found) for one in findings if one.found] == [(HEALTHY, True)]
 
 
-def test_each_test_has_a_fault_that_it_finds() -> None:
+def test_every_doctor_test_can_fail() -> None:
     assert {name for name, _, _ in CASES} | {"configuration", "consul-api"} == {test.name for test in TESTS}
 
 
-def test_of_a_configuration_that_cannot_be_read_nothing_else_is_told() -> None:
+def test_invalid_configuration_skips_the_other_tests() -> None:
     findings = examine(Facts(NOW, "0.2.0", config_problems=("a.hcl:1:1: unknown key",)))
     assert [one.found for one in findings if one.status == FAULT] == ["a.hcl:1:1: unknown key"]
     assert not [one for one in findings if one.status == HEALTHY]
@@ -185,7 +185,7 @@ def test_a_test_without_evidence_is_skipped_with_the_reason(names: str, reason: 
     assert skipped == dict.fromkeys(names.split(), reason)
 
 
-def test_what_only_follows_from_another_fault_is_not_told() -> None:
+def test_dependent_failure_is_not_reported() -> None:
     gone = replace(
         WELL,
         agent=None,
@@ -201,7 +201,7 @@ def test_what_only_follows_from_another_fault_is_not_told() -> None:
     assert list(faults(lost)) == ["server-ports"]
 
 
-def test_the_page_has_every_test_in_its_words() -> None:
+def test_docs_list_every_doctor_test() -> None:
     page = (Path(__file__).parents[4] / "docs/operate/troubleshooting.md").read_text()
     rows = [f"| `{test.name}` | {test.holds} | {test.fix} |" for test in TESTS]
     assert [line for line in page.splitlines() if line.startswith("| `")] == rows, "\n".join(rows)

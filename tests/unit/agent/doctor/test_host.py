@@ -1,4 +1,4 @@
-"""What `rostra doctor` reads from this host."""
+"""The doctor's probes of this host."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from rostra.agent.doctor.facts import Listener
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "::1"])
-def test_whoever_has_a_port_is_known(address: str) -> None:
+def test_listener_process_is_found(address: str) -> None:
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     with socket.create_server((address, 0), family=family) as tcp, socket.socket(family, socket.SOCK_DGRAM) as udp:
         number = tcp.getsockname()[1]
@@ -26,14 +26,14 @@ def test_whoever_has_a_port_is_known(address: str) -> None:
     assert Listener("udp", address, other, os.getpid(), name) in found
 
 
-def test_a_lock_is_held_by_a_process_of_ours_alone(tmp_path: Path) -> None:
+def test_lock_holder_must_be_a_rostra_process(tmp_path: Path) -> None:
     lock = tmp_path / "agent.lock"
     assert host.holder(lock) is None
     lock.write_text("1\n")  # the number went to another program since
     assert host.holder(lock) is None
 
 
-def test_files_that_hold_a_secret_are_told_from_others(tmp_path: Path) -> None:
+def test_files_with_secrets_are_detected(tmp_path: Path) -> None:
     (tmp_path / "a.hcl").write_text('encrypt = "hush"')
     (tmp_path / "b.json").write_text("{}")
     (tmp_path / "notes.txt").write_text("hush")
@@ -41,7 +41,7 @@ def test_files_that_hold_a_secret_are_told_from_others(tmp_path: Path) -> None:
     assert found == {tmp_path.name: False, "a.hcl": True, "b.json": False}
 
 
-def test_the_disk_is_measured_and_nothing_stays_on_it(tmp_path: Path) -> None:
+def test_disk_probe_leaves_no_file(tmp_path: Path) -> None:
     found = host.disk(str(tmp_path))
     assert host.sync_s(str(tmp_path)) is not None
     assert not found.is_read_only
@@ -50,14 +50,14 @@ def test_the_disk_is_measured_and_nothing_stays_on_it(tmp_path: Path) -> None:
     assert not (tmp_path / "not").exists()
 
 
-def test_a_name_server_that_is_not_there_is_told() -> None:
+def test_missing_name_server_is_reported() -> None:
     address = "127.0.0.1:1"  # no socket gets this port by chance
     config = load(["-dev", f"-recursor={address}", "-dns-port=-1"])
     assert host.ask_recursors(config) == {address: "connection refused"}
     assert host.ask_agent_dns(config) == {}
 
 
-def test_the_agent_is_asked_where_it_serves_plain_http() -> None:
+def test_http_address_of_the_agent() -> None:
     assert host.http_address(load(["-dev", "-client=0.0.0.0"])) == "http://127.0.0.1:8500"
     assert host.http_address(load(["-dev", "-client=::1"])) == "http://[::1]:8500"
     assert host.http_address(load(["-dev", "-http-port=-1"])) == ""

@@ -1,4 +1,4 @@
-"""Which processes `rostra doctor` takes for Rostra's."""
+"""The doctor's detection of Rostra's processes."""
 
 import os
 from pathlib import Path
@@ -17,6 +17,6 @@ from rostra.agent.doctor import host
         ("/usr/bin/python3 app.py consul", False),
     ],
 )
-def test_agent_called_consul_is_told_from_the_real_consul(monkeypatch, command, is_ours):
+def test_agent_named_consul_is_distinguished_from_real_consul(monkeypatch, command, is_ours):
     monkeypatch.setattr(Path, "read_bytes", lambda _: command.replace(" ", "\0").encode() + b"\0")
     assert (host.process(os.getpid()) is not None) == is_ours

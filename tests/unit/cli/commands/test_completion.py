@@ -1,4 +1,4 @@
-"""What a shell is told at a Tab, and the lines that `-autocomplete-install` puts into its files."""
+"""Shell completion, and the lines that `-autocomplete-install` adds to startup files."""
 
 import shutil
 import subprocess
@@ -31,7 +31,7 @@ from rostra.cli.main import NOUNS
         ("rostra", []),
     ],
 )
-def test_the_last_word_of_a_line_may_become(line: str, words: list[str]) -> None:
+def test_completions_of_the_last_word(line: str, words: list[str]) -> None:
     assert [word for word, _ in candidates(line)] == words
 
 

@@ -44,7 +44,7 @@ class Booted(Host):
         ("unbound", ["do-not-query-localhost: no", 'name: "inner.example"', "forward-addr: 127.0.0.1@53"]),
     ],
 )
-def test_it_shows_the_file_for_what_the_agent_says_and_writes_it_only_with_apply(
+def test_setup_prints_the_file_and_writes_it_only_with_apply(
     resolver: str, lines: list[str], rostra_cli: Any, agent: Any, tmp_path: Path
 ) -> None:
     told = {"DNSAddrs": ["tcp://0.0.0.0:53"], "DNSDomain": "consul.", "DNSAltDomain": "inner.example."}
@@ -68,7 +68,7 @@ def test_it_shows_the_file_for_what_the_agent_says_and_writes_it_only_with_apply
         ("-root=/nowhere", "-root needs -resolver"),
     ],
 )
-def test_what_makes_no_file_is_one_line(flag: str, said: str, rostra_cli: Any) -> None:
+def test_invalid_setup_gives_one_line_error(flag: str, said: str, rostra_cli: Any) -> None:
     done = rostra_cli("dns", "setup", *GIVEN, flag)
     assert (done.status, done.err.count("\n")) == (1, 1)
     assert said in done.err
@@ -84,7 +84,7 @@ def test_nothing_is_written_where_no_agent_answers(rostra_cli: Any, tmp_path: Pa
     assert not list(tmp_path.iterdir())
 
 
-def test_the_resolver_is_the_one_that_the_host_asks(tmp_path: Path) -> None:
+def test_active_resolver_is_detected(tmp_path: Path) -> None:
     with pytest.raises(Failed, match="none of dnsmasq, unbound, systemd-resolved is running"):
         choose(Booted(tmp_path))
     host = Booted(tmp_path, RESOLVED, "unbound")
@@ -95,9 +95,7 @@ def test_the_resolver_is_the_one_that_the_host_asks(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("resolver", RESOLVERS)
-def test_a_resolver_is_restarted_once_and_again_only_where_it_does_not_find_the_names(
-    resolver: str, tmp_path: Path
-) -> None:
+def test_resolver_is_restarted_only_if_needed(resolver: str, tmp_path: Path) -> None:
     host = Booted(tmp_path, resolver)
     assert [apply(host, resolver, TARGET) for _ in range(2)] == [True, False]
     assert host.restarted_with == [TARGET.text_for(resolver)]
@@ -105,7 +103,7 @@ def test_a_resolver_is_restarted_once_and_again_only_where_it_does_not_find_the_
     assert apply(host, resolver, TARGET)
 
 
-def test_a_file_that_does_not_help_or_is_refused_is_taken_back(tmp_path: Path) -> None:
+def test_ineffective_or_invalid_file_is_rolled_back(tmp_path: Path) -> None:
     host, file = Booted(tmp_path, "dnsmasq"), RESOLVERS["dnsmasq"].file
     host.is_asked = False
     with pytest.raises(Failed, match=r"cannot resolve names under consul .* /etc/resolv.conf points at it"):
@@ -118,7 +116,7 @@ def test_a_file_that_does_not_help_or_is_refused_is_taken_back(tmp_path: Path) -
     assert (host.read(file), len(host.restarted_with)) == ("former", 2)
 
 
-def test_a_resolver_that_does_not_come_back_is_named_beside_what_went_wrong_first(tmp_path: Path) -> None:
+def test_failed_rollback_reports_both_errors(tmp_path: Path) -> None:
     class Broken(Booted):
         def run(self, *argv: str) -> str:
             if argv[1] == "restart" and self.restarted_with:
@@ -132,7 +130,7 @@ def test_a_resolver_that_does_not_come_back_is_named_beside_what_went_wrong_firs
     assert host.read(RESOLVERS["dnsmasq"].file) is None
 
 
-def test_no_link_of_an_image_leads_the_file_out_of_it(rostra_cli: Any, tmp_path: Path) -> None:
+def test_symlink_cannot_escape_the_root(rostra_cli: Any, tmp_path: Path) -> None:
     image, outside = tmp_path / "image", tmp_path / "outside"
     image.mkdir()
     outside.mkdir()
@@ -142,7 +140,7 @@ def test_no_link_of_an_image_leads_the_file_out_of_it(rostra_cli: Any, tmp_path:
     assert not list(outside.iterdir())
 
 
-def test_resolved_is_not_told_to_ask_the_agent_beside_other_servers(tmp_path: Path) -> None:
+def test_resolved_with_other_global_servers_is_refused(tmp_path: Path) -> None:
     host = Booted(tmp_path, RESOLVED)
     host.servers = "9.9.9.9"
     with pytest.raises(Failed, match=r"would also query 9\.9\.9\.9 for consul"):

@@ -27,7 +27,7 @@ def test_a_fault_says_what_was_found_and_how_to_fix_it(rostra_cli: Any, tmp_path
     assert not (tmp_path / "data").exists()
 
 
-def test_programs_get_every_test_by_its_name(rostra_cli: Any, tmp_path: Path) -> None:
+def test_json_lists_every_test_by_name(rostra_cli: Any, tmp_path: Path) -> None:
     (tmp_path / "agent.json").write_text('{"data_dri": 1}')
     done = rostra_cli("doctor", f"-config-dir={tmp_path}", "-format=json")
     told = json.loads(done.out)
@@ -41,7 +41,7 @@ def test_programs_get_every_test_by_its_name(rostra_cli: Any, tmp_path: Path) ->
     }
 
 
-def test_who_listens_at_the_port_while_the_agent_is_away_learns_no_token(
+def test_no_token_is_sent_to_another_program_on_the_agents_port(
     rostra_cli: Any, agent: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("CONSUL_HTTP_ADDR", raising=False)

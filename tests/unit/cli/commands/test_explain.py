@@ -30,7 +30,7 @@ def test_a_service_is_explained_as_most_clients_ask_for_it(rostra_cli: Any, agen
     assert agent.asked[-2].query == {"explain": "1", "tag": "a", "node-meta": "b:c"}
 
 
-def test_a_name_that_nobody_registered_is_told_with_the_one_that_was_meant(rostra_cli: Any, agent: Any) -> None:
+def test_unknown_service_gets_a_suggestion(rostra_cli: Any, agent: Any) -> None:
     for path in ("service/wbe", "connect/web"):
         agent.on("GET", f"/v1/health/{path}", {"Source": FRESH, "Candidates": []})
     agent.on("GET", "/v1/catalog/services", {"web": [], "db": []})
@@ -43,7 +43,7 @@ def test_a_name_that_nobody_registered_is_told_with_the_one_that_was_meant(rostr
     assert rostra_cli("explain", "dns") == (1, "", "Missing argument: a name, such as web.service.consul\n")
 
 
-def test_a_name_of_dns_is_explained_with_its_records_and_the_age_of_what_is_known(rostra_cli: Any, agent: Any) -> None:
+def test_dns_explanation_shows_records_and_staleness(rostra_cli: Any, agent: Any) -> None:
     told = {
         "Name": "web.service.consul.",
         "Type": "A",

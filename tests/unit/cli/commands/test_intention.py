@@ -24,7 +24,7 @@ def test_create_writes_the_exact_intention(rostra_cli: Any, agent: Any) -> None:
     }  # fmt: skip
 
 
-def test_create_of_one_that_is_there_needs_replace(rostra_cli: Any, agent: Any) -> None:
+def test_creating_an_existing_intention_needs_replace(rostra_cli: Any, agent: Any) -> None:
     agent.on("GET", EXACT, DENY)
     agent.on("PUT", EXACT, b"true")
     assert rostra_cli("intention", "create", "web", "db") == (
@@ -68,7 +68,7 @@ def test_create_from_files(rostra_cli: Any, agent: Any, tmp_path: Path) -> None:
         ("delete", 1, "Error: wrong number of arguments; usage: rostra intention delete [options] SRC DST | ID"),
     ],
 )  # fmt: skip
-def test_what_cannot_be_done_is_one_line(rostra_cli: Any, agent: Any, words: Any, status: int, message: str) -> None:
+def test_errors_are_one_line(rostra_cli: Any, agent: Any, words: Any, status: int, message: str) -> None:
     assert rostra_cli("intention", *words.split()) == (status, "", f"{message}\n")
 
 

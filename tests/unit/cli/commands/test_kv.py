@@ -151,16 +151,14 @@ def test_import_of_something_else_writes_nothing(rostra_cli: Any, agent: Any, da
     assert agent.asked == []
 
 
-def test_an_empty_word_is_a_key_that_is_missing_and_never_skipped(rostra_cli: Any, agent: Any) -> None:
+def test_empty_argument_is_a_missing_key(rostra_cli: Any, agent: Any) -> None:
     for words in (["put", "", "val"], ["get", ""], ["delete", ""], ["put", ""]):
         assert rostra_cli("kv", *words) == (1, "", "Error! Missing KEY argument\n")
     assert rostra_cli("kv", "", "put", "a", "b").status == 1
     assert not agent.asked
 
 
-def test_a_terminal_shows_how_far_an_import_is_and_a_file_does_not(
-    rostra_cli: Any, agent: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_import_shows_progress_only_on_a_terminal(rostra_cli: Any, agent: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     data = json.dumps([{"key": key, "value": ""} for key in "ab"])
     for key in "ab":
         agent.on("PUT", f"/v1/kv/{key}", b"true")

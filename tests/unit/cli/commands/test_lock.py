@@ -96,7 +96,7 @@ async def test_the_next_one_waits_for_the_lock_and_has_a_higher_index(locks: Loc
     assert int(before) < int(after.splitlines()[1])
 
 
-async def test_who_does_not_get_the_lock_in_time_leaves_no_session(locks: Locks) -> None:
+async def test_timeout_leaves_no_session(locks: Locks) -> None:
     await locks.started("x", HOLD)
     holder = locks.sessions()
     failure = (1, "", "Shutdown triggered or timeout during lock acquisition\n")
@@ -107,7 +107,7 @@ async def test_who_does_not_get_the_lock_in_time_leaves_no_session(locks: Locks)
     assert locks.sessions() == holder
 
 
-async def test_a_lost_lock_ends_the_program_with_all_that_it_has_started(locks: Locks) -> None:
+async def test_lost_lock_terminates_the_process_group(locks: Locks) -> None:
     process = await locks.started("-child-exit-code", "x", "(sleep 30; echo late) & echo up; cat; echo late")
     locks.api.servers.apply(DestroySession(*locks.sessions()))
     status = await asyncio.to_thread(process.wait)
@@ -117,7 +117,7 @@ async def test_a_lost_lock_ends_the_program_with_all_that_it_has_started(locks: 
     assert "Lock lost (this session no longer holds it), terminating the child" in err
 
 
-async def test_a_lock_is_lost_when_there_is_no_leader_for_longer_than_was_allowed(locks: Locks) -> None:
+async def test_lock_is_lost_after_too_long_without_a_leader(locks: Locks) -> None:
     process = await locks.started("-monitor-retry=0", "x", HOLD)
     locks.api.servers.disconnect()
     locks.api.servers.apply(SetKey("x/.lock", b"whoever waits for a change asks again"))
@@ -126,7 +126,7 @@ async def test_a_lock_is_lost_when_there_is_no_leader_for_longer_than_was_allowe
     assert err.startswith("Lock lost (Unexpected response code: 500 (No cluster leader")
 
 
-async def test_who_is_told_to_stop_ends_the_program_and_gives_the_lock_back(locks: Locks) -> None:
+async def test_stop_signal_terminates_the_program_and_releases_the_lock(locks: Locks) -> None:
     process = await locks.started("x", "trap 'echo bye; exit 0' TERM; echo up; read line")
     process.send_signal(signal.SIGTERM)
     await asyncio.to_thread(process.wait)
@@ -148,14 +148,14 @@ async def test_who_is_told_to_stop_ends_the_program_and_gives_the_lock_back(lock
         (("-n=2", "taken", "true"), 1, "Lock acquisition failed: taken/.lock exists and is not a semaphore"),
     ],
 )
-async def test_what_goes_wrong_is_one_line(locks: Locks, words: tuple[str, ...], status: int, err: str) -> None:
+async def test_errors_are_one_line(locks: Locks, words: tuple[str, ...], status: int, err: str) -> None:
     locks.api.servers.apply(SetKey("taken/.lock", b"somebody else's"))
     done = await locks.run(*words)
     assert (done[0], done[1], done[2][: len(err)], done[2].count("\n")) == (status, "", err, 1)
     assert locks.sessions() == []
 
 
-async def test_a_semaphore_has_as_many_holders_as_it_says(locks: Locks) -> None:
+async def test_semaphore_enforces_its_limit(locks: Locks) -> None:
     holders = [await locks.started("-n=2", "x", HOLD) for _ in range(2)]
     rows = locks.rows()
     assert {row.flags for row in rows.values()} == {SEMAPHORE_FLAGS}

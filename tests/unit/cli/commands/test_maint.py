@@ -55,5 +55,5 @@ def test_without_flags_it_shows_what_is_under_maintenance(rostra_cli: Any, agent
         (["-enable", "-service=x"], "Error enabling service maintenance: Unexpected response code: 404 (not found)"),
     ],
 )
-def test_what_cannot_be_meant_is_one_line(flags: list[str], message: str, rostra_cli: Any, agent: Any) -> None:
+def test_invalid_flags_give_one_line_error(flags: list[str], message: str, rostra_cli: Any, agent: Any) -> None:
     assert rostra_cli("maint", *flags) == (1, "", f"{message}\n")

@@ -1,4 +1,4 @@
-"""What a Consul agent says of its services, and the file that ours gets of it."""
+"""The conversion of a Consul agent's services to a Rostra configuration file."""
 
 import json
 from pathlib import Path
@@ -53,7 +53,7 @@ def test_a_service_gets_its_checks_from_settings_and_data_directory(
     assert found == {"services": [web], "checks": []}
 
 
-def test_what_consul_alone_knows_is_asked_of_it_and_refused_at_the_end(rostra_cli: Any, consul: Any) -> None:
+def test_unknown_checks_are_polled_from_consul_and_refused_at_take_over(rostra_cli: Any, consul: Any) -> None:
     secret = {"HTTP": "http://x/", "Interval": "10s", "Header": {"X-Token": ["hidden"]}}
     there = consul([service("web")], [check("service:web", "web")], Services=[defined("web", secret)])
     (only,) = json.loads(rostra_cli("migrate", "agent", there).out)["services"][0]["checks"]

@@ -43,7 +43,7 @@ def test_servers_are_listed_as_consul_lists_them(rostra_cli: Any, agent: Any) ->
     assert agent.asked[-1].query == {"stale": ""}
 
 
-def test_what_has_no_vote_says_why_and_who_waits_is_named_beside_the_table(rostra_cli: Any, agent: Any) -> None:
+def test_list_peers_shows_non_voters_and_waiting_servers(rostra_cli: Any, agent: Any) -> None:
     learner = SERVERS[0] | {"Voter": False, "Suffrage": "learner"}
     waiting = {"ID": "i4", "Node": "s4", "Address": "10.0.0.4:8300", "Suffrage": "learner", "Problem": ""}
     agent.on("GET", RAFT, {"Servers": [learner], "Waiting": [waiting]})
@@ -55,7 +55,7 @@ def test_what_has_no_vote_says_why_and_who_waits_is_named_beside_the_table(rostr
     assert done.err == "s4 (10.0.0.4:8300, id i4) is waiting to be admitted: remove the old s4 first\n"
 
 
-def test_of_two_that_wait_under_one_name_each_is_named_by_its_id(rostra_cli: Any, agent: Any) -> None:
+def test_waiting_servers_with_one_name_are_shown_by_id(rostra_cli: Any, agent: Any) -> None:
     waiting = [
         {"ID": i, "Node": "s4", "Address": f"10.0.0.{n}:8300", "Problem": "", "LastHeard": "400ms"}
         for n, i in ((4, "i4"), (5, "i5"))
@@ -69,7 +69,7 @@ def test_of_two_that_wait_under_one_name_each_is_named_by_its_id(rostra_cli: Any
     assert second.endswith("rostra operator raft add-peer -id=i5")
 
 
-def test_without_a_leader_the_list_names_the_flag_that_shows_it_all_the_same(rostra_cli: Any, agent: Any) -> None:
+def test_list_peers_without_a_leader_suggests_stale(rostra_cli: Any, agent: Any) -> None:
     agent.on("GET", RAFT, b"No cluster leader: use ?stale for this server's last known list", status=500)
     assert rostra_cli("operator", "raft", "list-peers").err.endswith("this server's last known list) (try -stale)\n")
 
@@ -81,8 +81,8 @@ def test_a_server_is_removed_by_its_name(rostra_cli: Any, agent: Any) -> None:
     assert "too many arguments" in rostra_cli("operator", "raft", "remove-peer", "s2", "s3").err
 
 
-def test_a_refusal_that_no_token_would_lift_does_not_ask_for_one(rostra_cli: Any, agent: Any) -> None:
-    agent.on("POST", PEER, b"a server is let in from the host of a server", status=403)
+def test_non_acl_refusal_has_no_token_hint(rostra_cli: Any, agent: Any) -> None:
+    agent.on("POST", PEER, b"a server is admitted from the host of a server", status=403)
     assert "token" not in rostra_cli("operator", "raft", "add-peer", "s4").err
     agent.on("POST", PEER, b"Permission denied", status=403)
     assert "CONSUL_HTTP_TOKEN" in rostra_cli("operator", "raft", "add-peer", "s4").err
@@ -106,19 +106,19 @@ def test_a_server_is_removed_by_address_or_id(rostra_cli: Any, agent: Any) -> No
         (["-id=b", "s2"], "Error removing peer: give exactly one of a name, -id and -address"),
     ],
 )
-def test_what_to_remove_must_be_said_in_one_way(rostra_cli: Any, agent: Any, flags: list[str], message: str) -> None:
+def test_remove_peer_needs_exactly_one_selector(rostra_cli: Any, agent: Any, flags: list[str], message: str) -> None:
     assert rostra_cli("operator", "raft", "remove-peer", *flags) == (1, "", f"{message}\n")
     assert agent.asked == []
 
 
-def test_a_refusal_shows_the_agents_words(rostra_cli: Any, agent: Any) -> None:
+def test_refusal_shows_the_agents_message(rostra_cli: Any, agent: Any) -> None:
     text = 'id "x" was not found in the Raft configuration'
     agent.on("DELETE", PEER, text.encode(), 500)
     done = rostra_cli("operator", "raft", "remove-peer", "-id=x")
     assert done == (1, "", f"Error removing peer: Unexpected response code: 500 ({text})\n")
 
 
-def test_a_waiting_server_is_let_in(rostra_cli: Any, agent: Any) -> None:
+def test_waiting_server_is_admitted(rostra_cli: Any, agent: Any) -> None:
     agent.on("POST", PEER, {"ID": "i4", "Node": "s4", "Address": "10.0.0.4:8300", "Suffrage": "learner"})
     done = rostra_cli("operator", "raft", "add-peer", "s4")
     assert (done.status, done.out) == (0, "Added s4 (10.0.0.4:8300) as learner\n")
@@ -130,7 +130,7 @@ def test_a_waiting_server_is_let_in(rostra_cli: Any, agent: Any) -> None:
         assert rostra_cli("operator", "raft", "add-peer", *words).status == 1
 
 
-def test_leadership_is_moved(rostra_cli: Any, agent: Any) -> None:
+def test_leadership_transfer(rostra_cli: Any, agent: Any) -> None:
     agent.on("POST", TRANSFER, {"Success": True, "Leader": {"Node": "s1", "Address": "10.0.0.1:8300"}})
     done = rostra_cli("operator", "raft", "transfer-leader")
     assert done == (0, "Success\n", "The leader is s1 (10.0.0.1:8300) now.\n")
@@ -154,7 +154,7 @@ def test_autopilots_configuration_is_shown_as_consul_shows_it(rostra_cli: Any, a
     assert rostra_cli("operator", "autopilot", "get-config").out == f"{expected}AutoAdmitServers = false\n"
 
 
-def test_a_setting_is_changed_over_the_version_that_was_read(rostra_cli: Any, agent: Any) -> None:
+def test_set_config_uses_check_and_set(rostra_cli: Any, agent: Any) -> None:
     agent.on("GET", AUTOPILOT, CONFIG | {"AutoAdmitServers": True})
     agent.on("PUT", AUTOPILOT, True)
     done = rostra_cli("operator", "autopilot", "set-config", "-cleanup-dead-servers=false", "-min-quorum=3")
@@ -178,15 +178,13 @@ def test_a_setting_is_changed_over_the_version_that_was_read(rostra_cli: Any, ag
         (["-cleanup-dead-servers", "false"], "unexpected argument 'false'"),
     ],
 )
-def test_a_setting_that_cannot_be_meant_is_not_sent(
-    rostra_cli: Any, agent: Any, flags: list[str], message: str
-) -> None:
+def test_invalid_setting_is_not_sent(rostra_cli: Any, agent: Any, flags: list[str], message: str) -> None:
     done = rostra_cli("operator", "autopilot", "set-config", *flags)
     assert (done.status, done.out, message in done.err) == (1, "", True)
     assert agent.asked == []
 
 
-def test_autopilots_state_is_shown_for_people_and_for_programs(rostra_cli: Any, agent: Any) -> None:
+def test_autopilot_state_as_text_and_json(rostra_cli: Any, agent: Any) -> None:
     server: dict[str, Any] = {
         "ID": "i1",
         "Name": "s1",

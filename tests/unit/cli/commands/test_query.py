@@ -17,7 +17,7 @@ def test_prepared_queries_are_listed(rostra_cli: Any, agent: Any) -> None:
     assert rostra_cli("query", "list") == (0, "", "There are no prepared queries.\n")
 
 
-def test_a_prepared_query_takes_the_place_of_the_one_of_its_name(rostra_cli: Any, agent: Any) -> None:
+def test_set_replaces_the_query_with_the_same_name(rostra_cli: Any, agent: Any) -> None:
     agent.on("GET", "/v1/query", [query("Q")])
     agent.on("PUT", "/v1/query/id-Q", b"")
     agent.on("POST", "/v1/query", {"ID": "new"})
@@ -40,7 +40,7 @@ def test_a_prepared_query_is_deleted_by_its_name_or_id(rostra_cli: Any, agent: A
     assert "rostra query list" in rostra_cli("query", "delete").err
 
 
-def test_what_a_prepared_query_chooses_is_a_table(rostra_cli: Any, agent: Any) -> None:
+def test_execute_prints_a_table(rostra_cli: Any, agent: Any) -> None:
     service = {"ID": "web-1", "Address": "", "Port": 80, "Tags": ["a", "b"]}
     agent.on("GET", "/v1/query/q/execute", {"Nodes": [{"Node": {"Node": "n1", "Address": "::1"}, "Service": service}]})
     assert rostra_cli("query", "execute", "-near=_agent", "-limit=3", "q").out == (

@@ -53,7 +53,7 @@ def test_a_plan_says_which_one_is_safe_and_what_the_others_lose(rostra_cli: Any,
     assert "The missing servers are a majority" in out
 
 
-def test_programs_learn_what_is_in_each_directory(rostra_cli: Any, tmp_path: Path) -> None:
+def test_json_plan_describes_each_directory(rostra_cli: Any, tmp_path: Path) -> None:
     s1 = make(tmp_path / "s1", "s1", "0112", commit=2)
     empty = tmp_path / "s2"
     (empty / "server" / "raft").mkdir(parents=True)
@@ -99,7 +99,7 @@ def test_the_command_that_a_plan_ends_with_works(rostra_cli: Any, tmp_path: Path
     assert after[-1] == f"Not members any more: s1 ({s1}). Empty these directories before those servers are started."
 
 
-def test_survivors_that_agree_go_on_together(rostra_cli: Any, tmp_path: Path) -> None:
+def test_consistent_survivors_stay_members(rostra_cli: Any, tmp_path: Path) -> None:
     s1 = make(tmp_path / "s1", "s1", "0111", commit=2, of=FIVE)
     s2 = make(tmp_path / "s2", "s2", "01111", commit=2, of=FIVE)
     words = command_in(rostra_cli("recover", "plan", str(s1), str(s2)).out)
@@ -110,7 +110,7 @@ def test_survivors_that_agree_go_on_together(rostra_cli: Any, tmp_path: Path) ->
     assert look(s1).last_index == 4
 
 
-def test_entries_are_not_given_up_without_a_name(rostra_cli: Any, tmp_path: Path) -> None:
+def test_discarding_entries_needs_the_lose_flag(rostra_cli: Any, tmp_path: Path) -> None:
     s1, s2 = make(tmp_path / "s1", "s1", "011", of=FIVE), make(tmp_path / "s2", "s2", "01111", of=FIVE)
     done = rostra_cli("recover", "apply", f"-keep={s1}", "-members=s1", str(s2))
     assert (done.status, done.out) == (1, "")
@@ -122,7 +122,7 @@ def test_entries_are_not_given_up_without_a_name(rostra_cli: Any, tmp_path: Path
     assert look(s1).last_index == 4
 
 
-def test_consul_s_file_is_read(rostra_cli: Any, tmp_path: Path) -> None:
+def test_peers_json_is_read(rostra_cli: Any, tmp_path: Path) -> None:
     s1 = make(tmp_path / "s1", "s1", "011")
     peers = s1 / "server" / "raft" / "peers.json"
     peers.write_text(json.dumps([{"id": node_id("s1"), "address": "10.1.1.1:8300", "non_voter": False}]))
@@ -164,7 +164,7 @@ def test_a_running_server_is_seen(rostra_cli: Any, tmp_path: Path) -> None:
     assert "in use by process" in done.err
 
 
-def test_an_emptied_directory_is_nothing_to_keep(rostra_cli: Any, tmp_path: Path) -> None:
+def test_empty_directory_cannot_be_kept(rostra_cli: Any, tmp_path: Path) -> None:
     s1 = make(tmp_path / "s1", "s1")
     done = rostra_cli("recover", "plan", str(s1))
     assert (done.status, lines(done.out, "no Raft log")) == (
@@ -184,14 +184,14 @@ def test_an_emptied_directory_is_nothing_to_keep(rostra_cli: Any, tmp_path: Path
         (["apply", "-keep=d", "-members=a", "-peers=b"], "say who the members are"),
     ],
 )
-def test_what_is_missing_is_said(rostra_cli: Any, words: list[str], problem: str) -> None:
+def test_missing_arguments_are_reported(rostra_cli: Any, words: list[str], problem: str) -> None:
     done = rostra_cli("recover", *words)
     assert (done.status, done.out) == (1, "")
     assert problem in done.err
     assert done.err.count("\n") == 1
 
 
-def test_what_is_wrong_with_the_choice_is_said(rostra_cli: Any, tmp_path: Path) -> None:
+def test_invalid_choice_is_reported(rostra_cli: Any, tmp_path: Path) -> None:
     s1 = make(tmp_path / "s1", "s1", "011")
 
     def refused(*words: str) -> str:
@@ -207,7 +207,7 @@ def test_what_is_wrong_with_the_choice_is_said(rostra_cli: Any, tmp_path: Path) 
     assert look(s1).last_index == 3
 
 
-def test_keys_cannot_steer_the_terminal(rostra_cli: Any, tmp_path: Path) -> None:
+def test_control_characters_in_keys_are_escaped(rostra_cli: Any, tmp_path: Path) -> None:
     s1 = make(tmp_path / "s1", "s1", "011", of=FIVE, key="\x1b[2J{}")
     s2 = make(tmp_path / "s2", "s2", "01", of=FIVE, key="\x1b[2J{}")
     out = rostra_cli("recover", "plan", str(s1), str(s2)).out

@@ -1,4 +1,4 @@
-"""What `snapshot verify` and `recover rebuild` refuse, and that they change nothing then."""
+"""The refusals of `snapshot verify` and `recover rebuild`, which must change nothing."""
 
 from __future__ import annotations
 

@@ -26,9 +26,7 @@ def located(agent: Any) -> Any:
         ("-wan o.dc1", "Estimated o.dc1 <-> o.dc1 rtt: 0.020 ms (using WAN coordinates)"),
     ],
 )
-def test_the_way_between_two_nodes_is_estimated_as_consul_prints_it(
-    rostra_cli: Any, located: Any, words: str, said: str
-) -> None:
+def test_rtt_is_printed_in_consuls_format(rostra_cli: Any, located: Any, words: str, said: str) -> None:
     assert rostra_cli("rtt", *words.split()) == (0, said + "\n", "")
 
 
@@ -41,7 +39,7 @@ def test_the_way_between_two_nodes_is_estimated_as_consul_prints_it(
         ("-wan o", "Node names must be specified as <node name>.<datacenter> with -wan"),
     ],
 )
-def test_who_cannot_be_located_is_one_line(rostra_cli: Any, located: Any, words: str, said: str) -> None:
+def test_node_without_a_coordinate_gives_one_line_error(rostra_cli: Any, located: Any, words: str, said: str) -> None:
     done = rostra_cli("rtt", *words.split())
     assert (done.status, done.out, done.err.count("\n")) == (1, "", 1)
     assert said in done.err

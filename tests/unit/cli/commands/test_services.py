@@ -61,7 +61,7 @@ def test_deregister_by_id_or_file(rostra_cli: Any, agent: Any, tmp_path: Path) -
     )
 
 
-def test_a_wrong_file_is_told_with_its_places_and_nothing_is_registered(
+def test_invalid_file_reports_locations_and_registers_nothing(
     rostra_cli: Any, agent: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -108,7 +108,7 @@ def test_deregistering_what_is_not_there_is_an_error(rostra_cli: Any, agent: Any
     assert [asked.method for asked in agent.asked] == ["GET"]
 
 
-def test_a_directory_or_a_missing_file_is_called_so(rostra_cli: Any, agent: Any, tmp_path: Path) -> None:
+def test_directory_or_missing_file_is_reported(rostra_cli: Any, agent: Any, tmp_path: Path) -> None:
     for verb in ("register", "deregister"):
         assert rostra_cli("services", verb, str(tmp_path)).err == (
             f"{tmp_path}: a directory; name its files, such as {tmp_path}/*.hcl\n"

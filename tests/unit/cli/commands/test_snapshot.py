@@ -29,7 +29,7 @@ def log() -> Log:
 
 @pytest.fixture
 def data(log: Log, agent: Agent) -> bytes:
-    """What the agent answers."""
+    """Return the snapshot that the fake agent serves."""
     data = snapshot_of(log.store)
     agent.on("GET", SNAPSHOT, data)
     return data
@@ -61,7 +61,7 @@ def test_a_disk_that_fills_up_leaves_no_partial_file_and_the_older_one_whole(dat
     assert {one: one.read_bytes() for one in tmp_path.iterdir()} == {file: b"of yesterday"}
 
 
-def test_what_cannot_be_saved_or_read_is_one_line(rostra_cli: Any, agent: Agent, data: bytes, tmp_path: Path) -> None:
+def test_save_and_read_errors_are_one_line(rostra_cli: Any, agent: Agent, data: bytes, tmp_path: Path) -> None:
     gone = tmp_path / "gone" / "a.snap"
     wrong = tmp_path / "wrong"
     wrong.write_bytes(b"hello")
@@ -86,7 +86,7 @@ def test_what_cannot_be_saved_or_read_is_one_line(rostra_cli: Any, agent: Agent,
     assert list(tmp_path.iterdir()) == [wrong]
 
 
-def test_inspect_shows_what_consul_shows_and_whose_it_is(rostra_cli: Any, data: bytes, tmp_path: Path) -> None:
+def test_inspect_shows_consuls_fields_and_the_cluster(rostra_cli: Any, data: bytes, tmp_path: Path) -> None:
     file = tmp_path / "a.snap"
     file.write_bytes(data)
     done = rostra_cli("snapshot", "inspect", str(file))
@@ -128,7 +128,7 @@ def test_the_next_snapshot_is_due_an_interval_after_the_newest(tmp_path: Path) -
     assert due_in(tmp_path, 300, 800) == 0  # the clock was set back
 
 
-def test_only_so_many_snapshots_stay_and_every_other_file(rostra_cli: Any, data: bytes, tmp_path: Path) -> None:
+def test_retention_removes_only_old_snapshots(rostra_cli: Any, data: bytes, tmp_path: Path) -> None:
     old = [tmp_path / f"rostra-2020010{day}T000000Z.snap" for day in range(1, 6)]
     left = tmp_path / ".rostra-20200101T000000Z.snap.abcdefgh"  # of one that was killed
     mine = tmp_path / "rostra-before-upgrade.snap"
@@ -140,9 +140,7 @@ def test_only_so_many_snapshots_stay_and_every_other_file(rostra_cli: Any, data:
     assert new.read_bytes() == data
 
 
-def test_of_several_hosts_only_that_of_the_leader_saves(
-    rostra_cli: Any, agent: Agent, data: bytes, tmp_path: Path
-) -> None:
+def test_while_leading_saves_only_on_the_leader(rostra_cli: Any, agent: Agent, data: bytes, tmp_path: Path) -> None:
     words = ("snapshot", "agent", "-interval=0", f"-local-path={tmp_path}")
     agent.on("GET", "/v1/status/leader", b'"10.0.0.11:8300"')
     done = rostra_cli(*words, "-while-leading=10.0.0.12")

@@ -38,7 +38,7 @@ def test_the_id_of_an_agents_service_is_given_as_its_service(rostra_cli: Any, ag
         (("-type=service", "-service=a", "-passingonly=x"), "Failed to parse passingonly flag"),
     ],
 )
-def test_a_wrong_watch_is_one_line_and_asks_nothing(rostra_cli: Any, agent: Any, words: Any, said: str) -> None:
+def test_invalid_watch_fails_before_any_request(rostra_cli: Any, agent: Any, words: Any, said: str) -> None:
     done = rostra_cli("watch", *words)
     assert (done.status, done.out, done.err.count("\n")) == (1, "", 1)
     assert said in done.err
@@ -102,20 +102,20 @@ def followed(monkeypatch: pytest.MonkeyPatch, *answers: Any) -> tuple[list[Any],
     return seen, client.asked, pauses
 
 
-def test_only_what_differs_is_news(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_changed_results_are_yielded(monkeypatch: pytest.MonkeyPatch) -> None:
     seen, asked, pauses = followed(monkeypatch, (5, ["a"]), (6, ["a"]), (7, ["b"]))
     assert seen == [(5, ["a"]), (7, ["b"])]
     assert [query.get("index") for query in asked] == [None, "5", "6", "7"]
     assert pauses == [1.0]  # an answer that says nothing new came at once
 
 
-def test_an_index_that_falls_begins_anew(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lower_index_resets_the_blocking_query(monkeypatch: pytest.MonkeyPatch) -> None:
     seen, asked, _ = followed(monkeypatch, (5, ["a"]), (2, ["b"]), (2, ["b"]))
     assert seen == [(5, ["a"]), (2, ["b"])]
     assert [query.get("index") for query in asked] == [None, "5", None, "2"]
 
 
-def test_failures_are_tried_again_ever_more_slowly(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failures_are_retried_with_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     seen, asked, pauses = followed(monkeypatch, (5, ["a"]), *[Failed("away")] * 10, (6, ["b"]), Failed("away"))
     assert seen == [(5, ["a"]), (6, ["b"])]
     assert [query.get("index") for query in asked[1:12]] == ["5"] * 11
