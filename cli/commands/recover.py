@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands import recover_rebuild
@@ -16,6 +16,9 @@ from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import note, say
 from rostra.runtime.inputs import read_text
 from rostra.wire.errors import RostraError
+
+if TYPE_CHECKING:
+    from rostra.server.recovery.plan import Found
 
 
 def _plan(call: Call) -> int:
@@ -66,7 +69,7 @@ def _apply(call: Call) -> None:
     _say(describe_change(change, plan, backup))
 
 
-def _read_directories(paths: Sequence[str]) -> list[Any]:
+def _read_directories(paths: Sequence[str]) -> list[Found]:
     from rostra.server.recovery.disk import look
 
     try:

@@ -14,7 +14,7 @@ import uuid
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from rostra.cli.command import Call, Command, Flag
 from rostra.cli.commands.init import FILE_NAME, start_in_background
@@ -69,8 +69,9 @@ def _rebuild(call: Call) -> None:
         if new_text:
             _write_configuration(Path(call["config-dir"]) / FILE_NAME, new_text, directory)
         with _as_owner_of(directory):
-            place: dict[str, Any] = {"node_id": config.node_id, "address": address, "rpc_port": config.server_port}
-            server = rebuild.write(directory, name, files=files, **place)
+            server = rebuild.write(
+                directory, name, files=files, node_id=config.node_id, address=address, rpc_port=config.server_port
+            )
     say(f"Rebuilt cluster {origin.cluster_id} from snapshot {origin.id}, with {name} as its only server.")
     if management and token_file:
         say("", f"The snapshot's tokens still work, and so does the management token in {token_file}.")

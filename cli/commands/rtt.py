@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TypedDict
 
 from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import say
 from rostra.wire.coordinate import Coordinate, round_trip_s
+
+
+class _Coord(TypedDict):
+    Vec: list[float]
+    Error: float
+    Adjustment: float
+    Height: float
 
 
 def _estimate(call: Call) -> None:
@@ -27,21 +34,20 @@ def _estimate(call: Call) -> None:
 
 
 def _of_nodes(call: Call) -> dict[str, Coordinate]:
-    return {row["Node"].lower(): _coordinate(row) for row in call.client.get(path("coordinate", "nodes"))}
+    return {row["Node"].lower(): _coordinate(row["Coord"]) for row in call.client.get(path("coordinate", "nodes"))}
 
 
 def _of_servers(call: Call) -> dict[str, Coordinate]:
     if any("." not in name for name in call.args):
         raise Failed("Node names must be specified as <node name>.<datacenter> with -wan")
     return {
-        f"{row['Node']}.{datacenter['Datacenter']}".lower(): _coordinate(row)
+        f"{row['Node']}.{datacenter['Datacenter']}".lower(): _coordinate(row["Coord"])
         for datacenter in call.client.get(path("coordinate", "datacenters"))
         for row in datacenter["Coordinates"] or ()
     }
 
 
-def _coordinate(row: dict[str, Any]) -> Coordinate:
-    c = row["Coord"]
+def _coordinate(c: _Coord) -> Coordinate:
     return Coordinate(c["Vec"], c["Error"], c["Adjustment"], c["Height"])
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any
+from typing import IO, TYPE_CHECKING
 
 from rostra.cli.api import path
 from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, Flag
@@ -122,7 +122,7 @@ def _verify(call: Call) -> None:
             rebuild = Rebuild(saved)  # in memory, as a trial
     assert saved.recovery is not None
     origin, tables = saved.origin, rebuild.tables
-    found: dict[str, Any] = {
+    found: dict[str, object] = {
         "ID": origin.id,
         "SaveTime": show_time(origin.saved_at_ms / 1000),
         "ClusterID": origin.cluster_id,
@@ -139,8 +139,8 @@ def _verify(call: Call) -> None:
         return
     rows = [
         ("Cluster", f"{origin.cluster_id} ({origin.datacenter})"),
-        ("Saved", found["SaveTime"]),
-        ("Recovery key", found["RecoveryKeyID"]),
+        ("Saved", str(found["SaveTime"])),
+        ("Recovery key", saved.recovery.key_id),
         ("Servers", ", ".join(f"{server.name} ({server.address})" for server in rebuild.lost)),
         *((name, str(found[name])) for name in ("Clients", "Keys", "Tokens")),
         ("CAs", "cluster CA, mesh CA" if found["MeshCA"] else "cluster CA only; a rebuild creates a new mesh CA"),

@@ -10,7 +10,7 @@ import pytest
 from rostra.agent.definitions.watch import read_watch
 from rostra.cli.api import Client
 from rostra.cli.errors import Failed
-from rostra.cli.jobs.follow import news
+from rostra.cli.jobs.follow import watch_updates
 
 ROWS = [{"Key": "a", "Value": "MQ==", "ModifyIndex": 7}]
 
@@ -95,7 +95,7 @@ def followed(monkeypatch: pytest.MonkeyPatch, *answers: Any) -> tuple[list[Any],
     monkeypatch.setattr(time, "sleep", pauses.append)
     client = Scripted(*answers, Over())
     seen: list[Any] = []
-    follow = news(client, read_watch({"type": "nodes"}), lambda why, again_s: None)  # type: ignore[arg-type]
+    follow = watch_updates(client, read_watch({"type": "nodes"}), lambda why, again_s: None)  # type: ignore[arg-type]
     with contextlib.suppress(Over):
         seen.extend(map(tuple, follow))
     assert not client.answers
