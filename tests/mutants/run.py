@@ -141,7 +141,7 @@ def try_mutant(copy: Copy, mutant: Mutant) -> Outcome:
 
 
 def check_unmutated(copies: list[Copy], mutants: list[Mutant]) -> list[str]:
-    """What fails without any mutant: each test and each seed once."""
+    """Run each test and seed once without a mutant, and return the failures."""
     tests = sorted({test for mutant in mutants for test in mutant.tests})
     files: dict[str, list[str]] = {}
     for test in tests:

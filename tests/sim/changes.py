@@ -51,7 +51,7 @@ class Operator:
             leader.loop.run_now(self._propose, leader, wanted)
 
     def _leader(self) -> Server | None:
-        """Whom the operator's commands reach: one that stands still answers nothing."""
+        """Return the leader that the operator's commands reach. A paused one does not respond."""
         leader = self.cluster.leader()
         return None if leader is None or leader.loop.is_paused else leader
 

@@ -36,7 +36,7 @@ class Client:
         self._server: Server | None = None
 
     def server(self) -> Server | None:
-        """Whom to ask: the same as before, mostly."""
+        """Choose the server to ask, usually the same as before."""
         server, chance = self._server, self.chance
         if server is None or server.loop.is_dead or chance.random() < 0.05:
             alive = [m.server for m in self.cluster.machines if m.server is not None]

@@ -32,7 +32,7 @@ OPEN_WRITES_MAX = 40
 
 @dataclass(slots=True)
 class Profile:
-    """What kind of run a seed is."""
+    """The parameters of the run for one seed."""
 
     voters: int = 3
     clients: int = 3
@@ -177,7 +177,7 @@ class Cluster:
         machine.kill()
 
     def leader(self) -> Server | None:
-        """Who leads in the highest term, as far as the servers themselves believe."""
+        """Return the server that believes itself the leader in the highest term."""
         found: Server | None = None
         highest = -1
         for machine in self.machines:
@@ -213,7 +213,7 @@ class Cluster:
         return len(servers) == len(listed)
 
     def describe(self) -> str:
-        """Where everyone stands, for people."""
+        """Describe the state of every server."""
         lines = [
             f"{self.open_writes} writes open, {len(self.oracle.entries)} entries, operator: {self.operator.describe()}"
         ]

@@ -98,7 +98,7 @@ class VirtualDisk:
         self._rebuild()
 
     def power_cut(self) -> None:
-        """What was not synced survives in part."""
+        """Simulate a power failure, which only a part of the unsynced data survives."""
         self._cut_jobs()
         chance = self.chance
         mood = chance.random()

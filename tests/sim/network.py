@@ -24,7 +24,7 @@ SPLIT = 0.02
 
 
 class Process(Protocol):
-    """What the network knows of who is at its ends."""
+    """The network's view of a process at one end of a connection."""
 
     loop: Loop
     host: str

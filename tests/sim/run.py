@@ -57,7 +57,7 @@ TRACE_LINES = 60
 
 @dataclass(slots=True)
 class Outcome:
-    """What became of one seed."""
+    """The result of one seed."""
 
     seed: int
     invariant: str = ""  # that was broken; empty: none
@@ -241,7 +241,7 @@ class _Time:
 
 
 class _Logger:
-    """The core's: what it finds worth a line is a broken invariant."""
+    """A logger for pysyncobj that treats any line as a broken invariant."""
 
     def __init__(self, world: World) -> None:
         self._world = world

@@ -463,7 +463,7 @@ class Server:
         return self.look(key)
 
     def look(self, key: str) -> tuple[int, int, bytes | None]:
-        """What the state is now."""
+        """Inspect the current state."""
         evaluation = self.node.store.evaluate(GetKey(key))
         rows = evaluation.rows()
         return self.node.store.index, evaluation.index, rows[0][1].value if rows else None

@@ -135,7 +135,7 @@ class Run:
             self.violations.append("no leadership was counted: the servers' counters are not read")
 
     async def _watch(self) -> None:
-        """Add up counters that begin anew whenever a core does."""
+        """Sum the counters, which reset whenever a server process restarts."""
         last: dict[tuple[str, str], float] = {}
         while True:
             for host in self.cluster.servers:

@@ -177,7 +177,7 @@ class Faults:
         return host.name
 
     async def _kill_agent(self) -> str:
-        """The core ends with it."""
+        """Kill the agent, which also ends its server process."""
         async with self._victims(1) as (host,):
             assert host.process is not None
             tree = host.tree()
@@ -277,7 +277,7 @@ class Faults:
         return f"{ms} ms a sync at {host.name} for {held:.1f} s"
 
     async def _failing_disk(self) -> str:
-        """A sync that failed once: the core must stop and not try it again."""
+        """Fail one sync. The server process must stop instead of retrying."""
         async with self._victims(1, leader=0.6) as (host,):
             assert host.disk is not None
             pid, logs = await asyncio.to_thread(host.server_pid), len(host.logs) - 1
@@ -291,7 +291,7 @@ class Faults:
         return f"{host.name} stopped and came back"
 
     async def _full_disk(self) -> str:
-        """The core stops with a message, the others go on, and it is back when there is space again."""
+        """Fill the disk. The server stops with a message, the others continue, and it returns when there is space."""
         host = self.cluster.servers[-1]
         if host.busy:
             raise Busy
@@ -313,7 +313,7 @@ class Faults:
         return f"{host.name} stopped after {ended:.1f} s and came back"
 
     def _write_until_ended(self, host: Host, pid: int) -> None:
-        """What was zeroed ahead of the journal has to be used up first."""
+        """Write until the server exits: the journal's preallocated space must be used up first."""
         until, n = time.monotonic() + FILL_S, 0
         others = [other for other in self.cluster.hosts.values() if other is not host]
         while _is_core(host, pid):

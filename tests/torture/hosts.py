@@ -44,7 +44,7 @@ class Answer:
 
 
 class Host:
-    """One agent, with its core where it is a server."""
+    """One agent, with its server process if it is a server."""
 
     def __init__(self, cluster: Cluster, name: str, address: str, is_server: bool, disk: SlowSync | None) -> None:
         self._cluster = cluster
@@ -73,12 +73,12 @@ class Host:
         return self.process.tree() if self.process is not None and self.process.popen.poll() is None else []
 
     def server_pid(self) -> int:
-        """The core's pid, 0 while there is none."""
+        """The PID of the server process, or 0 if there is none."""
         below = descendants(self.process.pid) if self.process is not None else []
         return next((p for p in below if "rostra.server" in command_line(p)), 0)
 
     def kill(self) -> None:
-        """kill -9 of agent and core at one moment."""
+        """Send SIGKILL to the agent and the server process at once."""
         if self.process is not None:
             self.process.kill_tree()
             self.process = None
@@ -92,7 +92,7 @@ class Host:
             send(pid, signal.SIGCONT)
 
     def is_up(self) -> bool:
-        """Whether the agent answers, and for a server its own core as well. Raises AssertionError when it ended."""
+        """Return whether the agent and any server process respond. Raises AssertionError if the agent exited."""
         assert self.process is not None
         assert self.process.popen.poll() is None, f"{self.name} ended with {self.process.popen.returncode}"
         if self.ask("GET", "/v1/agent/self", timeout_s=3).status != 200:
@@ -105,7 +105,7 @@ class Host:
         eventually(f"{self.name} is up", self.is_up, within_s)
 
     def said(self, since: int = 0) -> str:
-        """What it printed, from the log number `since` on."""
+        """Return the output, from log number `since` on."""
         return "".join(path.read_text(errors="replace") for path in self.logs[since:])
 
     # -- asking it
@@ -135,7 +135,7 @@ class Host:
         return json.loads(answer.body)
 
     def gauges(self) -> dict[str, float]:
-        """The core's numbers about Raft, by their last names."""
+        """Return the server's Raft metrics, by the last part of their names."""
         found = self.get("/v1/agent/metrics", timeout_s=3.0)
         rows = [*found["Gauges"], *(row | {"Value": row["Sum"]} for row in found["Counters"])]
         return {row["Name"].rpartition(".")[2]: row["Value"] for row in rows if ".server.raft." in row["Name"]}
@@ -221,7 +221,7 @@ class Cluster:
         eventually("the cluster works", settled, within_s)
 
     def leader(self, among: Sequence[Host] = ()) -> Host | None:
-        """Whom all of these servers that answer name; None where there is nobody or they differ."""
+        """Return the leader that all responding servers name, or None if there is none or they disagree."""
         named = set()
         for host in among or self.servers:
             try:

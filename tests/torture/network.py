@@ -94,7 +94,7 @@ class Network:
     # -- faults
 
     def block(self, pairs: Pairs) -> None:
-        """What the first of a pair sends does not reach the second."""
+        """Block the traffic from the first host of each pair to the second."""
         self._change(lambda: self._blocked.update(pairs))
 
     def unblock(self, pairs: Pairs) -> None:

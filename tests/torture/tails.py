@@ -26,7 +26,7 @@ def last_segment(directory: Path) -> Path:
 
 
 def end_of(data: bytes, number: int) -> int:
-    """Where the whole frames of a segment end."""
+    """Return the offset at which the intact frames of a segment end."""
     salt = zlib.crc32(struct.pack("<Q", number)) if int.from_bytes(data[8:12], "little") >= 2 else 0
     at = HEADER_BYTES
     while at + _FRAME.size <= len(data):

@@ -1,4 +1,4 @@
-"""What the torture writes behind a journal is what a power cut may leave: the journal opens and has all that it had."""
+"""The torture test's damaged tails are ones that a power failure can leave: the journal opens and loses nothing."""
 
 from __future__ import annotations
 

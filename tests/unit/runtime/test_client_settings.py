@@ -1,4 +1,4 @@
-"""Which token a client takes, and from which files it takes its certificates."""
+"""A client's choice of token and certificate files."""
 
 import contextlib
 import itertools

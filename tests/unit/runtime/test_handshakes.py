@@ -1,4 +1,4 @@
-"""The door that strangers knock at: who gets through TLS, how long the others may stay, what they cost."""
+"""Admission of TLS handshakes from untrusted clients: limits, timeouts and eviction."""
 
 import asyncio
 import contextlib

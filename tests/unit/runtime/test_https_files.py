@@ -1,4 +1,4 @@
-"""What is wrong with the files of HTTPS is said with their path, before anybody is served with them."""
+"""Errors in the HTTPS files are reported with their path, before the listener serves."""
 
 from __future__ import annotations
 

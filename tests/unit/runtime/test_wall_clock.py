@@ -1,4 +1,4 @@
-"""What waits for a time of the wall clock notices that the clock was set, in both directions."""
+"""Waiting for a wall-clock time notices when the clock is set forward or back."""
 
 from __future__ import annotations
 

@@ -41,7 +41,7 @@ def node(tmp_path, name, secrets=(SECRET,)):
 
 
 def newest(context: ssl.SSLContext) -> ssl.SSLContext:
-    """What a context that follows its node's certificate uses now."""
+    """Return the context that a reloading context currently delegates to."""
     assert isinstance(context, contexts.Reloading)
     return context._newest()
 

@@ -1,4 +1,4 @@
-"""The ports of HTTPS and of gRPC with TLS: what strangers' handshakes may cost, and that others still get in."""
+"""The HTTPS and gRPC TLS listeners limit the cost of untrusted handshakes, and still admit other clients."""
 
 import asyncio
 import contextlib
@@ -82,7 +82,7 @@ def new_loop(request):
 
 @pytest.fixture(params=[https, grpc])
 def run(request, new_loop, tmp_path, monkeypatch):
-    """Runs `test(port, address, untrusted_clients)`. The strangers are connected, and have said nothing."""
+    """Run `test(port, address, untrusted_clients)`. These clients are connected and have sent nothing."""
     monkeypatch.setattr("rostra.runtime.tls.listener.HANDSHAKE_S", 600.0)
 
     async def main(test):

@@ -10,7 +10,7 @@ from rostra.runtime import log
 
 @pytest.fixture
 def told() -> Iterator[io.StringIO]:
-    """What is logged meanwhile."""
+    """Capture the process log."""
     stream = io.StringIO()
     log.configure("info", stream=stream)
     yield stream

@@ -1,4 +1,4 @@
-"""Which list of members is in force, and which changes of it are allowed."""
+"""The member list that applies, and the changes that are allowed."""
 
 from __future__ import annotations
 

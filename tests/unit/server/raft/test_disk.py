@@ -1,4 +1,4 @@
-"""The door to files: what is said to be on the disk was really handed to it, in this order."""
+"""File access: data that is reported durable was synced, in the right order."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from rostra.server.raft.disk import JOURNAL, SNAPSHOT, DirectoryDisk, DirectoryI
 
 
 class Calls:
-    """What the system was asked, in order: (name of the call, name of the file)."""
+    """The system calls in order, as (name of the call, name of the file)."""
 
     def __init__(self) -> None:
         self.made: list[tuple[str, str]] = []

@@ -12,7 +12,7 @@ MS = 1_000_000
 
 
 class Disconnected:
-    """What `Elections` sees of a core and a journal whose leader is gone for long."""
+    """A fake adapter and journal for `Elections`, whose leader is long gone."""
 
     def __init__(self, last: tuple[bytes, int, int] = (b"", 7, 2)) -> None:
         self.last = last

@@ -608,7 +608,7 @@ def test_open_syncs_the_directory(disk: RecordedDisk) -> None:
 
 
 def story(disk: RecordedDisk, seed: int) -> tuple[list[Any], list[tuple[int, int]]]:
-    """What was promised after each record, and (steps on the disk, promises known to be durable by then)."""
+    """Return the expected state after each record, and pairs of (disk steps, states durable by then)."""
     chance = random.Random(seed)
     journal = open_journal(disk, segment_bytes=700)
     journal.add(b"\x01", 1, 0)

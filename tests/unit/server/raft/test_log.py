@@ -430,7 +430,7 @@ async def test_a_disk_that_is_at_its_first_write_does_not_hang(
 
 async def test_server_makes_progress_when_every_turn_is_slow(machine: Machine, tmp_path: Path) -> None:
     class Dragging:
-        """Whoever asks this loop for the time finds that long has passed: longer than what counts as standing still."""
+        """A loop whose clock advances by more than a process pause at every reading."""
 
         def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
             self.loop, self.dragged_s = loop, 0.0

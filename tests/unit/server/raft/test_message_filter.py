@@ -1,4 +1,4 @@
-"""The hazards of pysyncobj's core that lose acknowledged writes, each tried on the core behind the guard."""
+"""The hazards of pysyncobj that lose acknowledged writes, each tried through the message filter."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def _core_clock_stands(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Server(Transport):  # type: ignore[misc]
-    """The core, its guard and a clock; what it says is in `sent`."""
+    """pysyncobj with its message filter and a clock. Outgoing messages are in `sent`."""
 
     def __init__(self, node_id: str = "a", others: tuple[str, ...] = ("b", "c"), *, journal: Journal | None = None):
         super().__init__(None, None, [])
@@ -103,7 +103,7 @@ class Server(Transport):  # type: ignore[misc]
             self._onNodeConnected(Node(peer))
             self.replication.link_up(peer)
 
-    # what the core and the guard ask
+    # callbacks of pysyncobj and the filter
     def clock(self) -> int:
         return self.now_ns
 
@@ -782,7 +782,7 @@ def test_h12_follower_awaiting_a_snapshot_gets_one_message_per_round() -> None:
         server.answer("b", 2, reset=True, success=False)
         assert not server.replication.is_due
     said = [message for to, message in server.sent if to == "b"]
-    # The core begins a round of its own where its heartbeat is due.
+    # pysyncobj starts its own round when a heartbeat is due.
     assert len(said) == server.replication.round - before >= 20
     assert all(message["entries"] == [] for message in said)
     assert "b" not in server.needing

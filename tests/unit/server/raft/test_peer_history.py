@@ -1,4 +1,4 @@
-"""Who comes back with less than it has shown is not heard, and is told so."""
+"""Amnesia detection: a server that returns with less data than it had is ignored, and told so."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""What RaftLog promises while peers are late, silent or wrong; each test is for one rule that would not be missed
-otherwise until a disk, a network or a clock misbehaves."""
+"""The guarantees of RaftLog with late, silent or faulty peers. Each test covers a rule that only faults exercise."""
 
 from __future__ import annotations
 
@@ -69,7 +68,7 @@ async def leading(
 
 
 def appended(term: int, prev: int, prev_term: int, *commands: bytes, commit: int = 1, r: int = 1) -> dict[str, Any]:
-    """What the leader of `term` says; its entries are of its own term."""
+    """Build an append from the leader of `term`, with entries of that term."""
     return {
         "type": "append_entries",
         "term": term,

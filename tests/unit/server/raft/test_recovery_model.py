@@ -53,7 +53,7 @@ class History:
         return len(self.servers) // 2 + 1
 
     def some(self) -> list[Server]:
-        """Who is reachable right now."""
+        """Choose the servers that are reachable now."""
         return self.chance.sample(self.servers, self.chance.randint(1, len(self.servers)))
 
     def step(self) -> None:

@@ -41,7 +41,7 @@ CHUNKS = [b"first", b"", bytes(range(256)) * 3, b"last"]
 
 
 class Outcome:
-    """What `done` was told."""
+    """Records the arguments of a `done` callback."""
 
     def __init__(self) -> None:
         self.told: list[tuple[Any, Exception | None]] = []

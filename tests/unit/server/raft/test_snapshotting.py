@@ -38,7 +38,7 @@ async def machine() -> AsyncIterator[Machine]:
 
 
 async def verdict(raft: RaftLog) -> None:
-    """What was received is being looked at, and then not any more."""
+    """Wait until the installation of the received snapshot has started and finished."""
     async with asyncio.timeout(30):
         for is_looking in (True, False):
             while raft._snapshots._installing is not is_looking:

@@ -1,4 +1,4 @@
-"""Which data directory is safe to keep, and what each choice loses: shapes of logs, and what the plan says of them.
+"""Recovery plans for different shapes of logs: which directory is safe to keep, and what each choice loses.
 
 A log is written as the terms of its entries, "0112" = four entries of terms 0, 1, 1, 2. Two logs agree where their
 terms agree, as in Raft.
