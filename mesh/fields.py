@@ -213,7 +213,7 @@ class Type:
         """Return the decoded value, or None if `raw` has the wrong type. Errors are reported through `at`."""
         raise NotImplementedError
 
-    def show(self, value: Any) -> Any:
+    def show(self, value: Any) -> object:
         """Render a decoded value for the API."""
         return value
 
@@ -249,7 +249,7 @@ class Text(Type):
 class Pattern(Text):
     """A regular expression in RE2 syntax that must match a whole string."""
 
-    def read(self, raw: object, at: Cursor) -> Any:
+    def read(self, raw: object, at: Cursor) -> object:
         text, seen = super().read(raw, at), at.decoder.patterns
         if text and text not in seen and len(seen) >= PATTERNS_MAX:
             at.reject(f"more than {PATTERNS_MAX} regular expressions")
@@ -271,7 +271,7 @@ class Number(Type):
     digits: int = 0
     empty: ClassVar[object] = 0
 
-    def read(self, raw: Any, at: Cursor) -> Any:
+    def read(self, raw: Any, at: Cursor) -> object:
         is_spelled = type(raw) is str and re.fullmatch(r"-?[0-9]{1,20}(\.[0-9]{1,20})?", raw)
         number = float(raw) if is_spelled else raw
         if not _is_number(number) or (not self.digits and number % 1):
@@ -289,7 +289,7 @@ class Number(Type):
 class Switch(Type):
     empty: ClassVar[object] = False
 
-    def read(self, raw: object, at: Cursor) -> Any:
+    def read(self, raw: object, at: Cursor) -> object:
         word = str(raw).lower() if type(raw) in (bool, int, str) else "neither"
         if word not in ("true", "t", "1", "false", "f", "0", ""):
             return at.wrong_type("true or false", raw)
@@ -317,7 +317,7 @@ class Duration(Type):
             at.reject(self.negative.format(format_duration(int(ns))))
         return int(ns)
 
-    def show(self, value: Any) -> Any:
+    def show(self, value: int) -> object:
         return value if self.as_number else format_duration(value)
 
     def schema(self) -> Json:
@@ -327,7 +327,7 @@ class Duration(Type):
 class Opaque(Type):
     """A JSON object with arbitrary keys and values."""
 
-    def read(self, raw: object, at: Cursor) -> Any:
+    def read(self, raw: object, at: Cursor) -> object:
         pairs = _pairs(raw)
         if pairs is None:
             return at.wrong_type("an object", raw)
@@ -343,7 +343,7 @@ class Opaque(Type):
 class Unread(Type):
     """A field that servers add to responses. It is ignored, so that an entry that was read can be written back."""
 
-    def read(self, raw: object, at: Cursor) -> Any:
+    def read(self, raw: object, at: Cursor) -> object:
         return ""
 
     def schema(self) -> Json:
@@ -368,7 +368,7 @@ class Collection(Type):
 class Many(Collection):
     """A list."""
 
-    def show(self, value: Any) -> Any:
+    def show(self, value: Iterable[object]) -> object:
         return [self.item.show(item) for item in value]
 
     def schema(self) -> Json:
@@ -378,7 +378,7 @@ class Many(Collection):
 class MapOf(Collection):
     """A map whose keys the user chooses."""
 
-    def show(self, value: Any) -> Any:
+    def show(self, value: Json) -> object:
         return {name: self.item.show(item) for name, item in value.items()}
 
     def schema(self) -> Json:
@@ -465,7 +465,7 @@ class Table(Type):
                 decoded[field.name] = None
         return decoder.finish(self, decoded, at)
 
-    def show(self, value: Any) -> Any:
+    def show(self, value: Json) -> Json:
         shown = {}
         for field in self.fields:
             if field.name in value:
@@ -508,7 +508,7 @@ def _field_schema(field: Field) -> Json:
     return schema | {name: value for name, value in more.items() if value is not None}
 
 
-def _pairs(raw: Any) -> list[tuple[str, Any]] | None:
+def _pairs(raw: Any) -> list[tuple[str, object]] | None:
     """Return an object's keys and values, or None if it is no object. HCL turns a repeated block into a list."""
     blocks = raw if type(raw) in (list, tuple) else (raw,)
     if not all(type(block) is dict and all(type(name) is str for name in block) for block in blocks):
@@ -520,7 +520,7 @@ def _is_number(value: Any) -> bool:
     return type(value) in (int, float) and abs(value) < 2**63 and math.isfinite(value)
 
 
-def _plain(value: Any, levels: int) -> Any:
+def _plain(value: Any, levels: int) -> object:
     """Return a canonical copy of a JSON value. Raises ValueError if it is not JSON, or is nested too deeply."""
     if value is None or type(value) in (str, bool) or _is_number(value):
         return value

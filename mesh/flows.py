@@ -236,7 +236,7 @@ class _Sum:
         self.denied_tries += own.denied_tries
 
 
-def flow_stats(tallies: Tallies, question: FlowQuery, now_s: float) -> Iterator[dict[str, Any]]:
+def flow_stats(tallies: Tallies, question: FlowQuery, now_s: float) -> Iterator[dict[str, object]]:
     """Yield the sorted rows of `GET /v1/connect/flows`. Times are Unix milliseconds."""
     fields = [Flow._fields.index(DIMENSIONS[word][0]) for word in question.by]
     end, blocked = _end_for(question), _blocked_pairs(tallies)

@@ -67,7 +67,7 @@ async def _version_prefix(socket: str) -> str:
     return f"/v{version}" if re.fullmatch(r"[0-9]{1,4}\.[0-9]{1,4}", version) else ""
 
 
-async def _asked(socket: str, method: str, path: str, body: Any = None) -> dict[str, Any]:
+async def _asked(socket: str, method: str, path: str, body: object = None) -> dict[str, Any]:
     answer = json.loads((await _ask(socket, method, path, body, _ANSWER_BYTES_MAX)).tail)
     if not isinstance(answer, dict):
         raise TypeError(answer)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Iterator
 from dataclasses import replace
-from typing import Any
 
 from rostra.agent.checks import tcp, url
 from rostra.agent.checks.spec import CheckSpec
@@ -37,7 +36,7 @@ class ExposedChecks:
         specs: Iterable[CheckSpec],
         reserved: Container[int],
         problem: Callable[[str], object],
-    ) -> Iterator[dict[str, Any]]:
+    ) -> Iterator[dict[str, object]]:
         """Yield the paths that `proxy` has to serve at `host`. From then on these checks go through them.
 
         No check gets or keeps one of the `reserved` ports.

@@ -67,7 +67,7 @@ async def grpc(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
         head += [(":path", "/grpc.health.v1.Health/Check"), ("content-type", "application/grpc"), ("te", "trailers")]
         connection.send_headers(1, head)
         connection.send_data(1, b"\0" + len(message).to_bytes(4, "big") + message, end_stream=True)
-        said: dict[Any, Any] = {}
+        said: dict[object, Any] = {}
         body = b""
         async for event in events:
             if isinstance(event, ResponseReceived | TrailersReceived):

@@ -41,7 +41,7 @@ class ConfigErrors(Exception):
 class Given(NamedTuple):
     """A value as one key or flag gave it. `key` is empty for a flag."""
 
-    value: Any
+    value: object
     where: str
     key: str
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from rostra.agent.config.ignored import IGNORED_BY_NAME
 from rostra.agent.config.loading import Loading
@@ -40,7 +40,7 @@ class _Key(NamedTuple):
     where: str
     name: str  # dotted, as in the tables
     written: str
-    value: Any
+    value: object
     setting: str  # the field of Config, if there is one
 
 

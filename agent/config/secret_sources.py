@@ -29,7 +29,7 @@ def is_reference(value: object) -> bool:
     return isinstance(value, dict) or (isinstance(value, list) and len(value) == 1 and isinstance(value[0], dict))
 
 
-def resolve(found: LoadState, value: Any, where: str, key: str, *, is_pem: bool = False) -> Any:
+def resolve(found: LoadState, value: Any, where: str, key: str, *, is_pem: bool = False) -> object:
     """Return the secret that a block refers to, and any other value as it is. After a problem, return BAD."""
     if not is_reference(value):
         return value
@@ -93,7 +93,7 @@ def resolve_blocks(found: LoadState, blocks: object, where: str, key: str) -> ob
             return value
         return {name: field(name.replace("_", "").lower(), one, f"{path}.{name}") for name, one in value.items()}
 
-    def field(name: str, value: Any, path: str) -> Any:
+    def field(name: str, value: Any, path: str) -> object:
         block = (value[0] if isinstance(value, list) else value) if is_reference(value) else {}
         if name in _IN_BLOCKS and ("file" in block or "env" in block):
             return resolve(found, value, where, path, is_pem=name == "privatekey")

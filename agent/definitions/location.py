@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 from rostra.agent.definitions.fields import quoted
 from rostra.connect_proxy.snapshot import PORTS_MAX
+from rostra.mesh.fields import Json
 from rostra.wire.errors import BadRequest
 
 #: A port's name is a label in DNS.
@@ -20,7 +20,7 @@ LOCALITY_CHARS_MAX = 255
 SOCKET_PATH_BYTES_MAX = 107
 
 
-def location_fields(given: Mapping[str, Any]) -> dict[str, Any]:
+def location_fields(given: Json) -> Json:
     """Return those of `port`, `ports`, `socket_path` and `locality` that are set, as a ServiceRow has them.
 
     `port` is the default one of the named ports, for clients that know only one. Raises BadRequest.
@@ -56,7 +56,7 @@ def socket_path_problem(path: str) -> str:
     return ""
 
 
-def check_named_ports(ports: Sequence[Mapping[str, Any]], field: str) -> None:
+def check_named_ports(ports: Sequence[Json], field: str) -> None:
     """Raise BadRequest, naming `field`, unless all names are unique and all ports valid."""
     if len(ports) > PORTS_MAX:
         raise BadRequest(f"Invalid {field}: there are {len(ports)}; the limit is {PORTS_MAX}")
@@ -72,7 +72,7 @@ def check_named_ports(ports: Sequence[Mapping[str, Any]], field: str) -> None:
         names.add(name.lower())
 
 
-def _default_port(ports: Sequence[Mapping[str, Any]]) -> int:
+def _default_port(ports: Sequence[Json]) -> int:
     check_named_ports(ports, "Ports")
     defaults = [one["port"] for one in ports if one["default"]]
     if len(defaults) != 1:

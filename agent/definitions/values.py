@@ -69,7 +69,7 @@ class Kind(NamedTuple):
     expects: str
     read: Callable[[object], Any]
     parse: Callable[[str], Any]
-    combine: Callable[[Any, Any], Any] | None = None  # None: the later one replaces the earlier one
+    combine: Callable[..., object] | None = None  # None: the later one replaces the earlier one
     is_switch: bool = False
 
 

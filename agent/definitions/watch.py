@@ -21,7 +21,7 @@ class Watch(NamedTuple):
     token: str
     is_stale: bool
 
-    def shown(self, answer: Any) -> Any:
+    def shown(self, answer: Any) -> object:
         """Convert a response's JSON to the handler's input. None stands for a missing key (404)."""
         if self.parts[0] != "kv" or not answer:
             return answer

@@ -364,7 +364,7 @@ class _Written:
         if scope is None:
             scope = Scope(*({i for its, i in self._rows if its == what} for what in ("service", "check")))
 
-        def corrected(what: str, rows: Mapping[str, Any], ids: set[str]) -> dict[str, Any]:
+        def corrected(what: str, rows: Mapping[str, object], ids: set[str]) -> dict[str, Any]:
             writes = {i: self._rows[what, i] for i in ids if (what, i) in self._rows}
             others = {i: row for i, row in rows.items() if i.lower() not in writes}
             return others | {write.id: write.row for write in writes.values() if write.row is not None}

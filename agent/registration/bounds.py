@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import replace
-from typing import Any
 
 from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.registration.inventory import Inventory, upstream_listeners
@@ -34,7 +33,7 @@ RENAMED = "renamed:"
 _SERVICE_ITEMS_MAX = ITEMS_MAX - CHECKS_AT_ONCE * len(CheckRow._fields) - len(Register.__slots__)
 
 
-def service_fields(row: ServiceRow) -> dict[str, Any]:
+def service_fields(row: ServiceRow) -> dict[str, object]:
     """Return the fields of a service that a Register command carries. The servers fill in the rest.
 
     Newer fields are left out while they are empty, so that older servers accept the command.
@@ -43,7 +42,7 @@ def service_fields(row: ServiceRow) -> dict[str, Any]:
     return {n: v for n, v in row._asdict().items() if n not in left_out and (v or n not in newer)}
 
 
-def check_fields(row: CheckRow) -> dict[str, Any]:
+def check_fields(row: CheckRow) -> dict[str, object]:
     """Return the fields of a check that a Register command carries, without the service's name and tags."""
     left_out = ("node", "service_name", "service_tags", "create_index", "modify_index")
     return {n: v for n, v in row._asdict().items() if n not in left_out}

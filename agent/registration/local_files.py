@@ -14,12 +14,13 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 import orjson
 
 from rostra.agent.definitions.fields import frozen
 from rostra.agent.registration.wal import WriteAheadLog, write_whole
+from rostra.mesh.fields import Json
 from rostra.runtime import log as _log
 from rostra.wire.errors import Internal
 
@@ -113,11 +114,11 @@ class Files:
         if not known:
             self._thread.submit(self._write_soon, path)
 
-    async def load(self, kind: str) -> list[dict[str, Any]]:
+    async def load(self, kind: str) -> list[Json]:
         """Return the contents of all files of a kind. Unreadable files are logged and left in place."""
         if self._directory is None:
             return []
-        loaded: list[dict[str, Any]] = await self._run(self._load, kind)
+        loaded: list[Json] = await self._run(self._load, kind)
         return loaded
 
     async def close(self) -> None:
@@ -140,7 +141,7 @@ class Files:
 
     # -- in the thread --------------------------------------------------------------------------------------------
 
-    def _load(self, kind: str) -> list[dict[str, Any]]:
+    def _load(self, kind: str) -> list[Json]:
         assert self._recent is not None
         self._recent.replay()
         return list(_read_all(self._directory, kind))
@@ -189,7 +190,7 @@ def is_kept(directory: Path, kind: str, name: str) -> bool:
         return False
 
 
-def read_kept(kind: type[T], kept: Mapping[str, Any]) -> T:
+def read_kept(kind: type[T], kept: Mapping[str, object]) -> T:
     """Build a row or spec from stored JSON. Unknown fields, which another version may have written, are ignored."""
     return kind(**{name: frozen(value) for name, value in kept.items() if name in kind.__annotations__})
 
@@ -198,7 +199,7 @@ def _path(directory: Path, kind: str, name: str) -> Path:
     return directory / kind / (hashlib.sha256(name.encode()).hexdigest() + ".json")
 
 
-def _read_all(directory: Path | None, kind: str) -> Iterator[dict[str, Any]]:
+def _read_all(directory: Path | None, kind: str) -> Iterator[Json]:
     assert directory is not None
     for path in sorted((directory / kind).glob("*.json")):
         try:

@@ -53,7 +53,7 @@ def _templated(kind: Kind, *, only_one: bool = False) -> Kind:
 def _with_fallback(kind: Kind, replacement: object, consequence: str) -> Kind:
     """Replace a template that fails, because earlier releases started with any template in these settings."""
 
-    def read(value: Any) -> Any:
+    def read(value: Any) -> object:
         try:
             return kind.read(value)
         except ValueError as e:

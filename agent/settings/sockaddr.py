@@ -272,7 +272,7 @@ _ATTRIBUTES: dict[str, Callable[[_Address], object]] = {
 }
 
 
-def _attr(name: str, value: Any) -> str:
+def _attr(name: str, value: object) -> str:
     """Return an attribute of an address or of the first one in a list; "" for an empty list."""
     read = _one_of(_ATTRIBUTES, name.lower(), "attribute")
     if not isinstance(value, list | _Address):

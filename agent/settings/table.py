@@ -517,5 +517,5 @@ class Config:
         return not (self.acl_enabled and self.acl_default_policy == "deny")
 
 
-DEFAULTS: dict[str, Any] = {f.name: {} if f.default is MISSING else f.default for f in fields(Config) if f.metadata}
+DEFAULTS: dict[str, object] = {f.name: {} if f.default is MISSING else f.default for f in fields(Config) if f.metadata}
 SETTINGS: dict[str, Setting] = {f.name: f.metadata["setting"] for f in fields(Config) if f.metadata}

@@ -11,10 +11,11 @@ ignored with a warning, unless the key protects something: the TLS settings of a
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TypeVar
 
 from rostra.agent.definitions.values import DURATION, PORT, SWITCH, TEXT, TEXTS, WHOLE, Kind, shaped
 
+_T = TypeVar("_T")
 #: The keys, blocks and flags whose malformed value is ignored with a warning.
 IGNORED_IF_MALFORMED = frozenset(
     """
@@ -40,11 +41,11 @@ class Unusable(Exception):
         self.replacement = replacement
 
 
-def tolerant(kind: Kind, replacement: Any, consequence: str) -> Kind:
+def tolerant(kind: Kind, replacement: object, consequence: str) -> Kind:
     """Replace a wrong value. A value of the wrong type remains an error, as in Consul."""
 
-    def wrap(read: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        def tolerate(value: Any) -> Any:
+    def wrap(read: Callable[[_T], object]) -> Callable[[_T], object]:
+        def tolerate(value: _T) -> object:
             try:
                 return read(value)
             except ValueError as e:

@@ -1,4 +1,4 @@
-"""Which of several keys for one setting applies never depends on the order of keys or files."""
+"""Precedence among the keys of one setting never depends on the order of keys or files."""
 
 import json
 import random

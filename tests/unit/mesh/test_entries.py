@@ -1,4 +1,4 @@
-"""What somebody wrote becomes one form, or is refused with all its faults."""
+"""An entry is decoded to one canonical form, or refused with all its errors."""
 
 from __future__ import annotations
 

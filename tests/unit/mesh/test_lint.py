@@ -1,4 +1,4 @@
-"""What is remarked on, and what is not."""
+"""Lint warnings for configuration entries."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The weights of a shift, and what is made of counters."""
+"""Canary weights, traffic windows and rollback limits."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_window_tolerates_envoy_restarts() -> None:
         same = {"Envoy": "", "Subset": "v2", "Failures": 0, "Within": [0] * len(BOUNDS_MS)}
         return [same | {"Node": node, "Requests": count} for node, count in requests.items()]
 
-    assert Window().plus(rows(a=5, anew=900, gone=7), rows(a=6, anew=20, comes=5000), "v2").requests == 21
+    assert Window().plus(rows(a=5, reset=900, gone=7), rows(a=6, reset=20, comes=5000), "v2").requests == 21
 
 
 @pytest.mark.parametrize(

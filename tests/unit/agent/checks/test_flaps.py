@@ -1,4 +1,4 @@
-"""The score of a check and its hold, with the time given."""
+"""Flap damping: scores and holds, with a simulated clock."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ STATUSES = ("passing", "warning", "critical")
 
 
 def fail(flaps: Flaps, times: int, now: float = 0.0, status: str = "critical") -> str:
-    """What counts after it has failed and passed so often."""
+    """Fail and pass the check this many times, and return the reported status."""
     return [flaps.observe(each, now) for each in (status, "passing") * times][-1]
 
 

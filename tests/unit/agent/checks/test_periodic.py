@@ -1,4 +1,4 @@
-"""When checks are run. Nobody waits here, and times are so long that those which really pass do not count."""
+"""Check scheduling. Sleeps are simulated, and intervals are long enough to make real time irrelevant."""
 
 from __future__ import annotations
 

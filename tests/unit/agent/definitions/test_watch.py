@@ -1,4 +1,4 @@
-"""What a watch asks of the API for each type, and what it says to parameters that make no sense."""
+"""The API request of each watch type, and the errors for invalid parameters."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""What an agent accepts, the servers take: the bounds are known where something is registered."""
+"""The agent enforces the servers' size limits, so the servers accept every registration that it accepts."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ IDENTITY = NodeIdentity("n", "aaaaaaaa-bbbb-cccc-dddd-eeeeeeeeeeee", "127.0.0.1"
 
 
 def steps(definition: dict[str, Any], output: str = "") -> list[Step]:
-    """All that is sent where the catalog has nothing of it, if the agent accepts it."""
+    """Return the writes that register an accepted definition in an empty catalog."""
     wanted = parse_service(definition, node="n")
     refuse_too_large("n", wanted.row, wanted.checks)
     checks = {

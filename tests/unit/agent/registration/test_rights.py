@@ -1,4 +1,4 @@
-"""Who may register what with an agent, in every spelling that a definition has."""
+"""ACL permissions for registering with an agent, in every spelling of a definition."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ def kept(directory: Path) -> dict[str, int]:
 
 @pytest.mark.parametrize("seed", range(8))
 def test_replay_restores_files_after_machine_crash(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
-    monkeypatch.setattr(wal, "BYTES_MAX", 600)  # it begins anew every few changes
+    monkeypatch.setattr(wal, "BYTES_MAX", 600)  # it is rewritten every few changes
     chance = random.Random(seed)
     expected: dict[str, int | None] = {}
     for boot in range(4):
