@@ -90,7 +90,7 @@ def _filter_field(of: Type) -> Any:
     """Describe a field of an entry for `?filter`; None if it has no fixed structure, as `Config`."""
     if isinstance(of, Table):
         return Fields(**{field.name: found for field in of.fields if (found := _filter_field(field.type))})
-    if isinstance(of, Many):
+    if isinstance(of, Many | MapOf):
         item = _filter_field(of.item)
         if isinstance(of, MapOf):
             return item and filters.ByName(item)

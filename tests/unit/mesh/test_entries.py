@@ -108,7 +108,7 @@ def _something(of: fields.Type, chance: Random, odd: float) -> Any:
     if isinstance(of, fields.Table):
         those = [field for field in of.fields if field.required or chance.random() < 0.4]
         return {f.name: _something(f.type, chance, odd) for f in those if f.name not in ("Peer", "SamenessGroup")}
-    if isinstance(of, fields.Many):
+    if isinstance(of, fields.Collection):
         items = [_something(of.item, chance, odd) for _ in range(chance.choice((1, 1, 2)))]
         return dict(zip(("a", "b"), items)) if isinstance(of, fields.MapOf) else items
     if isinstance(of, fields.Text):

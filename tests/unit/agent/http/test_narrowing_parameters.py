@@ -76,6 +76,7 @@ async def test_entries_are_filtered(api):
     await defaults(api, "db", "tcp")
     assert [one["Name"] for one in (await api.get("/v1/config/service-defaults?filter=Protocol==http")).json] == ["web"]
     assert (await api.get("/v1/config/service-defaults?filter=Protocl==http")).status == 500
+    assert (await api.get("/v1/config/service-defaults?filter=Meta.team==shop")).json == []
     for kind in KINDS:
         assert (await api.get(f"/v1/config/{kind}?filter=Name==x")).json == []
 
