@@ -26,7 +26,7 @@ SOURCES = (
 
 
 def of_cli(flags, environ, monkeypatch):
-    return client_for(parse(flags, Command("", "", reach="agent")).flags).secret
+    return client_for(parse(flags, Command("", "", http_flags="agent")).flags).secret
 
 
 def of_proxy(flags, environ, monkeypatch):
