@@ -263,7 +263,7 @@ def _source(options: Options, log: Log, proxy: Proxy) -> Source:
 def _thread_died(log: Log, args: threading.ExceptHookArgs) -> None:
     """Exit when a thread dies, so that the supervisor restarts the proxy instead of it failing silently.
 
-    `runtime.tasks.end_with_threads` does the same for the other programs.
+    `runtime.tasks.exit_on_thread_crash` does the same for the other programs.
     """
     name = args.thread.name if args.thread is not None else "?"
     try:

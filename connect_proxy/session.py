@@ -19,6 +19,8 @@ from rostra.connect_proxy.tls import PeerCertificate
 
 
 class State(Enum):
+    """The states of a proxied connection."""
+
     ACCEPTED = "accepted"
     CONNECTED = "connected"
     AUTHORIZED = "authorized"
@@ -131,6 +133,8 @@ _NONE: Final[tuple[Action, ...]] = ()
 
 @dataclass(slots=True, eq=False)
 class ProxiedConnection:
+    """The state machine of one connection. Each event method returns the actions to perform."""
+
     _policy: Policy
     state: State = State.ACCEPTED
     certificate: PeerCertificate | None = None

@@ -26,6 +26,8 @@ REFUSED_MAX, REFUSED_KEPT_S = 1024, 60.0
 
 @dataclass(eq=False, repr=False)
 class Closer:
+    """Decides when a refused built-in proxy gets the closed snapshot, after a grace period."""
+
     revocations: Revocations
     _refused_at: dict[bytes, float] = field(default_factory=dict)  # oldest first
 

@@ -75,6 +75,8 @@ class Setting(NamedTuple):
 
 
 class View(NamedTuple):
+    """The input of the xDS compiler for one proxy, and the CA state that it contains."""
+
     snapshot: ProxySnapshot
     traffic: Traffic
     holder: Holder

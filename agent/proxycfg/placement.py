@@ -22,6 +22,8 @@ PUBLIC = "public"
 
 
 class Step(Enum):
+    """The state of one listener in a handover. The values are shown to operators."""
+
     BUILTIN = "the built-in proxy has it"
     OFFERED = "the built-in proxy allows Envoy to listen on its port"
     ENVOY_JOINS = "Envoy is starting to listen"

@@ -29,6 +29,8 @@ log = _log.get("agent.statsd")
 
 
 class Change(NamedTuple):
+    """One statsd sample."""
+
     name: str
     labels: Labels
     value: str  # with its type: `3|c`

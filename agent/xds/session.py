@@ -55,6 +55,8 @@ class Update(NamedTuple):
 
 
 class Refusal(NamedTuple):
+    """Envoy's rejection (NACK) of a resource, with the time and backoff of its next retry."""
+
     reason: str
     again_at: float
     pause_s: float

@@ -263,7 +263,7 @@ class ConsulAgent:
         urllib.request.urlopen(request, timeout=60).close()
 
     def snapshot(self, service: str, **fields: Any) -> ProxySnapshot:
-        """What a proxy of ours needs to be `service` in Consul's mesh."""
+        """Return the snapshot with which the built-in proxy acts as `service` in Consul's mesh."""
         leaf, roots = self.get(f"/v1/agent/connect/ca/leaf/{service}"), self.get("/v1/connect/ca/roots")
         return ProxySnapshot(
             proxy_id=f"{service}-proxy",

@@ -1,4 +1,4 @@
-"""Who is let in: the intentions of a snapshot, in every order of precedence."""
+"""Authorization of inbound connections by a snapshot's intentions, in every order of precedence."""
 
 from __future__ import annotations
 

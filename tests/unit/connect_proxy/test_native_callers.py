@@ -1,4 +1,4 @@
-"""Which open connections of a native service are closed when the agent is asked about their callers again."""
+"""Closing a native service's open connections when their callers are reauthorized."""
 
 from __future__ import annotations
 

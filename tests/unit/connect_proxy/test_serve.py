@@ -23,7 +23,7 @@ from tests.support.ports import kept_port
 
 
 def exchange(connection: socket.socket, data: bytes) -> bytes:
-    """What comes back for `data` from an application that echoes."""
+    """Send `data` to an echo application and return the reply."""
     connection.sendall(data)
     received = b""
     while len(received) < len(data):
@@ -206,8 +206,8 @@ def resident_bytes() -> int:
 
 def test_a_peer_of_another_trust_domain_is_refused(mesh, eventually):
     server = mesh.server(mesh.app())
-    stranger = mesh.ca.leaf("caller", uris=[service_uri("caller", "99999999-2222-3333-4444-555555555555.consul")])
-    client = mesh.client(server, leaf=stranger)
+    foreign = mesh.ca.leaf("caller", uris=[service_uri("caller", "99999999-2222-3333-4444-555555555555.consul")])
+    client = mesh.client(server, leaf=foreign)
     assert is_refused(client)
     eventually(lambda: server.stats["denied"] == 1)
     assert "reason=wrong_trust_domain" in server.log

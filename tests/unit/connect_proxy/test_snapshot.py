@@ -34,7 +34,7 @@ VERSIONS = [
 
 
 def golden(destinations: tuple[str, str], targets: tuple[str, ...]) -> ProxySnapshot:
-    """What the golden documents say."""
+    """Return the snapshot that the golden documents encode."""
     return ProxySnapshot(
         proxy_id="web-sidecar-proxy",
         service="web",

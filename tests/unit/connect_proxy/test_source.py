@@ -104,7 +104,7 @@ def _soon(monkeypatch):
 
 
 class Received:
-    """What a source has handed over, its log and its failure."""
+    """The snapshots, log and failure that a source has produced."""
 
     def __init__(self, url: str, **options: Any) -> None:
         self.snapshots: list[Any] = []

@@ -161,8 +161,8 @@ async def test_an_owner_that_ends_the_process_hears_of_kept_work_that_returns():
 def test_a_thread_that_dies_ends_the_process_and_is_named():
     code = """
 import threading
-from rostra.runtime.tasks import end_with_threads
-end_with_threads()
+from rostra.runtime.tasks import exit_on_thread_crash
+exit_on_thread_crash()
 threading.Thread(target=lambda: {}["gone"], name="journal").start()
 threading.Event().wait(20)
 """

@@ -1,4 +1,4 @@
-"""What an agent makes of Envoy's counters for a canary."""
+"""Canary stats computed from Envoy's counters."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the ledger keeps, for how long, and what it does with a full or damaged disk."""
+"""The flow log: retention, cardinality limits, and a full or damaged disk."""
 
 from __future__ import annotations
 

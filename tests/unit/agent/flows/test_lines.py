@@ -1,4 +1,4 @@
-"""What lines of Envoy's access log mean for the flow log."""
+"""Parsing Envoy's access log into flows."""
 
 from __future__ import annotations
 

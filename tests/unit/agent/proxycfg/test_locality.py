@@ -1,4 +1,4 @@
-"""When near instances share their requests with far ones."""
+"""Locality priorities and spillover."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the agent keeps for a token, and what it tells a proxy, after the servers refuse that token."""
+"""Closing proxies and evicting leaves after the servers refuse a token."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ LOSSES = [
 
 
 class Servers(LocalServers):
-    """With tokens. As real servers do, they restart the watches of a token that changes."""
+    """Fake servers with tokens. Like real servers, they restart the watches of a token that changes."""
 
     def __init__(self) -> None:
         super().__init__()

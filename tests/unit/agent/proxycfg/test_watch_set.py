@@ -1,4 +1,4 @@
-"""Values made of answers that lead to further questions."""
+"""Values computed from query results that lead to further queries."""
 
 from __future__ import annotations
 

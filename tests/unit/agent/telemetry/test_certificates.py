@@ -1,4 +1,4 @@
-"""How urgent the end of a certificate is."""
+"""The severity of a certificate's expiry."""
 
 from __future__ import annotations
 

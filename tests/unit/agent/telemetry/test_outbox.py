@@ -1,4 +1,4 @@
-"""The way to a collector that is there, away, or hostile."""
+"""Delivery to a collector that is up, down or hostile."""
 
 from __future__ import annotations
 

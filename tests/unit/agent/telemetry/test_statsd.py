@@ -1,4 +1,4 @@
-"""What real sockets get of an agent's numbers."""
+"""Pushing an agent's metrics to statsd sinks over real sockets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which certificate a port of an api-gateway serves when the gateway, its listener and a tcp-route each name one."""
+"""Certificate precedence on an api-gateway port, when the gateway, its listener and a tcp-route each name one."""
 
 from __future__ import annotations
 
