@@ -67,7 +67,7 @@ NODE_METHODS = {
 }
 
 
-async def test_who_may_do_nothing_gets_nothing_by_any_verb(tmp_path: Path) -> None:
+async def test_caller_without_permissions_is_denied_on_every_verb(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         server = await cluster.leading()
         session = cluster.session(server)

@@ -46,7 +46,7 @@ def _issued(
     return sign_node(cert_pem, key_pem, identity.public_key, **about, now_ms=int(begin_s * 1000), serial=7, ttl_s=DAY_S)
 
 
-async def test_another_ca_takes_the_place_of_the_first_one_and_nobody_notices(tmp_path: Path) -> None:
+async def test_ca_rotation_is_transparent(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster, Client(cluster, "c1") as with_secret:
         await _has_begun(cluster)
         await eventually(lambda: with_secret.identity.is_enrolled)
@@ -92,7 +92,7 @@ async def test_another_ca_takes_the_place_of_the_first_one_and_nobody_notices(tm
                 pass
 
 
-async def test_a_change_waits_for_a_node_that_is_away_until_it_is_made_to_leave(tmp_path: Path) -> None:
+async def test_rotation_waits_for_absent_node_until_force_leave(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         await _has_begun(cluster)
         server = await cluster.leading()
@@ -109,7 +109,7 @@ async def test_a_change_waits_for_a_node_that_is_away_until_it_is_made_to_leave(
             await eventually(lambda: client.identity.trusts(*trust_of(tables)))
 
 
-async def test_a_certificate_that_ended_lately_still_opens_the_door_to_a_new_one(tmp_path: Path) -> None:
+async def test_recently_expired_certificate_can_be_renewed(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         await _has_begun(cluster)
         server = await cluster.leading()

@@ -24,7 +24,7 @@ ROW = ("web-proxy", "inbound", "job", "web", "10.0.0.1", 2, 30, 40)
 RULES = 'service "web" { policy = "write" }\nservice "db" { policy = "read" }\nnode "a" { policy = "read" }'
 
 
-async def test_an_order_reaches_the_hosts_of_all_servers_with_just_the_services_of_its_caller(tmp_path: Path) -> None:
+async def test_request_reaches_all_hosts_with_only_the_callers_services(tmp_path: Path) -> None:
     given: dict[str, set[str]] = {}
 
     async def host(session: ServerLink, name: str) -> None:
@@ -80,5 +80,5 @@ async def test_an_order_reaches_the_hosts_of_all_servers_with_just_the_services_
     ("about", "rows"),
     [(b"\xc1", b""), (pack((-1, (), ())), b""), (pack((1, (b"x",), ())), b""), (pack((1, (), ())), pack((ROW[1:],)))],
 )
-def test_a_host_that_answers_nonsense_is_silent(about: bytes, rows: bytes) -> None:
+def test_host_with_invalid_response_counts_as_silent(about: bytes, rows: bytes) -> None:
     assert read_host(about, rows) is None

@@ -25,7 +25,7 @@ def located(server: Server) -> tuple[list[Any], int]:
     return [key for key, _ in found.rows()], found.index
 
 
-async def test_where_nodes_lie_is_logged_once_and_measuring_it_rejects_nobody(
+async def test_coordinates_are_logged_once_and_pings_are_not_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(duties, "COORDINATES_EVERY_S", 0.01)

@@ -54,7 +54,7 @@ async def enrol(server: Server, name: str) -> None:
     )
 
 
-async def test_a_node_that_failed_is_critical_although_leadership_was_lost_in_between(
+async def test_failed_node_turns_critical_despite_leadership_loss(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Cluster(tmp_path, 1) as cluster:
@@ -76,9 +76,7 @@ async def test_a_node_that_failed_is_critical_although_leadership_was_lost_in_be
         await eventually(lambda: status(server, "a1") == ("failed", "critical"), within_s=3.0)
 
 
-async def test_a_node_that_is_heard_while_others_are_probed_is_not_declared_failed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_node_heard_during_probes_does_not_fail(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         server, node, leader = server_of(cluster)
         await enrol(server, "a1")
@@ -103,9 +101,7 @@ async def test_a_node_that_is_heard_while_others_are_probed_is_not_declared_fail
         assert failed == ["a2"]
 
 
-async def test_a_session_renewed_while_another_is_expired_lives_on(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_session_renewed_during_expiry_round_survives(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         server, node, leader = server_of(cluster)
         await eventually(lambda: status(server, "s1") == ("alive", "passing"))
@@ -131,7 +127,7 @@ async def test_a_session_renewed_while_another_is_expired_lives_on(
         assert len(node.store.tables.sessions.rows) == 1
 
 
-async def test_a_node_that_cannot_be_registered_does_not_keep_the_leader_from_its_other_duties(
+async def test_refused_registration_does_not_block_other_duties(
     tmp_path: Path,
 ) -> None:
     async with Cluster(tmp_path, 1) as cluster:
@@ -147,7 +143,7 @@ async def test_a_node_that_cannot_be_registered_does_not_keep_the_leader_from_it
         await eventually(lambda: session_id not in node.store.tables.sessions.rows, within_s=3.0)
 
 
-async def test_a_node_whose_address_is_none_does_not_keep_the_leader_from_its_other_duties(
+async def test_invalid_node_address_does_not_block_other_duties(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(failure_detector, "GRACE_S", 0.0)
@@ -162,7 +158,7 @@ async def test_a_node_whose_address_is_none_does_not_keep_the_leader_from_its_ot
         await eventually(lambda: session_id not in node.store.tables.sessions.rows, within_s=3.0)
 
 
-async def test_a_node_made_to_leave_is_left_and_out_of_the_catalog_until_it_comes_back(
+async def test_force_left_node_is_deregistered_until_it_returns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Cluster(tmp_path) as cluster:
@@ -181,7 +177,7 @@ async def test_a_node_made_to_leave_is_left_and_out_of_the_catalog_until_it_come
         await eventually(lambda: status(server, "c1") == ("alive", "passing"))
 
 
-async def test_what_was_decided_about_a_server_is_not_written_once_it_is_made_to_leave(tmp_path: Path) -> None:
+async def test_planned_write_is_skipped_for_leaving_server(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         server, node, leader = server_of(cluster)
         await enrol(server, "c1")
@@ -195,7 +191,7 @@ async def test_what_was_decided_about_a_server_is_not_written_once_it_is_made_to
         assert status(server, "c1") == ("failed", "critical")
 
 
-async def test_a_pruned_node_is_no_member_and_its_name_is_free(tmp_path: Path) -> None:
+async def test_prune_removes_member_and_frees_name(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         server, node, _ = server_of(cluster)
         await enrol(server, "c1")
@@ -205,7 +201,7 @@ async def test_a_pruned_node_is_no_member_and_its_name_is_free(tmp_path: Path) -
         await node.own_write(BindNode(name="c1", key_hash="another", role="client", address="127.0.0.1"))
 
 
-async def test_who_is_alive_a_server_or_unknown_is_not_made_to_leave(tmp_path: Path) -> None:
+async def test_force_leave_refuses_live_and_unknown_nodes(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         server, node, leader = server_of(cluster)
         session = cluster.session(server)
@@ -220,9 +216,7 @@ async def test_who_is_alive_a_server_or_unknown_is_not_made_to_leave(tmp_path: P
         assert node.store.tables.members.rows["c1"].status == "alive"
 
 
-async def test_a_node_that_leaves_is_not_taken_for_alive_while_it_stops(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_leaving_node_is_not_marked_alive_while_it_stops(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_health, "PARTING_S", 3600.0)
     async with Cluster(tmp_path, 1) as cluster:
         server, _, leader = server_of(cluster)
@@ -243,9 +237,7 @@ async def test_a_node_that_leaves_is_not_taken_for_alive_while_it_stops(
         await eventually(lambda: status(server, "c1") == ("alive", "passing"))
 
 
-async def test_a_node_that_does_not_come_back_from_its_restart_fails_later(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_announced_restart_delays_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(failure_detector, "RESTART_S", 1.0)
     monkeypatch.setattr(failure_detector, "SILENT_S", 0.1)
     monkeypatch.setattr(failure_detector, "GRACE_S", 0.0)
@@ -258,9 +250,7 @@ async def test_a_node_that_does_not_come_back_from_its_restart_fails_later(
         assert time.monotonic() - announced >= 1.0
 
 
-async def test_a_node_that_is_back_from_its_restart_fails_as_soon_as_any_other(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_restart_grace_ends_when_node_returns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, seconds in {"RESTART_S": 3600.0, "PARTING_S": 1e-6}.items():
         monkeypatch.setattr(failure_detector, name, seconds)
     async with Cluster(tmp_path, 1) as cluster:
@@ -271,7 +261,7 @@ async def test_a_node_that_is_back_from_its_restart_fails_as_soon_as_any_other(
         await eventually(lambda: status(server, "c1") == ("failed", "critical"))
 
 
-async def test_the_last_server_leaves_nothing_and_the_agent_of_its_host_says_how_it_logs(tmp_path: Path) -> None:
+async def test_last_server_stays_a_member_and_local_agent_configures_logging(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         server, _, _ = server_of(cluster)
         own, other = cluster.session(server), cluster.session(server, "c1")
@@ -285,9 +275,7 @@ async def test_the_last_server_leaves_nothing_and_the_agent_of_its_host_says_how
             await other.call("log.configure", {"level": "info", "as_json": False})
 
 
-async def test_a_node_that_answers_a_probe_is_alive_although_nobody_heard_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_probe_response_keeps_silent_node_alive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         server, _, leader = server_of(cluster)
 
@@ -300,7 +288,7 @@ async def test_a_node_that_answers_a_probe_is_alive_although_nobody_heard_it(
             await leader.health.force_leave("c1", prune=False)
 
 
-async def test_a_catalog_entry_of_another_node_stays_when_a_member_of_its_name_is_made_to_leave(
+async def test_force_leave_keeps_catalog_entry_of_another_node_id(
     tmp_path: Path,
 ) -> None:
     async with Cluster(tmp_path, 1) as cluster:
@@ -329,7 +317,7 @@ async def test_a_quiet_cluster_writes_nothing(tmp_path: Path) -> None:
         assert status(server, "WEB1")[1] == "passing"
 
 
-async def test_deletions_are_forgotten_once_they_are_old_and_no_index_goes_back(
+async def test_old_tombstones_are_reaped_and_indexes_never_decrease(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(duties, "NOTED_EVERY_S", 0.05)
@@ -354,7 +342,7 @@ async def test_deletions_are_forgotten_once_they_are_old_and_no_index_goes_back(
         assert not any(node.store.reapable(floor, node.store.index + 1, 1) for floor in tables.deletions)
 
 
-async def test_while_a_server_of_the_first_release_is_there_only_deleted_keys_are_forgotten(
+async def test_only_kv_tombstones_are_reaped_at_first_feature_level(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It would forget the rest in another order, and its history would differ for ever from that of the others."""
@@ -377,7 +365,7 @@ async def test_while_a_server_of_the_first_release_is_there_only_deleted_keys_ar
         await eventually(lambda: "session:gone" not in node.store.tables.watch_keys.rows)
 
 
-async def test_lock_delays_that_are_over_are_forgotten(tmp_path: Path) -> None:
+async def test_expired_lock_delays_are_purged(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         server, node, _ = server_of(cluster)
         await eventually(lambda: status(server, "s1") == ("alive", "passing"))
@@ -391,7 +379,7 @@ async def test_lock_delays_that_are_over_are_forgotten(tmp_path: Path) -> None:
         assert len(node.lock_delays) < 2500
 
 
-async def test_a_repeated_acquire_gets_its_first_result_although_the_lock_is_delayed_by_now(tmp_path: Path) -> None:
+async def test_retried_acquire_is_deduplicated_despite_lock_delay(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         server, node, _ = server_of(cluster)
         await eventually(lambda: status(server, "s1") == ("alive", "passing"))
@@ -404,7 +392,7 @@ async def test_a_repeated_acquire_gets_its_first_result_although_the_lock_is_del
         assert await node.write(origin, kind, args) is True
 
 
-async def test_the_service_of_the_servers_says_what_consuls_clients_look_for_and_an_older_row_is_mended(
+async def test_consul_service_has_expected_metadata_and_old_row_is_updated(
     tmp_path: Path,
 ) -> None:
     async with Cluster(tmp_path, 1) as cluster:

@@ -28,7 +28,7 @@ BROKEN = {
 }
 
 
-async def test_a_wrong_clock_is_corrected_and_a_broken_answer_spoils_no_other(tmp_path: Path) -> None:
+async def test_clock_skew_is_corrected_and_invalid_response_is_isolated(tmp_path: Path) -> None:
     answered = set()
 
     async def host(session: ServerLink, name: str) -> None:

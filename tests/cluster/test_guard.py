@@ -16,7 +16,7 @@ from tests.unit.server.state.test_health_guard import instance, report
 pytestmark = pytest.mark.cluster
 
 
-async def test_all_servers_hold_the_same_and_the_next_leader_ends_it(tmp_path: Path) -> None:
+async def test_held_instances_are_replicated_and_released_by_next_leader(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
 
         async def write(command: Any) -> None:

@@ -66,9 +66,7 @@ async def is_vouched_for(server: Server, round_: Round) -> bool:
     return alive.is_set()
 
 
-async def test_the_agent_of_another_server_brings_the_proof_of_a_node_that_the_leader_does_not_reach(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_indirect_probe_reaches_node_that_leader_cannot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(tmp_path, 2) as cluster, Tasks("test") as tasks:
         listener, member = await listening(cluster, "far")
         for server in cluster.servers.values():
@@ -92,7 +90,7 @@ async def test_the_agent_of_another_server_brings_the_proof_of_a_node_that_the_l
         await eventually(lambda: known.fleet == 3 or known.learn(session))
 
 
-async def test_a_witness_vouches_for_nobody_by_lies_and_gives_no_orders(tmp_path: Path) -> None:
+async def test_prober_cannot_forge_proofs_or_order_probes(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster, Tasks("test") as tasks:
         server, liar = cluster.servers["s1"], cluster.session(cluster.servers["s1"])
         listener, member = await listening(cluster, "dead")
@@ -118,9 +116,7 @@ async def test_a_witness_vouches_for_nobody_by_lies_and_gives_no_orders(tmp_path
             await liar.call("probe.ask", {"name": "dead", "nonce": b"n" * 16})
 
 
-async def test_the_port_of_an_agent_that_stands_still_tells_that_its_host_is_up(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_open_port_of_stalled_agent_shows_host_is_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         server, told = cluster.servers["s1"], list[str]()
         monkeypatch.setattr(server._probing, "answers", never)
@@ -167,9 +163,7 @@ async def test_the_node_of_a_server_fails_with_its_agent_and_stays_a_voter(
         await eventually(lambda: cluster.suffrages() == {"s1": "voter", "s2": "voter"})
 
 
-async def test_a_join_token_for_its_name_lets_a_rebuilt_host_take_over_at_once_and_not_from_a_living_one(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_join_token_takes_over_name_of_dead_node_only(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(failure_detector, "GRACE_S", 3600.0)  # nobody fails by waiting
     async with Cluster(tmp_path, 1) as cluster:
         server = cluster.servers["s1"]
@@ -210,7 +204,7 @@ async def test_a_join_token_for_its_name_lets_a_rebuilt_host_take_over_at_once_a
         await eventually(lambda: status(server, "db") == ("alive", "passing"))
 
 
-async def test_members_of_many_slices_are_all_registered_and_mended_in_their_turn(
+async def test_members_in_all_slices_are_registered_and_repaired(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(failure_detector, "GRACE_S", 3600.0)

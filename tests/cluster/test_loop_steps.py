@@ -21,7 +21,7 @@ REPO = Path(__file__).resolve().parents[2]
 
 @pytest.mark.cluster
 @pytest.mark.timeout(600)
-def test_no_loop_is_held_by_300_watchers_of_a_service_of_1000_instances() -> None:
+def test_300_watchers_of_1000_instances_do_not_block_the_loop() -> None:
     network = f"127.{100 + os.getpid() % 100}.{os.getpid() // 100 % 250}."  # all of 127/8 is this host
     done = subprocess.run(
         [sys.executable, "-m", "bench.agent.loop_lag", "--seconds", "4", "--limit-ms", "50", "--network", network],

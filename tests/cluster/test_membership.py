@@ -80,7 +80,7 @@ def members(server: Server) -> dict[str, Any]:
 # -- being let in ----------------------------------------------------------------------------------------------------
 
 
-async def test_a_server_that_waits_calls_no_token_unknown(tmp_path: Path) -> None:
+async def test_waiting_server_does_not_report_tokens_as_unknown(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         waiting = await cluster.add("s2", acl_enabled=True, bootstrap_expect=0)
         await eventually(cluster.waiting)
@@ -88,7 +88,7 @@ async def test_a_server_that_waits_calls_no_token_unknown(tmp_path: Path) -> Non
             await cluster.session(waiting).call("raft.configuration", {}, caller=Caller("of the cluster"), once=True)
 
 
-async def test_a_fourth_server_waits_and_gets_nothing_until_an_operator_lets_it_in(tmp_path: Path) -> None:
+async def test_fourth_server_gets_no_data_until_admitted(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         await prompt(cluster)
         await write(cluster, "k")
@@ -117,7 +117,7 @@ async def test_a_fourth_server_waits_and_gets_nothing_until_an_operator_lets_it_
         await eventually(lambda: ("s4", "consul") in leader(cluster).node.store.tables.services.rows)
 
 
-async def test_of_four_servers_that_start_together_three_found_the_cluster_and_one_waits(tmp_path: Path) -> None:
+async def test_three_of_four_servers_bootstrap_and_one_waits(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path)
     try:
         four = ("s1", "s2", "s3", "s4")
@@ -139,7 +139,7 @@ async def test_of_four_servers_that_start_together_three_found_the_cluster_and_o
         await cluster.__aexit__()
 
 
-async def test_a_server_is_let_in_through_a_follower_and_by_its_id(tmp_path: Path) -> None:
+async def test_server_is_admitted_by_id_through_a_follower(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         fourth = await cluster.add("s4")
         await eventually(cluster.waiting)
@@ -188,7 +188,7 @@ async def test_a_replica_gets_everything_and_never_votes(tmp_path: Path) -> None
         assert raft.term == term
 
 
-async def test_who_is_not_waiting_or_is_there_already_is_not_let_in(tmp_path: Path) -> None:
+async def test_add_peer_refuses_unknown_and_existing_servers(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         with pytest.raises(NotFound, match="no server 's9' is waiting"):
             await cluster.call("raft.add-peer", {"name": "s9"})
@@ -198,7 +198,7 @@ async def test_who_is_not_waiting_or_is_there_already_is_not_let_in(tmp_path: Pa
             await cluster.call("raft.add-peer", {})
 
 
-async def test_only_from_a_servers_host_can_a_server_be_let_in(tmp_path: Path) -> None:
+async def test_add_peer_requires_a_servers_host(tmp_path: Path) -> None:
     """Who may only enrol as a client must not be able to make a server, and with it all secrets, its own."""
     async with Cluster(tmp_path, size=1) as cluster:
         await cluster.add("s2")
@@ -214,7 +214,7 @@ async def test_only_from_a_servers_host_can_a_server_be_let_in(tmp_path: Path) -
         assert cluster.suffrages() == {"s1": "voter"}
 
 
-async def test_a_server_that_asks_under_another_name_or_key_than_its_own_is_refused(tmp_path: Path) -> None:
+async def test_join_request_with_wrong_name_or_key_is_refused(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         other = await cluster.add("s2")
         await eventually(cluster.waiting)
@@ -235,7 +235,7 @@ async def test_a_server_that_asks_under_another_name_or_key_than_its_own_is_refu
         assert [w["name"] for w in cluster.waiting()] == ["s2"]
 
 
-async def test_the_list_of_who_waits_is_bounded_and_forgets_the_silent(tmp_path: Path) -> None:
+async def test_waiting_list_is_limited_and_drops_silent_servers(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         books = (await cluster.leading())._roster
         said = {
@@ -258,7 +258,7 @@ async def test_the_list_of_who_waits_is_bounded_and_forgets_the_silent(tmp_path:
         assert books.waiting() == []
 
 
-async def test_a_member_is_told_whom_to_hear_although_the_list_that_says_so_is_not_committed(tmp_path: Path) -> None:
+async def test_member_gets_uncommitted_configuration(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         server, away = await cluster.leading(), cluster.followers()[0]
         raft, introduced = server.node.raft, list[Members]()
@@ -293,7 +293,7 @@ async def test_a_member_is_told_whom_to_hear_although_the_list_that_says_so_is_n
         await change
 
 
-async def test_who_was_emptied_while_it_waited_waits_once_and_under_its_new_key(tmp_path: Path) -> None:
+async def test_wiped_waiting_server_is_listed_once_with_new_key(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         roster = (await cluster.leading())._roster
         for key in ("a" * 64, "b" * 64):
@@ -330,7 +330,7 @@ async def test_a_join_address_of_another_cluster_is_named_with_its_id(
         assert stranger.node.cluster_id in line
 
 
-async def test_a_server_that_can_neither_found_nor_join_a_cluster_says_what_is_missing(
+async def test_server_explains_why_it_cannot_bootstrap_or_join(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     cluster = Cluster(tmp_path, 1)
@@ -348,7 +348,7 @@ async def test_a_server_that_can_neither_found_nor_join_a_cluster_says_what_is_m
         await cluster.__aexit__()
 
 
-async def test_an_old_list_that_another_server_shows_takes_no_hint_away(tmp_path: Path) -> None:
+async def test_outdated_introduction_does_not_replace_address_hint(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         server, other = cluster.followers()
         raft = server.node.raft
@@ -360,7 +360,7 @@ async def test_an_old_list_that_another_server_shows_takes_no_hint_away(tmp_path
         server._introduce(())
 
 
-async def test_a_server_says_that_it_looks_for_others_while_it_misses_one_and_keeps_what_was_found_last(
+async def test_server_wants_addresses_while_a_member_is_missing_and_keeps_newest(
     tmp_path: Path,
 ) -> None:
     async with Cluster(tmp_path) as cluster:
@@ -374,7 +374,7 @@ async def test_a_server_says_that_it_looks_for_others_while_it_misses_one_and_ke
         assert server._candidates()[0] == "127.0.0.1:9"
 
 
-async def test_h21_who_was_away_while_all_others_changed_hears_the_only_one_that_is_left(tmp_path: Path) -> None:
+async def test_h21_returning_server_accepts_the_only_remaining_server(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         await prompt(cluster, cleanup_dead_servers=False)  # who is away stays in the list, however long this takes
         away, gone = (server.settings.node_name for server in cluster.followers())
@@ -391,7 +391,7 @@ async def test_h21_who_was_away_while_all_others_changed_hears_the_only_one_that
         await eventually(lambda: "k" in cluster.servers[away].node.store.tables.kv.rows)
 
 
-async def test_h21_who_comes_back_to_a_cluster_of_none_that_it_knows_follows_it(
+async def test_h21_returning_server_follows_fully_replaced_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Those that miss it look for it, too, and introduce themselves: here it has to ask by itself.
@@ -417,7 +417,7 @@ async def test_h21_who_comes_back_to_a_cluster_of_none_that_it_knows_follows_it(
         assert "s4" in members(server)
 
 
-async def test_h21_nobody_is_introduced_to_who_has_a_leader_or_has_only_just_lost_it(
+async def test_h21_introduction_is_ignored_with_current_or_recent_leader(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Cluster(tmp_path) as cluster:
@@ -473,7 +473,7 @@ async def test_a_new_server_is_caught_up_by_a_snapshot(tmp_path: Path, monkeypat
 # -- being removed ---------------------------------------------------------------------------------------------------
 
 
-async def test_a_removed_follower_is_told_so_and_can_be_let_in_again(tmp_path: Path) -> None:
+async def test_removed_follower_is_told_and_can_be_readmitted(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         await prompt(cluster)
         gone = cluster.followers()[0].settings.node_name
@@ -503,9 +503,7 @@ async def test_a_removed_follower_is_told_so_and_can_be_let_in_again(tmp_path: P
         await eventually(lambda: "meanwhile" in server.node.store.tables.kv.rows)
 
 
-async def test_a_server_that_is_removed_while_the_rows_follow_the_list_has_left(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_server_removed_during_row_sync_stays_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(tmp_path) as cluster:
         await prompt(cluster)
         await looked_at(cluster)  # a round that still writes the first rows could be past `gone` when it is held
@@ -533,7 +531,7 @@ async def test_a_server_that_is_removed_while_the_rows_follow_the_list_has_left(
         assert (row.voter, row.status, after) == (False, "left", [])
 
 
-async def test_the_leader_hands_over_before_it_is_removed(tmp_path: Path) -> None:
+async def test_leader_transfers_leadership_before_removal(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         old = await cluster.leading()
         name = old.settings.node_name
@@ -543,7 +541,7 @@ async def test_the_leader_hands_over_before_it_is_removed(tmp_path: Path) -> Non
         await write(cluster, "k")
 
 
-async def test_a_server_that_cannot_be_spared_is_not_removed(tmp_path: Path) -> None:
+async def test_removal_that_would_lose_quorum_is_refused(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         await prompt(cluster)
         first, second = (c.settings.node_name for c in cluster.followers())
@@ -627,7 +625,7 @@ async def test_changed_members_survive_the_restart_of_all(tmp_path: Path) -> Non
 # -- addresses ---------------------------------------------------------------------------------------------------------
 
 
-async def test_a_server_that_comes_back_with_another_address_is_followed_there(tmp_path: Path) -> None:
+async def test_server_address_change_is_followed(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         name = cluster.followers()[0].settings.node_name
         await cluster.stop(name)
@@ -640,7 +638,7 @@ async def test_a_server_that_comes_back_with_another_address_is_followed_there(t
         await eventually(lambda: [s["port"] for s in leader(cluster)._servers() if s["name"] == name] == [port])
 
 
-async def test_servers_that_all_have_new_addresses_find_each_other_where_they_are_told_to_join(tmp_path: Path) -> None:
+async def test_servers_with_all_new_addresses_reconnect_through_join_addresses(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         for name in cluster.names:
             await cluster.stop(name)
@@ -658,7 +656,7 @@ async def test_servers_that_all_have_new_addresses_find_each_other_where_they_ar
         await eventually(is_known, 20)
 
 
-async def test_a_server_that_was_away_hears_a_leader_that_came_meanwhile(tmp_path: Path) -> None:
+async def test_returning_server_accepts_newly_added_leader(tmp_path: Path) -> None:
     """Its own list does not have that leader yet, and only the leader could send it the list that does."""
     async with Cluster(tmp_path) as cluster:
         await prompt(cluster, cleanup_dead_servers=False)
@@ -677,7 +675,7 @@ async def test_a_server_that_was_away_hears_a_leader_that_came_meanwhile(tmp_pat
 # -- autopilot ---------------------------------------------------------------------------------------------------------
 
 
-async def test_health_tells_of_each_server_and_how_many_may_fail(tmp_path: Path) -> None:
+async def test_autopilot_health_reports_servers_and_failure_tolerance(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         await prompt(cluster)
         await eventually(lambda: all(s["healthy"] for s in leader(cluster)._autopilot.health()["servers"]))
@@ -694,7 +692,7 @@ async def test_health_tells_of_each_server_and_how_many_may_fail(tmp_path: Path)
         await eventually(is_ill)
 
 
-async def test_a_dead_server_keeps_its_place_until_another_makes_up_for_it_and_comes_back_by_itself(
+async def test_dead_server_is_kept_until_replaced_and_rejoins_by_itself(
     tmp_path: Path,
 ) -> None:
     async with Cluster(tmp_path) as cluster:
@@ -728,7 +726,7 @@ async def test_a_dead_server_keeps_its_place_until_another_makes_up_for_it_and_c
         await eventually(lambda: "k" in back.node.store.tables.kv.rows)
 
 
-async def test_where_all_are_let_in_a_wiped_server_is_replaced_without_an_operator(tmp_path: Path) -> None:
+async def test_auto_admit_replaces_wiped_server(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         await prompt(cluster, auto_admit_servers=True)
         name = cluster.followers()[0].settings.node_name
@@ -768,7 +766,7 @@ async def test_force_leave_takes_a_dead_server_out(tmp_path: Path) -> None:
 # -- the end ---------------------------------------------------------------------------------------------------------
 
 
-async def test_a_leader_that_is_stopped_hands_leadership_over_first(tmp_path: Path) -> None:
+async def test_stopping_leader_transfers_leadership(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         await eventually(lambda: all(c.node.leader_id for c in cluster.servers.values()))
         old = await cluster.leading()
@@ -776,7 +774,7 @@ async def test_a_leader_that_is_stopped_hands_leadership_over_first(tmp_path: Pa
         await eventually(lambda: any(c.node.is_leader for c in cluster.servers.values()))
 
 
-async def test_while_one_change_is_on_its_way_another_is_refused_and_named(tmp_path: Path) -> None:
+async def test_concurrent_configuration_change_is_refused(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         books = (await cluster.leading())._roster
         books._change = "adding s9"

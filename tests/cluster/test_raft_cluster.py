@@ -217,7 +217,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
     await cluster.stop()
 
 
-async def test_one_is_elected_and_all_apply_the_same(cluster: Cluster) -> None:
+async def test_leader_is_elected_and_all_apply_the_same_entries(cluster: Cluster) -> None:
     entries = [b"%d" % number for number in range(3000)]
 
     async def all_are_taken() -> Any:
@@ -256,7 +256,7 @@ async def test_a_follower_serves_a_consistent_read_with_the_leaders_index(cluste
         assert server.applied == [b"seen"]
 
 
-async def test_when_the_leader_stops_another_goes_on(cluster: Cluster) -> None:
+async def test_new_leader_is_elected_after_leader_stops(cluster: Cluster) -> None:
     leader = await cluster.leader()
     await cluster.write(b"before")
     await leader.stop()
@@ -267,7 +267,7 @@ async def test_when_the_leader_stops_another_goes_on(cluster: Cluster) -> None:
     assert await cluster.agree() == [b"before", b"after", b"with all"]
 
 
-async def test_what_was_acknowledged_survives_a_restart_of_all(cluster: Cluster) -> None:
+async def test_acknowledged_writes_survive_full_restart(cluster: Cluster) -> None:
     entries = [b"%d" % number for number in range(200)]
     for entry in entries:
         await cluster.write(entry)
@@ -281,7 +281,7 @@ async def test_what_was_acknowledged_survives_a_restart_of_all(cluster: Cluster)
     assert all(server.raft.term > max(terms) for server in cluster.running())  # type: ignore[union-attr]
 
 
-async def test_a_leader_cut_off_in_silence_is_replaced_and_steps_down(cluster: Cluster) -> None:
+async def test_partitioned_leader_is_replaced_and_steps_down(cluster: Cluster) -> None:
     old = await cluster.leader()
     assert old.raft is not None
     await cluster.write(b"before")
@@ -302,7 +302,7 @@ async def test_a_leader_cut_off_in_silence_is_replaced_and_steps_down(cluster: C
     assert new.raft.term == term, "the one that came back must not disturb"
 
 
-async def test_a_follower_that_was_cut_off_does_not_disturb_when_it_returns(cluster: Cluster) -> None:
+async def test_partitioned_follower_does_not_disrupt_on_return(cluster: Cluster) -> None:
     leader = await cluster.leader()
     assert leader.raft is not None
     term = leader.raft.term
@@ -316,7 +316,7 @@ async def test_a_follower_that_was_cut_off_does_not_disturb_when_it_returns(clus
     assert (leader.raft.is_leader, leader.raft.term) == (True, term)
 
 
-async def test_a_deposed_leader_with_a_tail_of_its_own_catches_up_with_200_kb(cluster: Cluster) -> None:
+async def test_deposed_leader_with_conflicting_tail_catches_up_with_200_kb(cluster: Cluster) -> None:
     """The core alone never does: its resets chase one another."""
     old = await cluster.leader()
     assert old.raft is not None
@@ -348,7 +348,7 @@ async def test_a_server_without_its_disk_for_a_while_is_brought_up_to_date(clust
     assert set(await cluster.agree()) == set(entries)
 
 
-async def test_five_servers_go_on_without_two(tmp_path: Path) -> None:
+async def test_five_servers_tolerate_two_failures(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, size=5)
     await cluster.start()
     for _ in range(2):
@@ -361,7 +361,7 @@ async def test_five_servers_go_on_without_two(tmp_path: Path) -> None:
     await cluster.stop()
 
 
-async def test_all_that_was_acknowledged_during_restarts_is_there_once_and_in_order(cluster: Cluster) -> None:
+async def test_writes_during_restarts_are_applied_once_and_in_order(cluster: Cluster) -> None:
     acknowledged: list[bytes] = []
     is_over = False
 
@@ -419,7 +419,7 @@ def raft_of(server: Server) -> RaftLog:
     return server.raft
 
 
-async def test_a_learner_gets_everything_counts_for_nothing_and_is_promoted(cluster: Cluster) -> None:
+async def test_learner_replicates_without_voting_and_is_promoted(cluster: Cluster) -> None:
     for number in range(20):
         await cluster.write(b"%d" % number)
     added = await cluster.add("d")
@@ -443,7 +443,7 @@ async def test_a_learner_gets_everything_counts_for_nothing_and_is_promoted(clus
     assert len(await cluster.agree()) == 21
 
 
-async def test_a_removed_server_is_left_alone_and_disturbs_nobody(cluster: Cluster) -> None:
+async def test_removed_server_is_ignored_and_does_not_disrupt(cluster: Cluster) -> None:
     leader = await cluster.leader()
     term = raft_of(leader).term
     victim = next(s for s in cluster.running() if s is not leader)
@@ -490,7 +490,7 @@ async def test_members_survive_the_restart_of_all(cluster: Cluster) -> None:
         assert raft_of(server).members == members
 
 
-async def test_leadership_is_handed_over_without_an_election_timeout(cluster: Cluster) -> None:
+async def test_leadership_transfer_needs_no_election_timeout(cluster: Cluster) -> None:
     leader = await cluster.leader()
     heir = next(s for s in cluster.running() if s is not leader)
     writes = [asyncio.create_task(cluster.write(b"%d" % n)) for n in range(50)]
@@ -501,7 +501,7 @@ async def test_leadership_is_handed_over_without_an_election_timeout(cluster: Cl
     assert {b"%d" % n for n in range(50)} <= set(await cluster.agree())
 
 
-async def test_leadership_is_not_offered_to_who_cannot_take_it(cluster: Cluster) -> None:
+async def test_leadership_transfer_refuses_ineligible_target(cluster: Cluster) -> None:
     leader = raft_of(await cluster.leader())
     with pytest.raises(Conflict, match="no such voting server"):
         await leader.transfer("z")

@@ -131,9 +131,7 @@ async def test_wiped_servers_come_back_as_new_ones(tmp_path: Path, operator: Ope
         await eventually(lambda: acknowledged <= keys(cluster, "s2"))
 
 
-async def test_two_survivors_of_five_go_on_and_the_one_that_was_behind_catches_up(
-    tmp_path: Path, operator: Operator
-) -> None:
+async def test_two_survivors_of_five_recover_and_lagging_one_catches_up(tmp_path: Path, operator: Operator) -> None:
     async with Cluster(tmp_path, 5) as cluster:
         behind, ahead = (server.settings.node_name for server in cluster.followers()[:2])
         acknowledged = await write(cluster, ahead, "early")
@@ -165,7 +163,7 @@ async def test_two_survivors_of_five_go_on_and_the_one_that_was_behind_catches_u
         assert sorted(m.name for m in raft.members) == sorted((behind, ahead))
 
 
-async def test_a_survivor_with_another_end_takes_over_the_kept_one_s(tmp_path: Path, operator: Operator) -> None:
+async def test_survivor_with_diverging_log_adopts_the_kept_log(tmp_path: Path, operator: Operator) -> None:
     """The survivor's last entries are those of a leader that nobody followed: they are replaced, and it is told so."""
     async with Cluster(tmp_path, 5) as cluster:
         one, two = (server.settings.node_name for server in cluster.followers()[:2])
@@ -199,9 +197,7 @@ async def test_a_survivor_with_another_end_takes_over_the_kept_one_s(tmp_path: P
         assert acknowledged <= keys(cluster, other)
 
 
-async def test_a_server_does_not_start_on_a_list_of_servers_that_is_not_applied(
-    tmp_path: Path, operator: Operator
-) -> None:
+async def test_server_refuses_to_start_with_unapplied_peers_file(tmp_path: Path, operator: Operator) -> None:
     async with Cluster(tmp_path) as cluster:
         for name in ("s2", "s3", "s1"):
             await cluster.stop(name)

@@ -220,7 +220,7 @@ async def refusing(tmp_path: Path) -> AsyncIterator[Refusing]:
             await results.close()
 
 
-async def test_a_walk_over_all_routes_gets_nothing(tmp_path: Path) -> None:
+async def test_no_route_leaks_data_to_denied_caller(tmp_path: Path) -> None:
     async with refusing(tmp_path) as world:
         api, before = world.api, world.stored()
         for route in all_routes():
@@ -248,7 +248,7 @@ async def test_a_walk_over_all_routes_gets_nothing(tmp_path: Path) -> None:
         assert blocked.body == b"[]"
 
 
-async def test_no_question_to_dns_gets_anything(tmp_path: Path) -> None:
+async def test_no_dns_query_leaks_data_to_denied_caller(tmp_path: Path) -> None:
     async with refusing(tmp_path) as world:
         for token in ("owner", ""):
             source = CatalogSource(world.results, token=token)
@@ -279,7 +279,7 @@ def commands() -> Iterator[str]:
         yield from (f"{noun} {name}".strip() for name, command in module.COMMANDS.items() if command.http_flags)
 
 
-async def test_no_command_of_the_cli_gets_anything(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_no_cli_command_leaks_data_to_denied_caller(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     async with refusing(tmp_path) as world:
 
         async def said(command: str, *flags: str) -> str:
@@ -301,7 +301,7 @@ async def test_no_command_of_the_cli_gets_anything(tmp_path: Path, capsys: pytes
         assert f"{MARK}/key:{MARK}" in await said("kv get", "-token=owner")
 
 
-def test_every_route_says_what_it_asks_of_its_caller() -> None:
+def test_every_route_declares_its_permissions() -> None:
     open_to_all = {(r.method, r.path) for r in all_routes() if r.may is anybody and "/v1/acl/" not in r.path}
     assert open_to_all == {
         ("GET", "/v1/agent/version"),
@@ -342,7 +342,7 @@ def test_every_route_says_what_it_asks_of_its_caller() -> None:
     }
 
 
-async def test_a_watch_that_is_refused_is_an_answer_and_no_hang(tmp_path: Path) -> None:
+async def test_denied_watch_responds_instead_of_hanging(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         server = await cluster.leading()
         await eventually(lambda: server.node.level.in_force == LEVEL)

@@ -19,7 +19,7 @@ from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 
 
-async def test_an_agent_whose_first_choice_is_a_replica_goes_there_and_its_watch_resumes(tmp_path: Path) -> None:
+async def test_agent_moves_to_preferred_replica_and_resumes_watch(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         session = cluster.session(cluster.servers["s1"], "a1")
         results, known = Results(session), KnownServers(None)
@@ -47,7 +47,7 @@ async def test_an_agent_whose_first_choice_is_a_replica_goes_there_and_its_watch
             await asyncio.gather(moving, results.close(), return_exceptions=True)
 
 
-async def test_who_knocks_is_told_which_bound_is_near(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_admission_check_reports_nearly_reached_limits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rostra.server.rpc.endpoint.clients_max", lambda level: 1)
     monkeypatch.setattr("rostra.server.rpc.capacity.LOOK_S", 0.1)
     async with Cluster(tmp_path, size=1) as cluster:

@@ -26,7 +26,7 @@ async def leaf(cluster: Cluster, at: str) -> Any:
     return await cluster.call("connect.sign", {"service": "web", "csr_pem": csr_pem}, at=at)
 
 
-async def test_no_file_has_a_key_in_plain_and_a_server_that_comes_later_gets_what_opens_them(tmp_path: Path) -> None:
+async def test_keys_are_sealed_on_disk_and_new_server_gets_seal_key(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         assert len({(await leaf(cluster, name))["root_id"] for name in cluster.names}) == 1
         server = cluster.servers["s1"]
@@ -43,7 +43,7 @@ async def test_no_file_has_a_key_in_plain_and_a_server_that_comes_later_gets_wha
             await cluster.call("seal-key.give", {"name": file.name})
 
 
-async def test_a_log_alone_signs_nothing_and_a_rotation_mends_that(tmp_path: Path) -> None:
+async def test_log_without_seal_key_cannot_sign_until_rotation(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         first = await leaf(cluster, "s1")
         await cluster.stop("s1")
@@ -71,7 +71,7 @@ async def test_the_leader_renews_an_intermediate_in_time(tmp_path: Path, monkeyp
         assert (second["root_id"], before.intermediates_pem[0] in second["cert_pem"]) == (first["root_id"], False)
 
 
-async def test_requests_wait_for_their_turn_and_too_many_are_refused(tmp_path: Path) -> None:
+async def test_signing_requests_are_queued_and_excess_is_refused(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         await leaf(cluster, "s1")
 

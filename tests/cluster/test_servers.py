@@ -35,7 +35,7 @@ async def test_a_write_through_any_server_is_seen_by_a_default_read_through_any_
             assert answer.rows[0][1][1] == b"%d" % i
 
 
-async def test_no_cyclic_collection_walks_the_rows_that_a_server_reads_at_its_start(
+async def test_no_garbage_collection_walks_rows_loaded_at_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     collects: list[bool] = []
@@ -127,7 +127,7 @@ async def test_a_client_agents_node_is_bound_to_its_key_and_listed_with_serf_hea
         assert not stranger.connected
 
 
-async def test_a_server_of_the_list_that_does_not_know_the_level_in_force_is_not_heard_and_told_why(
+async def test_server_below_feature_level_is_refused_with_reason(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with Cluster(tmp_path) as cluster:
@@ -151,7 +151,7 @@ async def test_a_server_of_the_list_that_does_not_know_the_level_in_force_is_not
         assert await cluster.session(others[0]).write(SetKey("k", b"1"))
 
 
-async def test_a_peer_that_asks_for_what_is_not_known_here_is_answered_and_named_with_its_version(
+async def test_unknown_request_is_refused_and_logged_with_peer_version(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
@@ -163,7 +163,7 @@ async def test_a_peer_that_asks_for_what_is_not_known_here_is_answered_and_named
         assert f"its_level={LEVEL}" in line
 
 
-async def test_a_server_of_a_wrong_kind_of_request_says_so_and_goes_on(tmp_path: Path) -> None:
+async def test_malformed_request_is_refused_and_server_continues(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         server = await cluster.leading()
         session = cluster.session(server)
@@ -229,7 +229,7 @@ async def test_concurrent_increments_by_compare_and_set_lose_none_over_a_change_
         assert answer.rows[0][1][1] == b"120"
 
 
-async def test_the_leader_takes_nothing_from_what_an_agent_has_said_of_its_node(tmp_path: Path) -> None:
+async def test_leader_keeps_node_fields_that_agent_registered(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         leader = await cluster.leading()
         session, tables = cluster.session(leader), leader.node.tables
@@ -245,9 +245,7 @@ async def test_the_leader_takes_nothing_from_what_an_agent_has_said_of_its_node(
         assert tables.nodes.rows["s1"].meta == {"rack": "r1"}
 
 
-async def test_a_crowd_at_the_door_takes_no_place_from_who_comes_from_the_host_of_a_server(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_handshake_flood_does_not_evict_servers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rostra.server.rpc.endpoint.Handshakes", partial(Handshakes, pending_max=8, timeout_s=600))
     async with Cluster(tmp_path) as cluster:
         port = (await cluster.leading()).rpc_port

@@ -61,7 +61,7 @@ def isolate(server: Server) -> None:
             link.connection.abort("isolated")
 
 
-async def test_a_write_as_large_as_a_request_may_be_is_passed_on_by_a_follower(tmp_path: Path) -> None:
+async def test_follower_forwards_write_of_maximum_size(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         follower = cluster.followers()[0]
         session = cluster.session(follower)
@@ -75,7 +75,7 @@ async def test_a_write_as_large_as_a_request_may_be_is_passed_on_by_a_follower(t
         assert session.reconnects == 1
 
 
-async def test_a_write_that_no_request_can_hold_is_refused_without_losing_the_session(tmp_path: Path) -> None:
+async def test_oversized_write_is_refused_without_losing_connection(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         session = cluster.session(cluster.servers["s1"])
         await session.barrier("default")
@@ -117,9 +117,7 @@ async def test_an_agent_stays_where_it_is_while_no_server_has_a_leader(tmp_path:
         assert connected_at[1] - connected_at[0] >= server_link.LEADERLESS_S
 
 
-async def test_a_server_that_still_reads_its_log_answers_nothing_from_an_empty_state(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_replaying_server_does_not_serve_empty_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         await cluster.session(cluster.servers["s1"]).write(SetKey("k", b"1"))
         await cluster.stop("s1")
@@ -141,7 +139,7 @@ async def test_a_server_that_still_reads_its_log_answers_nothing_from_an_empty_s
         assert live.rows["k"][1] == b"1"
 
 
-async def test_an_address_that_is_none_does_not_end_the_search_for_servers(tmp_path: Path) -> None:
+async def test_invalid_address_does_not_end_server_search(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         session = cluster.session(cluster.servers["s1"], "a1")
         good = session._addresses
@@ -180,9 +178,7 @@ async def test_a_watch_never_goes_back_when_its_next_server_is_behind(tmp_path: 
         assert live.epoch == 0
 
 
-async def test_a_lost_session_does_not_hold_up_the_loop_until_there_is_another(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_lost_connection_does_not_block_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         server = cluster.servers["s1"]
         session = cluster.session(server)
@@ -200,7 +196,7 @@ async def test_a_lost_session_does_not_hold_up_the_loop_until_there_is_another(
             assert await write is True
 
 
-async def test_what_is_asked_while_a_server_stops_is_done_by_another(tmp_path: Path) -> None:
+async def test_request_to_stopping_server_fails_over(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         session = cluster.session(cluster.followers()[0], "a1")
         await session.barrier("default")
@@ -223,7 +219,7 @@ async def test_what_is_asked_while_a_server_stops_is_done_by_another(tmp_path: P
             await stopping
 
 
-async def test_each_write_is_done_once_whatever_is_lost_on_its_way(tmp_path: Path) -> None:
+async def test_writes_are_applied_once_despite_lost_messages(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         session = cluster.session(cluster.followers()[0], "a1")
         await session.barrier("default")
@@ -300,9 +296,7 @@ async def test_a_cached_default_read_is_never_older_than_an_acknowledged_write(t
         await asyncio.gather(*tasks)
 
 
-async def test_reads_without_a_leader_end_in_time_however_many_wait_before_them(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_queued_reads_without_leader_time_out_on_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server_link, "HOLD_S", 1.0)
     async with Cluster(tmp_path) as cluster:
         session = cluster.session(cluster.followers()[0], "a1")
@@ -322,7 +316,7 @@ async def test_reads_without_a_leader_end_in_time_however_many_wait_before_them(
         assert max(took) < 30  # one behind the other they would take 60 s and more
 
 
-async def test_an_agent_that_looks_whether_its_core_lives_is_not_a_rejected_connection(tmp_path: Path) -> None:
+async def test_local_liveness_check_is_not_a_rejected_connection(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         told = io.StringIO()
         log.configure("debug", stream=told)
@@ -349,7 +343,7 @@ async def test_a_server_with_another_key_than_expected_leaves_no_unseen_exceptio
         assert unseen == []
 
 
-async def test_a_node_of_another_datacenter_is_told_that_before_it_is_told_of_a_replaced_server(tmp_path: Path) -> None:
+async def test_wrong_datacenter_is_reported_before_replaced_server(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         server = cluster.servers["s1"]
         present = ServerAddress(host="127.0.0.1", port=server.rpc_port, key_hash=server._identity.key_hash)

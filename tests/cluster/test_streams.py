@@ -117,7 +117,7 @@ async def test_a_state_is_replaced_on_all_servers_at_one_index(tmp_path: Path) -
         await results.close()
 
 
-async def test_the_leader_may_go_while_a_state_is_on_its_way(tmp_path: Path) -> None:
+async def test_leader_may_fail_during_restore(tmp_path: Path) -> None:
     async with servers(tmp_path) as cluster:
         leading, follower = await cluster.leading(), cluster.followers()[0]
         session = cluster.session(follower)
@@ -166,9 +166,7 @@ async def test_a_server_that_was_away_gets_the_replaced_state_by_log_or_snapshot
         assert back.node.raft.metrics()["snapshots_installed"] >= 1
 
 
-async def test_nodes_of_another_state_that_are_no_members_any_more_go(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_restored_nodes_that_are_not_members_are_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody hears them, so nobody would notice that they are dead."""
     monkeypatch.setattr(node_health, "GRACE_S", 0.1)
     async with servers(tmp_path, 1) as cluster:
@@ -183,7 +181,7 @@ async def test_nodes_of_another_state_that_are_no_members_any_more_go(
         assert server.node.store.tables.nodes.rows.keys() == {"s1", "outside", "later"}
 
 
-async def test_what_was_not_sent_to_its_end_replaces_nothing_and_goes(tmp_path: Path) -> None:
+async def test_incomplete_restore_is_discarded(tmp_path: Path) -> None:
     async with servers(tmp_path, 1) as cluster:
         (server,) = cluster.servers.values()
         session = cluster.session(server)
@@ -205,9 +203,7 @@ async def test_what_was_not_sent_to_its_end_replaces_nothing_and_goes(tmp_path: 
         assert len(server.node.store.tables.kv.rows) == VALUES
 
 
-async def test_a_state_that_nobody_goes_on_sending_is_dropped_by_the_leader(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_leader_drops_abandoned_restore(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with servers(tmp_path) as cluster:
         await cluster.followers()[0].node.own_write(StageState("gone", 0, pack(("state", 1, 5, 0))))
         await eventually(lambda: staged(cluster) == [1, 1, 1])
@@ -215,7 +211,7 @@ async def test_a_state_that_nobody_goes_on_sending_is_dropped_by_the_leader(
         await eventually(lambda: staged(cluster) == [0, 0, 0])
 
 
-async def test_of_two_states_that_are_sent_at_once_one_wins(tmp_path: Path) -> None:
+async def test_one_of_two_concurrent_restores_wins(tmp_path: Path) -> None:
     async with servers(tmp_path, 1) as cluster:
         (server,) = cluster.servers.values()
         session = cluster.session(server)
@@ -227,7 +223,7 @@ async def test_of_two_states_that_are_sent_at_once_one_wins(tmp_path: Path) -> N
         assert len(server.node.store.tables.kv.rows) == VALUES
 
 
-async def test_a_dump_is_of_one_index_while_others_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_dump_is_consistent_during_writes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot, "COPY_ROWS", 1)  # each row in a turn of its own, between which others could write
     async with servers(tmp_path, 1) as cluster:
         (server,) = cluster.servers.values()
@@ -253,7 +249,7 @@ async def test_a_dump_is_of_one_index_while_others_write(tmp_path: Path, monkeyp
         await writing
 
 
-async def test_the_log_of_a_server_is_for_the_agent_of_its_host(tmp_path: Path) -> None:
+async def test_only_local_agent_may_stream_process_log(tmp_path: Path) -> None:
     async with servers(tmp_path, 1) as cluster:
         (server,) = cluster.servers.values()
         session = cluster.session(server)
@@ -283,7 +279,7 @@ class OfTomorrow:
     kind: ClassVar[str] = "sing"
 
 
-async def test_streams_ask_for_rights_and_unknown_ones_are_told(tmp_path: Path) -> None:
+async def test_streams_need_permissions_and_unknown_ones_are_refused(tmp_path: Path) -> None:
     async with servers(tmp_path, 1) as cluster:
         (server,) = cluster.servers.values()
         session = cluster.session(server)
@@ -302,7 +298,7 @@ async def test_streams_ask_for_rights_and_unknown_ones_are_told(tmp_path: Path) 
             await replace(session, b"x" * 1_000_000)
 
 
-async def test_a_former_state_is_let_go(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_replaced_state_is_freed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server_node, "FREED_AFTER_S", 0.0)
     async with servers(tmp_path, 1) as cluster:
         (server,) = cluster.servers.values()

@@ -191,7 +191,7 @@ def reported(cluster: Cluster, name: str) -> tuple[str, ...]:
     return leader(cluster).node.store.tables.members.rows[name].anchors
 
 
-async def test_servers_give_no_certificate_again_from_before_their_clock_was_set(
+async def test_certificate_issued_before_clock_change_is_not_reused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
@@ -251,7 +251,7 @@ async def test_a_wrong_secret_is_one_clear_line_on_each_side(
         assert "c1" not in (await cluster.leading()).node.store.tables.members.rows
 
 
-async def test_a_name_of_another_key_is_one_line_and_few_attempts(
+async def test_name_conflict_logs_one_line_and_retries_rarely(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("rostra.agent.cluster.server_link.REFUSED_RETRY_S", 0.2)
@@ -323,7 +323,7 @@ async def test_a_configured_node_id_is_the_clients_also_when_it_is_changed(tmp_p
                 await eventually(is_listed)
 
 
-async def test_a_node_listed_by_others_under_another_id_is_refused_and_holds_up_no_one(tmp_path: Path) -> None:
+async def test_node_id_conflict_in_catalog_is_refused_and_blocks_nobody(tmp_path: Path) -> None:
     other = "99999999-2222-3333-4444-555555555555"
     check = {"id": "serfHealth", "name": "x", "status": "passing"}
     async with Cluster(tmp_path, size=1) as cluster, Client(cluster, "c1") as prankster:
@@ -357,7 +357,7 @@ async def started(wanted: ServerSettings) -> Server:
     return server
 
 
-async def test_a_server_whose_founding_was_lost_refuses_its_data(tmp_path: Path) -> None:
+async def test_server_without_bootstrap_file_refuses_its_data(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         await cluster.stop("s1")
         founding = tmp_path / "s1" / "server" / "bootstrap.json"
@@ -374,7 +374,7 @@ async def test_a_server_whose_founding_was_lost_refuses_its_data(tmp_path: Path)
         await eventually(cluster.leader)
 
 
-async def test_a_server_stays_who_it_is(tmp_path: Path) -> None:
+async def test_server_cannot_change_its_identity(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         node_id = (await cluster.leading())._identity.node_id
         await cluster.stop("s1")
@@ -399,7 +399,7 @@ async def test_a_server_has_the_configured_node_id(tmp_path: Path) -> None:
             await server.stop()
 
 
-async def test_requests_of_the_founding_are_answered_after_it_too_and_change_nothing(tmp_path: Path) -> None:
+async def test_bootstrap_requests_after_bootstrap_change_nothing(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         server = await cluster.leading()
         committed = server._bootstrap.committed
@@ -434,7 +434,7 @@ async def test_requests_of_the_founding_are_answered_after_it_too_and_change_not
 # -- an enrolled attacker --------------------------------------------------------------------------------------------
 
 
-async def test_what_the_hello_says_must_be_what_the_certificate_says(tmp_path: Path) -> None:
+async def test_hello_must_match_certificate(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         server = await cluster.leading()
         identity = enrolled(cluster, "c1")
@@ -459,7 +459,7 @@ async def test_what_the_hello_says_must_be_what_the_certificate_says(tmp_path: P
         assert set(server.node.store.tables.members.rows) == {"s1"}
 
 
-async def test_a_node_that_knocks_is_told_whether_it_would_be_let_in_and_leaves_nothing_behind(tmp_path: Path) -> None:
+async def test_admission_check_reports_result_and_writes_nothing(tmp_path: Path) -> None:
     async def knock(server: Server, identity: NodeIdentity) -> dict[str, Any]:
         said = hello("knock", name=identity.node_name, node_id=identity.node_id)
         connection, answer, _ = await dial("127.0.0.1", server.rpc_port, identity.client_context(), said, key_hash=None)
@@ -477,7 +477,7 @@ async def test_a_node_that_knocks_is_told_whether_it_would_be_let_in_and_leaves_
 
 
 @pytest.mark.parametrize("protocol", ["raft", "peer"])
-async def test_a_client_is_no_server_whatever_it_says(tmp_path: Path, protocol: str) -> None:
+async def test_client_cannot_act_as_server(tmp_path: Path, protocol: str) -> None:
     async with Cluster(tmp_path) as cluster:
         server = await cluster.leading()
         term = server.node.raft.metrics().get("term")  # type: ignore[union-attr]
@@ -491,7 +491,7 @@ async def test_a_client_is_no_server_whatever_it_says(tmp_path: Path, protocol: 
         assert server.node.raft.metrics().get("term") == term  # type: ignore[union-attr]
 
 
-async def test_an_agent_that_calls_itself_a_server_may_not_say_who_is_alive(tmp_path: Path) -> None:
+async def test_agent_claiming_server_role_cannot_report_liveness(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         server = await cluster.leading()
         async with line(server, enrolled(cluster, "c1"), role="server") as caller:
@@ -511,7 +511,7 @@ def nested(depth: int) -> Any:
     return value
 
 
-async def test_requests_that_make_no_sense_are_answered_and_the_server_lives_on(tmp_path: Path) -> None:
+async def test_malformed_requests_get_errors_and_server_survives(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         server = await cluster.leading()
         write = ("c", 1, 1)
@@ -581,7 +581,7 @@ async def test_requests_that_make_no_sense_are_answered_and_the_server_lives_on(
         assert not server._tasks.stopped
 
 
-async def test_connections_of_one_node_are_bounded_and_the_newest_stay(tmp_path: Path) -> None:
+async def test_connections_per_node_are_limited_and_newest_stay(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         server = await cluster.leading()
         identity = enrolled(cluster, "c1")
@@ -594,9 +594,7 @@ async def test_connections_of_one_node_are_bounded_and_the_newest_stay(tmp_path:
         assert not server._endpoint.agents.sessions
 
 
-async def test_a_silent_session_is_not_a_living_node_and_is_dropped(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_silent_connection_is_not_alive_and_is_dropped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rostra.server.rpc.agent_sessions.FRESH_S", 0.3)
     monkeypatch.setattr("rostra.server.rpc.endpoint.SILENT_S", 1.0)
     async with Cluster(tmp_path, size=1) as cluster:
@@ -619,7 +617,7 @@ async def test_an_agent_may_register_services_on_other_nodes(tmp_path: Path) -> 
 # -- port 8301 -------------------------------------------------------------------------------------------------------
 
 
-async def test_the_join_port_tells_a_stranger_nothing_and_survives_him(tmp_path: Path) -> None:
+async def test_join_port_reveals_nothing_to_unauthenticated_peer(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         listener = JoinListener(enrolled(cluster, "a"), lambda: None, list)  # type: ignore[arg-type, return-value]
         port = await listener.start("127.0.0.1", 0)
@@ -666,9 +664,7 @@ async def test_a_server_that_has_stopped_writes_no_certificate_any_more(
         assert (certifying.cancelled(), written) == (True, [True])
 
 
-async def test_who_is_refused_again_and_again_leaves_nothing_behind(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_repeated_refusals_leak_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         server = cluster.servers["s1"]
         await eventually(lambda: server.node.store.tables.members.get("s1"))
@@ -682,7 +678,7 @@ async def test_who_is_refused_again_and_again_leaves_nothing_behind(
         assert not [o for o in gc.get_objects() if type(o) is Peer and o.node_id == "an impostor"]
 
 
-async def test_refused_writes_and_snapshots_leave_nothing_for_the_collector_that_a_core_does_without(
+async def test_refused_writes_and_snapshots_leave_no_reference_cycles(
     tmp_path: Path,
 ) -> None:
     async with Cluster(tmp_path, 1) as cluster:
