@@ -51,8 +51,8 @@ from rostra.server.members.bootstrap import Bootstrap
 from rostra.server.members.bootstrap_file import FILE_NAME, Membership, ServerInfo, load
 from rostra.server.members.bootstrap_protocol import JOIN
 from rostra.server.members.enrolment import Enrolment
-from rostra.server.members.incarnation import look, way_out
-from rostra.server.members.rediscovery import Standing
+from rostra.server.members.incarnation import read_incarnation, recovery_hint
+from rostra.server.members.rediscovery import Rediscovery
 from rostra.server.members.roster import Roster
 from rostra.server.methods.acl import Acls, reset_index
 from rostra.server.methods.audit import Audit
@@ -95,7 +95,7 @@ EXIT_CANNOT = 1
 EXIT_DAMAGED = 78
 
 #: How long a stopping leader may take to transfer leadership.
-HAND_OVER_S = 0.8
+LEADERSHIP_TRANSFER_S = 0.8
 #: The prefix of a development server's directory. One younger than STALE_S may not be locked yet.
 DEV_PREFIX = "rostra-dev-"
 STALE_S = 60.0
@@ -104,7 +104,7 @@ FOUND_MAX = 32
 #: The upper limit on dialling another server for a bootstrap request. Callers time out sooner.
 GREETING_S = 30.0
 #: How long after its expiry a join token still passes TLS, so that its holder can be told that it has expired.
-KNOCK_LATE_MS = 3_600_000
+EXPIRED_JOIN_TOKEN_MS = 3_600_000
 
 
 class Server:
@@ -119,13 +119,13 @@ class Server:
         self._tasks = Tasks("server", on_crash=self._crashed)
         self._temporary: Path | None = None
         self._found: list[str] = []  # discovered through the join addresses, newest first
-        self._standing: Standing | None = None
+        self._rediscovery: Rediscovery | None = None
         self._members: Members = ()
         self._server_ids: dict[str, str] = {}
-        self._stranger_ids: dict[str, str] = {}
+        self._introduced_ids: dict[str, str] = {}
         self._raft: RaftLog | None = None
         self._place: Position | None = None  # the journal position that is waiting to be recorded
-        self._guests: str | None = None  # join token CAs that are waiting to be loaded into TLS
+        self._pending_cas: str | None = None  # join token CAs that are waiting to be loaded into TLS
         self._unnoted = logging.RateLimited(log, 60.0)
         self._steps = LoopSteps()
         self._started = time.monotonic()
@@ -177,16 +177,16 @@ class Server:
     def _make_parts(self) -> None:
         s, store = self.settings, Store()
         self._agents, self._wake_duties = Agents(asyncio.get_running_loop().time), asyncio.Event()
-        rights = TokenAuthorizers(lambda: store, AclSettings(s.acl_default_allow, s.acl_lists_keys), s.datacenter)
-        self._resolving = rights.resolving
+        authorizers = TokenAuthorizers(lambda: store, AclSettings(s.acl_default_allow, s.acl_lists_keys), s.datacenter)
+        self._resolving = authorizers.resolving
         node = self.node = ServerNode(
             node_id=self._identity.node_id,
             name=s.node_name,
             datacenter=s.datacenter,
             spawn=self._spawn,
-            authorize=rights if s.acl_enabled else lambda caller: EVERYTHING,
-            who=rights.who,
-            accessor=rights.accessor,
+            authorize=authorizers if s.acl_enabled else lambda caller: EVERYTHING,
+            who=authorizers.who,
+            accessor=authorizers.accessor,
             acl_reset=lambda: reset_index(self._directory),
             store=store,
             on_outdated=lambda: self._exit(EXIT_DAMAGED),
@@ -194,7 +194,10 @@ class Server:
         cluster_ca, self._seal_keys = ClusterCa(node), SealKeys(node, self._directory)
         self._token_secrets = TokenSecrets(node, self._seal_keys, s.acl_seals_secrets)
         node.seal_secrets_with(self._token_secrets.seal)
-        acls, logins = Acls(node, rights, self._token_secrets, s.acl_management), Logins(node, rights, self._spawn)
+        acls, logins = (
+            Acls(node, authorizers, self._token_secrets, s.acl_management),
+            Logins(node, authorizers, self._spawn),
+        )
         self._peers = Peers(
             me=self._identity.node_id,
             context=self._identity.client_context,
@@ -251,7 +254,7 @@ class Server:
         self._own_certificate = OwnCertificate(self._identity, node, self._certificates, s.node_name)
         of_acls = {**acls.table, **logins.table, **self._token_secrets.table} if s.acl_enabled else {}
         self._endpoint = self._make_endpoint({**cluster_ca.table, **self._probing.table, **of_acls})
-        node.subscribe(self._note_names)
+        node.subscribe(self._on_effects)
 
     def _make_endpoint(self, more_handlers: dict[str, MethodHandler]) -> Endpoint:
         node, s = self.node, self.settings
@@ -269,7 +272,7 @@ class Server:
             spawn=self._spawn,
             agents=self._agents,
             server_key=self._server_ids.get,
-            stranger_key=self._stranger_ids.get,
+            introduced_key=self._introduced_ids.get,
             enrol=self._enrolment.enrol,
             refusal=joining.refusal,
             accept_raft=self._accept_raft,
@@ -302,7 +305,7 @@ class Server:
         if self._raft is not None and self._raft.is_leader and len(voters(self._members)) > 1:
             # Transfer leadership first, so that the cluster does not wait for an election timeout.
             with contextlib.suppress(RostraError, TimeoutError):
-                async with asyncio.timeout(HAND_OVER_S):
+                async with asyncio.timeout(LEADERSHIP_TRANSFER_S):
                     await self._raft.transfer()
         self._endpoint.hang_up()
         await self._tasks.stop(1.0)
@@ -334,7 +337,7 @@ class Server:
         with _refusing():
             on_disk = read_node_id(directory)
             stored = load(directory / "server" / FILE_NAME)
-            self._life = look(directory, stored, has_log=has_journal(raft))
+            self._incarnation = read_incarnation(directory, stored, has_log=has_journal(raft))
         has_past = stored.committed or stored.prepared or has_journal(raft)
         if s.node_id and on_disk and s.node_id.lower() != on_disk and has_past:
             raise Conflict(
@@ -395,7 +398,7 @@ class Server:
             " started on it",
             reason=reason,
             path=str(directory),
-            hint=way_out(node_id, name, directory),
+            hint=recovery_hint(node_id, name, directory),
         )
         self._exit(EXIT_DAMAGED)
 
@@ -404,7 +407,7 @@ class Server:
     def _note_start(self) -> None:
         """Record a new incarnation, before any Raft message is sent. Raises OSError."""
         s, identity = self.settings, self._identity
-        self._life.begin(self._cluster_id, identity.node_id, s.node_name, identity.key_hash)
+        self._incarnation.begin(self._cluster_id, identity.node_id, s.node_name, identity.key_hash)
         self._bootstrap.note_started()
 
     def _note_place(self, place: Position) -> None:
@@ -418,7 +421,7 @@ class Server:
     async def _keep_place(self) -> None:
         while (place := self._place) is not None:
             try:
-                await asyncio.to_thread(self._life.reached, place)
+                await asyncio.to_thread(self._incarnation.reached, place)
             except OSError as e:  # only errors of the Raft log's own disk are fatal
                 self._unnoted.warn("cannot record the Raft log's position", reason=str(e))
             if self._place is place:
@@ -427,15 +430,15 @@ class Server:
     def _note_end(self) -> None:
         if self._place is not None:
             with contextlib.suppress(OSError):  # the earlier recorded position is still correct
-                self._life.reached(self._place)
+                self._incarnation.reached(self._place)
 
     async def _join(self) -> None:
         membership = self._bootstrap.committed
         if membership is None:
             membership = await self._bootstrap.run(self._candidates, self._call_bootstrap)
-        await self._lead_in(membership)
+        await self._start_raft(membership)
 
-    async def _lead_in(self, membership: Membership) -> None:
+    async def _start_raft(self, membership: Membership) -> None:
         s = self.settings
         self._cluster_id = membership.cluster_id
         self.node.cluster_id = membership.cluster_id
@@ -452,9 +455,9 @@ class Server:
             on_role_change=self._role_changed,
             on_members=self._members_changed,
             on_opened=(lambda: None) if s.dev else self._note_start,
-            starts=self._life.starts,
-            lineage=() if s.dev else self._life.lineage,
-            reached=self._life.place,
+            starts=self._incarnation.starts,
+            lineage=() if s.dev else self._incarnation.lineage,
+            reached=self._incarnation.place,
             on_position=(lambda _place: None) if s.dev else self._note_place,
             fail_stop=self._fail,
             on_log_lost=self._refused,
@@ -468,7 +471,7 @@ class Server:
         try:
             await raft.start()
         except RostraError as e:
-            hint = way_out(self._identity.node_id, s.node_name, self._directory)
+            hint = recovery_hint(self._identity.node_id, s.node_name, self._directory)
             log.err("cannot start: this server's Raft log is unusable", reason=e.message, hint=hint)
             self._exit(EXIT_DAMAGED)
             return
@@ -483,7 +486,7 @@ class Server:
         self._tasks.supervise("leader duties", self._leader.run)
         self._tasks.supervise("autopilot", self._autopilot.run)
         self._tasks.supervise("garbage collection", tuning.collect_when_memory_doubles)
-        standing = self._standing = Standing(
+        rediscovery = self._rediscovery = Rediscovery(
             self.node,
             raft,
             self._peers,
@@ -496,7 +499,7 @@ class Server:
             introduce=self._introduce,
             hear=self._roster.hear,
         )
-        self._tasks.supervise("standing", standing.keep)
+        self._tasks.supervise("standing", rediscovery.keep)
 
     # -- who the servers are ------------------------------------------------------------------------------------
 
@@ -523,16 +526,16 @@ class Server:
     def _follow_servers(self) -> None:
         ids, keys = {m.id for m in self._members}, {m.key_hash for m in self._members}
         heard = self._raft.accepted_peers if self._raft is not None else ()
-        strangers = [m for m in heard if m.id not in ids and m.key_hash not in keys]
-        servers = (*self._members, *strangers)
+        introduced = [m for m in heard if m.id not in ids and m.key_hash not in keys]
+        servers = (*self._members, *introduced)
         self._server_ids.clear()
         self._server_ids.update({m.key_hash: m.id for m in self._members})
         # Introduced servers may only exchange Raft messages, without a vote. No other protocol treats them as servers.
-        self._stranger_ids.clear()
-        self._stranger_ids.update({m.key_hash: m.id for m in strangers})
+        self._introduced_ids.clear()
+        self._introduced_ids.update({m.key_hash: m.id for m in introduced})
         if self._raft is not None:
             self._peers.follow(servers)
-        self._endpoint.drop_former_servers()
+        self._endpoint.drop_removed_servers()
 
     def _met(self, server_id: str, said: dict[str, Any]) -> None:
         """Record the address, version and LAN port in the hello of a server that has connected."""
@@ -542,12 +545,12 @@ class Server:
         self._roster.note_version(server_id, said)
         self._roster.note_serf_port(server_id, said)
 
-    def _note_names(self, effects: Sequence[tuple[Any, ...]]) -> None:
+    def _on_effects(self, effects: Sequence[tuple[Any, ...]]) -> None:
         """React to applied commands that rebind node names, revoke keys, or change trust anchors or join tokens."""
         for effect in effects:
             if effect[0] == "name-bound":
                 self._enrolment.bound(*effect[1:])
-                self._agents.end_former(*effect[1:3])
+                self._agents.close_displaced(*effect[1:3])
             elif effect[0] == "key-revoked":
                 self._endpoint.cut_off(effect[1])
             elif effect[0] == "trust-changed":
@@ -557,26 +560,26 @@ class Server:
             elif effect[0] == "adopted":
                 self._own_certificate.trust_changed()
                 self._follow_join_tokens()
-                self._agents.end_all_former(self.node.store.tables.members.rows)
+                self._agents.close_all_displaced(self.node.store.tables.members.rows)
 
     def _follow_join_tokens(self) -> None:
         """Make TLS accept the current join tokens, and recently expired ones so that their holders can be told why."""
-        since_ms, rows = self.node.wall_ms() - KNOCK_LATE_MS, self.node.store.tables.join_tokens.rows.values()
-        guests = "".join(row.ca_pem for row in rows if row.expires_ms > since_ms)
-        is_following, self._guests = self._guests is not None, guests
+        since_ms, rows = self.node.wall_ms() - EXPIRED_JOIN_TOKEN_MS, self.node.store.tables.join_tokens.rows.values()
+        cas = "".join(row.ca_pem for row in rows if row.expires_ms > since_ms)
+        is_following, self._pending_cas = self._pending_cas is not None, cas
         if not is_following and not self._tasks.stopped:
-            self._tasks.start("let nodes knock", self._let_knock())
+            self._tasks.start("let nodes knock", self._load_join_token_cas())
 
-    async def _let_knock(self) -> None:
-        while (guests := self._guests) is not None:
+    async def _load_join_token_cas(self) -> None:
+        while (cas := self._pending_cas) is not None:
             try:
-                await asyncio.to_thread(self._identity.set_join_token_cas, guests)
+                await asyncio.to_thread(self._identity.set_join_token_cas, cas)
             except OSError as e:  # out of file descriptors; this delays only new nodes
                 log.warn("cannot load the join tokens yet; retrying", reason=str(e))
                 await asyncio.sleep(1.0)
                 continue
-            if self._guests is guests:
-                self._guests = None
+            if self._pending_cas is cas:
+                self._pending_cas = None
 
     def _greeted(self, kind: str, args: dict[str, Any], peer: Peer) -> dict[str, Any]:
         if kind == JOIN:
@@ -621,7 +624,7 @@ class Server:
     def learn(self, addresses: list[str]) -> bool:
         """Record discovered server addresses. Return whether more addresses would help."""
         self._found = list(dict.fromkeys([*addresses, *self._found]))[:FOUND_MAX]
-        return self._standing is None or self._standing.misses_others()
+        return self._rediscovery is None or self._rediscovery.misses_others()
 
     def _candidates(self) -> list[str]:
         return [*self.settings.candidates, *self._found]
@@ -676,14 +679,14 @@ def _refusing() -> Iterator[None]:
 
 
 async def serve(settings: ServerSettings, ready: Callable[[dict[str, Any]], None], stop: asyncio.Event) -> None:
-    core = Server(settings, stop.set)
+    server = Server(settings, stop.set)
     try:
-        ready({"ready": await core.start()})
+        ready({"ready": await server.start()})
         await stop.wait()
         systemd.stopping()
     finally:
         with contextlib.suppress(AttributeError):
-            await core.stop()
+            await server.stop()
 
 
 def run(settings: ServerSettings, ready: Callable[[dict[str, Any]], None], watch: Callable[[Any], Any] | None) -> int:

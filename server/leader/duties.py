@@ -39,7 +39,7 @@ COORDINATES_EVERY_S, COORDINATES_AT_ONCE = 5.0, 256
 STAGED_S = 120.0
 
 
-class Past:
+class IndexHistory:
     """Samples of the state's index over time, since this server became the leader."""
 
     def __init__(self) -> None:
@@ -75,7 +75,7 @@ class LeaderDuties:
         self._ensure_roots, self._duties = ensure_roots, tuple(duties)
         self._leading = False
         self._prepared = False
-        self._past = Past()
+        self._past = IndexHistory()
         self._staged: tuple[tuple[str, int] | None, float] = (None, 0.0)  # its newest chunk, and when first seen
         self._logged_checkpoint: StateHash | None = None
         self._coordinates: dict[str, CoordinateRow] = {}  # node -> its newest unwritten coordinate
@@ -131,7 +131,7 @@ class LeaderDuties:
         if not self._leading:
             self._leading = True
             self.health.became_leader(now)
-            self._past = Past()
+            self._past = IndexHistory()
         await node.leader_index("default")  # raises NoLeader unless leadership is established
         if not self._prepared:
             await self._ensure_roots()

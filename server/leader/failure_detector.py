@@ -89,7 +89,7 @@ class _Suspect:
         return ROUNDS - 1 <= self.rounds <= ROUNDS
 
 
-class Liveness:
+class FailureDetector:
     """One leader's failure detector. The cost of `plan` and `look` is limited by the constants above and by the slice
     size, not by the size of the fleet.
     """
@@ -111,7 +111,7 @@ class Liveness:
         self._is_crowded = False  # many nodes are silent
         self._respite_s = 0.0
         self._doubted_at, self._planned_at = -math.inf, now
-        self._allowance = Allowance(ROUNDS_EACH_SECOND, ROUNDS_AT_ONCE)
+        self._allowance = TokenBucket(ROUNDS_EACH_SECOND, ROUNDS_AT_ONCE)
         self._turn = 0
 
     # -- what is known ----------------------------------------------------------------------------------------
@@ -245,7 +245,7 @@ class Liveness:
         return Round(suspect.member, through, suspect.is_late)
 
 
-class Allowance:
+class TokenBucket:
     """A token-bucket rate limiter."""
 
     __slots__ = ("_at", "_at_once", "_each_second", "_left")
@@ -266,16 +266,16 @@ class Allowance:
 WITNESSES_MAX, ASKED_EACH_SECOND = 64, 8.0
 
 
-class Rota:
+class ProberRotation:
     """The agents that probe indirectly for one server, by node name, in round-robin order."""
 
     def __init__(self) -> None:
-        self._next: dict[str, Allowance] = {}  # in the order of their turns
+        self._next: dict[str, TokenBucket] = {}  # in the order of their turns
 
     def add(self, name: str) -> bool:
         """Add a prober. Return False if there are enough already."""
         if name not in self._next and len(self._next) < WITNESSES_MAX:
-            self._next[name] = Allowance(ASKED_EACH_SECOND, ASKED_EACH_SECOND)
+            self._next[name] = TokenBucket(ASKED_EACH_SECOND, ASKED_EACH_SECOND)
         return name in self._next
 
     def remove(self, name: str) -> None:

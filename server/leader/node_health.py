@@ -14,7 +14,7 @@ from functools import partial
 
 from rostra import CONSUL_API_VERSION
 from rostra.runtime.log import RateLimited, get
-from rostra.server.leader.failure_detector import BACK_S, GRACE_S, PARTING_S, Liveness, Node, Round
+from rostra.server.leader.failure_detector import BACK_S, GRACE_S, PARTING_S, FailureDetector, Node, Round
 from rostra.server.leader.slices import SLICE, WRITES_PER_ROUND, in_slices
 from rostra.server.node.server_node import ServerNode
 from rostra.server.raft.configuration import REPLICA, voters
@@ -83,7 +83,7 @@ class NodeHealth:
         self._node, self._wake, self._sessions, self._probe = node, wake, sessions, probe
         self._remove_server, self._is_leaving = remove_server, is_leaving
         self._has_agent, self._start_round = has_agent, start_round
-        self._liveness = Liveness()
+        self._liveness = FailureDetector()
         self._followers: dict[str, tuple[bool, bool]] = {}  # id -> (has_agent, has_witnesses)
         self._compared = self._looked_at = 0  # the slice to compare next; the last round's index
         self._doubted = RateLimited(log, 60.0)

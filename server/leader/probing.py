@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Any
 
 from rostra.runtime.tls.liveness_proof import NONCE_BYTES, PROBE_S, PROOF_BYTES_MAX, is_proof
-from rostra.server.leader.failure_detector import Rota, Round
+from rostra.server.leader.failure_detector import ProberRotation, Round
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.server_pool import answers
 from rostra.server.rpc.arguments import Peer
@@ -40,7 +40,7 @@ class Probing:
         self, node: ServerNode, context: Callable[[], ssl.SSLContext], is_heard: Callable[[Peer], bool]
     ) -> None:
         self._node, self._context, self._is_heard = node, context, is_heard
-        self._rota = Rota()
+        self._rota = ProberRotation()
         self._witnesses: dict[str, tuple[Peer, ServedBytes]] = {}
         self._awaited: dict[tuple[str, bytes], asyncio.Future[bytes]] = {}  # by witness and nonce
         self.table = method_table(
@@ -79,11 +79,11 @@ class Probing:
                 if not has_answered and is_proof(proof, member.name, member.key_hash, nonce):
                     answered()
 
-        async def knock() -> None:
+        async def check_port() -> None:
             if round_.is_late and await _is_open(member):
                 host_is_up()
 
-        await asyncio.gather(own(), knock(), *map(through, round_.through))
+        await asyncio.gather(own(), check_port(), *map(through, round_.through))
 
     async def _through(self, server_id: str, member: MemberRow, nonce: bytes) -> Any:
         if server_id == self._node.node_id:

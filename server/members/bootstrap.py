@@ -12,8 +12,8 @@ or refuses it permanently. So a proposal cannot be both complete and dead, and a
 An empty server that sees an existing cluster never bootstraps one. It repeats a join request ("bootstrap.join", see
 `roster.py`) until that cluster's configuration includes it. It then stores that configuration as committed.
 
-`Founder` (bootstrap_protocol.py) makes the decisions and is pure; `Bootstrap` owns the file, the RPCs and the clock.
-`server/run.py` calls `run`, and the RPC dispatcher calls `handle`. TLS has already authenticated the peers.
+`BootstrapProtocol` (bootstrap_protocol.py) makes the decisions and is pure; `Bootstrap` owns the file, the RPCs and the
+clock. `server/run.py` calls `run`, and the RPC dispatcher calls `handle`. TLS has already authenticated the peers.
 """
 
 import asyncio
@@ -43,9 +43,9 @@ from rostra.server.members.bootstrap_protocol import (
     HELLO,
     JOIN,
     JOIN_EVERY_S,
+    BootstrapPlan,
+    BootstrapProtocol,
     Call,
-    Founder,
-    FoundingPlan,
     Remark,
 )
 from rostra.server.raft.configuration import LEARNER, REPLICA
@@ -117,7 +117,7 @@ class Bootstrap:
                 f" directory here, start it again, and admit it with `rostra operator raft add-peer {me.name}`"
             )
         founds = 0 if suffrage == REPLICA else expect
-        self._founder = Founder(me, founds, stored, has_data=has_data, suffrage=suffrage, version=version)
+        self._protocol = BootstrapProtocol(me, founds, stored, has_data=has_data, suffrage=suffrage, version=version)
         self._limited = _log.RateLimited(log, now=now)
         self._lines: dict[tuple[str, str], _Line] = {}
         self._own: set[str] = {me.host_port}
@@ -127,29 +127,29 @@ class Bootstrap:
     @property
     def committed(self) -> Membership | None:
         """Return the stored initial membership of this server's cluster, or None if it has no cluster yet."""
-        return self._founder.stored.committed
+        return self._protocol.stored.committed
 
     def note_started(self) -> None:
         """Record that the Raft log exists, so that a later start can detect its loss. Raises OSError."""
-        self._keep(replace(self._founder.stored, started=True))
+        self._keep(replace(self._protocol.stored, started=True))
 
     def hello(self) -> dict[str, Any]:
         """Return this server's description of itself for bootstrap messages."""
-        return self._founder.hello()
+        return self._protocol.hello()
 
     def asking(self) -> dict[str, Any]:
         """Return the arguments of a join request, which also serves to check that this server is still a member."""
-        return self._founder.asking()
+        return self._protocol.asking()
 
     def handle(self, kind: str, args: Mapping[str, Any], peer_key_hash: str) -> dict[str, Any]:
         """Handle a bootstrap request from the server with the TLS-verified `peer_key_hash`. Raises RostraError."""
-        before = self._founder.hello()
-        stored, reply = self._founder.answer(kind, args, peer_key_hash, self._now())
+        before = self._protocol.hello()
+        stored, reply = self._protocol.answer(kind, args, peer_key_hash, self._now())
         try:
             self._keep(stored)
         except OSError as e:
             raise Internal(f"{self._path}: {e.strerror}") from None
-        peer = self._founder.peers.get(peer_key_hash)
+        peer = self._protocol.peers.get(peer_key_hash)
         if peer is not None and kind == HELLO and peer.reached_at == -math.inf:
             self._line(peer.info.host_port, HELLO).due = 0.0  # a new peer: send it a hello now
         if before["prepared"] != reply["prepared"]:
@@ -177,7 +177,7 @@ class Bootstrap:
             while (membership := self.committed) is None:
                 self._wake.clear()
                 addresses = self._addresses(candidates())
-                if not addresses and self._founder.expect < 1 and self._founder.stored.prepared is None:
+                if not addresses and self._protocol.expect < 1 and self._protocol.stored.prepared is None:
                     self._remark(Remark("warn", "no cluster yet: give -bootstrap-expect=N or -retry-join", {}))
                 late = self._now() - started > FIRST_ROUND_S
                 plan = self._settle(late or all(self._line(a, HELLO).tried for a in addresses))
@@ -191,15 +191,15 @@ class Bootstrap:
                         tasks.start(f"{c.kind} {c.address}", self._ask(c, call, line, period_s, call_timeout_s))
                 if self.committed is None:
                     await self._sleep(period_s)
-            if self._founder.existing is None:
+            if self._protocol.existing is None:
                 await self._tell_committed(membership, call, tasks)
         self.status = "committed"
         log.info("cluster", id=membership.cluster_id, members=[m.name for m in membership.members])
         return membership
 
-    def _settle(self, all_tried: bool) -> FoundingPlan:
+    def _settle(self, all_tried: bool) -> BootstrapPlan:
         """Plan repeatedly until the plan has nothing more to store."""
-        founder = self._founder
+        founder = self._protocol
         if founder.look(self._now()):
             self._tell_all()
         while True:
@@ -210,10 +210,10 @@ class Bootstrap:
             self._tell_all()
 
     def _keep(self, stored: Stored) -> None:
-        if stored == self._founder.stored:
+        if stored == self._protocol.stored:
             return
         self._save(stored)
-        self._founder.stored = stored
+        self._protocol.stored = stored
         if stored.committed is None and stored.prepared is not None:
             log.info("cluster proposed", cluster=stored.prepared.cluster_id, by=stored.prepared.members[0].name)
 
@@ -228,16 +228,16 @@ class Bootstrap:
             async with asyncio.timeout(timeout_s * 2 ** min(line.failures, LONGER_MAX)):
                 # Send the current state, not the state when the call was planned.
                 args = (
-                    self._founder.hello() if c.kind == HELLO else self._founder.asking() if c.kind == JOIN else c.args
+                    self._protocol.hello() if c.kind == HELLO else self._protocol.asking() if c.kind == JOIN else c.args
                 )
                 reply, key_hash = await call(c.address, c.kind, args)
             took_s = self._now() - began
             delay_s = max(period_s, took_s)
-            if self._founder.note(reply, key_hash, self._now(), address=c.address, took_s=took_s):
+            if self._protocol.note(reply, key_hash, self._now(), address=c.address, took_s=took_s):
                 self._own.add(c.address)
             elif c.kind == JOIN:
                 delay_s = JOIN_EVERY_S
-                self._keep(self._founder.answered(reply, key_hash))
+                self._keep(self._protocol.answered(reply, key_hash))
             line.failures = 0
             if reason := reply.get("reason"):
                 self._limited.info(
@@ -247,7 +247,7 @@ class Bootstrap:
             line.failures += 1
             delay_s = min(2.0, period_s * 2**line.failures)
             if c.kind == JOIN:
-                self._founder.leader = ""  # others may know who leads now
+                self._protocol.leader = ""  # others may know who leads now
             waiting = isinstance(e, (TimeoutError, ConnectionRefusedError))
             level = self._limited.info if waiting else self._limited.warn
             reason = e.message if isinstance(e, RostraError) else explain(e)
@@ -266,7 +266,7 @@ class Bootstrap:
 
     async def _tell_committed(self, membership: Membership, call: Ask, tasks: Tasks) -> None:
         """Announce the commit, which saves the others a round. A server that misses it learns from the next hello."""
-        founder = self._founder
+        founder = self._protocol
 
         async def tell(member: ServerInfo) -> None:
             try:
@@ -284,7 +284,7 @@ class Bootstrap:
         """Return one address per server to send hellos to: the candidates, the servers that called, and those they
         know.
         """
-        peers = list(self._founder.peers.values())
+        peers = list(self._protocol.peers.values())
         heard = [p.address or p.info.host_port for p in peers]
         covered = {p.info.host_port for p in peers if p.address}
         hearsay = [a for p in peers for a in p.servers if a not in covered]

@@ -80,7 +80,7 @@ class Remark:
 
 
 @dataclass(frozen=True, slots=True)
-class FoundingPlan:
+class BootstrapPlan:
     """The next steps of a bootstrap. If `stored` differs from the file, store it first and plan again."""
 
     stored: Stored
@@ -88,7 +88,7 @@ class FoundingPlan:
     remarks: tuple[Remark, ...] = ()
 
 
-class Founder:
+class BootstrapProtocol:
     """The bootstrap decisions of one server. It changes only its view of its peers; the owner sets `stored`."""
 
     def __init__(
@@ -305,16 +305,16 @@ class Founder:
 
     # -- what to do ---------------------------------------------------------------------------------------------
 
-    def plan(self, now: float, *, all_tried: bool = True) -> FoundingPlan:
+    def plan(self, now: float, *, all_tried: bool = True) -> BootstrapPlan:
         """Return the next steps. `all_tried` means that every candidate has responded, failed or timed out once."""
         self.look(now)
         if self.stored.committed is not None:
-            return FoundingPlan(self.stored)
+            return BootstrapPlan(self.stored)
         if self.stored.prepared is not None:
             return self._plan_holding(self.stored.prepared, now)
         return self._plan_empty(now, all_tried)
 
-    def _plan_holding(self, held: Membership, now: float) -> FoundingPlan:
+    def _plan_holding(self, held: Membership, now: float) -> BootstrapPlan:
         if self._holding_since[0] != held.cluster_id:
             self._holding_since = (held.cluster_id, now)
         waited_s = now - self._holding_since[1]
@@ -326,13 +326,13 @@ class Founder:
             ):
                 lacking.append(member)
         if not lacking:
-            return FoundingPlan(replace(self.stored, prepared=None, committed=held))
+            return BootstrapPlan(replace(self.stored, prepared=None, committed=held))
         for member in held.members:
             peer = self.peers.get(member.key_hash)
             if peer and (held.cluster_id in peer.refused or (peer.cluster_id or held.cluster_id) != held.cluster_id):
-                return FoundingPlan(replace(self._refuse(held.cluster_id), prepared=None))
+                return BootstrapPlan(replace(self._refuse(held.cluster_id), prepared=None))
         if held.members[0].key_hash != self.me.key_hash and waited_s < PATIENCE_S:
-            return FoundingPlan(self.stored)
+            return BootstrapPlan(self.stored)
         if waited_s >= PATIENCE_S and self._could_found_another(held, now):
             calls = [self._call(m, REFUSE, {"cluster_id": held.cluster_id}) for m in lacking]
         else:
@@ -351,7 +351,7 @@ class Founder:
                     },
                 )
             )
-        return FoundingPlan(self.stored, tuple(calls), tuple(remarks))
+        return BootstrapPlan(self.stored, tuple(calls), tuple(remarks))
 
     def _could_found_another(self, held: Membership, now: float) -> bool:
         here = {self.me, *(p.info for p in self._willing(now))}
@@ -373,11 +373,11 @@ class Founder:
             and not p.cluster_id
         ]
 
-    def _plan_empty(self, now: float, all_tried: bool) -> FoundingPlan:
+    def _plan_empty(self, now: float, all_tried: bool) -> BootstrapPlan:
         remarks, may_found = self._obstacles(now)
         if self.existing is not None:
-            return FoundingPlan(self.stored, self._plan_joining(self.existing, now), tuple(remarks))
-        wait = FoundingPlan(self.stored, (), tuple(remarks))
+            return BootstrapPlan(self.stored, self._plan_joining(self.existing, now), tuple(remarks))
+        wait = BootstrapPlan(self.stored, (), tuple(remarks))
         if not may_found or self.expect < 1 or not all_tried:
             return wait
         willing = sorted(self._willing(now), key=lambda p: p.info)
@@ -400,8 +400,8 @@ class Founder:
                 return replace(wait, remarks=(*wait.remarks, remark))
         proposal = Membership(self._new_id(), self.me.datacenter, tuple(chosen))
         if len(chosen) == 1:
-            return FoundingPlan(replace(self.stored, committed=proposal), (), tuple(remarks))
-        return FoundingPlan(replace(self.stored, prepared=proposal), (), tuple(remarks))
+            return BootstrapPlan(replace(self.stored, committed=proposal), (), tuple(remarks))
+        return BootstrapPlan(replace(self.stored, prepared=proposal), (), tuple(remarks))
 
     def _obstacles(self, now: float) -> tuple[list[Remark], bool]:
         """Return the problems to tell an operator about, and whether this server may propose in spite of them."""

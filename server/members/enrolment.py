@@ -3,8 +3,8 @@
 The Raft log binds a name to the first key that presents it. `enrolment_problem` predicts a refusal, so that a node that
 keeps retrying writes nothing. A name passes to another key only when its holder is gone: it has failed, is connected to
 no server, and does not respond to a probe. A join token for that exact name skips the wait, unless the holder proves to
-be alive (`make_way`). Anyone with `encrypt` may enrol, so new names are rate limited (`Pace`) and unused names are
-capped. The endpoint and `roster.py` call this module.
+be alive (`make_way`). Anyone with `encrypt` may enrol, so new names are rate limited (`EnrolmentLimiter`) and unused
+names are capped. The endpoint and `roster.py` call this module.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ TAKEN_MAX = 1024
 ASK_S = 1.0
 
 
-class Pace:
+class EnrolmentLimiter:
     """A pure token-bucket rate limiter for new node names, per source address."""
 
     def __init__(self) -> None:
@@ -85,7 +85,7 @@ class Enrolment:
         self._node, self._settings, self._now = node, settings, now
         self._server_id, self._on_enrolled = server_id, on_enrolled
         self._holds, self._others, self._probe = holds, others, probe
-        self._pace = Pace()
+        self._pace = EnrolmentLimiter()
         self._unused, self._counted_at = 0, float("-inf")
         # (name, previous key) -> (new key, time of the change in ms)
         self._taken: dict[tuple[str, str], tuple[str, int]] = {}

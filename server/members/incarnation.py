@@ -35,8 +35,8 @@ FORMAT = 1
 
 
 @dataclass(frozen=True, slots=True)
-class Lived:
-    """The content of `lived.json`. The journal was on disk up to `place`."""
+class IncarnationRecord:
+    """The content of `record.json`. The journal was on disk up to `place`."""
 
     cluster_id: str
     node_id: str
@@ -47,16 +47,16 @@ class Lived:
     lineage: tuple[str, ...] = ()  # names of its latest processes
 
 
-class Life:
+class Incarnation:
     """The incarnation records of one data directory, as the running process reads and updates them."""
 
-    def __init__(self, directory: Path, lived: Lived | None) -> None:
+    def __init__(self, directory: Path, record: IncarnationRecord | None) -> None:
         self._beside_key, self._beside_log = paths(directory)
-        self._lived = lived
+        self._lived = record
         self._writing = threading.Lock()  # the final write at a stop can overlap an earlier one
         #: The number of this start, and the names of the latest processes, ending with this one.
-        self.starts = 1 + (lived.starts if lived is not None else 0)
-        former = lived.lineage if lived is not None else ()
+        self.starts = 1 + (record.starts if record is not None else 0)
+        former = record.lineage if record is not None else ()
         self.lineage = (*former, uuid.uuid4().hex[:12])[-LINEAGE_MAX:]
 
     @property
@@ -65,7 +65,7 @@ class Life:
 
     def begin(self, cluster_id: str, node_id: str, name: str, key_hash: str) -> None:
         """Record a new start, before the server sends any Raft message. Blocks. Raises OSError."""
-        self._lived = Lived(cluster_id, node_id, name, key_hash, self.starts, self.place, self.lineage)
+        self._lived = IncarnationRecord(cluster_id, node_id, name, key_hash, self.starts, self.place, self.lineage)
         self._write()
 
     def reached(self, place: Position) -> None:
@@ -78,7 +78,9 @@ class Life:
     def _write(self) -> None:
         assert self._lived is not None
         data = _dump(self._lived)
-        write_durably(self._beside_key, data)  # first, because this copy alone does not indicate a loss; see `look`
+        write_durably(
+            self._beside_key, data
+        )  # first, because this copy alone does not indicate a loss; see `read_incarnation`
         write_durably(self._beside_log, data)
 
 
@@ -87,7 +89,7 @@ def paths(directory: Path) -> tuple[Path, Path]:
     return directory / "tls" / FILE_NAME, directory / "server" / FILE_NAME
 
 
-def look(directory: Path, stored: Stored, *, has_log: bool) -> Life:
+def read_incarnation(directory: Path, stored: Stored, *, has_log: bool) -> Incarnation:
     """Read the records of earlier incarnations and check the data directory against them. Changes nothing.
 
     `stored` is the content of bootstrap.json, and `has_log` tells whether a journal exists. Raises UnusableData if a
@@ -99,21 +101,21 @@ def look(directory: Path, stored: Stored, *, has_log: bool) -> Life:
     if first is None and second is None:
         if first_wrong == second_wrong == "missing":
             _check_identity(directory, stored.committed)  # a new directory, or one of a version that kept no records
-            return Life(directory, None)
+            return Incarnation(directory, None)
         raise UnusableData(
             f"{beside_key} is {first_wrong} and {beside_log} {second_wrong}:"
             " it cannot be verified that the Raft log has all that this"
             f" server acknowledged. {_way_out(None, directory)}"
         )
-    lived = first or second
-    assert lived is not None
+    record = first or second
+    assert record is not None
     if first is None or (second is not None and first.starts < second.starts):
-        _check_parts(directory, lived, stored, has_log)  # more than the record may be missing
+        _check_parts(directory, record, stored, has_log)  # more than the record may be missing
         wrong = first_wrong or f"older than {beside_log}"
         raise UnusableData(
             f"{beside_key} is {wrong}:"
-            f" it is the only proof that the Raft log of {lived.name} is not an older copy. If nothing else"
-            f" was lost here or restored from a backup, copy {beside_log} there. {_way_out(lived, directory)}"
+            f" it is the only proof that the Raft log of {record.name} is not an older copy. If nothing else"
+            f" was lost here or restored from a backup, copy {beside_log} there. {_way_out(record, directory)}"
         )
     if second is None and second_wrong != "missing":
         log.warn("the record of this server's previous run was damaged; rewriting it", path=str(beside_log))
@@ -124,16 +126,16 @@ def look(directory: Path, stored: Stored, *, has_log: bool) -> Life:
         )
     _check_parts(directory, first, stored, has_log)
     place = max(first.place, second.place) if second is not None else first.place
-    return Life(directory, replace(first, place=place))
+    return Incarnation(directory, replace(first, place=place))
 
 
-def _check_parts(directory: Path, lived: Lived, stored: Stored, has_log: bool) -> None:
+def _check_parts(directory: Path, record: IncarnationRecord, stored: Stored, has_log: bool) -> None:
     """Check that every part that the record names exists and matches it."""
 
     def refuse(what: str, problem: str) -> UnusableData:
         return UnusableData(
-            f"{directory / what}: {problem}, and this data directory belongs to server {_whose(lived)}, which has"
-            f" acknowledged writes (is a mount missing?). {_way_out(lived, directory)}"
+            f"{directory / what}: {problem}, and this data directory belongs to server {_whose(record)}, which has"
+            f" acknowledged writes (is a mount missing?). {_way_out(record, directory)}"
         )
 
     cluster = stored.committed
@@ -141,14 +143,14 @@ def _check_parts(directory: Path, lived: Lived, stored: Stored, has_log: bool) -
         raise refuse("server", f"{BOOTSTRAP} and the log in it are gone")
     if cluster is None:
         raise refuse(f"server/{BOOTSTRAP}", "missing, or from before the server joined a cluster")
-    if cluster.cluster_id != lived.cluster_id:
-        raise refuse(f"server/{BOOTSTRAP}", f"of cluster {cluster.cluster_id} instead of {lived.cluster_id}")
+    if cluster.cluster_id != record.cluster_id:
+        raise refuse(f"server/{BOOTSTRAP}", f"of cluster {cluster.cluster_id} instead of {record.cluster_id}")
     if not has_log:
         raise refuse("server/raft", "its log is gone")
     node_id = read_node_id(directory)
-    if node_id != lived.node_id:
-        raise refuse("node-id", f"{node_id[:64] or 'nothing'} instead of {lived.node_id}")
-    _check_key(directory, lived.key_hash, lived.name, refuse)
+    if node_id != record.node_id:
+        raise refuse("node-id", f"{node_id[:64] or 'nothing'} instead of {record.node_id}")
+    _check_key(directory, record.key_hash, record.name, refuse)
 
 
 def _check_identity(directory: Path, cluster: Membership | None) -> None:
@@ -182,16 +184,16 @@ def _check_key(directory: Path, key_hash: str, name: str, refuse: Any) -> None:
         raise refuse("tls/node.key", f"not {name}'s key" if found else "the key is gone")
 
 
-def _whose(lived: Lived) -> str:
-    return f"{lived.name} ({lived.node_id}) of cluster {lived.cluster_id}"
+def _whose(record: IncarnationRecord) -> str:
+    return f"{record.name} ({record.node_id}) of cluster {record.cluster_id}"
 
 
-def _way_out(lived: Lived | None, directory: Path) -> str:
-    node_id, name = (lived.node_id, lived.name) if lived is not None else ("ID", "NAME")
-    return f"Nothing was changed. {way_out(node_id, name, directory)}"
+def _way_out(record: IncarnationRecord | None, directory: Path) -> str:
+    node_id, name = (record.node_id, record.name) if record is not None else ("ID", "NAME")
+    return f"Nothing was changed. {recovery_hint(node_id, name, directory)}"
 
 
-def way_out(node_id: str, name: str, directory: Path) -> str:
+def recovery_hint(node_id: str, name: str, directory: Path) -> str:
     """Return advice for an operator whose server has lost part of its data directory."""
     return (
         "Put back what is missing, never an older copy; or replace this server: on another one run `rostra operator"
@@ -203,41 +205,41 @@ def way_out(node_id: str, name: str, directory: Path) -> str:
 def accept(directory: Path, place: Position) -> None:
     """Accept the Raft log as it is, after an operator has chosen a recovery despite the data loss. Raises OSError."""
     for path in paths(directory):
-        lived = _read(path)[0]
-        if lived is not None and lived.place > place:
-            write_durably(path, _dump(replace(lived, place=place)))
+        record = _read(path)[0]
+        if record is not None and record.place > place:
+            write_durably(path, _dump(replace(record, place=place)))
 
 
 def noted_places(directory: Path) -> list[Position]:
     """Return the journal positions in the records."""
     notes = [_read(path)[0] for path in paths(directory)]
-    return [lived.place for lived in notes if lived is not None]
+    return [record.place for record in notes if record is not None]
 
 
 # -- the file --------------------------------------------------------------------------------------------------------
 
 
-def _dump(lived: Lived) -> bytes:
+def _dump(record: IncarnationRecord) -> bytes:
     data = {
         "what": (
             "This directory belongs to a server. Do not remove, copy or restore this file alone:"
             " see docs/operate/nodes.md"
         ),
         "format": FORMAT,
-        "cluster_id": lived.cluster_id,
-        "node_id": lived.node_id,
-        "name": lived.name,
-        "key_hash": lived.key_hash,
-        "starts": lived.starts,
-        "lineage": list(lived.lineage),
-        "segment": lived.place[0],
-        "offset": lived.place[1],
+        "cluster_id": record.cluster_id,
+        "node_id": record.node_id,
+        "name": record.name,
+        "key_hash": record.key_hash,
+        "starts": record.starts,
+        "lineage": list(record.lineage),
+        "segment": record.place[0],
+        "offset": record.place[1],
     }
     # No `indent`: it creates a reference cycle on each call, and the server process rarely collects cycles.
     return json.dumps(data, separators=(",\n ", ": ")).encode() + b"\n"
 
 
-def _read(path: Path) -> tuple[Lived | None, str]:
+def _read(path: Path) -> tuple[IncarnationRecord | None, str]:
     """Return the record, or the reason why there is none. Raises UnusableData if it is unreadable or too new."""
     try:
         data = json.loads(path.read_bytes())
@@ -248,7 +250,7 @@ def _read(path: Path) -> tuple[Lived | None, str]:
         if not all(type(t) is str and t for t in texts.values()) or not all(type(n) is int and n >= 0 for n in numbers):
             raise ValueError
         lineage = tuple(str(process) for process in data["lineage"])
-        return Lived(**texts, starts=numbers[0], place=(numbers[1], numbers[2]), lineage=lineage), ""
+        return IncarnationRecord(**texts, starts=numbers[0], place=(numbers[1], numbers[2]), lineage=lineage), ""
     except FileNotFoundError:
         return None, "missing"
     except RostraError:

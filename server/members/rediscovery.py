@@ -40,7 +40,7 @@ SETTLED_S = 10.0
 LOOK_FOR_S = 5.0
 
 
-class Standing:
+class Rediscovery:
     """The rediscovery loop of one server.
 
     `ask` calls a bootstrap verb on the server at an address, and `asking` returns the arguments of that request.

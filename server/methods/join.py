@@ -18,7 +18,7 @@ from rostra.runtime.log import RateLimited, get
 from rostra.runtime.tls.enrolment_ca import JOIN_NAME, join_authority, pem
 from rostra.runtime.tls.join_token import SECRET_BYTES, SERVERS_MAX, JoinToken
 from rostra.server.ca.node_certificates import NodeCertificates
-from rostra.server.members.enrolment import Enrolment, Pace, enrolment_problem
+from rostra.server.members.enrolment import Enrolment, EnrolmentLimiter, enrolment_problem
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.fanout import call_servers
@@ -70,7 +70,7 @@ class Joining:
     ) -> None:
         self._node, self._enrolment, self._certificates = node, enrolment, certificates
         self._servers, self._others, self._has_acls = servers, others, has_acls
-        self._pace, self._refusals = Pace(), RateLimited(log, 10.0)
+        self._pace, self._refusals = EnrolmentLimiter(), RateLimited(log, 10.0)
         self._attempts: deque[JoinAttempt] = deque(maxlen=ATTEMPTS_MAX)
         self.table = method_table(
             handle(NODE_JOIN, self.join, checked_by_handler),

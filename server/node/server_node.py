@@ -194,11 +194,11 @@ class ServerNode:
         """Replace the state with that of a loaded snapshot."""
         before = self.store.tables
         self.store.adopt(loaded)
-        self._begin_anew(before)
+        self._reset_after_replacement(before)
         self._reached()
         self._publish([("adopted",)])
 
-    def _begin_anew(self, before: Tables) -> None:
+    def _reset_after_replacement(self, before: Tables) -> None:
         """Reset timers and watches after the state was replaced.
 
         Session timers restart, so a session may expire late but never early. Lock-delays are estimated from the
@@ -232,7 +232,7 @@ class ServerNode:
                 self.lock_delays[effect[1]] = now + effect[2] / 1000
             elif what == "replaced":
                 log.warn("the whole state was replaced", index=self.store.index)
-                self._begin_anew(effect[1])
+                self._reset_after_replacement(effect[1])
             elif what == "rights-changed":
                 self.watches.permissions_changed()
             elif what == "state-differs":

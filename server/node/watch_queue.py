@@ -43,7 +43,7 @@ COUNTS = (
 )
 
 
-class Line:
+class WorkQueue:
     """A queue of sliced work that gets `share_s` seconds of each loop iteration. The lowest ticket goes first."""
 
     def __init__(self, share_s: float = LINE_S, clock: Callable[[], float] = time.perf_counter) -> None:
@@ -122,8 +122,8 @@ class Answer:
 class Answers:
     def __init__(self) -> None:
         self.counts = dict.fromkeys(COUNTS, 0)
-        self.short, self.long = Line(), Line()
-        self.filling = Line()  # for the first evaluation of large watches
+        self.short, self.long = WorkQueue(), WorkQueue()
+        self.filling = WorkQueue()  # for the first evaluation of large watches
         self.tickets = itertools.count()
         self.offered_bytes = 0
         self.offered_by: dict[str, int] = {}  # bytes, by the key of a node

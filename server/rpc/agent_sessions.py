@@ -71,7 +71,7 @@ class Agents:
         since, of_name = self._now() - within_s, self._of.get(name, {})
         return any(peer.key_hash == key_hash and one.connection.heard_at >= since for one, peer in of_name.items())
 
-    def end_former(self, name: str, key_hash: str) -> None:
+    def close_displaced(self, name: str, key_hash: str) -> None:
         """Close the connections that use a name under any other key. Their agents reconnect and are then told why."""
         for served, peer in list(self._of.get(name, {}).items()):
             if peer.key_hash != key_hash and not peer.local:
@@ -85,9 +85,9 @@ class Agents:
                 )
                 served.connection.abort("the node's name belongs to another key")
 
-    def end_all_former(self, members: Mapping[str, MemberRow]) -> None:
-        """Call `end_former` for all connected names, after the whole state was replaced."""
+    def close_all_displaced(self, members: Mapping[str, MemberRow]) -> None:
+        """Call `close_displaced` for all connected names, after the whole state was replaced."""
         for name in list(self._of):
             row = members.get(name)
             if row is not None:
-                self.end_former(name, row.key_hash)
+                self.close_displaced(name, row.key_hash)

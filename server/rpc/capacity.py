@@ -45,7 +45,7 @@ class Bound(NamedTuple):
     name: str
     share: float
     found: str
-    mend: str
+    advice: str
 
 
 def bounds_of(use: Use) -> list[Bound]:
@@ -96,7 +96,7 @@ class Capacity:
 
     def near(self) -> list[tuple[str, str]]:
         """Return (finding, advice) for each limit that is nearly reached."""
-        return [(bound.found, bound.mend) for bound in self._bounds if bound.share >= NEAR]
+        return [(bound.found, bound.advice) for bound in self._bounds if bound.share >= NEAR]
 
     @property
     def is_due(self) -> bool:
@@ -110,9 +110,9 @@ class Capacity:
         files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         use = Use(connections, files_max, *_memory_bytes(), busy, members, members_max, streams, streams_max)
         self._bounds = bounds_of(use)
-        for name, share, found, mend in self._bounds:
+        for name, share, found, advice in self._bounds:
             if share >= NEAR:
-                self._said.warn("this server is near a limit", key=name, bound=name, found=found, hint=mend)
+                self._said.warn("this server is near a limit", key=name, bound=name, found=found, hint=advice)
 
 
 def _memory_bytes() -> tuple[int, int]:

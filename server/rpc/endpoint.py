@@ -86,7 +86,7 @@ class Endpoint:
         spawn: Spawn,
         agents: Agents | None = None,
         server_key: Callable[[str], str | None],
-        stranger_key: Callable[[str], str | None] = lambda key_hash: None,
+        introduced_key: Callable[[str], str | None] = lambda key_hash: None,
         enrol: Callable[[Peer], Awaitable[None]],
         refusal: Callable[[Peer], Awaitable[str]] = lambda peer: asyncio.sleep(0, ""),
         accept_raft: Callable[[str, FrameConnection], None],
@@ -100,7 +100,7 @@ class Endpoint:
         self._dispatcher = Dispatcher(node, spawn, handlers, bootstrap, mesh_enabled)
         self._met = met  # called with (server id, hello) when a server connects
         self._server_key = server_key  # key hash -> server id in the replicated member list, or None
-        self._stranger_key = stranger_key  # the same for introduced servers, which may only use Raft
+        self._introduced_key = introduced_key  # the same for introduced servers, which may only use Raft
         self._enrol, self._accept_raft = enrol, accept_raft
         self._refusal = refusal  # returns why a node would not be admitted, or ""
         self._about = about
@@ -161,7 +161,7 @@ class Endpoint:
     def connections(self) -> int:
         return len(self._connections)
 
-    def drop_former_servers(self) -> None:
+    def drop_removed_servers(self) -> None:
         """Demote the connections of servers that are no longer in the Raft configuration.
 
         They stay open briefly for pending responses, because a server may have requested its own removal.
@@ -334,7 +334,7 @@ class Endpoint:
         if protocol in ("raft", "peer"):
             server_id = self._server_key(peer.key_hash) if peer.key_hash else None
             if server_id is None and protocol == "raft" and peer.key_hash:
-                server_id = self._stranger_key(peer.key_hash)
+                server_id = self._introduced_key(peer.key_hash)
             if server_id is None or server_id != peer.node_id:
                 raise Denied(f"{not_a_server(self._node, peer)} ({protocol} connection refused)")
             if reason := self._node.level.refusal(peer.name, peer.version, peer.level):

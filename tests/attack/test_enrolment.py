@@ -19,7 +19,7 @@ from rostra.runtime.tls.join_token import parse_join_token
 from rostra.runtime.tls.secret import parse_secrets
 from rostra.server.leader import failure_detector, node_health
 from rostra.server.members import enrolment
-from rostra.server.members.enrolment import BURST, Pace
+from rostra.server.members.enrolment import BURST, EnrolmentLimiter
 from rostra.server.node.server_pool import dial
 from rostra.server.run import Server
 from rostra.wire.errors import Conflict, Denied, NoLeader, RostraError
@@ -207,7 +207,7 @@ async def test_follower_reports_have_keys_and_are_validated(tmp_path: Path) -> N
 
 
 def test_enrolment_is_rate_limited_by_address_after_a_burst() -> None:
-    pace = Pace()
+    pace = EnrolmentLimiter()
     assert [pace.takes("10.0.0.1", 0.0) for _ in range(BURST + 1)] == [True] * BURST + [False]
     assert pace.takes("10.0.0.2", 0.0)
     assert [pace.takes("10.0.0.1", 1.0) for _ in range(2)] == [True, False]
@@ -216,7 +216,7 @@ def test_enrolment_is_rate_limited_by_address_after_a_burst() -> None:
 
 
 def test_ipv6_network_is_one_source_and_sources_are_limited() -> None:
-    pace = Pace()
+    pace = EnrolmentLimiter()
     assert sum(pace.takes(f"2001:db8::{n:x}", 0.0) for n in range(2 * BURST)) == BURST
     assert pace.takes("2001:db8:0:1::1", 0.0)
     for n in range(2 * enrolment.SOURCES_MAX):

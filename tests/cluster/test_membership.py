@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 
 from rostra.server import run
-from rostra.server.members import rediscovery as standing
+from rostra.server.members import rediscovery as rediscovery
 from rostra.server.members import roster
 from rostra.server.members.bootstrap_file import FILE_NAME, Membership, ServerInfo
 from rostra.server.members.bootstrap_protocol import JOIN, MEMBER, WAITING
 from rostra.server.members.introduction import introduce
-from rostra.server.members.rediscovery import Standing
+from rostra.server.members.rediscovery import Rediscovery
 from rostra.server.raft import Limits, Member, RaftLog
 from rostra.server.raft.configuration import LEARNER, Members
 from rostra.server.rpc.arguments import Peer
@@ -275,7 +275,7 @@ async def test_member_gets_uncommitted_configuration(tmp_path: Path) -> None:
         async def ask(_address: str, _kind: str, _args: dict[str, Any]) -> tuple[dict[str, Any], str]:
             return reply, server._identity.key_hash
 
-        standing = Standing(
+        rediscovery = Rediscovery(
             away.node,
             away._raft,
             away._peers,
@@ -288,7 +288,7 @@ async def test_member_gets_uncommitted_configuration(tmp_path: Path) -> None:
             introduce=introduced.append,
             hear=away._roster.hear,
         )
-        await standing._ask_one(f"127.0.0.1:{server.rpc_port}")
+        await rediscovery._ask_one(f"127.0.0.1:{server.rpc_port}")
         assert sorted(m.name for m in introduced[0]) == ["s1", "s2", "s3", "s4"]
         await change
 
@@ -395,7 +395,7 @@ async def test_h21_returning_server_follows_fully_replaced_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Those that miss it look for it, too, and introduce themselves: here it has to ask by itself.
-    monkeypatch.setattr(standing, "LOOK_FOR_S", 3600.0)
+    monkeypatch.setattr(rediscovery, "LOOK_FOR_S", 3600.0)
     async with Cluster(tmp_path) as cluster:
         await prompt(cluster, cleanup_dead_servers=False)  # who is away stays in the list, however long this takes
         away, *known = (server.settings.node_name for server in cluster.followers())

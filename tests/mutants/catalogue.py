@@ -826,7 +826,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "NAME.2",
         "the session of a key goes on when its name is another's",
         "server/run.py",
-        ("                self._agents.end_former(*effect[1:3])", "                pass"),
+        ("                self._agents.close_displaced(*effect[1:3])", "                pass"),
         by="tests/attack/test_enrolment.py test_name_takeover_ends_the_old_keys_connection_and_writes",
     ),
     _mutant(
@@ -1250,7 +1250,10 @@ MUTANTS: tuple[Mutant, ...] = (
         "BOOTSTRAP.5",
         "a promise about a founding is given before it is on the disk",
         "server/members/bootstrap.py",
-        ("        try:\n            self._keep(stored)\n", "        try:\n            self._founder.stored = stored\n"),
+        (
+            "        try:\n            self._keep(stored)\n",
+            "        try:\n            self._protocol.stored = stored\n",
+        ),
         by="tests/unit/server/members/test_bootstrap.py test_the_file_is_synced_before_the_answer",
     ),
     _mutant(

@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from rostra.server.members.rediscovery import Standing
+from rostra.server.members.rediscovery import Rediscovery
 from rostra.server.members.roster import Roster
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.server_pool import Peers, dial
@@ -162,7 +162,7 @@ class Server:
         self.is_up = False  # has applied what it knew to be committed
         self.members: Members = ()
         self._server_ids: dict[str, str] = {}
-        self._stranger_ids: dict[str, str] = {}
+        self._introduced_ids: dict[str, str] = {}
         #: Its -retry-join: where the others are when it is started. Whoever moves later is not where it says.
         self._joins = [f"{m.name}:{PORT}" for m in self.cluster.machines if m is not machine and not m.is_gone]
         #: what clients have asked of this process: told when it dies
@@ -204,7 +204,7 @@ class Server:
             self.node,
             spawn=self.spawn,
             server_key=self._server_ids.get,
-            stranger_key=self._stranger_ids.get,
+            introduced_key=self._introduced_ids.get,
             enrol=_refuse_all,
             accept_raft=self._accept_raft,
             bootstrap=self._greeted,
@@ -251,7 +251,7 @@ class Server:
         self._follow_servers()
         self.is_up = True
         self.world.note(self.host, f"is up at {raft.applied_index}, term {raft.term}")
-        standing = Standing(
+        rediscovery = Rediscovery(
             self.node,
             raft,
             self.peers,
@@ -265,7 +265,7 @@ class Server:
             hear=self.roster.hear,
             now=self.loop.time,
         )
-        await standing.keep()
+        await rediscovery.keep()
 
     # -- as in server/run.py and server/members/incarnation.py
 
@@ -350,11 +350,11 @@ class Server:
         servers = (*self.members, *strangers)
         self._server_ids.clear()
         self._server_ids.update({m.key_hash: m.id for m in self.members})
-        self._stranger_ids.clear()
-        self._stranger_ids.update({m.key_hash: m.id for m in strangers})
+        self._introduced_ids.clear()
+        self._introduced_ids.update({m.key_hash: m.id for m in strangers})
         if self.raft is not None:
             self.peers.follow(servers)
-        self.endpoint.drop_former_servers()
+        self.endpoint.drop_removed_servers()
 
     def _met(self, server_id: str, said: dict[str, Any]) -> None:
         self.peers.hint(server_id, said["address"], said["rpc_port"])

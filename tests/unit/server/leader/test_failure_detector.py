@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pytest
 
 from rostra.server.leader import failure_detector
-from rostra.server.leader.failure_detector import Liveness, Rota, Round
+from rostra.server.leader.failure_detector import FailureDetector, ProberRotation, Round
 from rostra.server.state.rows import MemberRow
 from rostra.wire.jitter import respite_s, spread_s
 
@@ -29,7 +29,7 @@ class Fleet:
         self.hosts_up: set[str] = set()  # whose agents do not answer
         self.failed: dict[str, float] = {}
         self.rounds: list[tuple[float, Round]] = []
-        self.now, self.liveness = 1000.0, Liveness()
+        self.now, self.liveness = 1000.0, FailureDetector()
         self.liveness.begin(self.now)
         self.run(0.5)
 
@@ -282,7 +282,7 @@ def test_where_a_third_of_the_fleet_is_cut_off_probes_keep_their_cap_and_each_fa
 
 
 def test_witnesses_take_turns_each_within_its_cap_and_a_server_has_only_so_many() -> None:
-    rota = Rota()
+    rota = ProberRotation()
     assert sum(rota.add(f"w{n}") for n in range(100)) == failure_detector.WITNESSES_MAX
     is_fit = {"w0", "w1", "w2"}.__contains__
     assert [rota.pick(is_fit, 0.0) for _ in range(4)] == ["w0", "w1", "w2", "w0"]

@@ -32,7 +32,7 @@ from rostra.server.members.bootstrap_protocol import (
     PREPARE,
     REFUSE,
     WAITING,
-    Founder,
+    BootstrapProtocol,
 )
 from rostra.wire.errors import BadRequest, Conflict, Denied, Internal, TooLarge
 
@@ -49,7 +49,7 @@ def server(n: int, **changed) -> ServerInfo:
 
 
 class World:
-    """Servers as pure `Founder`s with disks, on a network that loses, delays and repeats; one seed, one story."""
+    """Servers as pure the protocols with disks, on a network that loses, delays and repeats; one seed, one story."""
 
     def __init__(self, seed: int, count: int, expect: int, *, loss: float = 0.2) -> None:
         self.random = random.Random(seed)
@@ -59,14 +59,14 @@ class World:
         self.infos = [server(n) for n in range(1, count + 1)]
         self.random.shuffle(self.infos)
         self.disks = [Stored() for _ in self.infos]
-        self.founders: list[Founder | None] = [None] * count
+        self.founders: list[BootstrapProtocol | None] = [None] * count
         self.queue: list[tuple] = []
         self.cut: set[frozenset[int]] = set()
         self.ever_committed: dict[int, str] = {}
         self.clusters: dict[str, Membership] = {}
 
     def start(self, i: int) -> None:
-        self.founders[i] = Founder(
+        self.founders[i] = BootstrapProtocol(
             self.infos[i],
             self.expect,
             self.disks[i],
@@ -258,8 +258,10 @@ def test_a_proposal_that_all_others_hold_is_committed_without_its_proposer():
 A, B, C, D = (server(n) for n in (1, 2, 3, 4))
 
 
-def founder(me=A, expect=3, stored=None, **more) -> Founder:
-    return Founder(me, expect, stored or Stored(), instance=f"{me.name} {me.key_hash}", new_id=lambda: "new", **more)
+def founder(me=A, expect=3, stored=None, **more) -> BootstrapProtocol:
+    return BootstrapProtocol(
+        me, expect, stored or Stored(), instance=f"{me.name} {me.key_hash}", new_id=lambda: "new", **more
+    )
 
 
 def proposal(*members, cluster_id="p", datacenter="dc1"):
@@ -267,7 +269,7 @@ def proposal(*members, cluster_id="p", datacenter="dc1"):
     return {"proposal": dump_membership(Membership(cluster_id, datacenter, infos))}
 
 
-def meet(one: Founder, *others: Founder, now=0.0) -> None:
+def meet(one: BootstrapProtocol, *others: BootstrapProtocol, now=0.0) -> None:
     """`one` has greeted `others`, and they say that they see everyone."""
     everyone = {f.me.key_hash for f in (one, *others)}
     for other in others:
@@ -315,7 +317,7 @@ def test_with_an_existing_cluster_in_sight_no_other_is_founded():
     assert stored.refused == ("p",)
 
 
-def let_in(one: Founder, *servers, cluster_id="old", by=C, **changed):
+def let_in(one: BootstrapProtocol, *servers, cluster_id="old", by=C, **changed):
     infos = tuple(sorted((*servers, replace(one.me, suffrage="learner"))))
     membership = dump_membership(Membership(cluster_id, "dc1", infos))
     hello = founder(by, 2, Stored(committed=Membership("old", "dc1", (C, D)))).hello()
@@ -382,7 +384,7 @@ def test_a_server_is_let_in_only_as_what_it_asked_for(reply):
         one.answered(reply(one), C.key_hash)
 
 
-def replace_me(one: Founder, **changed) -> Founder:
+def replace_me(one: BootstrapProtocol, **changed) -> BootstrapProtocol:
     return founder(replace(one.me, **changed))
 
 
@@ -547,7 +549,7 @@ async def test_one_that_expects_itself_finds_an_existing_cluster_first(tmp_path)
     b = net.start(A)
     task = asyncio.create_task(net.run(A, B.host_port))
     async with asyncio.timeout(30):
-        while b._founder.existing is None:
+        while b._protocol.existing is None:
             await asyncio.sleep(0.01)
     assert b.committed is None
     assert not task.done()
@@ -609,7 +611,7 @@ async def test_servers_that_die_around_each_write_converge_after_restarts(tmp_pa
             if not dies or chance.random() < 0.5:
                 super()._save(stored)
             if dies:
-                net.servers.pop(self._founder.me.host_port, None)
+                net.servers.pop(self._protocol.me.host_port, None)
                 self.dead.set()
                 raise Died(5, "died")
 
@@ -639,7 +641,7 @@ async def test_an_answer_under_another_key_than_it_claims_does_not_count(tmp_pat
     task = asyncio.create_task(net.run(A, B.host_port))
     await asyncio.sleep(0.3)
     assert net.servers[A.host_port].committed is None
-    assert B.key_hash not in net.servers[A.host_port]._founder.peers
+    assert B.key_hash not in net.servers[A.host_port]._protocol.peers
     task.cancel()
 
 
@@ -652,7 +654,7 @@ async def test_a_write_that_fails_is_not_answered_as_done(tmp_path, monkeypatch)
     monkeypatch.setattr(bs, "write_durably", full)
     with pytest.raises(Internal, match="No space"):
         b.handle(PREPARE, proposal(A, B), A.key_hash)
-    assert b._founder.stored == Stored()
+    assert b._protocol.stored == Stored()
 
 
 def test_a_damaged_or_newer_file_is_refused_and_kept(tmp_path):
@@ -707,7 +709,7 @@ def test_a_file_of_the_first_format_is_read_and_taken_for_that_of_a_server_that_
 
 def test_a_replica_founds_nothing(tmp_path):
     b = Bootstrap(tmp_path, A, 1, suffrage="replica")
-    assert b._founder.plan(0).stored == Stored()
+    assert b._protocol.plan(0).stored == Stored()
     assert (b.hello()["expect"], b.asking()["suffrage"]) == (0, "replica")
 
 

@@ -15,7 +15,7 @@ from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.secret import generate_secret
 from rostra.server.members import incarnation
 from rostra.server.members.bootstrap_file import Membership, ServerInfo, Stored
-from rostra.server.members.incarnation import Life, accept, look, noted_places, paths
+from rostra.server.members.incarnation import Incarnation, accept, noted_places, paths, read_incarnation
 from rostra.server.raft.messages import LINEAGE_MAX
 
 CLUSTER = "6b1e1c5e-0000-4000-8000-000000000000"
@@ -33,11 +33,11 @@ class Directory:
         for _ in range(starts):
             self.start()
 
-    def look(self, stored: Stored | None = None, *, has_log: bool = True) -> Life:
-        return look(self.path, stored or self.stored, has_log=has_log)
+    def read_incarnation(self, stored: Stored | None = None, *, has_log: bool = True) -> Incarnation:
+        return read_incarnation(self.path, stored or self.stored, has_log=has_log)
 
-    def start(self) -> Life:
-        life = self.look()
+    def start(self) -> Incarnation:
+        life = self.read_incarnation()
         life.begin(CLUSTER, self.identity.node_id, "s1", self.identity.key_hash)
         return life
 
@@ -48,7 +48,7 @@ class Directory:
 
 def refusal(directory: Directory, stored: Stored | None = None, **options: Any) -> str:
     with pytest.raises(UnusableData) as refused:
-        directory.look(stored, **options)
+        directory.read_incarnation(stored, **options)
     message = refused.value.message
     assert "\n" not in message
     assert str(directory.path) in message
@@ -57,14 +57,14 @@ def refusal(directory: Directory, stored: Stored | None = None, **options: Any) 
 
 
 def test_a_directory_without_notes_is_of_an_older_version_or_new(tmp_path: Path) -> None:
-    life = Directory(tmp_path, starts=0).look()
+    life = Directory(tmp_path, starts=0).read_incarnation()
     assert (life.starts, life.place, len(life.lineage)) == (1, (0, 0), 1)
 
 
 def test_the_latest_processes_are_named_and_no_more(tmp_path: Path) -> None:
     directory = Directory(tmp_path, starts=0)
     names = [directory.start().lineage[-1] for _ in range(LINEAGE_MAX + 3)]
-    found = directory.look()
+    found = directory.read_incarnation()
     assert (found.starts, found.lineage[:-1]) == (LINEAGE_MAX + 4, tuple(names[1 - LINEAGE_MAX :]))
 
 
@@ -73,7 +73,7 @@ def test_starts_are_counted_and_the_furthest_place_is_kept(tmp_path: Path) -> No
     life = directory.start()
     life.reached((2, 700))
     life.reached((1, 900))  # a thread that was late
-    found = directory.look()
+    found = directory.read_incarnation()
     assert (found.starts, found.place) == (4, (2, 700))
     assert found.lineage[:3] == life.lineage
     assert noted_places(tmp_path) == [(2, 700)] * 2
@@ -108,18 +108,18 @@ def test_an_earlier_note_that_is_still_on_its_way_does_not_replace_the_last_one(
 def test_a_crash_between_the_two_notes_is_no_loss(tmp_path: Path) -> None:
     directory = Directory(tmp_path, starts=1)
     directory.notes[1].unlink()
-    assert directory.look().starts == 2
+    assert directory.read_incarnation().starts == 2
     directory = Directory(tmp_path / "again", starts=1)
     kept = directory.notes[1].read_bytes()
     directory.start()
     directory.notes[1].write_bytes(kept)
-    assert directory.look().starts == 3
+    assert directory.read_incarnation().starts == 3
 
 
 def test_a_lost_note_beside_the_log_is_no_loss_and_one_beside_the_key_is(tmp_path: Path) -> None:
     directory = Directory(tmp_path)
     directory.notes[1].write_text("")
-    assert directory.look().starts == 2
+    assert directory.read_incarnation().starts == 2
     directory.start()
     directory.notes[0].unlink()
     assert f"{directory.notes[0]} is missing" in refusal(directory)
@@ -151,7 +151,7 @@ def test_each_part_that_the_notes_name_must_be_there(tmp_path: Path) -> None:
         node_id.write_text(content)
         assert f"instead of {kept.strip()}" in refusal(directory)
     node_id.write_text(kept)
-    directory.look()
+    directory.read_incarnation()
 
 
 @pytest.mark.parametrize("starts", [0, 1])
@@ -187,7 +187,7 @@ def test_after_a_recovery_the_log_as_it_is_counts(tmp_path: Path) -> None:
     assert noted_places(tmp_path) == [(3, 1000)] * 2  # what was kept before the recovery can still be put back
     accept(tmp_path, (1, 600))
     assert noted_places(tmp_path) == [(1, 600)] * 2
-    assert directory.look().starts == 3
+    assert directory.read_incarnation().starts == 3
 
 
 def test_a_note_of_a_newer_version_is_refused(tmp_path: Path) -> None:
@@ -195,7 +195,7 @@ def test_a_note_of_a_newer_version_is_refused(tmp_path: Path) -> None:
     note = json.loads(directory.notes[0].read_text())
     directory.notes[0].write_text(json.dumps(note | {"format": 2}))
     with pytest.raises(UnusableData, match="newer Rostra"):
-        directory.look()
+        directory.read_incarnation()
 
 
 def test_noting_a_place_leaves_nothing_that_only_the_collector_frees(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from rostra.acl.authorizer import EVERYTHING
-from rostra.server.node.watch_queue import LONG_AT_ONCE, Answers, Line
+from rostra.server.node.watch_queue import LONG_AT_ONCE, Answers, WorkQueue
 from rostra.server.node.watches import LAG_CHUNKS, SLICE_ROWS, SLICE_SUBSCRIBERS, SharedWatch, Watches
 from rostra.server.state.catalog import BARE_SERVICE_NAMES, Deregister, Nodes, Register, ServiceNames
 from rostra.server.state.cluster import Bootstrap
@@ -475,7 +475,7 @@ async def test_those_who_see_the_same_of_a_change_share_what_is_packed_whatever_
 
 async def test_long_answers_go_out_oldest_first_and_short_ones_and_changes_do_not_wait_for_them() -> None:
     server, wires = Server(), [Wire() for _ in range(20)]
-    server.watches.answers.long = Line(share_s=0)  # one slice in a turn
+    server.watches.answers.long = WorkQueue(share_s=0)  # one slice in a turn
     for i in range(SLICE_ROWS * 10):
         server.do(SetKey(f"k/{i}", b"0"))
     old = server.watch(ListKeys("k/"))
@@ -496,7 +496,7 @@ async def test_long_answers_go_out_oldest_first_and_short_ones_and_changes_do_no
 
 async def test_who_opens_many_large_watches_keeps_nobody_waiting_until_all_of_them_are_filled() -> None:
     server, other = Server(), Wire()
-    server.watches.answers.long, server.watches.answers.filling = Line(share_s=0), Line(share_s=0)
+    server.watches.answers.long, server.watches.answers.filling = WorkQueue(share_s=0), WorkQueue(share_s=0)
     for i in range(SLICE_ROWS * 12):
         server.do(SetKey(f"large/{i}" if i % 6 else f"medium/{i}", b"0"))
     for end in range(1, 7):
