@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from rostra.server import run
-from rostra.server.members import rediscovery as rediscovery
+from rostra.server.members import rediscovery
 from rostra.server.members import roster
 from rostra.server.members.bootstrap_file import FILE_NAME, Membership, ServerInfo
 from rostra.server.members.bootstrap_protocol import JOIN, MEMBER, WAITING
@@ -275,7 +275,7 @@ async def test_member_gets_uncommitted_configuration(tmp_path: Path) -> None:
         async def ask(_address: str, _kind: str, _args: dict[str, Any]) -> tuple[dict[str, Any], str]:
             return reply, server._identity.key_hash
 
-        rediscovery = Rediscovery(
+        finder = Rediscovery(
             away.node,
             away._raft,
             away._peers,
@@ -288,7 +288,7 @@ async def test_member_gets_uncommitted_configuration(tmp_path: Path) -> None:
             introduce=introduced.append,
             hear=away._roster.hear,
         )
-        await rediscovery._ask_one(f"127.0.0.1:{server.rpc_port}")
+        await finder._ask_one(f"127.0.0.1:{server.rpc_port}")
         assert sorted(m.name for m in introduced[0]) == ["s1", "s2", "s3", "s4"]
         await change
 

@@ -49,7 +49,7 @@ def server(n: int, **changed) -> ServerInfo:
 
 
 class World:
-    """Servers as pure the protocols with disks, on a network that loses, delays and repeats; one seed, one story."""
+    """Servers as pure protocol objects with disks, on a network that loses, delays and repeats; one seed, one story."""
 
     def __init__(self, seed: int, count: int, expect: int, *, loss: float = 0.2) -> None:
         self.random = random.Random(seed)
