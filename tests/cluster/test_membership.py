@@ -12,8 +12,7 @@ from typing import Any
 import pytest
 
 from rostra.server import run
-from rostra.server.members import rediscovery
-from rostra.server.members import roster
+from rostra.server.members import rediscovery, roster
 from rostra.server.members.bootstrap_file import FILE_NAME, Membership, ServerInfo
 from rostra.server.members.bootstrap_protocol import JOIN, MEMBER, WAITING
 from rostra.server.members.introduction import introduce
