@@ -111,7 +111,7 @@ class Server:
     """One running server."""
 
     def __init__(
-        self, settings: ServerSettings, stop: Callable[[], None], *, exit: Callable[[int], Any] = os._exit
+        self, settings: ServerSettings, stop: Callable[[], None], *, exit: Callable[[int], object] = os._exit
     ) -> None:
         """Take `stop`, which requests a graceful stop, and `exit`, which ends the process at once with a status."""
         self.settings = settings
@@ -132,7 +132,7 @@ class Server:
 
     # -- life -------------------------------------------------------------------------------------------------
 
-    async def start(self) -> dict[str, Any]:
+    async def start(self) -> dict[str, object]:
         """Start the listeners, and continue the startup in the background. Return the readiness message for the
         agent.
         """
@@ -537,7 +537,7 @@ class Server:
             self._peers.follow(servers)
         self._endpoint.drop_removed_servers()
 
-    def _met(self, server_id: str, said: dict[str, Any]) -> None:
+    def _met(self, server_id: str, said: dict[str, object]) -> None:
         """Record the address, version and LAN port in the hello of a server that has connected."""
         host, port = said.get("address"), said.get("rpc_port")
         if isinstance(host, str) and 0 < len(host) <= 253 and type(port) is int and 0 < port < 65536:
@@ -581,7 +581,7 @@ class Server:
             if self._pending_cas is cas:
                 self._pending_cas = None
 
-    def _greeted(self, kind: str, args: dict[str, Any], peer: Peer) -> dict[str, Any]:
+    def _greeted(self, kind: str, args: dict[str, object], peer: Peer) -> dict[str, object]:
         if kind == JOIN:
             return self._roster.answer_join(args, peer)
         return self._bootstrap.handle(kind, args, peer.key_hash)
@@ -602,7 +602,7 @@ class Server:
 
     # -- who is here ------------------------------------------------------------------------------------------
 
-    def _about(self) -> dict[str, Any]:
+    def _about(self) -> dict[str, object]:
         s = self.settings
         return {
             "name": s.node_name,
@@ -646,7 +646,7 @@ class Server:
         finally:
             connection.close()
 
-    def metrics(self) -> dict[str, Any]:
+    def metrics(self) -> dict[str, object]:
         found = measured(self.node, self._endpoint, self._autopilot, self._steps.seen, self._resolving, self._started)
         return found | {"suspects": self._leader.suspects}
 

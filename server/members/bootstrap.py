@@ -22,7 +22,6 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
 from rostra.runtime import log as _log
 from rostra.runtime.files import write_durably
@@ -58,7 +57,7 @@ FIRST_ROUND_S = 1.0
 #: The maximum number of times that the response timeout is doubled.
 LONGER_MAX = 3
 #: Calls the server at "host:port" and returns (its response, its TLS-verified key hash). May raise any exception.
-Ask = Callable[[str, str, dict[str, Any]], Awaitable[tuple[dict[str, Any], str]]]
+Ask = Callable[[str, str, dict[str, object]], Awaitable[tuple[dict[str, object], str]]]
 
 
 @dataclass(slots=True)
@@ -133,15 +132,15 @@ class Bootstrap:
         """Record that the Raft log exists, so that a later start can detect its loss. Raises OSError."""
         self._keep(replace(self._protocol.stored, started=True))
 
-    def hello(self) -> dict[str, Any]:
+    def hello(self) -> dict[str, object]:
         """Return this server's description of itself for bootstrap messages."""
         return self._protocol.hello()
 
-    def asking(self) -> dict[str, Any]:
+    def asking(self) -> dict[str, object]:
         """Return the arguments of a join request, which also serves to check that this server is still a member."""
         return self._protocol.asking()
 
-    def handle(self, kind: str, args: Mapping[str, Any], peer_key_hash: str) -> dict[str, Any]:
+    def handle(self, kind: str, args: Mapping[str, object], peer_key_hash: str) -> dict[str, object]:
         """Handle a bootstrap request from the server with the TLS-verified `peer_key_hash`. Raises RostraError."""
         before = self._protocol.hello()
         stored, reply = self._protocol.answer(kind, args, peer_key_hash, self._now())

@@ -7,7 +7,6 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from rostra.server.raft.configuration import LEARNER, MEMBERS_MAX, REPLICA, VOTER, Member, Members
 from rostra.wire.address import host_port
@@ -98,7 +97,7 @@ def dump(stored: Stored) -> bytes:
     return json.dumps(data, indent=1).encode() + b"\n"
 
 
-def dump_membership(membership: Membership) -> dict[str, Any]:
+def dump_membership(membership: Membership) -> dict[str, object]:
     return {
         "cluster_id": membership.cluster_id,
         "datacenter": membership.datacenter,
@@ -116,7 +115,7 @@ def dump_membership(membership: Membership) -> dict[str, Any]:
     }
 
 
-def parse_membership(data: Any) -> Membership:
+def parse_membership(data: object) -> Membership:
     """Parse and fully validate a membership; nothing checks it again later. Raises BadRequest."""
     if not isinstance(data, Mapping):
         raise BadRequest("not a cluster")
@@ -151,7 +150,7 @@ def parse_membership(data: Any) -> Membership:
     return Membership(text(data, "cluster_id"), datacenter, tuple(members))
 
 
-def parse_server(said: Any) -> ServerInfo:
+def parse_server(said: object) -> ServerInfo:
     """Parse the sender of a bootstrap message. Raises BadRequest."""
     if not isinstance(said, Mapping):
         raise BadRequest("not a greeting")
@@ -165,14 +164,14 @@ def parse_server(said: Any) -> ServerInfo:
     )
 
 
-def text(data: Mapping[str, Any], name: str) -> str:
+def text(data: Mapping[str, object], name: str) -> str:
     value = data.get(name)
     if not isinstance(value, str) or not 0 < len(value) <= 255 or not value.isprintable():
         raise BadRequest(f"{name} is missing or not a text")
     return value
 
 
-def texts(data: Mapping[str, Any], name: str, most: int) -> list[str]:
+def texts(data: Mapping[str, object], name: str, most: int) -> list[str]:
     values = data.get(name, ())
     if not isinstance(values, (list, tuple)) or not all(isinstance(v, str) and len(v) <= 255 for v in values):
         raise BadRequest(f"{name} is not a list of texts")
@@ -181,7 +180,7 @@ def texts(data: Mapping[str, Any], name: str, most: int) -> list[str]:
     return list(values)
 
 
-def number(data: Mapping[str, Any], name: str, most: int) -> int:
+def number(data: Mapping[str, object], name: str, most: int) -> int:
     value = data.get(name)
     if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= most:
         raise BadRequest(f"{name} is not a number from 0 to {most}")

@@ -7,7 +7,6 @@ import math
 import uuid
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from typing import Any
 
 from rostra.server.members.bootstrap_file import (
     EXPECT_MAX,
@@ -69,14 +68,14 @@ class Peer:
 class Call:
     address: str
     kind: str
-    args: dict[str, Any]
+    args: dict[str, object]
 
 
 @dataclass(frozen=True, slots=True)
 class Remark:
     level: str
     event: str
-    fields: dict[str, Any]
+    fields: dict[str, object]
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +119,7 @@ class BootstrapProtocol:
 
     # -- what others are told -----------------------------------------------------------------------------------
 
-    def hello(self, stored: Stored | None = None) -> dict[str, Any]:
+    def hello(self, stored: Stored | None = None) -> dict[str, object]:
         """Return this server's description of itself, which every request and response carries."""
         stored = stored or self.stored
         me = self.me
@@ -144,7 +143,7 @@ class BootstrapProtocol:
     # -- what others say ----------------------------------------------------------------------------------------
 
     def note(
-        self, said: Mapping[str, Any], key_hash: str, now: float, *, address: str = "", took_s: float = 0.0
+        self, said: Mapping[str, object], key_hash: str, now: float, *, address: str = "", took_s: float = 0.0
     ) -> bool:
         """Record a server's hello. Return True if the hello is this server's own.
 
@@ -184,7 +183,9 @@ class BootstrapProtocol:
     def _is_fresh(self, peer: Peer, now: float) -> bool:
         return now - peer.reached_at <= peer.fresh_s
 
-    def answer(self, kind: str, args: Mapping[str, Any], key_hash: str, now: float) -> tuple[Stored, dict[str, Any]]:
+    def answer(
+        self, kind: str, args: Mapping[str, object], key_hash: str, now: float
+    ) -> tuple[Stored, dict[str, object]]:
         """Handle a request. Return the state to store before responding, and the response."""
         if kind == HELLO:
             self.note(args, key_hash, now)
@@ -267,11 +268,11 @@ class BootstrapProtocol:
 
     # -- being let into a cluster -------------------------------------------------------------------------------
 
-    def asking(self) -> dict[str, Any]:
+    def asking(self) -> dict[str, object]:
         """Return the arguments of a JOIN request: this server's identity and the suffrage that it wants."""
         return {**self.hello(), "suffrage": self._suffrage, "version": self._version}
 
-    def answered(self, reply: Mapping[str, Any], key_hash: str) -> Stored:
+    def answered(self, reply: Mapping[str, object], key_hash: str) -> Stored:
         """Return the state to store after a response to JOIN. Raises BadRequest if the response is inconsistent."""
         self.leader, self.counted_on = text(reply, "leader") if reply.get("leader") else "", ""
         existing, stored = self.existing, self.stored
@@ -357,7 +358,7 @@ class BootstrapProtocol:
         here = {self.me, *(p.info for p in self._willing(now))}
         return len(here) >= self.expect and not here.issuperset(held.members)
 
-    def _call(self, member: ServerInfo, kind: str, args: dict[str, Any]) -> Call:
+    def _call(self, member: ServerInfo, kind: str, args: dict[str, object]) -> Call:
         peer = self.peers.get(member.key_hash)
         return Call(peer.address if peer and peer.address else member.host_port, kind, args)
 
@@ -408,7 +409,7 @@ class BootstrapProtocol:
         remarks: list[Remark] = []
         may_found = True
 
-        def obstacle(event: str, *, level: str = "warn", stops: bool = True, **fields: Any) -> None:
+        def obstacle(event: str, *, level: str = "warn", stops: bool = True, **fields: object) -> None:
             nonlocal may_found
             remarks.append(Remark(level, event, fields))
             may_found &= not stops
@@ -460,7 +461,7 @@ class BootstrapProtocol:
         return remarks, may_found
 
 
-def _parse_hello(said: Mapping[str, Any]) -> Peer:
+def _parse_hello(said: Mapping[str, object]) -> Peer:
     return Peer(
         info=parse_server(said),
         instance=text(said, "instance"),

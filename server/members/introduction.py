@@ -12,20 +12,19 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Mapping
-from typing import Any
 
 from rostra.server.members.bootstrap_file import Membership, dump_membership, parse_membership
 
 _PURPOSE = "rostra: this key is a server's, 1"
 
 
-def introduce(membership: Membership, key_hash: str, ca_key_pem: str) -> dict[str, Any]:
+def introduce(membership: Membership, key_hash: str, ca_key_pem: str) -> dict[str, object]:
     """Return {membership, proof}, which the server with this key adds to its "bootstrap.join" request."""
     return {"membership": dump_membership(membership), "proof": _proof(membership.cluster_id, key_hash, ca_key_pem)}
 
 
 def introduced(
-    said: Mapping[str, Any], key_hash: str, *, me: str, cluster_id: str, ca_key_pem: str
+    said: Mapping[str, object], key_hash: str, *, me: str, cluster_id: str, ca_key_pem: str
 ) -> Membership | None:
     """Verify an introduction from the server with the TLS-verified `key_hash`, and return its membership.
 

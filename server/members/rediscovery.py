@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any
 
 from rostra.runtime.log import RateLimited, get
 from rostra.server.members.bootstrap import Ask
@@ -55,11 +54,11 @@ class Rediscovery:
         host: str,
         port: int,
         candidates: Callable[[], Sequence[str]],
-        asking: Callable[[], dict[str, Any]],
+        asking: Callable[[], dict[str, object]],
         ask: Ask,
         moved: Callable[[str, str, int], Awaitable[None]],
         introduce: Callable[[Members], None],
-        hear: Callable[[ServerInfo, Mapping[str, Any], str], bool],
+        hear: Callable[[ServerInfo, Mapping[str, object], str], bool],
         now: Callable[[], float] = time.monotonic,
     ) -> None:
         self._node, self._raft, self._peers = node, raft, peers

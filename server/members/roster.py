@@ -144,7 +144,7 @@ class Roster:
 
     # -- who wants to be let in -------------------------------------------------------------------------------
 
-    def answer_join(self, args: dict[str, Any], peer: Peer) -> dict[str, Any]:
+    def answer_join(self, args: dict[str, object], peer: Peer) -> dict[str, object]:
         """Return the response to "bootstrap.join". Raises BadRequest or Denied."""
         said = parse_server(args)
         if (said.node_id, said.name) != (peer.node_id, peer.name) or said.key_hash != peer.key_hash:
@@ -156,7 +156,7 @@ class Roster:
         about_node(args, said.datacenter, "")  # validates the address and the version
         if not said.rpc_port:
             raise BadRequest(f"{said.name} did not send a valid port")
-        answer: dict[str, Any] = {**self._hello(), "state": "", "leader": "", "reason": ""}
+        answer: dict[str, object] = {**self._hello(), "state": "", "leader": "", "reason": ""}
         raft = self._node.raft
         if raft is None:
             return {**answer, "reason": f"{self._node.name} has not joined a cluster yet"}
@@ -175,14 +175,14 @@ class Roster:
             return {**answer, "state": WAITING, "leader": address_of(leader) if leader is not None else ""}
         return {**answer, "state": WAITING, "leader": said_by(answer), "reason": self._note(said, args, peer)}
 
-    def introduction(self) -> dict[str, Any]:
+    def introduction(self) -> dict[str, object]:
         """Return this server's introduction (`introduction.py`), for a peer that may not know it yet."""
         raft, ca_key_pem = self._node.raft, self._node.store.secret(CLUSTER_CA_KEY)
         if raft is None or not ca_key_pem:
             return {}
         return introduce(self._membership(raft), self._hello()["key_hash"], ca_key_pem)
 
-    def hear(self, said: ServerInfo, shown: Mapping[str, Any], key_hash: str) -> bool:
+    def hear(self, said: ServerInfo, shown: Mapping[str, object], key_hash: str) -> bool:
         """Verify the introduction of the server with `key_hash`, and accept the servers that it lists.
 
         Call this only while there is no leader. Return whether the proof was valid. Raises BadRequest.
@@ -198,7 +198,7 @@ class Roster:
         self._hint(said.node_id, said.address, said.rpc_port)  # it may have moved since that list was made
         return True
 
-    def _note(self, said: ServerInfo, args: dict[str, Any], peer: Peer) -> str:
+    def _note(self, said: ServerInfo, args: dict[str, object], peer: Peer) -> str:
         """Record a join request. Return the reason for refusal, or ""."""
         suffrage = args.get("suffrage")
         if suffrage not in (LEARNER, REPLICA):
@@ -447,12 +447,12 @@ class Roster:
 
     # -- the rows of the state follow -----------------------------------------------------------------------------
 
-    def note_version(self, server_id: str, hello: Mapping[str, Any]) -> None:
+    def note_version(self, server_id: str, hello: Mapping[str, object]) -> None:
         """Record the version that a server announces."""
         if version := version_in(hello):
             self._versions[server_id] = version
 
-    def note_serf_port(self, server_id: str, hello: Mapping[str, Any]) -> None:
+    def note_serf_port(self, server_id: str, hello: Mapping[str, object]) -> None:
         """Remember the LAN port of that server's agent. Older servers do not announce it."""
         if type(port := hello.get("serf_port")) is int and 0 < port < 65536:
             self._serf_ports[server_id] = port

@@ -12,7 +12,6 @@ import asyncio
 import ssl
 import time
 from collections.abc import Callable, Iterable
-from typing import Any
 
 from rostra.runtime.log import get
 from rostra.runtime.tls.contexts import explain, peer_key_hash
@@ -39,7 +38,7 @@ PING_TIMEOUT_S = 1.5
 
 async def dial(
     host: str, port: int, context: ssl.SSLContext, greeting: bytes, *, key_hash: str | None, timeout_s: float = DIAL_S
-) -> tuple[FrameConnection, dict[str, Any], str]:
+) -> tuple[FrameConnection, dict[str, object], str]:
     """Connect and exchange hellos. Return the connection, the peer's hello and its key hash.
 
     Raises BadRequest, and the same errors as `ask`.
@@ -107,15 +106,15 @@ class Peers:
         *,
         me: str,
         context: Callable[[], ssl.SSLContext],
-        about: Callable[[], dict[str, Any]],
-        spawn: Callable[..., asyncio.Task[Any]],
+        about: Callable[[], dict[str, object]],
+        spawn: Callable[..., asyncio.Task[object]],
         refusal: Callable[[str, str, int], str] = lambda name, version, level: "",
     ) -> None:
         """Take `refusal(name, version, level)`, which returns why a server's version is incompatible, or ""."""
         self._refusal = refusal
         self._me, self._context, self._about, self._spawn = me, context, about, spawn
         self._members: dict[str, Member] = {}
-        self._tasks: dict[str, asyncio.Task[Any]] = {}
+        self._tasks: dict[str, asyncio.Task[object]] = {}
         self._clients: dict[str, RpcClient] = {}
         self._patience: dict[str, float] = {}  # dial timeouts in seconds, if longer than DIAL_S
         self._hints: dict[str, tuple[str, int]] = {}  # where a server itself was reached or heard from
@@ -170,7 +169,7 @@ class Peers:
         connection, _ = await self._dial(member, "raft")
         return connection
 
-    async def _dial(self, member: Member, protocol: str) -> tuple[FrameConnection, dict[str, Any]]:
+    async def _dial(self, member: Member, protocol: str) -> tuple[FrameConnection, dict[str, object]]:
         connection, answer, _ = await self._dial_where_it_may_be(member, hello(protocol, **self._about()))
         if reason := self._refusal(member.name, version_in(answer), level_in(answer)):
             connection.abort("refused")
@@ -180,7 +179,7 @@ class Peers:
 
     async def _dial_where_it_may_be(
         self, member: Member, greeting: bytes
-    ) -> tuple[FrameConnection, dict[str, Any], str]:
+    ) -> tuple[FrameConnection, dict[str, object], str]:
         for known in (self._hints, self._hearsay):
             place = known.get(member.id)
             if place is None:

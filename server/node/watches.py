@@ -69,7 +69,7 @@ class _Subscriber:
         self.answering: asyncio.Task[object] | None = None  # sends the first result
         self.started = False  # the first result has been computed for it
         #: The keys that changed while the first result was sent or the stream was blocked. None once it is up to date.
-        self.missed: set[Any] | None = set()
+        self.missed: set[object] | None = set()
 
     def leave(self) -> None:
         self.watch._unsubscribe(self)
@@ -83,9 +83,9 @@ class _Change:
     removed: Removals
     to: list[_Subscriber]  # those that do not have it yet
     #: (visible changed keys, removed keys) -> chunks. Different authorizers may see the same keys.
-    chunks: dict[tuple[tuple[Any, ...], tuple[Any, ...]], list[bytes]]
+    chunks: dict[tuple[tuple[object, ...], tuple[object, ...]], list[bytes]]
     #: authorizer -> (all of those keys, chunks)
-    seen: dict[Authorizer, tuple[tuple[Any, ...], list[bytes]]]
+    seen: dict[Authorizer, tuple[tuple[object, ...], list[bytes]]]
 
 
 class SharedWatch:
@@ -97,14 +97,14 @@ class SharedWatch:
 
     def __init__(self, hub: Watches, query: Any) -> None:
         self._hub, self.query = hub, query
-        self.rows: dict[Any, tuple[Any, ...]] = {}
+        self.rows: dict[object, tuple[object, ...]] = {}
         self._copy: dict[Any, Any] | None = None  # of `rows`, for sending first results
         self._moment = object()  # replaced after each refresh
         self.watch_keys: tuple[str, ...] = ()
         self.index = 0
         self._touched_index = 0
         self.subscribers: dict[_Subscriber, None] = {}
-        self._dirty: set[Any] = set()
+        self._dirty: set[object] = set()
         self._dirty_all = True
         self._filled = False
         self._busy = False
@@ -113,7 +113,7 @@ class SharedWatch:
 
     # -- being told -------------------------------------------------------------------------------------------
 
-    def touched(self, key: Any, index: int) -> None:
+    def touched(self, key: object, index: int) -> None:
         """Note that a command invalidated one of this watch's keys at `index`. If `key` is None, any row may have
         changed.
         """
@@ -202,7 +202,7 @@ class SharedWatch:
 
     async def _refresh_sliced(self) -> None:
         """Evaluate the query in slices, then re-evaluate the rows that changed meanwhile until none has."""
-        before: dict[Any, Any] = {}  # changed key -> published row, or None
+        before: dict[object, object] = {}  # changed key -> published row, or None
         first = not self._filled
         try:
             while self.subscribers and (self._dirty_all or self._dirty or self._hub.store.is_partly_applied):
@@ -251,8 +251,8 @@ class SharedWatch:
             self._unsubscribe(subscriber)
         self._hub.forget(self)
 
-    async def _evaluate(self) -> dict[Any, tuple[Any, ...]]:
-        rows: dict[Any, tuple[Any, ...]] = {}
+    async def _evaluate(self) -> dict[object, tuple[object, ...]]:
+        rows: dict[object, tuple[object, ...]] = {}
         answers = self._hub.answers
         evaluation = self._hub.store.evaluate(self.query)
         self._listen(evaluation.watch_keys)
@@ -279,7 +279,7 @@ class SharedWatch:
             self._hub.move(self, self.watch_keys, new)
             self.watch_keys = new
 
-    def _look_again(self, keys: Iterable[Any]) -> tuple[Changes, Removals]:
+    def _look_again(self, keys: Iterable[object]) -> tuple[Changes, Removals]:
         """Update `rows` for the given keys. Return the changed and the removed rows."""
         view, rows, query = self._hub.store.view(), self.rows, self.query
         changed: Changes = []
@@ -353,7 +353,7 @@ class SharedWatch:
         if can is EVERYTHING:
             return [(key, row) for key, row, _ in changed], [key for key, _ in removed]
         visible = self.query.visible
-        shown: list[tuple[Any, Any]] = []
+        shown: list[tuple[object, object]] = []
         gone = [key for key, row in removed if visible(can, key, row)]
         for key, row, old in changed:
             if visible(can, key, row):
@@ -362,7 +362,7 @@ class SharedWatch:
                 gone.append(key)
         return shown, gone
 
-    def _shows(self, can: Authorizer, key: Any) -> bool:
+    def _shows(self, can: Authorizer, key: object) -> bool:
         """Return whether the row exists and is visible to the authorizer."""
         row = self.rows.get(key)
         return row is not None and (can is EVERYTHING or self.query.visible(can, key, row))
@@ -371,7 +371,7 @@ class SharedWatch:
         self, changed: list[tuple[Any, Any]], removed: list[Any], index: int, *, done: bool = True
     ) -> Iterator[bytes]:
         hashes = hashes_of(self.watch_keys)
-        parts: list[tuple[Any, Any]] = [(part, ()) for part in _slices(changed)]
+        parts: list[tuple[object, object]] = [(part, ()) for part in _slices(changed)]
         parts += [((), [key for key, _ in part]) for part in _slices([(key, ()) for key in removed])]
         for i, (rows, gone) in enumerate(parts, 1):
             yield pack_rows(DONE if done and i == len(parts) else 0, index, hashes, rows, gone)
@@ -432,7 +432,7 @@ class SharedWatch:
 
 def _slices(rows: list[tuple[Any, Any]]) -> Iterable[list[tuple[Any, Any]]]:
     """Split rows so that each chunk stays near CHUNK_BYTES and is quick to encode."""
-    part: list[tuple[Any, Any]] = []
+    part: list[tuple[object, object]] = []
     size = 0
     for n, (key, row) in enumerate(rows, 1):
         part.append((key, row))
@@ -465,7 +465,7 @@ class Watches:
         self.store, self.spawn, self.may_see = store, spawn, may_see
         self.turns = get_scheduler()
         self.defects = RateLimited(get("watches"), 60.0)
-        self._by_query: dict[Any, SharedWatch] = {}
+        self._by_query: dict[object, SharedWatch] = {}
         self._by_watch_key: dict[str, set[SharedWatch]] = {}
         self._asking: asyncio.Task[object] | None = None  # rechecks the subscribers' permissions
         self._is_to_ask = False
@@ -480,7 +480,7 @@ class Watches:
 
     def subscribe(
         self,
-        query: Any,
+        query: object,
         stream: ServedStream,
         can: Authorizer,
         *,

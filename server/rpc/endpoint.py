@@ -22,7 +22,6 @@ import ssl
 import struct
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import Any
 
 from rostra.runtime.accept import accept
 from rostra.runtime.log import RateLimited, get
@@ -90,10 +89,10 @@ class Endpoint:
         enrol: Callable[[Peer], Awaitable[None]],
         refusal: Callable[[Peer], Awaitable[str]] = lambda peer: asyncio.sleep(0, ""),
         accept_raft: Callable[[str, FrameConnection], None],
-        bootstrap: Callable[[str, dict[str, Any], Peer], dict[str, Any]],
+        bootstrap: Callable[[str, dict[str, object], Peer], dict[str, object]],
         handlers: dict[str, MethodHandler],
-        about: Callable[[], dict[str, Any]],
-        met: Callable[[str, dict[str, Any]], None] = lambda server_id, hello: None,
+        about: Callable[[], dict[str, object]],
+        met: Callable[[str, dict[str, object]], None] = lambda server_id, hello: None,
         mesh_enabled: bool = True,
     ) -> None:
         self._node, self._spawn = node, spawn
@@ -312,7 +311,7 @@ class Endpoint:
 
     # -- what a connection is for -----------------------------------------------------------------------------
 
-    async def _serve(self, connection: FrameConnection, peer: Peer, message: dict[str, Any]) -> None:
+    async def _serve(self, connection: FrameConnection, peer: Peer, message: dict[str, object]) -> None:
         protocol = message.get("protocol")
         peer.level, peer.version = level_in(message), version_in(message)
         cluster = text_in(message, "cluster", 64)
@@ -378,7 +377,7 @@ class Endpoint:
             raise Denied(f"this node's key was revoked under the name {revoked.name}")
 
     def _take(
-        self, connection: FrameConnection, peer: Peer, handle: Callable[[Served, int, str, Sequence[Any]], None]
+        self, connection: FrameConnection, peer: Peer, handle: Callable[[Served, int, str, Sequence[object]], None]
     ) -> Served | None:
         if not connection.open:
             return None
