@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import Any
 
 #: Limits on the combinations of route and User-Agent that are counted separately, and on a User-Agent's length.
 CLIENTS_MAX, USER_AGENT_CHARS_MAX = 200, 100
@@ -26,7 +25,7 @@ class ApiDifferences:
             key = difference, route, OTHERS
         self._counts[key] += 1
 
-    def as_json(self) -> list[dict[str, Any]]:
+    def as_json(self) -> list[dict[str, object]]:
         """Return the counts, most frequent first."""
         return [
             {"Difference": difference, "Route": route, "UserAgent": user_agent, "Count": count}

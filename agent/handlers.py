@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import sys
 from functools import partial
-from typing import Any
 
 from rostra.agent.config import Config
 from rostra.runtime import log as logging
@@ -29,7 +28,7 @@ class Handlers:
         self._http_addr = http_addr
         self._tasks = Tasks("agent.handlers")
         self._running: asyncio.Task[None] | None = None
-        self._settings: dict[str, Any] = {}
+        self._settings: dict[str, object] = {}
 
     def follow(self, config: Config) -> None:
         """Start, restart or stop the child process to match `config`."""
@@ -52,7 +51,7 @@ class Handlers:
         """Stop the child process and wait for it to exit."""
         await self._tasks.stop(STOP_WITHIN_S + 0.5)
 
-    async def _run_once(self, settings: dict[str, Any]) -> None:
+    async def _run_once(self, settings: dict[str, object]) -> None:
         """Run the child process and relay its log. Raise TaskExited when it exits."""
         async with child_process(COMMAND, STOP_WITHIN_S) as child:
             await child.send(settings)

@@ -21,6 +21,7 @@ from typing import Any
 from rostra.acl.rules import RESOURCES, BadRule, read_rules
 from rostra.acl.templates import DESCRIPTIONS, IDENTITIES, TEMPLATES, problem, rules_of
 from rostra.agent.api.ui import LOOK_EVERY_S, read_lists
+from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.context import Agent
 from rostra.agent.definitions import types
 from rostra.agent.definitions.schema import fields
@@ -146,7 +147,7 @@ def _blocking(handler: Handler) -> Handler:
 # -- objects as they are shown -----------------------------------------------------------------------------------------
 
 
-def _hash(*values: Any) -> str:
+def _hash(*values: object) -> str:
     """Return the `Hash` field that Consul's clients expect: a digest that changes with the object."""
     return base64.b64encode(blake2b(dump_json(values), digest_size=32).digest()).decode()
 
@@ -161,7 +162,7 @@ def _policy_json(row: PolicyRow, *, is_listed: bool = False) -> Json:
     return {**shown, "Hash": _hash(row.name, row.description, row.rules, row.datacenters), **indexes}
 
 
-def _links(row: RoleRow | TokenRow, policies: Mapping[Any, Any], roles: Mapping[Any, Any]) -> Json:
+def _links(row: RoleRow | TokenRow, policies: Mapping[Key, Row], roles: Mapping[Key, Row]) -> Json:
     """Return the JSON of an object's links, omitting empty fields and links to deleted objects."""
     shown: dict[str, list[Json]] = {
         "Policies": [{"ID": i, "Name": policies[i][1]} for i in row.policies if i in policies],
@@ -182,7 +183,7 @@ def _links(row: RoleRow | TokenRow, policies: Mapping[Any, Any], roles: Mapping[
     return {name: links for name, links in shown.items() if links}
 
 
-def _role_json(row: RoleRow, policies: Mapping[Any, Any]) -> Json:
+def _role_json(row: RoleRow, policies: Mapping[Key, Row]) -> Json:
     links = _links(row, policies, {})
     return {
         "ID": row.id,
@@ -221,7 +222,7 @@ def _time(ms: int) -> str:
 # -- and as they are given ---------------------------------------------------------------------------------------------
 
 
-async def rows_of(request: Request, agent: Agent, query: Any) -> Mapping[Any, Any]:
+async def rows_of(request: Request, agent: Agent, query: Any) -> Mapping[Key, Row]:
     return (await agent.results.fetch(query, mode=read_options(request, agent).mode, token=request.token)).rows
 
 
@@ -230,7 +231,7 @@ async def row_of(request: Request, agent: Agent, of: Any, key: str) -> Any:
     return (await rows_of(request, agent, of(only=(key,)))).get(key)
 
 
-async def _among(request: Request, agent: Agent, of: Any, wanted: Iterable[str]) -> Mapping[Any, Any]:
+async def _among(request: Request, agent: Agent, of: Any, wanted: Iterable[str]) -> Mapping[Key, Row]:
     """Return the policies or roles with these IDs or names, by ID. An older server sends all others, too."""
     only = tuple(sorted(set(wanted)))
     return await rows_of(request, agent, of(only=only)) if only else {}
@@ -343,7 +344,7 @@ async def policy_by_name(request: Request, agent: Agent) -> Response:
     )
 
 
-def _policy_shown(row: Any) -> Response:
+def _policy_shown(row: Row) -> Response:
     if row is None:
         raise HttpError(403, _NOT_FOUND)
     return json_response(_policy_json(read_row(PolicyRow, row)))
@@ -402,7 +403,7 @@ async def roles(request: Request, agent: Agent) -> Response:
     return json_response([_role_json(row, known) for row in rows if not wanted or wanted in row.policies])
 
 
-async def _for_list(request: Request, agent: Agent, of: Any, linked: set[str]) -> Mapping[Any, Any]:
+async def _for_list(request: Request, agent: Agent, of: Any, linked: set[str]) -> Mapping[Key, Row]:
     """Return the policies or roles that the objects of a list link to: all of them if there are many."""
     return await (rows_of(request, agent, of()) if len(linked) > LINKS_MAX else _among(request, agent, of, linked))
 
@@ -419,7 +420,7 @@ async def role_by_name(request: Request, agent: Agent) -> Response:
     )
 
 
-async def _role_shown(request: Request, agent: Agent, row: Any) -> Response:
+async def _role_shown(request: Request, agent: Agent, row: Row) -> Response:
     if row is None:
         raise HttpError(404, "")
     role = read_row(RoleRow, row)
@@ -547,7 +548,7 @@ async def own_token(request: Request, agent: Agent) -> Response:
     return json_response(_token_json(row, names, names, request.token or ANONYMOUS_SECRET), headers=headers)
 
 
-async def token_shown(request: Request, agent: Agent, row: Any, secret: str, **more: Any) -> Response:
+async def token_shown(request: Request, agent: Agent, row: Row, secret: str, **more: object) -> Response:
     """Show a token with the names of its policies and roles. `secret` is HIDDEN unless the token is new.
 
     A new token asks for the names itself, because the caller of a login or a bootstrap may not read ACLs. If the names

@@ -52,11 +52,11 @@ from rostra.wire.errors import BadRequest, Conflict
 _NODES_MAX = 5000
 
 
-def _show_on_node(key: Key, row: Row) -> Any:
+def _show_on_node(key: Key, row: Row) -> object:
     return node_json(row) if key == WHOLE_KEY else service_json(row)
 
 
-def _dump_on_node(key: Key, shown: Any) -> bytes:
+def _dump_on_node(key: Key, shown: object) -> bytes:
     return dump_json(shown) if key == WHOLE_KEY else member(key[1], shown)
 
 
@@ -72,7 +72,7 @@ def _join_node_list(parts: list[bytes], nothing: bytes = b"null") -> bytes:
     return b'{"Node":' + parts[0] + b',"Services":' + (as_array(parts[1:]) if parts[1:] else nothing) + b"}"
 
 
-def _named_on_node(key: Key, row: Row, shown: Any) -> Json:
+def _named_on_node(key: Key, row: Row, shown: object) -> Json:
     return {"Node": row[0], "ServiceID": key[1]}
 
 
@@ -323,7 +323,7 @@ def service_map(given: dict[str, Any]) -> dict[str, Any]:
     return row
 
 
-def check_map(given: dict[str, Any]) -> dict[str, Any]:
+def check_map(given: dict[str, Any]) -> dict[str, object]:
     """Convert a catalog registration's Check to fields of CheckRow."""
     row = {name: given[name] for name in ("name", "notes", "output", "service_id", "type") if given[name]}
     row["id"], row["status"] = given["check_id"] or given["name"], given["status"] or "critical"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, cast
+from typing import cast
 
 from rostra.agent.cluster.interface import Row
 from rostra.agent.context import Agent
@@ -23,7 +23,7 @@ from rostra.wire.errors import BadRequest
 from rostra.wire.methods.members import COORDINATE_UPDATE, NodeCoordinate
 
 
-def coordinate_json(row: Row) -> dict[str, Any]:
+def coordinate_json(row: Row) -> dict[str, object]:
     """Return a node's entry in a list of coordinates."""
     c = read_row(CoordinateRow, row)
     coordinate = {"Vec": c.vec, "Error": c.error, "Adjustment": c.adjustment, "Height": c.height}

@@ -5,8 +5,6 @@ The leader answers, whose clocks decide about sessions and lock-delays; see `ser
 
 from __future__ import annotations
 
-from typing import Any
-
 from rostra.agent.context import Agent
 from rostra.agent.http.routing import Request, Response, json_response
 from rostra.agent.views.api_json import rfc3339, ttl_text
@@ -40,7 +38,7 @@ async def why(request: Request, agent: Agent, key: str) -> Response:
     return json_response(shown)
 
 
-def _holder(about: LockState) -> dict[str, Any]:
+def _holder(about: LockState) -> dict[str, object]:
     session = session_row(*about["session"] or ())
     began = read_row(HoldRow, about["hold"]) if about["hold"] is not None else None
     return {
@@ -57,7 +55,7 @@ def _holder(about: LockState) -> dict[str, Any]:
     }
 
 
-def _past(hold: PastHoldRow) -> dict[str, Any]:
+def _past(hold: PastHoldRow) -> dict[str, object]:
     return {
         "Session": hold.session,
         "Name": hold.session_name,

@@ -112,7 +112,7 @@ def _id(request: Request, during: str) -> str:
     return query_id.lower()
 
 
-def _given(table: Table, raw: Any, *, unread: list[str]) -> dict[str, Any]:
+def _given(table: Table, raw: Any, *, unread: list[str]) -> dict[str, object]:
     """Return the fields present in the body. Unlike `read`, this preserves the difference between null and []."""
     body = given(table, raw, unread=unread)
     unread += drop_empty_unknown(_SERVICE, body.get("service"))
@@ -122,7 +122,7 @@ def _given(table: Table, raw: Any, *, unread: list[str]) -> dict[str, Any]:
     return body | {"service": service | {"failover": failover}}
 
 
-def _checked(body: dict[str, Any]) -> dict[str, Any]:
+def _checked(body: dict[str, Any]) -> dict[str, object]:
     """Validate a body and return its fields of QueryRow, omitting defaults."""
     service = body["service"]
     template, failover = body.get("template") or {}, service.pop("failover")
@@ -148,14 +148,14 @@ def _checked(body: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in found.items() if value != QueryRow._field_defaults[name]}
 
 
-def _failover_json(q: QueryRow) -> dict[str, Any]:
+def _failover_json(q: QueryRow) -> dict[str, object]:
     if not q.has_targets:
         return {"NearestN": q.nearest_datacenters, "Datacenters": q.datacenters}
     targets = [{"Peer": "", "Datacenter": name} for name in q.datacenters or ()]
     return {"NearestN": 0, "Datacenters": None, "Targets": targets}
 
 
-def _query_json(q: QueryRow) -> dict[str, Any]:
+def _query_json(q: QueryRow) -> dict[str, object]:
     return {
         "ID": q.id,
         "Name": q.name,
@@ -226,7 +226,7 @@ async def explain(request: Request, agent: Agent) -> Response:
     return json_response(shown, headers=consistency_headers(options.mode, 1, barrier))
 
 
-def _instance_json(row: Row) -> dict[str, Any]:
+def _instance_json(row: Row) -> dict[str, object]:
     """Return an instance as `health/service` does, but with null for empty lists, as in Consul."""
     shown = instance_json(row)
     shown["Service"]["Tags"] = shown["Service"]["Tags"] or None
@@ -259,7 +259,7 @@ async def _rows(
     return *await agent.results.fetch_with_barrier(query, mode=options.mode, token=request.token), False
 
 
-def _about(options: ReadOptions, barrier: Barrier) -> dict[str, Any]:
+def _about(options: ReadOptions, barrier: Barrier) -> dict[str, object]:
     return {
         "Index": 0,
         "LastContact": barrier.last_contact_ms,

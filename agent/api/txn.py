@@ -64,7 +64,7 @@ async def transaction(request: Request, agent: Agent) -> Response:
     Better: a write is one entry in the Raft log, and each refused operation has its own reason.
     """
     operations = _operations(request, agent.config.kv_max_value_bytes)
-    parts: dict[int, Any] = {}  # by the position of the operation
+    parts: dict[int, object] = {}  # by the position of the operation
     invalid: list[tuple[int, str]] = []
     for at, (what, given) in enumerate(operations):
         try:
@@ -109,7 +109,7 @@ async def _write(request: Request, agent: Agent, parts: list[Any], *, is_aborted
         return (), ()  # until all servers are upgraded, only the invalid operations are reported
 
 
-async def _denied(request: Request, agent: Agent, parts: list[Any]) -> Any:
+async def _denied(request: Request, agent: Agent, parts: list[object]) -> Any:
     """Return (position, message) for each part that the caller lacks a permission for."""
     try:
         return await agent.servers.call(TXN_DENIED, {"parts": transact(parts).parts}, caller=request.caller)
@@ -117,7 +117,7 @@ async def _denied(request: Request, agent: Agent, parts: list[Any]) -> Any:
         return ()
 
 
-def _is_unconditional(part: Any) -> bool:
+def _is_unconditional(part: object) -> bool:
     """Return whether the part succeeds regardless of the stored state."""
     if isinstance(part, SetKey):
         return part.cas is None and part.acquire is None and part.release is None
@@ -168,7 +168,7 @@ def _bytes(text: str, where: str) -> bytes:
 # -- from verbs to parts -----------------------------------------------------------------------------------------------
 
 
-def _of_key(given: Given) -> Any:
+def _of_key(given: Given) -> object:
     make = _KEY_VERBS.get(given["verb"])
     if not given["key"] and given["verb"] != "delete-tree":
         raise HttpError(409, "Must provide key")
@@ -181,7 +181,7 @@ def _set(key: str, given: Given, **how: Any) -> SetKey:
     return SetKey(key, given["value"], given["flags"], **how)
 
 
-_KEY_VERBS: dict[str, Callable[[str, Given], Any]] = {
+_KEY_VERBS: dict[str, Callable[[str, Given], object]] = {
     "set": _set,
     "cas": lambda key, given: _set(key, given, cas=given["index"]),
     "lock": lambda key, given: _set(key, given, acquire=locking_session(given["session"])),
@@ -198,7 +198,7 @@ _KEY_VERBS: dict[str, Callable[[str, Given], Any]] = {
 }
 
 
-def _of_node(given: Given) -> Any:
+def _of_node(given: Given) -> object:
     node = given["node"] or read(_NODE, {})
     if given["verb"] == "get":
         return LookAtCatalog(node["node"], node["id"])
@@ -207,7 +207,7 @@ def _of_node(given: Given) -> Any:
     return _of_catalog("Node", given["verb"], node["node"], node["modify_index"], lambda: _registration(node))
 
 
-def _of_service(given: Given) -> Any:
+def _of_service(given: Given) -> object:
     service = given["service"] or read(_SERVICE, {})
     if given["verb"] != "get" and service["id"] and not service["service"]:
         raise HttpError(409, "Must provide service name with ID")
@@ -221,7 +221,7 @@ def _of_service(given: Given) -> Any:
     )
 
 
-def _of_check(given: Given) -> Any:
+def _of_check(given: Given) -> object:
     check = given["check"] or read(_CHECK, {})
     return _of_catalog(
         "Check",
@@ -252,7 +252,7 @@ def _of_catalog(
     raise HttpError(409, f'unknown {what} verb "{verb}"')
 
 
-def _registration(node: Given) -> dict[str, Any]:
+def _registration(node: Given) -> dict[str, object]:
     return {
         "address": node["address"],
         "node_id": node["id"],
@@ -265,7 +265,7 @@ def _registration(node: Given) -> dict[str, Any]:
 # -- from rows to the answer -------------------------------------------------------------------------------------------
 
 
-def _answer(names: Sequence[str], outcome: Any, **more: Any) -> Response:
+def _answer(names: Sequence[str], outcome: Any, **more: object) -> Response:
     errors, rows = outcome
     shown = b"null" if errors else as_array([b'{"%s":%s}' % _SHOWN[names[at]](row) for at, row in rows])
     told = dump_json([{"OpIndex": at, "What": why} for at, why in errors] or None)

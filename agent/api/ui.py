@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, Callable, Mapping
 from typing import Any, NamedTuple, TypeVar
 
 from rostra.agent.cluster.cache import Live, RowSet
-from rostra.agent.cluster.interface import Row
+from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.parameters import parameters, read_parameters
@@ -219,7 +219,7 @@ async def checks_by_owner(found: RowSet[object]) -> defaultdict[tuple[str, str],
     return checks
 
 
-async def _on_nodes(rows: Mapping[Any, Row], show: Callable[[Row], Json]) -> Mapping[str, list[Json]]:
+async def _on_nodes(rows: Mapping[Key, Row], show: Callable[[Row], Json]) -> Mapping[str, list[Json]]:
     found: defaultdict[str, list[Json]] = defaultdict(list)
     async for key, row in in_turns(rows):
         found[key[0]].append(show(row))

@@ -28,9 +28,9 @@ from rostra.wire.scheduler import get_scheduler
 _OUTPUT_CHARS_MAX = 200
 
 
-def _problem(key: Key, row: Row) -> dict[str, Any]:
+def _problem(key: Key, row: Row) -> dict[str, object]:
     check = read_row(CheckRow, row)
-    shown: dict[str, Any] = {"Node": check.node, "ServiceID": check.service_id, "ServiceName": check.service_name}
+    shown: dict[str, object] = {"Node": check.node, "ServiceID": check.service_id, "ServiceName": check.service_name}
     if score := flap_score(check.definition):
         shown["FlapScore"] = score
     return shown | {"Name": check.name or check.id, "Status": check.status, "Output": check.output[:_OUTPUT_CHARS_MAX]}

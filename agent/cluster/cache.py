@@ -755,7 +755,7 @@ class Results:
 
     async def close(self) -> None:
         """End every watch and read."""
-        tasks: list[asyncio.Task[Any]] = [read.task for read in self._reads.values()]
+        tasks: list[asyncio.Task[object]] = [read.task for read in self._reads.values()]
         tasks += filter(None, (self._janitor, self._awaiting_servers))
         for task in tasks:
             task.cancel()

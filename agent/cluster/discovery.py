@@ -107,7 +107,7 @@ async def look_up(source: JoinSource, timeout_s: float = LOOKUP_S, *, uid: int |
     return addresses
 
 
-def _as_user(uid: int) -> dict[str, Any]:
+def _as_user(uid: int) -> dict[str, object]:
     """Return the options that start a process with this user's groups and home, and without root's environment."""
     try:
         user = pwd.getpwuid(uid)

@@ -185,7 +185,7 @@ class _Asker(FrameConnection):
             request = unpack_first(payload)
             kind = request.get("kind") if isinstance(request, dict) else None
             if kind == "ping":
-                reply: dict[str, Any] = {"kind": "pong", "self": asdict(self._info())}
+                reply: dict[str, object] = {"kind": "pong", "self": asdict(self._info())}
                 if type(nonce := request.get("nonce")) is bytes and len(nonce) == NONCE_BYTES:
                     reply["proof"] = self._prover.prove(nonce)
             elif kind == "servers":
@@ -301,7 +301,12 @@ async def fetch_proof(
 
 
 async def _ask(
-    host: str, port: int, identity: NodeIdentity, request: dict[str, Any], timeout_s: float, expected_key_hash: str = ""
+    host: str,
+    port: int,
+    identity: NodeIdentity,
+    request: dict[str, object],
+    timeout_s: float,
+    expected_key_hash: str = "",
 ) -> tuple[dict[str, Any], str]:
     """Send one request on a new connection. Return the response and the hash of the peer's key."""
     asking = _Asking()
@@ -407,20 +412,20 @@ def _values(kind: type[AgentInfo] | type[ServerHint], data: Mapping[str, Any]) -
     return {f.name: (_port if f.type == "int" else _text)(data, f.name) for f in fields(kind)}
 
 
-def _list(value: Any) -> Sequence[Any]:
+def _list(value: object) -> Sequence[object]:
     if not isinstance(value, (list, tuple)):
         raise BadRequest("the response lists no servers")
     return value
 
 
-def _text(data: Mapping[str, Any], name: str) -> str:
+def _text(data: Mapping[str, object], name: str) -> str:
     value = data.get(name, "")
     if not isinstance(value, str) or len(value) > 255 or not value.isprintable():
         raise BadRequest(f"the response's {name} is not a string")
     return value
 
 
-def _port(data: Mapping[str, Any], name: str) -> int:
+def _port(data: Mapping[str, object], name: str) -> int:
     value = data.get(name, 0)
     if not isinstance(value, int) or not 0 <= value < 65536:
         raise BadRequest(f"the response's {name} is not a port")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 from pathlib import Path
-from typing import Any
 
 from rostra import __version__
 from rostra.agent.cluster.known_servers import joined_servers
@@ -31,7 +30,7 @@ def api_socket(directory: str) -> Path:
     return Path(directory) / "agent.sock"
 
 
-def server_settings(config: Config) -> dict[str, Any]:
+def server_settings(config: Config) -> dict[str, object]:
     """Return the settings for this node's server process; see `server/settings.py`."""
     advertise = config.advertise_addr or config.bind_addr
     joins = (*config.retry_join, *config.start_join)
@@ -83,7 +82,7 @@ def log_outputs(config: Config) -> LogOutputs:
     return LogOutputs(config.log_file, config.log_rotate_bytes, config.log_rotate_s, config.log_max_files, facility)
 
 
-def _first_autopilot(config: Config) -> dict[str, Any] | None:
+def _first_autopilot(config: Config) -> dict[str, object] | None:
     """Return the fields of the initial `SetAutopilot` command, or None if all have their defaults."""
     if all(getattr(config, name) == default for name, default in DEFAULTS.items() if name.startswith("autopilot_")):
         return None

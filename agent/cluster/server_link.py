@@ -92,7 +92,7 @@ class ServerLink:
         context: Callable[[], ssl.SSLContext],
         about: Callable[[], dict[str, Any]],
         key_of: Callable[[ssl.SSLObject], str],
-        spawn: Callable[..., asyncio.Task[Any]],
+        spawn: Callable[..., asyncio.Task[object]],
         jitter: Callable[[float, float], float] = random.uniform,
         fleet: Callable[[], int] = lambda: 0,
     ) -> None:
@@ -589,7 +589,7 @@ class _Traced:
     def done(self) -> bool:
         return self.outcome.done()
 
-    def set_result(self, result: Any) -> None:
+    def set_result(self, result: object) -> None:
         self.outcome.set_result(result)
         self.end(None)
 
@@ -608,7 +608,7 @@ class _Begun:
         link: ServerLink,
         sequence: int,
         kind: str,
-        args: dict[str, Any],
+        args: dict[str, object],
         caller: Caller,
         outcome: Outcome,
         deadline: float,
@@ -620,7 +620,7 @@ class _Begun:
     def done(self) -> bool:
         return self._link._outstanding.get(self._sequence) is not self
 
-    def set_result(self, result: Any) -> None:
+    def set_result(self, result: object) -> None:
         del self._link._outstanding[self._sequence]
         self._outcome.set_result(result)
 
@@ -637,7 +637,7 @@ class _Begun:
         del link._outstanding[self._sequence]
         self._outcome.set_exception(error)
 
-    def _ended(self, task: asyncio.Task[Any]) -> None:
+    def _ended(self, task: asyncio.Task[object]) -> None:
         error = Timeout(UNKNOWN) if task.cancelled() else task.exception()
         if error is None:
             self._outcome.set_result(task.result())

@@ -488,8 +488,8 @@ class Deadlines:
     """Enforces request deadlines with one periodic sweep, which is cheaper than a timer for each request."""
 
     LOOK_S = 1.0
-    _due: dict[asyncio.Task[Any], float] = field(default_factory=dict)
-    _late: set[asyncio.Task[Any]] = field(default_factory=set)
+    _due: dict[asyncio.Task[object], float] = field(default_factory=dict)
+    _late: set[asyncio.Task[object]] = field(default_factory=set)
     _timer: asyncio.TimerHandle | None = None
 
     def begin(self, seconds: float) -> None:

@@ -10,7 +10,6 @@ An explanation is a view like others, made by the rules and filters of the one t
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Any
 
 from rostra.agent.cluster.cache import Rendering
 from rostra.agent.cluster.interface import Barrier, Key, Mode, Row
@@ -65,12 +64,12 @@ def with_source(candidates: bytes, mode: Mode, barrier: Barrier, age_s: float | 
     return b'{"Source":%s,"Candidates":%s}' % (dump_json(source), candidates)
 
 
-def about_watch(age_s: float) -> dict[str, Any]:
+def about_watch(age_s: float) -> dict[str, object]:
     """Return the `Source` object for rows from the agent's watch. `age_s` is the time since it lost the servers."""
     if age_s <= 0:
         return _source("cached", False, "this agent's cache, which the servers keep up to date")
     return _source("cached", True, f"this agent's cache from when it lost the servers, {age_s:.0f} s ago")
 
 
-def _source(mode: str, is_stale: bool, text: str) -> dict[str, Any]:
+def _source(mode: str, is_stale: bool, text: str) -> dict[str, object]:
     return {"Mode": mode, "Stale": is_stale, "Text": text}

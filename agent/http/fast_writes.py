@@ -12,7 +12,6 @@ import re
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from typing import Any
 
 from aiohttp.web_request import BaseRequest
 
@@ -121,7 +120,7 @@ class _Write:
     def done(self) -> bool:
         return False
 
-    def set_result(self, result: Any) -> None:
+    def set_result(self, result: object) -> None:
         form, writes = self._form, self._writes
         writes.ended(self._connection, self._began, form.before + writes._date() + form.after)
 

@@ -191,7 +191,7 @@ def read_body(
     return found
 
 
-def definition_in(request: Request, table: Table) -> dict[str, Any]:
+def definition_in(request: Request, table: Table) -> dict[str, object]:
     """Return the definition of a service or check in the body, without empty unknown fields. Raises BadRequest."""
     body = request.json_object()
     note_unknown(request, drop_empty_unknown(table, body, is_json=False))

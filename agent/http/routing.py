@@ -57,7 +57,7 @@ class Route:
     method: str
     path: str
     handler: Handler
-    may: Callable[[Authorizer, Request, Any], bool]
+    may: Callable[[Authorizer, Request, Agent], bool]
     body_bytes_max: int = BODY_BYTES_MAX
     query: frozenset[str] | None = None
     datacenter: bool = True
@@ -127,7 +127,7 @@ def _seems_too_much(body: bytes) -> bool:
     return body.count(b"{") + body.count(b"[") > JSON_CONTAINERS_MAX or body.count(b",") > JSON_ITEMS_MAX
 
 
-def _is_too_deep(value: Any) -> bool:
+def _is_too_deep(value: object) -> bool:
     level = [value]
     for _ in range(JSON_DEPTH_MAX + 1):
         holders = [v for v in level if type(v) is dict or type(v) is list]
@@ -264,7 +264,7 @@ class Request:
             raise BadRequest(missing)
         return value
 
-    def json_object(self) -> dict[str, Any]:
+    def json_object(self) -> dict[str, object]:
         """Return the body as a JSON object. Raises BadRequest; for an empty body, with Go's text (`EOF`)."""
         if not self.body.strip():
             raise BadRequest("Request decode failed: EOF")

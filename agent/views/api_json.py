@@ -325,7 +325,7 @@ def _expose_json(given: Json) -> Json:
 _PATH_FIELDS = ("ListenerPort", "Path", "LocalPathPort", "Protocol")
 
 
-_UPSTREAM_DEFAULTS: dict[str, Any] = {
+_UPSTREAM_DEFAULTS: dict[str, object] = {
     "DestinationType": "",
     "DestinationName": "",
     "Datacenter": "",
@@ -335,7 +335,7 @@ _UPSTREAM_DEFAULTS: dict[str, Any] = {
 }
 
 
-def api_names(value: Any) -> Any:
+def api_names(value: object) -> Any:
     """Convert map keys to CamelCase, except in user-defined maps."""
     if isinstance(value, dict):
         return {_api_name(k): (v if k in _OPAQUE else api_names(v)) for k, v in value.items()}
@@ -505,7 +505,7 @@ def filtered(view: Rendering, expression: str, is_meant: Test) -> Rendering:
     return Rendering(None, (view.key, expression), encode, view.join, view.keep)
 
 
-def member(name: Any, shown: Any) -> bytes:
+def member(name: object, shown: object) -> bytes:
     """Encode `"name":value`, for `as_object`."""
     return orjson.dumps(name) + b":" + orjson.dumps(shown)
 

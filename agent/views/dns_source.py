@@ -15,6 +15,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
+from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.definitions.definition import SIDECAR_SUFFIX
 from rostra.agent.views.near import CLIENTS_NODE, OWN_NODE, Nearness
 from rostra.agent.views.prepared_query import chooser, definitions_in
@@ -392,11 +393,11 @@ class _Service(_Watched):
             self._is_sliced = True
         return self._instances
 
-    def _convert(self, key: Any, row: Any) -> None:
+    def _convert(self, key: Key, row: Row) -> None:
         self._made[key] = (row, make_instance(row, self._datacenter))
 
 
-def make_instance(row: Any, datacenter: str) -> Instance:
+def make_instance(row: Row, datacenter: str) -> Instance:
     """Build an instance from a row of `health.service`: (node, service, checks of both)."""
     node, service = read_row(NodeRow, row[0]), read_row(ServiceRow, row[1])
     tagged: dict[str, Any] = node.tagged_addresses
@@ -429,7 +430,7 @@ _NO_PORTS: dict[str, int] = {}
 _STATUS_AT = CheckRow._fields.index("status")
 
 
-def worst_status(checks: Sequence[Sequence[Any]]) -> Status:
+def worst_status(checks: Sequence[Sequence[object]]) -> Status:
     """Return the worst status of the checks: critical, warning or passing. An unknown status counts as critical."""
     found = {check[_STATUS_AT] for check in checks}
     if found <= {"passing"}:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Mapping
-from typing import Any
 
 from rostra.agent.cluster.cache import Rendering, Results
 from rostra.agent.cluster.interface import Key, Row
@@ -34,7 +33,7 @@ class Nearness:
 
     __slots__ = ("_here", "_known", "_rows")
 
-    def __init__(self, node: str, rows: Mapping[Any, Row]) -> None:
+    def __init__(self, node: str, rows: Mapping[Key, Row]) -> None:
         self._rows = rows
         self._here = self._coordinate(node)
         self._known: dict[str, float] = {}

@@ -9,11 +9,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
 from weakref import WeakKeyDictionary
 
 from rostra.agent.cluster.cache import RowSet
-from rostra.agent.cluster.interface import Row
+from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.definitions.definition import meta_problem
 from rostra.server.state.prepared_query import TEMPLATE, QueryRow
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow, read_row
@@ -40,7 +39,7 @@ _VARIABLES = ("name.full", "name.prefix", "name.suffix", "agent.segment")
 class Definitions:
     """All prepared queries at one moment."""
 
-    def __init__(self, rows: Mapping[Any, Row]) -> None:
+    def __init__(self, rows: Mapping[Key, Row]) -> None:
         self._rows = rows
         self._named = {row[_NAME].lower(): row for row in rows.values() if row[_NAME] or row[_TEMPLATE]}
         templates = {len(name) for name, row in self._named.items() if row[_TEMPLATE]}

@@ -9,7 +9,6 @@ import os
 import platform
 import time
 from functools import partial
-from typing import Any
 
 #: Fields of /proc/meminfo, with Consul's names and order. Consul gives the others in lower case.
 _MEMORY = {
@@ -34,10 +33,10 @@ _PROCESSOR = {
 }
 
 
-def describe(data_dir: str) -> dict[str, Any]:
+def describe(data_dir: str) -> dict[str, object]:
     """Return the host information, with the usage of the disk that holds `data_dir`."""
     errors: list[str] = []
-    found: dict[str, Any] = {}
+    found: dict[str, object] = {}
     for name, read in (("Memory", _memory), ("CPU", _processors), ("Host", _host), ("Disk", partial(_disk, data_dir))):
         try:
             found[name] = read()
@@ -47,7 +46,7 @@ def describe(data_dir: str) -> dict[str, Any]:
     return {**found, "CollectionTime": time.time_ns(), "Errors": errors or None}
 
 
-def _memory() -> dict[str, Any]:
+def _memory() -> dict[str, object]:
     with open("/proc/meminfo", encoding="ascii") as lines:
         bytes_of = {name: int(v.split()[0]) * 1024 for name, v in (line.split(":") for line in lines)}
     total, available = bytes_of["MemTotal"], bytes_of["MemAvailable"]
@@ -61,7 +60,7 @@ def _memory() -> dict[str, Any]:
     }
 
 
-def _processors() -> list[dict[str, Any]]:
+def _processors() -> list[dict[str, object]]:
     with open("/proc/cpuinfo", encoding="utf-8", errors="replace") as file:
         blocks = file.read().strip().split("\n\n")
     processors = []
@@ -73,7 +72,7 @@ def _processors() -> list[dict[str, Any]]:
     return processors
 
 
-def _host() -> dict[str, Any]:
+def _host() -> dict[str, object]:
     uptime = int(time.clock_gettime(time.CLOCK_BOOTTIME))
     try:
         release = platform.freedesktop_os_release()
@@ -93,7 +92,7 @@ def _host() -> dict[str, Any]:
     }
 
 
-def _disk(path: str) -> dict[str, Any]:
+def _disk(path: str) -> dict[str, object]:
     at = os.statvfs(path)
     total, free, used = (n * at.f_frsize for n in (at.f_blocks, at.f_bavail, at.f_blocks - at.f_bfree))
     inodes_used = at.f_files - at.f_ffree

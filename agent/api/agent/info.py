@@ -17,7 +17,7 @@ from rostra import __version__
 from rostra.agent.api.agent.host import describe
 from rostra.agent.api.agent.members import member_json
 from rostra.agent.api.coordinate import coordinate_json
-from rostra.agent.cluster.interface import Row
+from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.config import Config
 from rostra.agent.context import Agent
 from rostra.agent.http.parameters import parameters
@@ -81,7 +81,7 @@ async def self_(request: Request, agent: Agent) -> Response:
 
 async def version(request: Request, agent: Agent) -> Response:
     """Returns the Consul version that the agent announces, and Rostra's version."""
-    shown: dict[str, Any] = {"SHA": "", "BuildDate": _NO_DATE, "HumanVersion": _announced(agent)}
+    shown: dict[str, object] = {"SHA": "", "BuildDate": _NO_DATE, "HumanVersion": _announced(agent)}
     shown["Rostra"] = __version__
     if not remote_address(request.remote):  # for `rostra doctor`, which may have no token
         shown["HTTPFastPath"] = {"Problem": agent.fast_path.problem, "DisabledBy": agent.fast_path.disabled_by}
@@ -94,7 +94,7 @@ async def host(request: Request, agent: Agent) -> Response:
     return json_response(await asyncio.to_thread(describe, agent.config.data_dir or "/"))
 
 
-async def _rows(agent: Agent, query: Any) -> Mapping[Any, Row]:
+async def _rows(agent: Agent, query: Any) -> Mapping[Key, Row]:
     """Return the rows of a query, or none if no server responds."""
     live = agent.results.live(query, token=agent.tokens.agent)
     with suppress(RostraError):
@@ -179,7 +179,7 @@ def _as_consul(raft: Json) -> Json:
     }
 
 
-def _text(value: Any) -> str:
+def _text(value: object) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
@@ -216,7 +216,7 @@ def _addresses(hosts: Iterable[str], port: int, *schemes: str) -> list[str]:
 
 
 #: Settings under Consul's names. Those not listed do not apply to Rostra, or exist only in Rostra.
-_SETTINGS: dict[str, Callable[[Config], Any]] = {
+_SETTINGS: dict[str, Callable[[Config], object]] = {
     "ACLsEnabled": lambda c: c.acl_enabled,
     "ACLDefaultPolicy": lambda c: c.acl_default_policy,
     "AdvertiseAddrLAN": lambda c: c.advertise_addr,

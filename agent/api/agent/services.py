@@ -344,7 +344,7 @@ _OF_HEALTH: Json = {
 }
 
 
-def _health_response(request: Request, status: str, shown: Any) -> Response:
+def _health_response(request: Request, status: str, shown: object) -> Response:
     code, headers = _HEALTH_STATUS[status], {"X-Consul-Reason": status}
     if _wants_text(request):
         return Response(code, status.encode(), {"Content-Type": "text/plain", **headers})

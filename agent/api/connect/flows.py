@@ -6,9 +6,10 @@ import asyncio
 import re
 import time
 from collections.abc import Iterable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from rostra.agent.api.config_entry import changes_in
+from rostra.agent.cluster.interface import Row
 from rostra.agent.context import Agent
 from rostra.agent.flows.flow_log import Answer
 from rostra.agent.http.parameters import parameters
@@ -98,7 +99,7 @@ async def report(request: Request, agent: Agent) -> Response:
     return Response()
 
 
-def _call(own: str, row: Any) -> tuple[Flow, Counts]:
+def _call(own: str, row: Row) -> tuple[Flow, Counts]:
     """Decode one reported call (see `connect_proxy/flows.py`). A proxy is trusted only about its own end."""
     match row:
         case [

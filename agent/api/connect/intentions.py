@@ -42,7 +42,7 @@ _CERT, _INTERMEDIATES = RootRow._fields.index("cert_pem"), RootRow._fields.index
 # -- certificates ------------------------------------------------------------------------------------------------------
 
 
-def _show_root(key: Key, row: Row) -> dict[str, Any]:
+def _show_root(key: Key, row: Row) -> dict[str, object]:
     return {"ActiveRootID": row[1], "TrustDomain": row[0]} if key == "" else root_json(row)
 
 
@@ -90,10 +90,10 @@ async def _answer_roots(request: Request, agent: Agent, *, always_cached: bool =
     return response
 
 
-_CONFIG_DEFAULTS: dict[str, Any] = {"LeafCertTTL": "72h", "IntermediateCertTTL": "8760h", "RotationPeriod": "2160h"}
+_CONFIG_DEFAULTS: dict[str, object] = {"LeafCertTTL": "72h", "IntermediateCertTTL": "8760h", "RotationPeriod": "2160h"}
 
 
-def _show_config(key: Key, row: Row) -> dict[str, Any]:
+def _show_config(key: Key, row: Row) -> dict[str, object]:
     config, index = row
     given = dict(config)
     provider = given.pop("Provider", None) or given.pop("provider", None) or "consul"

@@ -165,7 +165,7 @@ async def transfer_leader(request: Request, agent: Agent) -> Response:
     """Transfers leadership to another server, or to the server with the given ID."""
     wanted = request.query.get("id")
 
-    def done(members: Members) -> Any:
+    def done(members: Members) -> object:
         return next((m for m in members if wanted in (m["id"], m["name"]) and m["leader"]), None)
 
     try:
@@ -214,7 +214,7 @@ def _one_of(request: Request, *names: str, what: str) -> dict[str, str]:
     return given
 
 
-def _server(row: RaftServer) -> dict[str, Any]:
+def _server(row: RaftServer) -> dict[str, object]:
     return {"ID": row["id"], "Node": row["name"] or "(unknown)", "Address": row["address"]}
 
 
@@ -279,7 +279,7 @@ async def _health(request: Request, agent: Agent) -> ClusterHealth:
     return await agent.servers.call(AUTOPILOT_HEALTH, {}, caller=request.caller)
 
 
-def _condition(row: ServerHealth) -> dict[str, Any]:
+def _condition(row: ServerHealth) -> dict[str, object]:
     contact_ms = row["last_contact_ms"]
     return {
         "LastContact": "-1ns" if contact_ms is None else format_duration(contact_ms * MILLISECOND),
@@ -326,7 +326,7 @@ async def set_configuration(request: Request, agent: Agent) -> Response:
 
 
 #: Settings of Consul's Enterprise edition that its API always shows.
-_WITHOUT_USE: dict[str, Any] = {"RedundancyZoneTag": "", "DisableUpgradeMigration": False, "UpgradeVersionTag": ""}
+_WITHOUT_USE: dict[str, object] = {"RedundancyZoneTag": "", "DisableUpgradeMigration": False, "UpgradeVersionTag": ""}
 _CONFIGURATION = Table(
     fields(types.SWITCH, "cleanup_dead_servers auto_admit_servers disable_upgrade_migration"),
     fields(types.NANOSECONDS, "last_contact_threshold server_stabilization_time"),
