@@ -120,6 +120,7 @@ async def test_a_client_that_connects_and_goes_leaves_nothing_behind(api):
     assert not api.server._reaper._half_closed
 
 
+@pytest.mark.needs_fast_path
 async def test_a_head_that_trickles_is_refused_when_its_time_is_over(api):
     api.server._reaper = ConnectionReaper(head_s=0.2, look_s=0.02)
     reader, writer = await asyncio.open_connection(api.host, api.port)
@@ -150,6 +151,7 @@ async def test_a_head_that_came_whole_is_not_measured_by_that(api):
 
 
 @pytest.mark.parametrize("end", [b"zz\r\n", b"3\r\nabcd\r\n", b"3\nabc\n0\n\n", b"-1\r\n\r\n"])
+@pytest.mark.needs_fast_path
 async def test_a_malformed_body_is_400_at_once_and_nothing_is_done(api, end):
     async with asyncio.timeout(20):
         got = await api.raw(CHUNKED + b"3\r\nabc\r\n", end)
@@ -170,6 +172,7 @@ async def test_a_malformed_body_that_comes_with_its_head_is_400_and_nothing_is_d
 @pytest.mark.parametrize(
     "head", [CHUNKED + b"3\r\nabc\r\n", CHUNKED.replace(b"Transfer-Encoding: chunked", b"Content-Length: 9") + b"abc"]
 )
+@pytest.mark.needs_fast_path
 async def test_a_body_that_its_client_leaves_unfinished_is_400_and_nothing_is_done(api, head):
     reader, writer = await asyncio.open_connection(api.host, api.port)
     writer.write(head)
@@ -189,6 +192,7 @@ async def test_a_body_that_does_not_come_is_408_and_not_done(monkeypatch):
     await api.server.close(1.0)
 
 
+@pytest.mark.needs_fast_path
 async def test_a_head_is_bounded(api):
     lines = b"".join(b"X-%d: %s\r\n" % (i, b"y" * 1000) for i in range(HEAD_BYTES_MAX // 1000 + 2))
     got = await api.raw(b"GET / HTTP/1.1\r\nHost: x\r\n" + lines + b"\r\n")
@@ -259,6 +263,7 @@ def test_others_go_on_while_one_client_sends_one_byte_chunks_and_pipelines(loop:
 @pytest.mark.parametrize(
     "body", [b"\r\n", b"Content-Length: 3\r\n\r\nabc", b"Transfer-Encoding: chunked\r\n\r\n1\r\na\r\n0\r\n\r\n"]
 )
+@pytest.mark.needs_fast_path
 async def test_what_is_pipelined_behind_a_request_for_an_upgrade_is_answered(api, upgrade, body):
     first = b"GET /v1/status/leader HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: " + upgrade + b"\r\n" + body
     got = await api.raw(first + b"GET /v1/status/peers HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")

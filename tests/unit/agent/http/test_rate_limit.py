@@ -158,6 +158,7 @@ def test_a_token_has_so_many_places_and_gets_each_back_however_its_query_ends() 
     assert not parked._of
 
 
+@pytest.mark.needs_fast_path
 async def test_at_its_limit_a_token_gets_the_place_of_a_query_whose_client_has_gone(serve) -> None:
     api = await serve(config=Config(watches_per_token=1))
     _, writer = await asyncio.open_connection(api.host, api.port)
