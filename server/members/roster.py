@@ -142,7 +142,7 @@ class Roster:
         #: The names of servers that an operator is removing. Hearing from them must not mark them alive.
         self.leaving: set[str] = set()
 
-    # -- who wants to be let in -------------------------------------------------------------------------------
+    # -- admission -------------------------------------------------------------------------------------------
 
     def answer_join(self, args: dict[str, object], peer: Peer) -> dict[str, object]:
         """Return the response to "bootstrap.join". Raises BadRequest or Denied."""

@@ -286,7 +286,7 @@ class ServerNode:
             ) from None
 
     def set_audit_caller(self, caller: Caller | None) -> None:
-        """What this task writes from now on, that caller has asked for: one that `can` was asked about just before."""
+        """Attribute the later writes of this task to a caller, whose token `can` must have just resolved."""
         _acting_for.set(self._accessor(caller) if caller is not None else "")
 
     def check_query(self, query: Query[object], caller: Caller | None) -> Authorizer:

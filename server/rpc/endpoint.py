@@ -114,7 +114,7 @@ class Endpoint:
         self._of_node: dict[str, dict[FrameConnection, None]] = {}
         self._timer = self._loop.call_later(1.0, self._drop_silent)
 
-    # -- doors ------------------------------------------------------------------------------------------------
+    # -- listeners --------------------------------------------------------------------------------------------
 
     def listen_tcp(
         self,
