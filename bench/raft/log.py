@@ -145,11 +145,18 @@ async def serve(options: argparse.Namespace) -> None:
             say({"result": await load(raft, command["callers"], command["seconds"])})
         elif command["do"] == "write":  # until one is acknowledged, or this is not the leader
             try:
-                await asyncio.wait_for(raft.propose(b"x" * OPERATION_BYTES), 5)
+                await asyncio.wait_for(propose(raft, b"x" * OPERATION_BYTES), 5)
                 say({"wrote": time.time()})
             except RostraError as e:
                 say({"failed": e.code})
     await raft.stop()
+
+
+def propose(raft: RaftLog, entry: bytes) -> asyncio.Future[object]:
+    """Propose `entry`, and return a future of its result."""
+    future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
+    raft.propose_for(future, entry)
+    return future
 
 
 async def load(raft: RaftLog, callers: int, seconds: float) -> dict[str, object]:
@@ -163,7 +170,7 @@ async def load(raft: RaftLog, callers: int, seconds: float) -> dict[str, object]
             started = time.perf_counter()
             if started > until:
                 return
-            await raft.propose(entry)
+            await propose(raft, entry)
             took.append(time.perf_counter() - started)
 
     async def reader() -> int:

@@ -290,17 +290,11 @@ class RaftLog:
 
     # -- writing
 
-    def propose(self, entry: bytes) -> asyncio.Future[object]:
-        """Propose `entry`, and return a future of the result of applying it.
+    def propose_for(self, outcome: Outcome, entry: bytes) -> None:
+        """Propose `entry`, and give `outcome` the result of applying it. That happens mid-apply, so it must be quick.
 
         It fails with NoLeader (never applied), Timeout (outcome unknown) or TooLarge.
         """
-        future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
-        self.propose_for(future, entry)
-        return future
-
-    def propose_for(self, outcome: Outcome, entry: bytes) -> None:
-        """Propose `entry` like `propose`. `outcome` is called in the middle of applying, so it must be quick."""
         if not self.run_state.is_running or not self._syncobj.is_leader():
             outcome.set_exception(NoLeader())
         else:

@@ -18,6 +18,7 @@ from rostra.server.raft import Limits, Member, RaftLog, Timing
 from rostra.server.raft.configuration import LEARNER, VOTER, Members
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import Conflict, NoLeader, RostraError, Timeout
+from tests.support.raft_peers import propose
 from tests.support.raft_state import AppliedEntries
 from tests.support.waiting import PATIENCE, eventually
 
@@ -189,7 +190,7 @@ class Cluster:
                 for server in self.running():
                     if server.raft is not None and server.raft.is_leader and server.node != not_node:
                         try:
-                            await server.raft.propose(entry)
+                            await propose(server.raft, entry)
                             return
                         except (NoLeader, Timeout):
                             pass
@@ -223,7 +224,7 @@ async def test_leader_is_elected_and_all_apply_the_same_entries(cluster: Cluster
     async def all_are_taken() -> Any:
         leader = await cluster.leader()
         assert leader.raft is not None
-        return await asyncio.gather(*map(leader.raft.propose, entries)) == entries
+        return await asyncio.gather(*map(partial(propose, leader.raft), entries)) == entries
 
     await eventually(all_are_taken)  # a busy machine may elect another meanwhile
     assert (await cluster.agree())[-len(entries) :] == entries
@@ -242,13 +243,13 @@ async def test_leader_is_elected_and_all_apply_the_same_entries(cluster: Cluster
     for follower in cluster.running():
         if follower.raft is not None and not follower.raft.is_leader:
             with pytest.raises(NoLeader):
-                await follower.raft.propose(b"x")
+                await propose(follower.raft, b"x")
 
 
 async def test_a_follower_serves_a_consistent_read_with_the_leaders_index(cluster: Cluster) -> None:
     leader = await cluster.leader()
     assert leader.raft is not None
-    await leader.raft.propose(b"seen")
+    await propose(leader.raft, b"seen")
     index = await leader.raft.read_index()
     for server in cluster.running():
         assert server.raft is not None
@@ -286,7 +287,7 @@ async def test_partitioned_leader_is_replaced_and_steps_down(cluster: Cluster) -
     assert old.raft is not None
     await cluster.write(b"before")
     cluster.network.isolate(old.node, "abc")
-    doomed = asyncio.gather(old.raft.propose(b"doomed"), old.raft.read_index(), return_exceptions=True)
+    doomed = asyncio.gather(propose(old.raft, b"doomed"), old.raft.read_index(), return_exceptions=True)
     await cluster.write(b"after", not_node=old.node)
     assert not old.raft.lease_valid()
     assert [type(outcome) for outcome in await doomed] == [Timeout, NoLeader]
@@ -321,7 +322,7 @@ async def test_deposed_leader_with_conflicting_tail_catches_up_with_200_kb(clust
     old = await cluster.leader()
     assert old.raft is not None
     cluster.network.isolate(old.node, "abc")
-    doomed = asyncio.gather(*(old.raft.propose(bytes(1000)) for _ in range(5)), return_exceptions=True)
+    doomed = asyncio.gather(*(propose(old.raft, bytes(1000)) for _ in range(5)), return_exceptions=True)
     await asyncio.sleep(0)
     await eventually(lambda: not old.raft.is_leader)  # type: ignore[union-attr]
     assert all(isinstance(outcome, RostraError) for outcome in await doomed)
@@ -373,7 +374,7 @@ async def test_writes_during_restarts_are_applied_once_and_in_order(cluster: Clu
             for server in cluster.running():
                 if server.raft is not None and server.raft.is_leader:
                     try:
-                        await server.raft.propose(entry)
+                        await propose(server.raft, entry)
                         acknowledged.append(entry)
                     except (NoLeader, Timeout):
                         pass
@@ -405,7 +406,7 @@ async def test_under_load_heartbeats_are_in_time_to_keep_the_leader(cluster: Clu
 
     async def caller() -> None:
         while time.monotonic() < until:
-            await leader.raft.propose(bytes(200))  # type: ignore[union-attr]
+            await propose(leader.raft, bytes(200))  # type: ignore[union-attr]
 
     await asyncio.gather(*(caller() for _ in range(64)))
     assert (leader.raft.is_leader, leader.raft.term) == (True, term)

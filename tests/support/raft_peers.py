@@ -97,6 +97,13 @@ class Peer:
             self.answers(await self.hears("append_entries"))
 
 
+def propose(raft: RaftLog, entry: bytes) -> asyncio.Future[object]:
+    """Propose `entry`, and return a future of its result."""
+    future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
+    raft.propose_for(future, entry)
+    return future
+
+
 class Machine(AppliedEntries):
     """What is applied, and how the process would end."""
 

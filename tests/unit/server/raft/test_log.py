@@ -7,6 +7,7 @@ import io
 import os
 import time
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,7 @@ import pytest
 
 from rostra.server.raft import RaftLog, Timing, driver, pysyncobj_adapter, stalls
 from rostra.wire.errors import Internal, NoLeader, RostraError, Timeout, TooLarge
-from tests.support.raft_peers import STEADY, TIMING, Machine, Peer
+from tests.support.raft_peers import STEADY, TIMING, Machine, Peer, propose
 from tests.support.raft_state import Applying
 from tests.support.waiting import eventually
 
@@ -35,7 +36,7 @@ async def test_a_server_alone_leads_at_once_and_applies_what_is_proposed(machine
     assert raft.is_leader
     assert raft.leader_id == "a"
     assert machine.roles == [(True, "a", 1)]
-    assert await asyncio.gather(*(raft.propose(b"%d" % number) for number in range(2000))) == list(range(1, 2001))
+    assert await asyncio.gather(*(propose(raft, b"%d" % number) for number in range(2000))) == list(range(1, 2001))
     assert machine.applied == [b"%d" % number for number in range(2000)]
     assert raft.lease_valid()
     index = await raft.read_index()
@@ -45,7 +46,7 @@ async def test_a_server_alone_leads_at_once_and_applies_what_is_proposed(machine
 
 async def test_a_restart_applies_everything_again_in_the_same_order(machine: Machine, tmp_path: Path) -> None:
     raft = await machine.start(tmp_path)
-    await asyncio.gather(*(raft.propose(b"%d" % number) for number in range(3000)))
+    await asyncio.gather(*(propose(raft, b"%d" % number) for number in range(3000)))
     await raft.stop()
     again = Machine()
     raft = await again.start(tmp_path)
@@ -57,7 +58,7 @@ async def test_a_restart_applies_everything_again_in_the_same_order(machine: Mac
 
 async def test_without_a_directory_it_works_and_forgets(machine: Machine) -> None:
     raft = await machine.start(None)
-    assert await raft.propose(b"x") == 1
+    assert await propose(raft, b"x") == 1
     assert (await Machine().start(None)).applied_index <= 2
 
 
@@ -65,7 +66,7 @@ async def test_without_a_directory_a_write_waits_for_no_timer(machine: Machine) 
     raft = await machine.start(None)
     await raft.read_index()
     for _ in range(5):
-        write = asyncio.ensure_future(raft.propose(b"x"))
+        write = asyncio.ensure_future(propose(raft, b"x"))
         for _ in range(20):
             await asyncio.sleep(0)
         assert write.done()
@@ -83,7 +84,7 @@ async def test_a_result_is_given_only_when_the_disk_has_the_entry(machine: Machi
         written.append(data)
 
     writer.write = slow
-    await raft.propose(b"precious")
+    await propose(raft, b"precious")
     assert any(b"precious" in data for data in written)
 
 
@@ -97,7 +98,7 @@ async def test_a_slow_apply_is_cut_into_turns(machine: Machine, monkeypatch: pyt
         return machine.apply(entries)
 
     raft = await machine.start(None, state=Applying(apply))
-    results = asyncio.gather(*(raft.propose(b"%d" % number) for number in range(500)))
+    results = asyncio.gather(*(propose(raft, b"%d" % number) for number in range(500)))
     most = 0
     while not results.done():
         before = slices
@@ -123,7 +124,7 @@ async def test_half_applied_proposal_is_resumed_first(machine: Machine) -> None:
     raft = await machine.start(None, state=Applying(apply))
     entries = [b"%d" % number for number in range(40)]
     async with asyncio.timeout(10):
-        assert await asyncio.gather(*map(raft.propose, entries)) == list(range(1, 41))
+        assert await asyncio.gather(*map(partial(propose, raft), entries)) == list(range(1, 41))
     assert machine.applied == entries
     assert set(parts.values()) == {3}
 
@@ -133,11 +134,11 @@ async def test_an_exception_in_apply_stops_the_process(machine: Machine) -> None
         raise MemoryError("no room")
 
     raft = await machine.start(None, state=Applying(apply))
-    future = raft.propose(b"x")
+    future = propose(raft, b"x")
     assert await eventually(lambda: machine.stops) == ["MemoryError: no room"]
     assert not future.done()
     with pytest.raises(NoLeader):
-        await raft.propose(b"y")
+        await propose(raft, b"y")
 
 
 async def test_a_failed_disk_stops_the_process_and_nothing_is_acknowledged(
@@ -149,7 +150,7 @@ async def test_a_failed_disk_stops_the_process_and_nothing_is_acknowledged(
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(os, "pwrite", no_space)
-    future = raft.propose(b"x")
+    future = propose(raft, b"x")
     async with asyncio.timeout(30):
         while not machine.stops:
             await asyncio.sleep(0.001)
@@ -162,8 +163,8 @@ async def test_a_failed_disk_stops_the_process_and_nothing_is_acknowledged(
 async def test_an_entry_that_is_too_large_is_refused(machine: Machine) -> None:
     raft = await machine.start(None)
     with pytest.raises(TooLarge):
-        await raft.propose(bytes(3 << 20))
-    assert await raft.propose(bytes(1 << 20)) == 1
+        await propose(raft, bytes(3 << 20))
+    assert await propose(raft, bytes(1 << 20)) == 1
 
 
 async def test_another_version_of_the_library_is_refused(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -179,7 +180,7 @@ async def test_a_server_without_a_leader_refuses_writes_and_reads(machine: Machi
     raft = await machine.start(tmp_path, ["b", "c"])
     assert (raft.is_leader, raft.leader_id, raft.lease_valid()) == (False, None, False)
     with pytest.raises(NoLeader):
-        await raft.propose(b"x")
+        await propose(raft, b"x")
     with pytest.raises(NoLeader):
         await raft.read_index()
     with pytest.raises(Timeout):
@@ -298,7 +299,7 @@ async def test_announce_commit_sends_the_commit_index_at_once(
     peer = Peer(raft, "b")
     await peer.votes()
     peer.answers(await peer.hears("append_entries"))
-    write = raft.propose(b"x")
+    write = propose(raft, b"x")
     entries = await peer.hears_entries()
     peer.heard.clear()
     peer.answers(entries)
@@ -313,9 +314,9 @@ async def test_leader_change_makes_writes_in_flight_unknown(machine: Machine, tm
     await peer.votes()
     peer.answers(await peer.hears("append_entries"))
     await eventually(lambda: raft.applied_index == 2)
-    on_its_way = raft.propose(b"first")
+    on_its_way = propose(raft, b"first")
     await eventually(lambda: raft._journal.last_index == 3)
-    not_yet, read = raft.propose(b"second"), asyncio.ensure_future(raft.read_index())
+    not_yet, read = propose(raft, b"second"), asyncio.ensure_future(raft.read_index())
     await asyncio.sleep(0)
     other = Peer(raft, "c")
     other.say(type="append_entries", term=5, commit_index=1, prevLogIdx=1, prevLogTerm=0, r=1, entries=[])
@@ -330,7 +331,7 @@ async def test_a_leader_that_hears_nobody_steps_down(machine: Machine, tmp_path:
     peer = Peer(raft, "b")
     await peer.votes()
     peer.answers(await peer.hears("append_entries"))
-    write = raft.propose(b"lost?")
+    write = propose(raft, b"lost?")
     async with asyncio.timeout(30):
         with pytest.raises(Timeout):
             await write
@@ -346,13 +347,13 @@ async def test_a_leader_whose_disk_hangs_lets_another_one_lead(
     peer = Peer(raft, "b")
     await peer.votes()
     following = asyncio.ensure_future(peer.follows())
-    assert await raft.propose(b"before") == 1
+    assert await propose(raft, b"before") == 1
     release = asyncio.Event()
     hang(raft, release)
     try:
         async with asyncio.timeout(10):
             with pytest.raises(Timeout, match="may or may not"):
-                await raft.propose(b"held by the disk")
+                await propose(raft, b"held by the disk")
         assert (raft.is_leader, raft.term) == (False, 1)
         following.cancel()
         peer.heard.clear()
@@ -445,7 +446,7 @@ async def test_server_makes_progress_when_every_turn_is_slow(machine: Machine, t
     raft = await machine.start(tmp_path)
     raft._stalls._loop = Dragging(raft._driver._loop)  # type: ignore[assignment]
     async with asyncio.timeout(30):
-        assert await raft.propose(b"x") == 1
+        assert await propose(raft, b"x") == 1
 
 
 async def test_journal_exists_before_the_first_message(tmp_path: Path) -> None:
@@ -513,7 +514,7 @@ async def test_stop_fails_all_waiters(machine: Machine, tmp_path: Path) -> None:
     await peer.votes()
     peer.answers(await peer.hears("append_entries"))
     await eventually(lambda: raft.applied_index == 2)
-    futures = [raft.propose(b"x"), asyncio.ensure_future(raft.read_index())]
+    futures = [propose(raft, b"x"), asyncio.ensure_future(raft.read_index())]
     futures.append(asyncio.ensure_future(raft.wait_applied(99, 30)))
     await asyncio.sleep(0.01)
     await raft.stop()

@@ -13,7 +13,7 @@ from rostra.server.raft.disk import DirectoryDisk
 from rostra.server.raft.journal_format import DamagedJournal
 from rostra.server.raft.log import RaftLog
 from rostra.server.raft.peer_history import FILE_NAME, PeerHistory
-from tests.support.raft_peers import Machine, Peer
+from tests.support.raft_peers import Machine, Peer, propose
 from tests.support.waiting import eventually
 
 MEMBERS = [Member(node, "127.0.0.1", 0, f"key-{node}", node) for node in ("a", "b", "c")]
@@ -116,7 +116,7 @@ async def test_a_follower_that_comes_back_with_less_than_it_acknowledged_is_told
     peer.say(type="lived", **lived("a", 1))
     await peer.votes()
     follows = asyncio.create_task(peer.follows())
-    await raft.propose(b"write")
+    await propose(raft, b"write")
     follows.cancel()
     peer.hang_up()
     peer = Peer(raft, "b")
@@ -136,7 +136,7 @@ async def test_lost_data_report_from_a_member_stops_the_server(machine: Machine,
 async def test_journal_shorter_than_its_recorded_position_is_refused(machine: Machine, tmp_path: Path) -> None:
     reached: list[tuple[int, int]] = []
     raft = await machine.start(tmp_path, on_position=reached.append)
-    await raft.propose(b"write")
+    await propose(raft, b"write")
     await raft.stop()
     raft = await machine.start(tmp_path, reached=reached[-1])
     await raft.stop()
@@ -152,6 +152,6 @@ async def test_journal_position_is_reported_periodically(
     monkeypatch.setattr("rostra.server.raft.storage.POSITION_EVERY_S", 0.01)
     reached: list[tuple[int, int]] = []
     raft = await machine.start(tmp_path, on_position=reached.append)
-    await raft.propose(b"write")
+    await propose(raft, b"write")
     await eventually(lambda: reached and reached[-1] == raft.position)
     assert sorted(set(reached)) == reached

@@ -14,7 +14,7 @@ from rostra.server.raft import RaftLog, Timing
 from rostra.server.raft.configuration import LEARNER, Member, encode_members
 from rostra.server.raft.elections import LEASE, boottime_ns
 from rostra.wire.errors import NoLeader, Timeout
-from tests.support.raft_peers import STEADY, Machine, Peer
+from tests.support.raft_peers import STEADY, Machine, Peer, propose
 
 
 class Clock:
@@ -90,7 +90,7 @@ async def test_h8_a_contradiction_in_the_log_stops_the_process(machine: Machine,
     c.say(**appended(3, 1, 0))
     assert [reason.split(":")[0] for reason in machine.stops] == ["BrokenInvariant"]
     with pytest.raises(NoLeader):
-        await raft.propose(b"x")
+        await propose(raft, b"x")
 
 
 async def test_h8_whatever_a_turn_of_the_log_raises_stops_the_process(machine: Machine, tmp_path: Path) -> None:
@@ -126,7 +126,7 @@ async def test_h8_exception_in_any_callback_stops_the_process(machine: Machine, 
     elif where == "the timer":
         raft._links.check = broken  # type: ignore[method-assign]
     else:
-        raft.propose(b"x")  # nobody waits for it: who tells of a commit may be stopped before this one
+        propose(raft, b"x")  # nobody waits for it: who tells of a commit may be stopped before this one
         peer.answers(await peer.hears_entries())
         raft._replication.has_unannounced_commit = lambda: True  # type: ignore[method-assign]  # whatever a heartbeat has told meanwhile
         raft._syncobj.send_heartbeat = broken  # type: ignore[method-assign]
@@ -136,13 +136,13 @@ async def test_h8_exception_in_any_callback_stops_the_process(machine: Machine, 
 
 async def test_h15_a_caller_that_gave_up_harms_nobody(machine: Machine, tmp_path: Path) -> None:
     raft, peer = await leading(machine, tmp_path)
-    given_up = raft.propose(b"nobody waits for this")
+    given_up = propose(raft, b"nobody waits for this")
     append = await peer.hears_entries()
     given_up.cancel()
     peer.answers(append)
     following = asyncio.ensure_future(peer.follows())
     async with asyncio.timeout(30):
-        assert await raft.propose(b"x") == 2
+        assert await propose(raft, b"x") == 2
     assert machine.applied == [b"nobody waits for this", b"x"]
     assert machine.stops == []
     following.cancel()
@@ -172,7 +172,7 @@ async def test_h24_a_commit_index_beyond_the_log_is_not_believed(machine: Machin
 async def test_h23_a_write_leaves_at_once_and_not_with_the_next_heartbeat(machine: Machine, tmp_path: Path) -> None:
     raft, peer = await leading(machine, tmp_path, timing=Timing(10.0, 31.0, 32.0))
     await peer.hears("append_entries", commit_index=2)  # of the commit they hear soon, with what is new by then
-    write = raft.propose(b"x")
+    write = propose(raft, b"x")
     async with asyncio.timeout(30):
         peer.answers(await peer.hears_entries())
         assert await write == 1
@@ -181,9 +181,9 @@ async def test_h23_a_write_leaves_at_once_and_not_with_the_next_heartbeat(machin
 
 async def test_h17_queued_write_is_not_done_and_appended_write_is_unknown(machine: Machine, tmp_path: Path) -> None:
     raft, peer = await leading(machine, tmp_path)
-    left = raft.propose(b"left")
+    left = propose(raft, b"left")
     await peer.hears_entries()
-    waits = raft.propose(b"waits")
+    waits = propose(raft, b"waits")
     peer.say(type="stale", term=9)
     async with asyncio.timeout(30):
         with pytest.raises(Timeout, match="may or may not have been done"):
@@ -285,11 +285,11 @@ async def test_an_offer_that_was_made_before_the_last_one_voids_the_lease_too(ma
 
 async def test_transfer_waits_for_catch_up_and_blocks_writes(machine: Machine, tmp_path: Path) -> None:
     raft, peer = await leading(machine, tmp_path)
-    write = raft.propose(b"x")
+    write = propose(raft, b"x")
     append = await peer.hears_entries()
     offer = asyncio.ensure_future(raft.transfer("b"))
     await asyncio.sleep(0.02)
-    later = raft.propose(b"y")
+    later = propose(raft, b"y")
     assert not [said for said in peer.heard if said["type"] == "timeout_now"]
     peer.answers(append)
     assert await write == 1
@@ -327,7 +327,7 @@ async def test_paused_leader_reads_messages_before_judging_peers(machine: Machin
     peer.answers(append)
     following = asyncio.ensure_future(peer.follows())
     async with asyncio.timeout(30):
-        assert await raft.propose(b"x") == 1
+        assert await propose(raft, b"x") == 1
     assert (raft.is_leader, raft.term) == (True, 1)
     following.cancel()
 

@@ -19,7 +19,7 @@ from rostra.server.raft.message_filter import FULL_ASKS_EVERY
 from rostra.server.raft.messages import Message
 from rostra.server.raft.pysyncobj_adapter import BATCH, NO_OP, Timing
 from rostra.server.raft.snapshots import Snapshot, SnapshotWriter
-from tests.support.raft_peers import Machine, Peer
+from tests.support.raft_peers import Machine, Peer, propose
 from tests.support.raft_state import AppliedEntries, Applying, Loading
 from tests.support.waiting import eventually
 
@@ -94,10 +94,10 @@ class Leader:
 
 async def test_h3_restart_keeps_the_entries_after_the_snapshot(machine: Machine, tmp_path: Path) -> None:
     raft = await machine.start(tmp_path)
-    await asyncio.gather(*(raft.propose(b"%d" % number) for number in range(50)))
+    await asyncio.gather(*(propose(raft, b"%d" % number) for number in range(50)))
     snapshot = await raft._snapshots.take()
     assert snapshot is not None
-    await asyncio.gather(*(raft.propose(b"%d" % number) for number in range(50, 80)))
+    await asyncio.gather(*(propose(raft, b"%d" % number) for number in range(50, 80)))
     last = raft._journal.last_index
     await raft.stop()
     again = Machine()
@@ -130,7 +130,7 @@ async def test_h9_a_log_whose_snapshot_is_damaged_is_not_started_from_an_empty_s
 ) -> None:
     raft = await machine.start(tmp_path, limits=SMALL)
     for number in range(40):
-        await raft.propose(b"%02d" % number * 500)
+        await propose(raft, b"%02d" % number * 500)
     snapshot = await raft._snapshots.take()
     assert snapshot is not None
     await eventually(lambda: raft._journal.first_index > 1)
@@ -151,7 +151,7 @@ async def test_h9_a_snapshot_from_before_the_log_does_not_stand_in_for_a_lost_on
 ) -> None:
     raft = await machine.start(tmp_path, limits=SMALL)
     for number in range(40):
-        await raft.propose(b"%02d" % number * 500)
+        await propose(raft, b"%02d" % number * 500)
     snapshot = await raft._snapshots.take()
     assert snapshot is not None
     await eventually(lambda: raft._journal.first_index > 5)
@@ -177,12 +177,12 @@ class SlowCapture(AppliedEntries):
 async def test_nothing_is_applied_while_the_tables_are_copied(machine: Machine, tmp_path: Path) -> None:
     state = SlowCapture()
     raft = await machine.start(tmp_path, state=state, sync_inline=True)
-    await raft.propose(b"before")
+    await propose(raft, b"before")
     taking = raft._snapshots.take()
     async with asyncio.timeout(30):
         while not raft._snapshots.holds_apply:
             await asyncio.sleep(0)
-    writes = [raft.propose(b"%d" % number) for number in range(5)]
+    writes = [propose(raft, b"%d" % number) for number in range(5)]
     snapshot = await taking
     assert await asyncio.gather(*writes) == [2, 3, 4, 5, 6]
     assert snapshot is not None
@@ -201,7 +201,7 @@ async def test_a_snapshot_is_never_taken_in_the_middle_of_an_entry(machine: Mach
     state = Applying(apply)
     state.applied = machine.applied
     raft = await machine.start(tmp_path, state=state)
-    writes = asyncio.gather(*(raft.propose(b"%d" % number) for number in range(200)))
+    writes = asyncio.gather(*(propose(raft, b"%d" % number) for number in range(200)))
     async with asyncio.timeout(30):
         while raft._applying.is_between_entries:
             await asyncio.sleep(0)
@@ -315,7 +315,7 @@ def full_for_snapshots(raft: RaftLog) -> Callable[[], None]:
 async def fill(raft: RaftLog) -> asyncio.Future[Any]:
     """Write until a write has to wait; that one."""
     for _ in range(200):
-        has_room, write = raft._snapshots.has_room, raft.propose(b"x" * 500)
+        has_room, write = raft._snapshots.has_room, propose(raft, b"x" * 500)
         if not has_room:
             return write
         await write
@@ -325,11 +325,11 @@ async def fill(raft: RaftLog) -> asyncio.Future[Any]:
 async def test_entries_after_the_snapshot_are_not_compacted(machine: Machine, tmp_path: Path) -> None:
     raft = await machine.start(tmp_path, limits=SMALL)
     for number in range(5):
-        await raft.propose(b"%02d" % number)
+        await propose(raft, b"%02d" % number)
     snapshot = await raft._snapshots.take()
     assert snapshot is not None
     for number in range(5, 40):
-        await raft.propose(b"%02d" % number * 200)
+        await propose(raft, b"%02d" % number * 200)
     full_for_snapshots(raft)
     assert await raft._snapshots.take() is None
     await asyncio.sleep(0.02)
@@ -346,10 +346,10 @@ async def test_a_snapshot_that_cannot_be_written_is_given_up_and_the_log_goes_on
     machine: Machine, tmp_path: Path
 ) -> None:
     raft = await machine.start(tmp_path)
-    await raft.propose(b"x")
+    await propose(raft, b"x")
     make_room = full_for_snapshots(raft)
     assert await raft._snapshots.take() is None
-    assert await raft.propose(b"y") == 2
+    assert await propose(raft, b"y") == 2
     make_room()
     await until_taken(raft)
     assert machine.stops == []
@@ -360,7 +360,7 @@ async def test_h22_a_snapshot_leaves_a_part_of_the_log_for_followers_that_lag_a_
 ) -> None:
     raft = await machine.start(tmp_path, limits=SMALL)
     for number in range(100):
-        await raft.propose(b"%02d" % number * 100)
+        await propose(raft, b"%02d" % number * 100)
     before = raft._journal.log_bytes
     assert before > SMALL.log_bytes_max // 2
     snapshot = await raft._snapshots.take()
@@ -591,7 +591,7 @@ async def sending(machine: Machine, directory: Path) -> tuple[RaftLog, Peer, Sna
     """A leader whose log begins behind what b lacks, and b, which has said that it has nothing."""
     raft = await machine.start(directory, limits=SMALL)
     for number in range(40):
-        await raft.propose(b"%02d" % number * 500)
+        await propose(raft, b"%02d" % number * 500)
     snapshot = await raft._snapshots.take()
     assert snapshot is not None
     await eventually(lambda: raft._journal.first_index > 1)
