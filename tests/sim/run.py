@@ -46,7 +46,7 @@ from tests.sim.cluster import (
     Profile,
 )
 from tests.sim.faults import Faults
-from tests.sim.server import ObservedLinks
+from tests.sim.server import ObservedLinks, ObservedRole
 from tests.sim.world import World
 
 WORKERS = 2
@@ -282,6 +282,7 @@ def _virtual(world: World) -> Iterator[None]:
         (pysyncobj_adapter.SyncObjAdapter, "set_peers", _in_order(pysyncobj_adapter.SyncObjAdapter.set_peers)),
         (raft_log, "check_library", lambda: None),
         (raft_log, "Links", ObservedLinks),
+        (raft_log, "Role", ObservedRole),
         (endpoint, "time", _Time),
         # As small as everything else here, so that all of them matter.
         (proposals, "BATCH_BYTES_MAX", 4 << 10),

@@ -23,6 +23,7 @@ from rostra.server.raft.journal_format import START_POSITION, Position
 from rostra.server.raft.log import RaftLog
 from rostra.server.raft.messages import LINEAGE_MAX
 from rostra.server.raft.pysyncobj_adapter import LEADER
+from rostra.server.raft.role import Role
 from rostra.server.raft.transport import Link, Links
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.endpoint import Endpoint
@@ -218,7 +219,7 @@ class Server:
 
     async def _run(self) -> None:
         profile = self.cluster.profile
-        raft = ObservedRaftLog(
+        raft = RaftLog(
             directory=Path("/") / self.host,  # so that the journal is opened beside the loop
             disk=self.disk,
             node_id=self.id,
@@ -469,13 +470,17 @@ class Server:
         return self.node.store.index, evaluation.index, rows[0][1].value if rows else None
 
 
-class ObservedRaftLog(RaftLog):
+class ObservedRole(Role):
     """Tells the oracle of leaderships as they begin."""
+
+    def __init__(self, *parts: Any) -> None:
+        super().__init__(*parts)
+        self._loop = asyncio.get_running_loop()
 
     def state_changed(self, old: int, new: int) -> None:
         if new == LEADER:
             server: Server = self._loop.process  # type: ignore[attr-defined]
-            server.cluster.oracle.leads(server.id, self._core.term())
+            server.cluster.oracle.leads(server.id, self.syncobj.term())
         super().state_changed(old, new)
 
 
