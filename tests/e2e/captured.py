@@ -1,9 +1,9 @@
-"""A closed cluster of five hosts, in network namespaces, with every frame on every interface looked at.
+"""Run a five-host cluster with ACLs in network namespaces, and inspect every frame on every interface.
 
     unshare --mount --net --pid --fork --kill-child --mount-proc python -m tests.e2e.captured DIRECTORY
 
-Prints a JSON object: {frames, bytes, clear: [what was seen in clear], ports: {host: [port]}, talkative: [port that said
-something to a stranger]}. `test_captured.py` runs it.
+Prints a JSON object: {frames, bytes, clear: [plaintext that was seen], ports: {host: [port]}, talkative: [port that
+sent data to an unauthenticated client]}. `test_captured.py` runs it.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ VALUE, NOTE, META = "marker-of-a-value", "marker-of-a-check", "marker-of-a-servi
 
 
 class Capture:
-    """Looks at all frames until it is stopped. What `wanted` has stands in clear where it is found in one of them."""
+    """A packet capture that searches every frame for the plaintext in `wanted` until it is stopped."""
 
     def __init__(self, network: Network) -> None:
         self.wanted: set[bytes] = set()
@@ -52,7 +52,7 @@ class Capture:
                         self._kept.append(frame)
 
     def stop(self) -> list[str]:
-        """What was in clear."""
+        """Stop capturing and return what was found in plaintext."""
         self._stop.set()
         self._thread.join()
         everything = b"\0".join(self._kept)
@@ -111,7 +111,7 @@ class Host:
 
 
 def _said_to_strangers(network: Network, hosts: dict[str, Host]) -> Iterator[str]:
-    """Ports that answer somebody who shows nothing with more than a TLS alert."""
+    """Return the ports that send an unauthenticated client more than a TLS alert."""
     for host in hosts.values():
         for port in host.listening():
             for said in (b"GET /v1/agent/self HTTP/1.1\r\nHost: x\r\n\r\n", b"\0\0\0\x02\x81\xa1"):

@@ -1,4 +1,4 @@
-"""A cluster that denies what no rule allows: rights that are taken back are gone everywhere at once."""
+"""A cluster with default-deny ACLs: revoked permissions take effect everywhere at once."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def reader(cluster: Cluster) -> tuple[str, str]:
 
 
 @pytest.mark.parametrize("at", ["s1", "c1"])
-def test_a_service_that_was_registered_with_a_token_of_its_own_can_be_deregistered(closed: Cluster, at: str) -> None:
+def test_service_registered_with_its_own_token_can_be_deregistered(closed: Cluster, at: str) -> None:
     def is_listed() -> bool:
         return "passing-by" in ask(closed, at, "GET", "/v1/catalog/services").json()
 
@@ -61,7 +61,7 @@ def test_a_service_that_was_registered_with_a_token_of_its_own_can_be_deregister
 
 
 @pytest.mark.parametrize("at", ["s1", "c1"])
-def test_a_right_that_is_taken_back_ends_parked_queries_and_stored_answers(closed: Cluster, at: str) -> None:
+def test_revoked_permission_ends_blocking_queries_and_invalidates_cached_responses(closed: Cluster, at: str) -> None:
     policy, token = reader(closed)
     assert ask(closed, "s1", "PUT", "/v1/kv/a", b"1").status == 200
     read = eventually("the token is known", lambda: _granted(ask(closed, at, "GET", "/v1/kv/a", token=token)), 10)
@@ -83,7 +83,7 @@ def test_a_right_that_is_taken_back_ends_parked_queries_and_stored_answers(close
     assert [answer.status for answer in parked] == [403]
 
 
-def test_a_list_says_that_it_is_not_all_to_whoever_shows_a_token(closed: Cluster) -> None:
+def test_filtered_list_is_flagged_for_callers_with_a_token(closed: Cluster) -> None:
     rules = 'key_prefix "many/a" { policy = "read" } node "s1" { policy = "read" }'
     policy = json.loads(ask(closed, "s1", "PUT", "/v1/acl/policy", {"Name": "some", "Rules": rules}).body)["ID"]
     token = json.loads(ask(closed, "s1", "PUT", "/v1/acl/token", {"Policies": [{"ID": policy}]}).body)["SecretID"]
@@ -104,7 +104,7 @@ def test_a_list_says_that_it_is_not_all_to_whoever_shows_a_token(closed: Cluster
     assert not hides("/v1/catalog/nodes", token="")
 
 
-def test_services_reach_each_other_with_a_token_that_may_no_more(closed: Cluster) -> None:
+def test_services_connect_with_least_privilege_tokens(closed: Cluster) -> None:
     identities = [{"ServiceName": "web"}, {"ServiceName": "api"}]
     token = json.loads(ask(closed, "s1", "PUT", "/v1/acl/token", {"ServiceIdentities": identities}).body)["SecretID"]
     agent = closed.agents["c1"]
@@ -136,7 +136,7 @@ def _granted(answer: Answer) -> Answer:
     return answer
 
 
-def test_without_a_token_there_is_nothing(closed: Cluster) -> None:
+def test_request_without_a_token_gets_no_data(closed: Cluster) -> None:
     for name in ("s2", "c1"):
         api = closed.agents[name].api
         assert api.request("GET", "/v1/catalog/services").body == b"{}"

@@ -1,4 +1,4 @@
-"""`rostra audit`: who has written what, on a closed server; and the way back into it."""
+"""`rostra audit` on a server with ACLs, and resetting the ACL bootstrap."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def founded(module_processes: Processes) -> Founded:
     return found
 
 
-def test_the_log_says_whose_token_wrote_what_and_an_export_proves_it(founded: Founded, tmp_path: Path) -> None:
+def test_audit_log_records_the_token_of_each_write_and_export_verifies(founded: Founded, tmp_path: Path) -> None:
     server, token = founded.server, founded.management
     assert server.rostra("kv", "put", "config/db", "s3cret-value", token=token).status == 0
     own = json.loads(server.rostra("acl", "token", "read", "-self", "-format=json", token=token).out)["AccessorID"]

@@ -1,6 +1,6 @@
-"""What is wrong is told in one clear line, or in a plain-text body that begins with the reason; never by a traceback.
+"""Bad input is reported in one clear line, or in a plain-text body that starts with the reason, never by a traceback.
 
-A port or a data directory that is in use, unwritable or of a newer format is in test_dev.py.
+test_dev.py covers ports and data directories that are in use, unwritable or of a newer format.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ _FILES = [
 
 
 @pytest.mark.parametrize(("name", "text", "message"), _FILES, ids=[name for name, _, _ in _FILES])
-def test_a_wrong_configuration_file_is_told_by_file_line_and_column(
+def test_configuration_error_names_file_line_and_column(
     processes: Processes, tmp_path: Path, name: str, text: str, message: str
 ) -> None:
     file = tmp_path / name
@@ -67,7 +67,7 @@ def test_a_wrong_configuration_file_is_told_by_file_line_and_column(
     assert not processes.left()
 
 
-def test_every_problem_of_a_configuration_is_told_at_once(processes: Processes, tmp_path: Path) -> None:
+def test_all_configuration_errors_are_reported_together(processes: Processes, tmp_path: Path) -> None:
     file = tmp_path / "many.hcl"
     file.write_text('datacentre = "x"\nserver = 1\nretry_interval = "soon"\n')
     done = processes.rostra("agent", "-dev", f"-config-file={file}", "-node=a b")
@@ -107,7 +107,7 @@ def test_the_secret_is_never_printed(processes: Processes) -> None:
     assert "very" not in done.err + done.out
 
 
-def test_keys_of_consuls_without_effect_are_one_warning(processes: Processes, tmp_path: Path) -> None:
+def test_ignored_consul_keys_give_one_warning(processes: Processes, tmp_path: Path) -> None:
     file = tmp_path / "consul.hcl"
     file.write_text("raft_protocol = 3\nsegments = []\ndisable_update_check = true\nports { serf_wan = 1 }\n")
     agent = processes.dev("consul", "-log-level=warn", f"-config-file={file}")
@@ -116,7 +116,7 @@ def test_keys_of_consuls_without_effect_are_one_warning(processes: Processes, tm
     assert all(key in line for key in ("raft_protocol", "segments", "disable_update_check", "ports.serf_wan"))
 
 
-def test_no_secret_on_an_address_that_others_reach_is_refused(processes: Processes) -> None:
+def test_non_loopback_address_without_a_secret_is_refused(processes: Processes) -> None:
     agent = processes.agent("x", "-retry-join=10.1.2.3", data_dir=processes.directory / "x")
     assert agent.process.wait(10) == 1
     [line] = agent.process.log.splitlines()
@@ -130,7 +130,7 @@ def _warnings(agent: Agent, part: str) -> list[str]:
     return [line for line in agent.process.log.splitlines() if part in line and "[WARN]" in line]
 
 
-def test_an_unreachable_join_address_is_told_once_per_interval_and_tried_again(processes: Processes) -> None:
+def test_unreachable_join_address_is_logged_once_per_interval_and_retried(processes: Processes) -> None:
     nobody = new_host()
     flags = [f"-retry-join={nobody}:8301", "-retry-interval=1s", "-log-level=warn"]
     began = time.monotonic()
@@ -160,7 +160,7 @@ def test_a_join_address_that_starts_to_answer_is_joined(processes: Processes) ->
 
 
 @pytest.mark.parametrize("role", ["client", "server"])
-def test_a_wrong_secret_is_told_as_such_and_joins_nothing(processes: Processes, role: str) -> None:
+def test_wrong_secret_is_reported_and_does_not_join(processes: Processes, role: str) -> None:
     keys = [processes.rostra("keygen").out.strip() for _ in range(2)]
     first = processes.server("s1", f"-encrypt={keys[0]}", "-log-level=warn")
     flags = [f"-retry-join={first.host}:{first.ports.serf}", "-retry-interval=1s", "-log-level=warn"]
@@ -244,7 +244,7 @@ def test_an_oversized_body_is_413_and_nothing_is_kept(agent: Agent, path: str) -
     assert agent.api.get("/v1/kv/big").status == 404
 
 
-def test_the_largest_value_is_taken(agent: Agent) -> None:
+def test_largest_value_is_accepted(agent: Agent) -> None:
     agent.api.done("/v1/kv/largest", b"x" * (512 * 1024))
     assert len(agent.api.get("/v1/kv/largest?raw").body) == 512 * 1024
     assert agent.api.request("DELETE", "/v1/kv/largest").status == 200
@@ -269,7 +269,7 @@ def test_an_unknown_path_is_404(agent: Agent) -> None:
     assert agent.api.get("/v1/no/such/thing").status == 404
 
 
-def test_garbage_on_the_http_port_is_a_400_and_hurts_nobody(agent: Agent) -> None:
+def test_garbage_on_the_http_port_gets_400_and_agent_keeps_serving(agent: Agent) -> None:
     for garbage in (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + bytes(64), b"hello\r\n\r\n", bytes(5000)):
         with socket.create_connection((agent.host, agent.ports.http), timeout=60) as connection:
             connection.sendall(garbage)
@@ -296,7 +296,7 @@ def _has_limit(pid: int, limit: int) -> bool:
     return _open_files(pid) == (limit, limit)
 
 
-def test_too_few_file_descriptors_are_raised_to_what_is_allowed(processes: Processes) -> None:
+def test_low_file_descriptor_limit_is_raised(processes: Processes) -> None:
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     agent = processes.agent("x", "-dev", preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (256, hard)))
     eventually("it is ready", agent.is_registered, 15)
@@ -307,7 +307,7 @@ def test_too_few_file_descriptors_are_raised_to_what_is_allowed(processes: Proce
     assert "low file descriptor limit" not in agent.process.log
 
 
-def test_too_few_file_descriptors_that_cannot_be_raised_are_one_warning(processes: Processes) -> None:
+def test_low_hard_file_descriptor_limit_gives_one_warning(processes: Processes) -> None:
     agent = processes.agent(
         "x", "-dev", "-log-level=warn", preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (256, 256))
     )

@@ -1,4 +1,4 @@
-"""What an operator does to running agents: reload, join, leave."""
+"""Operator commands on running agents: reload, join and leave."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def statuses(agent: Agent) -> dict[str, str]:
     return {line.split()[0]: line.split()[2] for line in lines}
 
 
-def test_a_reload_takes_over_what_the_files_say_now(processes: Processes, tmp_path: Path) -> None:
+def test_reload_applies_changed_files(processes: Processes, tmp_path: Path) -> None:
     file = tmp_path / "a.hcl"
     file.write_text('service { name = "one" }')
     agent = processes.dev("r1", f"-config-dir={tmp_path}")
@@ -42,7 +42,7 @@ def test_a_reload_takes_over_what_the_files_say_now(processes: Processes, tmp_pa
     assert agent.api.passing("three") == ["three"]
 
 
-def test_a_reload_takes_over_tokens_limits_watches_and_the_log(processes: Processes, tmp_path: Path) -> None:
+def test_reload_applies_tokens_limits_watches_and_log_settings(processes: Processes, tmp_path: Path) -> None:
     secret, seen = str(uuid.uuid4()), tmp_path / "seen"
     closed = f'acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{secret}" }} }}'
     agent = processes.agent("r2", "-dev", f"-config-dir={tmp_path}", f"-hcl={closed}")
@@ -61,7 +61,7 @@ def test_a_reload_takes_over_tokens_limits_watches_and_the_log(processes: Proces
     eventually("the log is JSON", lambda: '"configuration reloaded"' in agent.process.log)
 
 
-def test_an_agent_that_knows_no_server_is_told_where_one_is(cluster: Cluster, module_processes: Processes) -> None:
+def test_join_connects_an_agent_that_knows_no_server(cluster: Cluster, module_processes: Processes) -> None:
     server = cluster.agents["s1"]
     alone = module_processes.agent(
         "c2", f"-encrypt={cluster.secret}", ports=cluster.ports, data_dir=module_processes.directory / "c2"
@@ -88,7 +88,7 @@ def test_a_client_that_leaves_is_out_of_the_catalog_until_it_comes_back(cluster:
     eventually("it is back", lambda: statuses(server)["c1"] == "alive" and server.api.passing("web") == ["web"])
 
 
-def test_a_leader_that_leaves_is_no_server_any_more_and_its_last_followers_may_not(cluster: Cluster) -> None:
+def test_leaving_leader_is_removed_and_last_servers_cannot_leave(cluster: Cluster) -> None:
     leader = cluster.leading()
     first, second = cluster.others(leader)
     assert leader.said("leave") == "Graceful leave complete\n"

@@ -1,4 +1,4 @@
-"""What somebody learns who listens on every wire of a closed cluster, or knocks at every port: nothing."""
+"""A cluster with ACLs reveals nothing to a packet capture or a port scan."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 
 @pytest.mark.skipif(not all(map(shutil.which, ("unshare", "ip", "nft", "ss"))), reason="needs unshare, ip, nft and ss")
-def test_nothing_crosses_any_wire_in_clear_and_no_port_talks_to_strangers(tmp_path: Path) -> None:
+def test_no_plaintext_on_the_network_and_no_port_serves_unauthenticated_clients(tmp_path: Path) -> None:
     if subprocess.run([*UNSHARE, "true"], capture_output=True, check=False).returncode:
         pytest.skip("no namespaces here")
     argv = [*UNSHARE, sys.executable, "-m", "tests.e2e.captured", str(tmp_path)]

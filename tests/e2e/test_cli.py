@@ -1,4 +1,4 @@
-"""The command line against a dev agent: every noun of ours, and Consul's own program where it is at hand."""
+"""Every CLI command group against a dev agent, and Consul's own CLI if it is installed."""
 
 from __future__ import annotations
 
@@ -100,15 +100,13 @@ def test_connect_shows_the_cas_configuration(agent: Agent) -> None:
     assert json.loads(agent.said("connect", "ca", "get-config"))["Provider"] == "consul"
 
 
-def test_info_shows_figures_for_operators(agent: Agent) -> None:
+def test_info_shows_stats(agent: Agent) -> None:
     said = agent.said("info")
     assert re.search(r"^raft:$", said, re.MULTILINE)
     assert re.search(r"^\tserver = true$", said, re.MULTILINE)
 
 
-def test_monitor_shows_the_log_of_agent_and_core_until_it_is_interrupted(
-    agent: Agent, module_processes: Processes
-) -> None:
+def test_monitor_streams_agent_and_server_logs_until_interrupted(agent: Agent, module_processes: Processes) -> None:
     argv = [*ROSTRA, "monitor", "-log-level=debug", f"-http-addr={agent.api.address}"]
     text = module_processes.start(argv)
     objects = module_processes.start([*argv, "-log-json"])
@@ -129,7 +127,7 @@ def test_monitor_shows_the_log_of_agent_and_core_until_it_is_interrupted(
     assert (refused.status, refused.err) == (1, said)
 
 
-def test_debug_saves_figures_and_log_for_their_owner_only(agent: Agent, tmp_path: Path) -> None:
+def test_debug_saves_metrics_and_log_readable_only_by_the_owner(agent: Agent, tmp_path: Path) -> None:
     where = tmp_path / "found"
     said = agent.said("debug", "-seconds=1", f"-output={where}")
     assert said.endswith(f"Saved to {where}: it contains no KV values, and no unencrypted cluster secrets\n")
@@ -148,7 +146,7 @@ def test_debug_saves_figures_and_log_for_their_owner_only(agent: Agent, tmp_path
     agent.said("kv", "delete", "cli/debug")
 
 
-def test_keygen_prints_32_random_bytes_that_an_agent_takes(processes: Processes) -> None:
+def test_keygen_prints_32_random_bytes_that_an_agent_accepts(processes: Processes) -> None:
     first, second = processes.rostra("keygen").out.strip(), processes.rostra("keygen").out.strip()
     assert len(first) == 44
     assert first != second
@@ -165,7 +163,7 @@ def test_validate_accepts_a_directory(agent: Agent, tmp_path: Path) -> None:
     assert agent.said("validate", str(tmp_path)).splitlines()[-1] == "Configuration is valid!"
 
 
-def test_an_agent_that_does_not_answer_is_one_line(agent: Agent) -> None:
+def test_unreachable_agent_is_a_one_line_error(agent: Agent) -> None:
     done = agent.rostra("members", f"-http-addr={agent.host}:1")
     assert done.status == 1
     assert len(done.err.splitlines()) == 1

@@ -83,7 +83,7 @@ kv put w/1 -5|kv put -- w/2 1|kv get -recurse w|kv delete w/1|kv delete nope|kv 
 
 
 @pytest.mark.parametrize("words", re.split(r"[|\n]", READS))
-def test_output_and_exit_status_are_consuls(consul: str, words: str) -> None:
+def test_output_and_exit_status_match_consul(consul: str, words: str) -> None:
     theirs = subprocess.run([CONSUL, *words.split()], capture_output=True, env=environment(consul), timeout=30)
     ours = rostra(*words.split(), stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment(consul))
     out, err = ours.communicate(timeout=30)
@@ -108,7 +108,7 @@ checks -service=web|event|event -name=no|nodes -stale"""
 
 
 @pytest.mark.parametrize("words", re.split(r"[|\n]", WATCHES))
-def test_a_watch_shows_the_same(consul: str, words: str) -> None:
+def test_watch_output_matches_consul(consul: str, words: str) -> None:
     line = ["watch", *f"-type={words}".split()]
     theirs = subprocess.run([CONSUL, *line], capture_output=True, env=environment(consul), timeout=30)
     ours = rostra(*line, stdout=subprocess.PIPE, env=environment(consul))
@@ -127,7 +127,7 @@ def test_a_command_is_executed_by_consuls_agent(consul: str) -> None:
     assert process.returncode == 2
 
 
-def test_a_lock_is_taken_and_given_up(consul: str) -> Any:
+def test_lock_is_acquired_and_released(consul: str) -> Any:
     request = urllib.request.Request(f"http://{consul}/v1/session/create", b"{}", method="PUT")
     with urllib.request.urlopen(request) as answer:
         session = re.search(rb'"ID": *"([^"]+)"', answer.read())

@@ -101,7 +101,7 @@ def test_every_agent_sees_the_same_members_leader_and_data(cluster: Cluster) -> 
     assert len(indexes) == 1
 
 
-def test_no_acknowledged_write_is_invisible_to_a_default_read_elsewhere(cluster: Cluster) -> None:
+def test_default_read_on_any_agent_sees_acknowledged_writes(cluster: Cluster) -> None:
     agents = list(cluster.agents.values())
     for n in range(60):
         agents[n % 4].api.write_key("latest", str(n))
@@ -220,7 +220,7 @@ def _term(agent: Agent) -> int:
     return int(agent.api.get("/v1/agent/self").json()["Stats"]["raft"]["term"])
 
 
-def test_an_agent_attaches_to_a_server_of_its_own_unit_and_leaves_it_running(processes: Processes) -> None:
+def test_agent_attaches_to_a_separate_server_unit_and_leaves_it_running(processes: Processes) -> None:
     host, data = new_host(), processes.directory / "s1"
     ports = Ports.free(host)
     flags = ["-node=s1", f"-bind={host}", f"-client={host}", *ports.flags, f"-data-dir={data}", "-bootstrap-expect=1"]
@@ -229,7 +229,7 @@ def test_an_agent_attaches_to_a_server_of_its_own_unit_and_leaves_it_running(pro
     agent = Agent("s1", host, ports, processes.start([*ROSTRA, "agent", "-server", *flags]), [], data, processes.env)
     agent.argv = ["agent", "-server", *flags]
     eventually("the agent is ready", agent.is_registered, 15)
-    assert agent.process.tree() == [agent.process.pid]  # no core of its own
+    assert agent.process.tree() == [agent.process.pid]  # no child server process
     agent.api.write_key("k", "v")
     term = _term(agent)
     assert agent.process.stop() == 0

@@ -45,7 +45,7 @@ def test_a_dev_agent_answers_and_lists_its_node_as_passing(processes: Processes)
     assert int(health.headers["X-Consul-Index"]) >= 2
 
 
-def test_a_dev_agent_takes_any_free_port_for_http_and_dns_and_says_which(processes: Processes) -> None:
+def test_dev_agent_binds_free_http_and_dns_ports_and_reports_them(processes: Processes) -> None:
     host = new_host()
     flags = [f"-bind={host}", f"-client={host}", "-http-port=0", "-dns-port=0", *Ports.free(host).flags[2:]]
     process = processes.start([*ROSTRA, "agent", "-dev", "-node=any", *flags])
@@ -80,7 +80,7 @@ def test_a_signal_with_waiting_clients_still_ends_it_in_two_seconds(processes: P
         connection.close()
 
 
-def test_lists_are_whole_and_in_order_whatever_was_watched_while_they_changed(processes: Processes) -> None:
+def test_lists_stay_complete_and_sorted_when_changed_while_watched(processes: Processes) -> None:
     agent = processes.dev()
     names = [f"k/{n:02}" for n in range(80)]
 
@@ -103,7 +103,7 @@ def test_lists_are_whole_and_in_order_whatever_was_watched_while_they_changed(pr
     assert "Traceback" not in agent.process.log
 
 
-def test_ctrl_c_to_the_whole_group_ends_everything_in_order(processes: Processes) -> None:
+def test_ctrl_c_to_the_process_group_shuts_down_cleanly(processes: Processes) -> None:
     agent = processes.dev()
     tree = agent.process.tree()
     os.killpg(agent.process.pid, signal.SIGINT)  # what a terminal does: children get it too
@@ -113,7 +113,7 @@ def test_ctrl_c_to_the_whole_group_ends_everything_in_order(processes: Processes
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
-def test_a_signal_while_it_starts_leaves_nothing(processes: Processes, number: int) -> None:
+def test_signal_during_startup_leaves_nothing_behind(processes: Processes, number: int) -> None:
     for delay_s in (0.0, 0.08, 0.16, 0.3):
         agent = processes.agent("early", "-dev")
         # Before that, Ctrl-C is Python's: it prints where it was, or even loses the signal and goes on.
@@ -141,7 +141,7 @@ def test_kill_9_of_the_agent_takes_its_children_with_it(processes: Processes) ->
     assert list((processes.directory / "tmp").iterdir()) == []
 
 
-def test_a_killed_core_is_started_again_and_nothing_is_lost(processes: Processes) -> None:
+def test_killed_server_process_restarts_without_data_loss(processes: Processes) -> None:
     agent = processes.server()
     agent.api.write_key("before", "1")
     core = agent.server_pid()
@@ -154,7 +154,7 @@ def test_a_killed_core_is_started_again_and_nothing_is_lost(processes: Processes
     eventually("its node passes again", agent.is_registered, 10)
 
 
-def test_a_dev_core_that_was_killed_is_started_again(processes: Processes) -> None:
+def test_killed_dev_server_process_restarts(processes: Processes) -> None:
     agent = processes.dev()
     agent.api.done("/v1/agent/service/register", {"Name": "web", "Port": 80})
     core = agent.server_pid()
@@ -348,7 +348,7 @@ def test_a_long_data_directory_works_and_leaves_no_socket_behind(processes: Proc
     assert list((processes.directory / "tmp").iterdir()) == []
 
 
-def test_the_agent_makes_no_session_or_group_and_children_hang_on_its_lifeline(processes: Processes) -> None:
+def test_agent_creates_no_process_group_and_children_hold_its_lifeline(processes: Processes) -> None:
     agent = processes.dev()
     for pid in agent.process.tree():
         assert os.getpgid(pid) == agent.process.pid  # the group that the test made for it

@@ -47,7 +47,7 @@ def _status(text: str) -> str:
 
 
 @both
-def test_a_lists_the_addresses_of_all_instances(agent: Agent, tcp: bool) -> None:
+def test_a_query_lists_the_addresses_of_all_instances(agent: Agent, tcp: bool) -> None:
     assert agent.dig("web.service.consul", "A", tcp=tcp) == ["10.0.0.1", "10.0.0.2"]
     assert agent.dig("web.service.dc1.consul", "A", tcp=tcp) == ["10.0.0.1", "10.0.0.2"]
     assert agent.dig("v2.web.service.consul", "A", tcp=tcp) == ["10.0.0.2"]
@@ -55,7 +55,7 @@ def test_a_lists_the_addresses_of_all_instances(agent: Agent, tcp: bool) -> None
 
 
 @both
-def test_aaaa_lists_version_6_addresses_only(agent: Agent, tcp: bool) -> None:
+def test_aaaa_query_lists_only_ipv6_addresses(agent: Agent, tcp: bool) -> None:
     assert agent.dig("six.service.consul", "AAAA", tcp=tcp) == ["fd00::6"]
     assert agent.dig("web.service.consul", "AAAA", tcp=tcp) == []
     text = dig(agent.host, agent.ports.dns, "web.service.consul", "AAAA", tcp=tcp)
@@ -81,14 +81,14 @@ def test_a_node_is_found_by_name(agent: Agent, tcp: bool) -> None:
 
 @both
 @pytest.mark.parametrize("name", ["nothing.service.consul", "nobody.node.consul", "v9.web.service.consul"])
-def test_a_name_that_is_not_there_is_nxdomain_with_the_soa(agent: Agent, name: str, tcp: bool) -> None:
+def test_unknown_name_is_nxdomain_with_soa(agent: Agent, name: str, tcp: bool) -> None:
     text = dig(agent.host, agent.ports.dns, name, tcp=tcp)
     assert _status(text) == "NXDOMAIN"
     assert "flags: qr aa" in text
     assert re.search(r"^consul\.\s+0\s+IN\s+SOA\s", text, re.MULTILINE)
 
 
-def test_a_name_is_explained_by_txt_records_and_by_the_command_and_its_age_is_a_metric(agent: Agent) -> None:
+def test_name_is_explained_by_txt_and_cli_and_staleness_is_a_metric(agent: Agent) -> None:
     wanted = '"out dns-node/web-1: it lacks the tag v2"'
     eventually("it is explained", lambda: wanted in agent.dig("_explain.v2.web.service.consul", "TXT"))
     assert "it lacks the tag v2" in agent.said("dns", "explain", "v2.web.service.consul")

@@ -142,7 +142,7 @@ class Recursor:
 
 @pytest.fixture(scope="module")
 def both(module_processes: Processes) -> Iterator[tuple[tuple[str, int], tuple[str, int]]]:
-    """Where Consul's and ours listen for DNS; both know the same catalog."""
+    """Start Consul and Rostra with the same catalog, and provide their DNS addresses."""
     host = new_host()
     recursor = Recursor(host)
     ours: Agent = module_processes.dev("o", f"-recursor={host}:{recursor.port}", host=host)
@@ -186,7 +186,7 @@ def _row(rr: Any) -> str:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_an_answer_is_consuls_or_differs_for_a_reason(name: str, both: Any) -> None:
+def test_response_matches_consul_or_has_a_known_difference(name: str, both: Any) -> None:
     consul, ours = both
     wrong = {}
     for qtype in TYPES:

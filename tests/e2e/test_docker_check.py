@@ -70,7 +70,9 @@ async def check(container: str, *args: str, timeout_s: float = 20.0) -> tuple[st
     return await docker.run(spec)
 
 
-async def test_a_program_in_a_container_says_how_it_is(engine: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_check_reports_the_result_of_a_program_in_a_container(
+    engine: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("DOCKER_HOST", f"unix://{engine}")
     assert await check("web", "/bin/sh", "-c", "echo fine; echo all of it") == ("passing", "fine\nall of it\n")
     assert await check("web", "/bin/sh", "-c", "echo so so >&2; exit 1") == ("warning", "so so\n")

@@ -1,7 +1,7 @@
-"""`rostra doctor` on the hosts of a closed cluster: it names each fault that is made here, and nothing else.
+"""`rostra doctor` on the hosts of a cluster with ACLs: it reports each injected fault, and nothing else.
 
-Each fault is a real one: a full file system, a token that is gone, a frozen agent. What only the doctor is to see lies
-in a mount namespace of its own. Of a wrong clock only the doctor's process learns (`other_clock.c`).
+Each fault is real: a full file system, a deleted token, a frozen agent. Faults that only the doctor should see are in a
+separate mount namespace. A wrong clock is visible only to the doctor's process (`other_clock.c`).
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ CLOCK = Path(__file__).parents[1] / "support" / "other_clock.c"
 
 
 def why_not() -> str:
-    """What this machine lacks, or ""."""
+    """Return the prerequisite that this machine lacks, or ""."""
     if os.geteuid():
         return "needs root"
     can = subprocess.run(["unshare", "-m", "mount", "-t", "tmpfs", "x", "/mnt"], capture_output=True, check=False)
@@ -49,7 +49,7 @@ def why_not() -> str:
 
 @dataclass
 class Look:
-    """Where the doctor looks. `mounts`: what it sees there, as a shell makes it in the doctor's own namespace."""
+    """The environment of a doctor run. `mounts` is a shell script that sets up the doctor's mount namespace."""
 
     host: str = "c1"
     mounts: str = ""
@@ -522,7 +522,7 @@ CONSEQUENCES = {"an_agent_that_may_not_register_its_service": ("proxy-tokens",)}
 
 
 @pytest.mark.parametrize("made", FAULTS)
-def test_a_fault_is_named_and_nothing_else(hosts: Hosts, made: str) -> None:
+def test_only_the_injected_fault_is_reported(hosts: Hosts, made: str) -> None:
     name, found, seed = FAULTS[made]
 
     def is_named(look: Look) -> bool:
@@ -550,5 +550,5 @@ def test_an_envoy_that_is_needed_and_missing_is_named(processes: Processes) -> N
     eventually("it is named", is_named, 15)
 
 
-def test_nothing_is_left_of_all_that(hosts: Hosts) -> None:
+def test_no_fault_remains(hosts: Hosts) -> None:
     eventually("no fault is named", lambda: hosts.faults(Look()) == [], 30)

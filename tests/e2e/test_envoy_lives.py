@@ -110,7 +110,7 @@ def test_near_instances_are_preferred_while_they_are_healthy(fleet: Fleet) -> No
         reaches(fleet.web, name)
 
 
-def test_a_host_that_is_cut_off_or_whose_envoy_is_killed_fails_no_request(fleet: Fleet) -> None:
+def test_partitioned_host_or_killed_envoy_fails_no_request(fleet: Fleet) -> None:
     write(fleet.agents["far"], entry("service-resolver", "api", RequestTimeout="6s", ConnectTimeout="1s"))
     (envoy,) = fleet.envoys("near")
     with calling(fleet.web) as answers:
@@ -160,7 +160,7 @@ def test_a_canary_loses_no_request_to_restarts_of_envoys_and_agent(fleet: Fleet,
     assert "assert" not in far.log, far.log
 
 
-def test_a_new_root_comes_into_use_without_a_failed_request(fleet: Fleet) -> None:
+def test_root_rotation_fails_no_request(fleet: Fleet) -> None:
     server = fleet.agents["far"]
 
     def active() -> str:
@@ -173,19 +173,21 @@ def test_a_new_root_comes_into_use_without_a_failed_request(fleet: Fleet) -> Non
         eventually(
             "web has a leaf of it", lambda: status(fleet.agents["here"], "web")["LeafValidBefore"] != leaf, 40, 0.2
         )
-        write(server, *example("Begin"))  # a new cluster shakes hands anew
+        write(server, *example("Begin"))  # a new cluster makes new handshakes
         reaches(fleet.web, "near")
     assert set(answers) == {"near", "far"}
 
 
-def test_envoy_ends_with_whoever_runs_it(fleet: Fleet) -> None:
+def test_envoy_exits_with_its_supervisor(fleet: Fleet) -> None:
     envoys = fleet.envoys("here")
     fleet.units["here"].send(signal.SIGKILL)
     eventually("it has ended", lambda: envoys and gone(envoys))
 
 
 @pytest.mark.parametrize(("version", "told"), [("", "Envoy is not installed"), ("1.20.3", "is Envoy 1.20.3, and")])
-def test_without_a_usable_envoy_tcp_goes_on_and_health_says_why(processes: Processes, version: str, told: str) -> None:
+def test_without_usable_envoy_tcp_works_and_health_check_gives_the_reason(
+    processes: Processes, version: str, told: str
+) -> None:
     program = processes.directory / "envoy"
     if version:
         program.write_text(f"#!/bin/sh\necho envoy version: abc/{version}/Clean")
@@ -206,7 +208,7 @@ def test_without_a_usable_envoy_tcp_goes_on_and_health_says_why(processes: Proce
 
 @dataclass
 class Closed:
-    """An agent with ACLs. Over HTTP, who names no token may do all."""
+    """An agent with ACLs. An HTTP request without a token has all permissions."""
 
     agent: Agent
     grpc: At
@@ -256,7 +258,7 @@ def started(processes: Processes, bootstrap: Any) -> Process:
     )
 
 
-def test_an_envoy_by_hand_has_the_proxy_for_as_long_as_its_token_allows(closed: Closed, processes: Processes) -> None:
+def test_manually_started_envoy_serves_the_proxy_while_its_token_allows(closed: Closed, processes: Processes) -> None:
     closed.is_served_by("envoy")
     token = closed.token_of("web")
     envoy = processes.start([*ROSTRA, "connect", "envoy", *closed.flags(token), *closed.tls_flags, "--", "-l", "warn"])
@@ -294,7 +296,7 @@ def test_the_token_of_another_service_gets_nothing(closed: Closed, processes: Pr
     assert "403" in closed.agent.rostra("connect", "envoy", "-dump", *flags).err
 
 
-def test_the_keys_behind_a_terminating_gateway_need_a_right_to_each(closed: Closed, processes: Processes) -> None:
+def test_terminating_gateway_needs_permission_for_each_services_key(closed: Closed, processes: Processes) -> None:
     agent, admin = closed.agent, (closed.agent.host, free_port(closed.agent.host))
     gateway = {"Name": "exit", "Kind": "terminating-gateway", "Port": free_port(agent.host)}
     agent.api.done("/v1/agent/service/register", gateway)
@@ -343,7 +345,7 @@ PREFACE, PING = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0", b"\0\0\x0
 
 
 @pytest.mark.parametrize("sent", [b"GET / HTTP/1.1\r\n\r\n" * 9, PREFACE + PING * 200_000], ids=["http", "pings"])
-def test_who_is_no_envoy_loses_its_connection(closed: Closed, sent: bytes) -> None:
+def test_client_that_is_not_envoy_is_disconnected(closed: Closed, sent: bytes) -> None:
     with socket.create_connection(closed.grpc, 60) as connection, suppress(ConnectionError):
         connection.sendall(sent)
         while connection.recv(65536):
@@ -362,7 +364,7 @@ def is_let_go(connection: socket.socket) -> bool:
     return False
 
 
-def test_the_oldest_stranger_makes_room_for_a_new_one(closed: Closed) -> None:
+def test_oldest_unauthenticated_connection_is_evicted(closed: Closed) -> None:
     with ExitStack() as stack:
         dial = partial(socket.create_connection, closed.grpc, HELLO_S * 0.8)
         oldest, *_, newest = (stack.enter_context(dial()) for _ in range(UNAUTHENTICATED_MAX + 1))
@@ -370,7 +372,7 @@ def test_the_oldest_stranger_makes_room_for_a_new_one(closed: Closed) -> None:
         assert (is_let_go(oldest), is_let_go(newest)) == (True, False)
 
 
-def test_who_opens_more_streams_than_an_envoy_loses_its_connection(closed: Closed) -> None:
+def test_client_with_too_many_streams_is_disconnected(closed: Closed) -> None:
     path = "/envoy.service.discovery.v3.AggregatedDiscoveryService/DeltaAggregatedResources"
     headers = {":method": "POST", ":scheme": "http", ":authority": "a", ":path": path}
     client = H2Connection()
@@ -384,7 +386,7 @@ def test_who_opens_more_streams_than_an_envoy_loses_its_connection(closed: Close
     assert "Traceback" not in closed.agent.process.log
 
 
-def test_escape_hatches_count_where_the_agent_allows_them_and_keep_the_intentions(processes: Processes) -> None:
+def test_escape_hatches_apply_if_enabled_and_keep_intentions(processes: Processes) -> None:
     agent = processes.dev("open", "-hcl=proxy { escape_hatches = true }")
     write(agent, all_http())
     with closing(App(agent.host, "a")) as app, closing(App(agent.host, "hatched")) as other:

@@ -1,4 +1,4 @@
-"""The flow ledger of a closed cluster: real proxies of both kinds, on two hosts whose agents have different servers."""
+"""The flow log of a cluster with ACLs: real proxies of both kinds, on two hosts whose agents use different servers."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def mesh(module_processes: Processes) -> Iterator[Mesh]:
         yield Mesh(cluster, app, of)
 
 
-def test_a_request_counts_once_by_the_class_of_its_path(mesh: Mesh) -> None:
+def test_request_is_counted_once_under_its_path_class(mesh: Mesh) -> None:
     for i in range(7):
         ask(mesh.of["web"][0], f"/orders/{1000 + i}/items?secret={i}")
     row = mesh.row("source=web&by=route,method", Route="/orders/*/items", Requests=7, CountedBy="both")
@@ -159,7 +159,7 @@ def test_the_bytes_of_a_connection_are_the_same_at_both_ends(mesh: Mesh) -> None
         eventually("the answer is counted", lambda: row()["BytesReceived"] > 1000)  # noqa: B023
 
 
-def test_a_change_is_rehearsed_and_what_is_suggested_denies_no_flow(mesh: Mesh, tmp_path: Path) -> None:
+def test_change_is_simulated_and_suggested_intentions_deny_no_flow(mesh: Mesh, tmp_path: Path) -> None:
     assert counted(mesh.of["shop"][0], 3, "/cart/42", "PUT") == {"a": 3}
     mesh.row("source=shop&by=route,decision", Route="/cart/*", Requests=3, Decision="allowed")
     mesh.row("source=shop&by=destination,decision", Destination="db", Decision="allowed")
@@ -206,7 +206,7 @@ def test_the_evaluator_decides_each_recorded_flow_as_envoy_did(mesh: Mesh, count
 
 
 @pytest.mark.long
-def test_a_stream_that_never_ends_is_a_flow_all_the_same(mesh: Mesh) -> None:
+def test_unfinished_stream_is_recorded_as_a_flow(mesh: Mesh) -> None:
     with socket.create_connection(mesh.of["shop"][0], 60) as stream:
         upgrade = f"Connection: upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Key: {'A' * 22}==\r\n"
         stream.sendall(f"GET /ws HTTP/1.1\r\nHost: api\r\n{upgrade}Sec-WebSocket-Version: 13\r\n\r\n".encode())
@@ -226,7 +226,8 @@ def test_a_token_sees_only_flows_between_services_that_it_may_read(mesh: Mesh) -
         rows = api.get(f"/v1/connect/flows?since=1h&by=source,destination,node&token={token}{where}").json()["Flows"]
         assert [(row["Source"], row["Destination"], row["Node"]) for row in rows] == [("web", "db", "")]
         to_nobody = api.get(f"/v1/connect/flows?token=anonymous{where}").json()
-        assert (to_nobody["Flows"], to_nobody["Hosts"]) == ([], 0)  # no host has read its files for a stranger
+        # no host has read its files for an unauthorized caller
+        assert (to_nobody["Flows"], to_nobody["Hosts"]) == ([], 0)
         for source, hides in (("web", False), ("shop", True), ("nobody", True)):
             query = f"source={source}&destination=db&token={token}{where}"
             assert api.get(f"/v1/connect/flows?{query}").json()["FilteredByACLs"] is hides
@@ -255,7 +256,7 @@ def test_the_denied_callers_of_a_subset_are_named_only_to_a_token_that_may_read_
     api.done("/v1/config/apply", {"Delete": ["service-splitter/api"]})
 
 
-def test_bad_questions_are_refused_and_silence_is_a_state(mesh: Mesh) -> None:
+def test_bad_queries_are_refused_and_silence_is_reported(mesh: Mesh) -> None:
     for query, said in (("since=soon", "such as 90s"), ("since=15d", "to 14d"), ("by=colour", "source, destination")):
         answer = mesh.front.api.get(f"/v1/connect/flows?{query}")
         assert (answer.status, said in answer.text) == (400, True)
@@ -264,7 +265,7 @@ def test_bad_questions_are_refused_and_silence_is_a_state(mesh: Mesh) -> None:
     assert mesh.front.said("mesh", "top", "nobody") == "no traffic in the last 5m\n"
 
 
-def test_a_host_that_is_away_is_named_and_comes_back_with_its_flows(mesh: Mesh, module_processes: Processes) -> None:
+def test_unreachable_host_is_reported_and_returns_with_its_flows(mesh: Mesh, module_processes: Processes) -> None:
     counted(mesh.of["web"][0], 5, "/kept")
     mesh.row("by=route,node", Route="/kept", Node="back", Requests=5)
     back = mesh.cluster.agents["back"]

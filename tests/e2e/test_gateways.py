@@ -106,7 +106,7 @@ def site(running: Site) -> Site:
     return running
 
 
-def test_tokens_are_verified_with_the_issuers_keys_of_the_moment(site: Site) -> None:
+def test_jwts_are_verified_with_the_issuers_current_keys(site: Site) -> None:
     sign = site.issuer("RS256")
     write(site.agent, *site.example("Permissions and tokens"))
     reaches(site.web, 403, path="/admin")
@@ -147,7 +147,7 @@ def test_a_token_of_one_of_several_providers_is_enough(site: Site) -> None:
         reaches(site.web, "old", authorization=token)
 
 
-def test_an_api_gateway_lets_in_by_host_path_and_token(site: Site) -> None:
+def test_api_gateway_admits_by_host_path_and_jwt(site: Site) -> None:
     agent, at, sign = site.agent, site.gateway("edge", "api-gateway"), site.issuer("ES256")
     context = ssl.create_default_context(cafile=site.files / "ca.pem")
 
@@ -182,7 +182,7 @@ def test_an_api_gateway_lets_in_by_host_path_and_token(site: Site) -> None:
     assert "consul_mesh_gateway_cert_expiry" in agent.api.get("/v1/agent/metrics?format=prometheus").text
 
 
-def test_no_rewrite_spelling_or_router_leads_around_a_gateways_token(site: Site) -> None:
+def test_no_rewrite_path_spelling_or_router_bypasses_gateway_jwt_check(site: Site) -> None:
     def rule(prefix: str, service: str, **filters: Any) -> Any:
         return {
             "Matches": {"Path": {"Match": "prefix", "Value": prefix}},
@@ -206,7 +206,7 @@ def test_no_rewrite_spelling_or_router_leads_around_a_gateways_token(site: Site)
     reaches(at, 401, path="/a")
 
 
-def test_listeners_that_share_a_port_and_a_route_ask_for_the_tokens_of_each(site: Site) -> None:
+def test_listeners_sharing_a_port_and_route_each_require_their_jwts(site: Site) -> None:
     at = site.gateway("edge", "api-gateway")
     plain = {"Name": "open", "Protocol": "http", "Port": at[1]}
     guarded = plain | {"Name": "staff", "Override": {"JWT": {"Providers": {"Name": "sso"}}}}
@@ -274,7 +274,7 @@ def test_a_gateway_is_registered_and_started_by_hand_with_consuls_flags(site: Si
     agent.api.done("/v1/agent/service/deregister/by-hand")
 
 
-def test_a_terminating_gateway_gives_a_service_outside_an_identity_and_intentions(site: Site) -> None:
+def test_terminating_gateway_gives_external_service_identity_and_intentions(site: Site) -> None:
     agent, outside = site.agent, {"Service": "billing", "Port": site.outside.port}
     agent.api.done("/v1/catalog/register", {"Node": "far", "Address": site.outside.host, "Service": outside})
     site.gateway("exit", "terminating-gateway")

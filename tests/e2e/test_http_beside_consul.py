@@ -135,7 +135,7 @@ _NEWER = ("x-consul-results-filtered-by-acls", "x-consul-default-acl-policy", "x
 
 @dataclass
 class Answer:
-    """What one side said, without what each side chooses by itself."""
+    """One side's response, without the values that each side generates itself."""
 
     status: int
     headers: dict[str, str]
@@ -314,20 +314,20 @@ def _side_by_side(processes: Processes, *settings: str) -> Iterator[Beside]:
 
 @needs_consul
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
-def test_our_answers_are_consuls_or_differ_for_a_reason(file: Path, beside: Beside) -> None:
+def test_responses_match_consul_or_have_a_known_difference(file: Path, beside: Beside) -> None:
     wrong = [found for scripted in requests(file.read_text()) if (found := beside.play(scripted))]
     assert not wrong, "\n" + "\n".join(wrong)
 
 
 @needs_consul
 @pytest.mark.parametrize("file", CLOSED, ids=lambda file: file.stem)
-def test_closed_agents_refuse_and_leave_out_the_same(file: Path, closed_beside: Beside) -> None:
+def test_acl_denials_and_filtering_match_consul(file: Path, closed_beside: Beside) -> None:
     wrong = [found for scripted in requests(file.read_text()) if (found := closed_beside.play(scripted))]
     assert not wrong, "\n" + "\n".join(wrong)
 
 
 @needs_consul
-def test_nearly_all_answers_are_equal(beside: Beside, record_property: Callable[[str, object], None]) -> None:
+def test_nearly_all_responses_match(beside: Beside, record_property: Callable[[str, object], None]) -> None:
     if len(beside.played) < sum(1 for file in FILES for _ in requests(file.read_text())):
         pytest.skip("not all files were played")
     for what, begins, bars in (("requests", ("",), BARS), ("requests about the mesh", MESH, MESH_BARS)):
@@ -367,7 +367,7 @@ ONLY_OURS = re.compile(
 _FILTERED_LATER = {"/v1/catalog/services", "/v1/agent/members", "/v1/config/{entry}"}
 
 
-def test_every_route_is_asked_with_all_its_parameters() -> None:
+def test_every_route_and_parameter_is_compared() -> None:
     router, asked = Router(all_routes()), defaultdict[Route, set[str]](set)
     for scripted in (scripted for file in FILES + CLOSED for scripted in requests(file.read_text())):
         path, _, query = scripted.path.partition("?")

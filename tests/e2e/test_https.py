@@ -1,4 +1,4 @@
-"""HTTPS with the certificates that `rostra tls` makes, exchanged while the agent runs."""
+"""HTTPS with certificates from `rostra tls`, rotated while the agent runs."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def made(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_clients_are_served_over_https_and_have_to_show_who_they_are(made: Path, processes: Processes) -> None:
+def test_https_requires_a_client_certificate(made: Path, processes: Processes) -> None:
     host = new_host()
     port = free_port(host)
     tls(made, "cert", "create", "-server", f"-additional-ipaddress={host}")
@@ -122,7 +122,7 @@ def test_without_files_an_agent_serves_https_with_its_nodes_certificate(processe
     assert not speaks_1_2(agent, port)
 
 
-def test_what_is_sealed_for_a_node_opens_with_its_key_and_no_other(tmp_path: Path) -> None:
+def test_data_sealed_for_a_node_opens_only_with_its_key(tmp_path: Path) -> None:
     def tls(*words: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
         return subprocess.run([*ROSTRA, "tls", *words], cwd=tmp_path, input=stdin, capture_output=True, text=True)
 

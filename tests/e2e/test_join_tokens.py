@@ -1,4 +1,4 @@
-"""`rostra init` and join tokens: a closed cluster from the first command, and who gets into it."""
+"""`rostra init` and join tokens: a cluster that has ACLs from the first command, and which nodes may join it."""
 
 from __future__ import annotations
 
@@ -101,14 +101,14 @@ def founded(module_processes: Processes) -> Founded:
     return found
 
 
-def test_a_new_cluster_is_closed_and_usable(founded: Founded) -> None:
+def test_new_cluster_is_default_deny_and_usable(founded: Founded) -> None:
     refused = founded.server.rostra("kv", "put", "a", "1")
     assert refused.status == 1
     assert "anonymous token lacks permission 'key:write' on \"a\"" in refused.err
     assert founded.server.rostra("kv", "put", "a", "1", token=founded.management).status == 0
 
 
-def test_hosts_join_with_a_token_each_and_nobody_else_with_the_same(
+def test_each_host_joins_with_its_own_token_which_cannot_be_reused(
     founded: Founded, module_processes: Processes
 ) -> None:
     client, server = Host.new(module_processes, "c1"), Host.new(module_processes, "s2")
@@ -143,7 +143,7 @@ def test_an_agent_joins_by_the_token_in_its_configuration(founded: Founded, modu
     eventually("it is a member", lambda: founded.members().get("c3") == "client", 20)
 
 
-def test_a_token_lets_in_whom_it_is_for_and_as_long_as_it_lives(founded: Founded, tmp_path: Path) -> None:
+def test_token_admits_only_its_intended_node_until_it_expires(founded: Founded, tmp_path: Path) -> None:
     async def refused(text: str, name: str, key: str) -> str:
         with pytest.raises(RostraError) as error:
             await join(parse_join_token(text), tmp_path / key, name)
@@ -166,7 +166,7 @@ def test_a_token_lets_in_whom_it_is_for_and_as_long_as_it_lives(founded: Founded
             if one["Node"] == "d1":
                 founded.server.rostra("join-token", "revoke", one["ID"], token=founded.management)
 
-        async def is_unknown() -> bool:  # until the server has closed its door to it, it is told that it was revoked
+        async def is_unknown() -> bool:  # until the listener drops the token, the server reports it as revoked
             return "does not know the join token" in await refused(token, "d1", "a")
 
         await waiting.eventually(is_unknown)
@@ -176,7 +176,7 @@ def test_a_token_lets_in_whom_it_is_for_and_as_long_as_it_lives(founded: Founded
     asyncio.run(all_of_them())
 
 
-def test_a_token_lets_in_as_many_keys_as_it_has_uses(founded: Founded, tmp_path: Path) -> None:
+def test_token_admits_as_many_keys_as_it_has_uses(founded: Founded, tmp_path: Path) -> None:
     token = parse_join_token(founded.new_token("-uses=2", "-ttl=300h"))
 
     async def is_let_in(name: str) -> bool:
@@ -196,7 +196,7 @@ def test_a_token_lets_in_as_many_keys_as_it_has_uses(founded: Founded, tmp_path:
     assert "2 of 2: u1, u2" in founded.server.rostra("join-token", "list", token=founded.management).out
 
 
-def test_a_join_token_opens_no_other_door(founded: Founded, tmp_path: Path) -> None:
+def test_join_token_grants_no_other_access(founded: Founded, tmp_path: Path) -> None:
     token = parse_join_token(founded.new_token())
     host, _, port = token.servers[0][0].rpartition(":")
 
@@ -215,7 +215,7 @@ def test_a_join_token_opens_no_other_door(founded: Founded, tmp_path: Path) -> N
         finally:
             connection.close()
 
-    def may_knock() -> bool:  # the server opens its door a moment after it has made the token
+    def may_knock() -> bool:  # the listener accepts the token a moment after its creation
         try:
             asyncio.run(knock("rpc", "ping"))
         except RostraError as error:
@@ -256,7 +256,7 @@ def _write_leaf_of(issuer: str, identity: NodeIdentity, token: JoinToken) -> Non
     identity.cert_path.write_bytes(leaf.public_bytes(serialization.Encoding.PEM))
 
 
-def test_a_server_of_another_cluster_is_not_believed(founded: Founded, tmp_path: Path) -> None:
+def test_server_of_another_cluster_is_not_trusted(founded: Founded, tmp_path: Path) -> None:
     token = parse_join_token(founded.new_token())
     client = JoinToken(token.secret, token.ca_pem, ((token.servers[0][0], "ab" * 16),))
     with pytest.raises(NoLeader, match="is not the server that the join token names"):

@@ -1,4 +1,4 @@
-"""`limits {}` at a real agent, which takes them over by a reload. Their arithmetic is in `test_rate_limit.py`."""
+"""`limits {}` on a real agent, applied by a reload. `test_rate_limit.py` tests the arithmetic."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def limited(module_processes: Processes) -> Callable[[str], Agent]:
     return with_limits
 
 
-def test_a_token_past_its_blocking_queries_gets_429_and_others_go_on(limited: Callable[[str], Agent]) -> None:
+def test_token_over_its_blocking_query_limit_gets_429_and_others_do_not(limited: Callable[[str], Agent]) -> None:
     agent = limited("watches_per_token = 1")
     agent.api.done("/v1/kv/watched", b"old")
     path = f"/v1/kv/watched?raw&index={agent.api.get('/v1/kv/watched').headers['X-Consul-Index']}"
@@ -50,7 +50,9 @@ def test_a_token_past_its_blocking_queries_gets_429_and_others_go_on(limited: Ca
     assert agent.api.get(f"{path}&token=one").body == b"new"
 
 
-def test_past_rpc_rate_lists_go_first_renewals_last_and_the_agents_own_never(limited: Callable[[str], Agent]) -> None:
+def test_rpc_rate_sheds_lists_first_renewals_last_and_never_the_agents_requests(
+    limited: Callable[[str], Agent],
+) -> None:
     api = limited("").api
     api.done("/v1/kv/a", b"1")
     session = api.put("/v1/session/create", {"TTL": "1h", "Checks": []}).json()["ID"]

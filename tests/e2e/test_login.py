@@ -1,6 +1,6 @@
-"""`rostra login`: by a token that was signed elsewhere, and with a browser at a real OpenID provider.
+"""`rostra login` with an externally signed JWT, and with a browser at a real OpenID provider.
 
-The other commands of `rostra acl`, and `rostra session`, are run at the same closed agent.
+The other `rostra acl` commands and `rostra session` run against the same agent with ACLs.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def done(agent: Agent, *words: str) -> str:
     return found.out
 
 
-def test_a_token_that_was_signed_elsewhere_becomes_one_of_this_cluster(agent: Agent, tmp_path: Path) -> None:
+def test_external_jwt_is_exchanged_for_an_acl_token(agent: Agent, tmp_path: Path) -> None:
     key = ed25519.Ed25519PrivateKey.generate()
     form = serialization.PublicFormat.SubjectPublicKeyInfo
     public = key.public_key().public_bytes(serialization.Encoding.PEM, form).decode()
@@ -90,7 +90,7 @@ def test_a_token_that_was_signed_elsewhere_becomes_one_of_this_cluster(agent: Ag
 
 
 @pytest.mark.filterwarnings("ignore")  # of the provider's own libraries
-def test_somebody_logs_in_with_the_browser(agent: Agent, tmp_path: Path) -> None:
+def test_browser_login(agent: Agent, tmp_path: Path) -> None:
     provider = pytest.importorskip("oidc_provider_mock", reason="no OpenID provider: pip install -e .[lab]")
     ann = provider.User(sub="ann", claims={"team": "ops"})
     with provider.run_server_in_thread(user_claims=[ann]) as server:
@@ -189,7 +189,7 @@ def _overhear(server: Any) -> dict[str, dict[str, str]]:
 
 
 def _browse(url: str, who: str) -> None:
-    """What a browser does: it sends the form, and goes where it is sent."""
+    """Act as a browser: submit the form and follow the redirects."""
     with urllib.request.urlopen(url, timeout=10) as page:
         field = re.search(r'name="(sub|username)"', page.read().decode())
     assert field is not None
@@ -198,7 +198,7 @@ def _browse(url: str, who: str) -> None:
         assert "You may close this page" in page.read().decode()
 
 
-def test_rules_that_do_nothing_are_named_before_and_when_they_are_written(agent: Agent, tmp_path: Path) -> None:
+def test_ineffective_rules_are_reported_before_and_on_write(agent: Agent, tmp_path: Path) -> None:
     file = tmp_path / "rules.hcl"
     file.write_text('key "a" { policy = "read" }\nkey "a" { policy = "deny" }\nservise "web" { policy = "read" }\n')
     linted = rostra(agent, "acl", "policy", "lint", str(file))
@@ -212,7 +212,7 @@ def test_rules_that_do_nothing_are_named_before_and_when_they_are_written(agent:
     )
 
 
-def test_an_operator_gives_rights_by_a_role_and_learns_who_may_what_and_why(agent: Agent) -> None:
+def test_permissions_are_granted_by_a_role_and_explained(agent: Agent) -> None:
     def acl(line: str, *more: str) -> str:
         return done(agent, "acl", *line.split(), *more)
 
@@ -239,7 +239,7 @@ def test_an_operator_gives_rights_by_a_role_and_learns_who_may_what_and_why(agen
     assert "team" not in acl("role list")
 
 
-def test_dns_says_by_which_token_it_answers_and_when_that_is_refused(agent: Agent) -> None:
+def test_dns_reports_its_token_and_when_it_is_refused(agent: Agent) -> None:
     assert "give TYPE and TOKEN" in rostra(agent, "acl", "set-agent-token", "dns").err
     made = json.loads(done(agent, "acl", "token", "create", "-templated-policy=builtin/dns", "-format=json"))
     done(agent, "acl", "set-agent-token", "dns", made["SecretID"])
@@ -252,7 +252,7 @@ def test_dns_says_by_which_token_it_answers_and_when_that_is_refused(agent: Agen
     assert made["SecretID"] not in agent.process.log
 
 
-def test_a_session_is_made_shown_renewed_and_ended_by_hand(agent: Agent) -> None:
+def test_cli_creates_shows_renews_and_destroys_a_session(agent: Agent) -> None:
     made = ("session", "create", "-name=backup", "-ttl=1h", "-lock-delay=2s", "-behavior=delete")
     session = eventually("the node is registered and passing", lambda: done(agent, *made)).strip()
     done(agent, "kv", "put", "-acquire", f"-session={session}", "held")

@@ -111,7 +111,7 @@ def test_the_agent_runs_both_sidecars_with_checks_that_pass(mesh: Mesh) -> None:
     assert [(r["Service"]["ID"], r["Service"]["Port"]) for r in rows] == [("api-sidecar-proxy", mesh.public[1])]
 
 
-def test_the_public_port_answers_nobody_without_a_certificate(mesh: Mesh) -> None:
+def test_public_port_requires_a_client_certificate(mesh: Mesh) -> None:
     before = mesh.api.accepted
     with socket.create_connection(mesh.public, timeout=30) as connection:
         connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
@@ -121,7 +121,7 @@ def test_the_public_port_answers_nobody_without_a_certificate(mesh: Mesh) -> Non
     assert mesh.api.accepted == before
 
 
-def test_deny_closes_an_open_connection_at_once_and_allow_heals(mesh: Mesh) -> None:
+def test_deny_closes_open_connection_at_once_and_allow_restores_traffic(mesh: Mesh) -> None:
     with mesh.connect() as connection:
         assert connection.recv(3) == b"api"
         connection.sendall(b"alive")
@@ -137,7 +137,7 @@ def test_deny_closes_an_open_connection_at_once_and_allow_heals(mesh: Mesh) -> N
     eventually("web reaches api again", mesh.greeted, 5)
 
 
-def test_an_intention_about_others_leaves_open_connections_alone(mesh: Mesh) -> None:
+def test_unrelated_intention_keeps_connections_open(mesh: Mesh) -> None:
     with mesh.connect() as connection:
         assert connection.recv(3) == b"api"
         mesh.agent.said("intention", "create", "-replace", "-deny", "other", "api")
@@ -173,7 +173,7 @@ def test_an_api_that_is_critical_gets_no_traffic(mesh: Mesh) -> None:
     eventually("it is back", mesh.greeted, 5)
 
 
-def test_a_deregistered_service_takes_its_sidecar_along(processes: Processes) -> None:
+def test_deregistering_a_service_removes_its_sidecar(processes: Processes) -> None:
     agent = processes.dev()
     agent.api.done("/v1/agent/service/register", {"Name": "gone", "Port": 1, "Connect": {"SidecarService": {}}})
     [pid] = eventually("its sidecar runs", agent.proxy_pids, 5)
@@ -199,7 +199,7 @@ def test_proxies_end_with_the_agent(processes: Processes, number: int, within_s:
     api.close()
 
 
-def test_a_sidecar_that_is_not_supervised_is_the_users_and_outlives_the_agent(processes: Processes) -> None:
+def test_unsupervised_sidecar_outlives_the_agent(processes: Processes) -> None:
     agent = processes.dev()
     api = EchoServer(agent.host, "api")
     mesh = register(agent, api, supervise=False)
@@ -221,7 +221,7 @@ def test_a_sidecar_that_is_not_supervised_is_the_users_and_outlives_the_agent(pr
 
 
 @pytest.mark.parametrize(("shared", "count"), [("false", 2), ("true", 1)])
-def test_proxies_of_a_unit_of_their_own_go_on_while_the_agent_is_exchanged(
+def test_proxies_in_their_own_unit_keep_serving_while_the_agent_is_replaced(
     processes: Processes, shared: str, count: int
 ) -> None:
     directory = processes.directory / "s1"
@@ -276,7 +276,7 @@ def test_proxies_of_a_unit_of_their_own_go_on_while_the_agent_is_exchanged(
     api.close()
 
 
-def test_a_unit_of_proxies_says_what_it_lacks(processes: Processes) -> None:
+def test_proxy_unit_reports_missing_prerequisites(processes: Processes) -> None:
     done = processes.rostra("connect", "proxies", "-dev")
     assert (done.status, done.err) == (
         1,
@@ -284,7 +284,7 @@ def test_a_unit_of_proxies_says_what_it_lacks(processes: Processes) -> None:
     )
 
 
-def test_a_proxy_for_a_service_that_is_not_there_says_so(processes: Processes) -> None:
+def test_proxy_for_an_unknown_service_reports_it(processes: Processes) -> None:
     agent = processes.dev()
     proxy = processes.start([*ROSTRA, "connect", "proxy", "-sidecar-for=nobody", f"-http-addr={agent.api.address}"])
     eventually("it says what is wrong", lambda: "nobody" in proxy.log, 5)

@@ -68,7 +68,7 @@ def agent(processes: Processes) -> Agent:
     return agent
 
 
-def test_lifetimes_change_under_the_same_root_and_another_key_brings_a_new_one(agent: Agent, tmp_path: Path) -> None:
+def test_ttl_change_keeps_the_root_and_key_change_rotates_it(agent: Agent, tmp_path: Path) -> None:
     first = active(agent)
     assert configure(agent, LeafCertTTL="2h").out == "Configuration updated!\n"
     shown = ca(agent, "get-config").out
@@ -97,7 +97,7 @@ def test_lifetimes_change_under_the_same_root_and_another_key_brings_a_new_one(a
     assert new_leaf_is_good_under(agent, second["RootCert"])
 
 
-def test_rotate_tells_its_steps_and_ends_when_nobody_is_waited_for(agent: Agent) -> None:
+def test_rotate_prints_its_steps_and_ends_when_no_node_is_pending(agent: Agent) -> None:
     first, done = active(agent), ca(agent, "rotate")
     assert (done.status, "Rotation complete. The old root stays trusted until 2" in done.out.splitlines()[-1]) == (
         0,
@@ -106,7 +106,7 @@ def test_rotate_tells_its_steps_and_ends_when_nobody_is_waited_for(agent: Agent)
     assert active(agent)["ID"] != first["ID"]
 
 
-def test_a_root_of_ones_own_is_taken_once_and_its_key_is_never_shown(agent: Agent, tmp_path: Path) -> None:
+def test_custom_root_is_accepted_once_and_its_key_is_never_shown(agent: Agent, tmp_path: Path) -> None:
     outside = OutsideCa(tmp_path / "ca")
     assert "PrivateKey must be an unencrypted EC or RSA key" in configure(agent, PrivateKey="x").err
     for said in ("A rotation", "updated!\n"):
@@ -117,7 +117,7 @@ def test_a_root_of_ones_own_is_taken_once_and_its_key_is_never_shown(agent: Agen
     assert "PRIVATE" not in ca(agent, "get-config").out + agent.process.log
 
 
-def test_a_root_that_nears_its_end_is_a_warning_and_then_critical(agent: Agent) -> None:
+def test_expiring_root_is_a_warning_and_then_critical(agent: Agent) -> None:
     for days_old, code in ((600, 429), (950, 503)):
         root, key_pem = create_root("old.consul", int(time.time() - days_old * 86400) * 1000, 1, ttl_s=1000 * 86400)
         assert configure(agent, PrivateKey=key_pem, RootCert=root["cert_pem"]).status == 0
@@ -125,7 +125,7 @@ def test_a_root_that_nears_its_end_is_a_warning_and_then_critical(agent: Agent) 
         assert (agent.api.get("/v1/connect/ca/health").status, ca(agent, "status").status) == (code, 2)
 
 
-def test_an_external_root_is_tried_before_the_mesh_gets_it(agent: Agent, tmp_path: Path) -> None:
+def test_external_root_is_validated_before_use(agent: Agent, tmp_path: Path) -> None:
     outside, first = OutsideCa(tmp_path / "ca"), active(agent)
     assert "create one with `rostra connect ca csr`" in ca(agent, "import", "-", given=outside.root_pem).err
     request, root = ca(agent, "csr").out, outside.root_pem
@@ -174,7 +174,7 @@ def test_vault_signs_the_intermediate_and_its_token_goes_nowhere_else(agent: Age
     assert "the request to Vault failed" in ca(agent, "rotate").err
 
 
-def test_a_cluster_begins_with_the_ca_and_the_entries_of_its_files_and_keeps_vaults_token_alive(
+def test_cluster_bootstraps_ca_and_entries_from_files_and_renews_vault_token(
     processes: Processes, tmp_path: Path
 ) -> None:
     with real_vault(tmp_path) as vault:

@@ -1,4 +1,4 @@
-"""Others in our mesh, under certificates of our CA: applications without a proxy, Consul's own proxy, and Envoy."""
+"""Other mesh participants with certificates from our CA: applications without a proxy, Consul's proxy, and Envoy."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def greeting(host: str, port: int) -> str:
         return heard(connection)
 
 
-def test_the_example_of_the_docs_answers_whom_the_intentions_allow(mesh: Mesh, module_processes: Processes) -> None:
+def test_docs_example_serves_callers_that_intentions_allow(mesh: Mesh, module_processes: Processes) -> None:
     agent, port = mesh.agent, free_port(mesh.agent.host)
     (example,) = re.findall(r"```python\n(.*?)```", (REPO / "docs/guides/mesh.md").read_text(), re.DOTALL)
     program = example.replace('"0.0.0.0", 8443', f"{agent.host!r}, {port}")
@@ -65,7 +65,7 @@ def test_the_example_of_the_docs_answers_whom_the_intentions_allow(mesh: Mesh, m
     running.stop()
 
 
-def test_with_sockets_each_side_knows_the_other_and_refuses_an_impostor(mesh: Mesh) -> None:
+def test_native_sockets_authenticate_both_sides_and_refuse_an_impostor(mesh: Mesh) -> None:
     agent = mesh.agent
     with (
         Service("vault", http_addr=agent.api.address) as vault,

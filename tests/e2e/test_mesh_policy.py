@@ -97,7 +97,7 @@ def test_connections_follow_subsets_failover_and_redirects(mesh: Mesh, agent: Ag
     reaches(mesh, "")
 
 
-def test_a_resolver_chooses_how_connections_are_shared_out(mesh: Mesh, agent: Agent) -> None:
+def test_resolver_sets_the_load_balancing_policy(mesh: Mesh, agent: Agent) -> None:
     write(agent, "service-resolver", "api", LoadBalancer={"Policy": "round_robin"})
     eventually("they take turns", lambda: "apiv2" * 14 in "".join(greetings(mesh, 30)), 10)
     write(agent, "service-resolver", "api", LoadBalancer={"Policy": "maglev", "HashPolicies": {"SourceIP": True}})
@@ -123,7 +123,7 @@ def test_a_connection_above_a_limit_is_refused_until_another_ends(
     eventually("there is room again", lambda: "v2" in greetings(mesh), 10)
 
 
-def test_a_deny_keeps_or_drains_open_connections_as_it_says(mesh: Mesh, agent: Agent) -> None:
+def test_deny_keeps_or_drains_open_connections_as_configured(mesh: Mesh, agent: Agent) -> None:
     with mesh.connect() as held:
         assert heard(held)
         for choice in ("keep", "1h"):
@@ -137,7 +137,7 @@ def test_a_deny_keeps_or_drains_open_connections_as_it_says(mesh: Mesh, agent: A
         assert heard(held) == ""
 
 
-def test_one_process_serves_all_and_a_service_comes_and_goes_beside_open_connections(mesh: Mesh, agent: Agent) -> None:
+def test_shared_proxy_adds_and_removes_a_service_without_closing_connections(mesh: Mesh, agent: Agent) -> None:
     (pid,), address = agent.proxy_pids(), (agent.host, free_port(agent.host))
 
     def listens() -> bool:
@@ -155,7 +155,7 @@ def test_one_process_serves_all_and_a_service_comes_and_goes_beside_open_connect
         assert (heard(held), agent.proxy_pids()) == ("still", [pid])
 
 
-def test_open_connections_are_listed_and_ended_by_who_is_at_their_ends(mesh: Mesh, agent: Agent) -> None:
+def test_open_connections_are_listed_and_closed_by_source_and_destination(mesh: Mesh, agent: Agent) -> None:
     def listed(*flags: str) -> list[list[str]]:
         rows = [line.split() for line in agent.said("connections", "ls", "-source=web", *flags).splitlines()[1:]]
         return [[row[0], *row[2:5], row[6]] for row in rows]
@@ -225,7 +225,7 @@ def test_apply_shows_writes_warns_and_prunes_only_its_own(agent: Agent, tmp_path
     assert agent.said("config", "list") == "service-defaults/api\nservice-defaults/theirs\nservice-intentions/api\n"
 
 
-def test_faults_of_files_are_named_with_line_and_column(agent: Agent, tmp_path: Path) -> None:
+def test_file_errors_name_line_and_column(agent: Agent, tmp_path: Path) -> None:
     file = tmp_path / "a.hcl"
     file.write_text('kind = "service-resolver"\nname = "a"\nsubsets "v" {\n  filter = "Nope == 1"\n}\nredirekt = 1\n')
     done = agent.rostra("config", "validate", str(tmp_path))
@@ -257,7 +257,7 @@ def test_a_plan_is_the_same_against_the_cluster_its_snapshot_and_its_files(agent
         "agent/service/web-sidecar-proxy",
     ],
 )
-def test_whoever_waits_is_told_of_an_entry_that_concerns_it(agent: Agent, path: str) -> None:
+def test_blocking_query_wakes_for_a_relevant_entry(agent: Agent, path: str) -> None:
     write(agent, "service-resolver", "alias", Redirect={"Service": "api"})
 
     def without_grpc() -> Answer:
@@ -275,7 +275,7 @@ def test_whoever_waits_is_told_of_an_entry_that_concerns_it(agent: Agent, path: 
         assert b'"grpc"' in waiting.result().body
 
 
-def test_what_grows_beyond_the_servers_bounds_by_decoding_is_refused_at_the_agent(agent: Agent) -> None:
+def test_agent_refuses_input_that_exceeds_server_limits_once_decoded(agent: Agent) -> None:
     route = {"Destination": {"RetryOnStatusCodes": [500] * 71, "RetryOn": "5xx", "RequestHeaders": {"Remove": "a"}}}
     router = {"Kind": "service-router", "Name": "a", "Routes": [route] * 256}
     assert "the entry is too large" in agent.api.put("/v1/config", router).text

@@ -1,4 +1,4 @@
-"""From the real Consul 1.8 to a closed cluster of ours: nothing is missing, and both answer all the time."""
+"""Migration from a real Consul 1.8 to a Rostra cluster with ACLs: nothing is lost, and both keep serving."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.real_consul import Asked, needs_consul, running_consul
 pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_consul]
 
 KEYS, SERVICES, INTENTIONS, POLICIES = 1000, 100, 50, 20
-FIRST = "99999999-2222-3333-4444-555555555555"  # the token that may do everything in Consul
+FIRST = "99999999-2222-3333-4444-555555555555"  # Consul's management token
 ACLS = f'-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ master = "{FIRST}" agent = "{FIRST}" }} }}'
 
 Ask = Callable[..., Any]
@@ -39,14 +39,14 @@ class Sides(NamedTuple):
         return self.agent.rostra("migrate", what, *self.source, *words)
 
     def copy(self, *words: str) -> dict[str, Any]:
-        """What is said of each resource; fails where the command does."""
+        """Run the copy, which must succeed, and return its report for each resource."""
         done = self.migrate("cluster", f"-token={MANAGEMENT}", "-format=json", *words)
         assert done.status in (0, 2), done.err
         return dict(json.loads(done.out)["Resources"])
 
 
 def asking(host: str, port: int, token: str) -> Ask:
-    """What is answered; fails where that is no 200."""
+    """Build requests to one side that return the response and fail unless the status is 200."""
 
     def ask(method: str, path: str, body: Any = None) -> Any:
         connection = Asked(host, port)
@@ -180,7 +180,7 @@ def seen(ask: Ask, path: str) -> Any:
     return plain(ask("GET", path))
 
 
-def test_nothing_is_missing_and_both_answer_all_the_time(sides: Sides) -> None:
+def test_migration_copies_everything_while_both_sides_serve(sides: Sides) -> None:
     assert {one["Written"] for one in sides.copy("-preview").values()} == {0}
     with clients(sides.consul, sides.rostra) as counts:
         told = sides.copy()
@@ -213,7 +213,7 @@ def test_nothing_is_missing_and_both_answer_all_the_time(sides: Sides) -> None:
     assert len(sides.rostra("GET", "/v1/query/q1/execute")["Nodes"]) == 1
 
 
-def test_a_further_run_takes_what_has_changed_and_deletes_only_where_told(sides: Sides) -> None:
+def test_second_run_copies_changes_and_deletes_only_on_request(sides: Sides) -> None:
     sides.copy()
     sides.consul("PUT", "/v1/kv/app/new", b"1")
     sides.consul("DELETE", "/v1/kv/large")
@@ -229,7 +229,7 @@ def test_a_further_run_takes_what_has_changed_and_deletes_only_where_told(sides:
     assert "large" not in sides.rostra("GET", "/v1/kv/?keys")
 
 
-def test_with_a_record_what_consul_revokes_goes_and_what_was_written_here_stays(sides: Sides, tmp_path: Path) -> None:
+def test_with_a_record_consuls_revocations_apply_and_local_writes_stay(sides: Sides, tmp_path: Path) -> None:
     record = f"-record={tmp_path / 'record'}"
     for key in ("moved", "both", "gone"):
         sides.consul("PUT", f"/v1/kv/{key}", b"1")
@@ -254,7 +254,7 @@ def test_with_a_record_what_consul_revokes_goes_and_what_was_written_here_stays(
     assert {sides.rostra("GET", f"/v1/kv/{key}")[0]["Value"] for key in ("moved", "both", "own")} == {"Mg=="}
 
 
-def test_services_of_an_agent_are_as_healthy_here_before_and_after_ours_takes_over(sides: Sides) -> None:
+def test_services_keep_their_health_when_our_agent_takes_over(sides: Sides) -> None:
     up, down = HealthPage("127.0.0.1"), HealthPage("127.0.0.1")
     down.status = 500
     for name, page in (("up", up), ("down", down)):
@@ -283,7 +283,7 @@ def test_services_of_an_agent_are_as_healthy_here_before_and_after_ours_takes_ov
         down.close()
 
 
-def test_the_two_sides_are_not_mixed_up(sides: Sides) -> None:
+def test_source_and_destination_cannot_be_confused(sides: Sides) -> None:
     consul = sides.source[0].removeprefix("-from=")
     done = sides.agent.rostra("migrate", "cluster", f"-http-addr={consul}", *sides.source)
     assert (done.status, "is not Rostra" in done.err) == (1, True), done

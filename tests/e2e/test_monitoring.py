@@ -1,4 +1,4 @@
-"""What `deploy/monitoring` gives Prometheus and Grafana, tried by a real Prometheus at a closed cluster with a mesh.
+"""The Prometheus and Grafana files of `deploy/monitoring`, tested with a real Prometheus on a mesh with ACLs.
 
 The long form has 3 servers, 10 agents and 21 sidecars: `pytest -s -m long tests/e2e/test_monitoring.py`.
 """
@@ -183,7 +183,7 @@ def test_every_host_and_proxy_is_scraped_without_a_warning(watched: Watched) -> 
         assert not [one for one, n in Counter(line.rpartition(" ")[0] for line in lines).items() if one and n > 1]
 
 
-def test_each_number_has_one_type_and_that_is_consuls_or_envoys(watched: Watched) -> None:
+def test_each_metric_has_one_type_which_matches_consul_or_envoy(watched: Watched) -> None:
     wanted = {
         "counter": "consul_raft_apply consul_raft_state_leader consul_rpc_request envoy_tcp_downstream_cx_total",
         "gauge": "consul_autopilot_healthy consul_members_servers consul_xds_server_streams envoy_server_uptime",
@@ -213,7 +213,7 @@ def test_the_dashboards_that_consul_and_envoy_publish_find_data(watched: Watched
     print(eventually("all have data", listed, 30, 1))
 
 
-def test_agents_are_found_and_services_where_they_say_that_their_numbers_are(watched: Watched) -> None:
+def test_agents_and_services_with_metrics_metadata_are_discovered(watched: Watched) -> None:
     def found() -> dict[str, dict[str, Any]]:
         active = watched.prometheus.get("/api/v1/targets?state=active").json()["data"]["activeTargets"]
         return {target["labels"].get("service", "an agent"): target for target in active}
@@ -236,7 +236,7 @@ def test_every_panel_shows_something(watched: Watched, board: Path) -> None:
             watched.until(question)
 
 
-def test_every_alert_is_about_numbers_that_agents_have(watched: Watched) -> None:
+def test_every_alert_uses_metrics_that_agents_export(watched: Watched) -> None:
     def evaluated() -> list[dict[str, Any]]:
         groups = watched.prometheus.get("/api/v1/rules").json()["data"]["groups"]
         rules = [rule for group in groups for rule in group["rules"]]

@@ -1,4 +1,4 @@
-"""Operators and three servers: who they are and who leads, taking one out, putting one in; also by Consul's CLI."""
+"""Operator commands on three servers: list, transfer leadership, remove and add a peer; also with Consul's CLI."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def health(cluster: Cluster) -> Any:
 
 
 def waits(agent: Agent, name: str) -> bool:
-    """Whether that server is listed as one that nothing hinders to be let in."""
+    """Return whether the server is listed as pending, with nothing that blocks its admission."""
     listed = agent.rostra("operator", "raft", "list-peers")
     return listed.status == 0 and f"is waiting to be admitted: rostra operator raft add-peer {name}" in listed.err
 
@@ -78,7 +78,7 @@ def test_every_agent_lists_the_same_servers(cluster: Cluster) -> None:
     assert sorted(line.split()[0] for line in lines[1:]) == ["s1", "s2", "s3"]
 
 
-def test_the_lead_is_moved_to_the_server_that_is_named_and_away_from_the_one_that_has_it(cluster: Cluster) -> None:
+def test_leadership_transfers_to_a_named_server_or_away_from_the_leader(cluster: Cluster) -> None:
     target = cluster.others(cluster.leading())[0].name
     server_id = servers(client(cluster))[target]["ID"]
     done = client(cluster).rostra("operator", "raft", "transfer-leader", f"-id={server_id}")
@@ -113,7 +113,7 @@ def test_health_is_429_while_a_server_is_away_and_200_when_it_is_back(cluster: C
     eventually("it is well again", lambda: health(cluster).status == 200, 20)
 
 
-def test_autopilots_configuration_is_one_for_all_and_changed_by_cas(cluster: Cluster) -> None:
+def test_autopilot_configuration_is_cluster_wide_and_supports_cas(cluster: Cluster) -> None:
     agent = client(cluster)
     assert agent.said("operator", "autopilot", "set-config", "-max-trailing-logs=300") == "Configuration updated!\n"
     for other in cluster.agents.values():
@@ -126,7 +126,7 @@ def test_autopilots_configuration_is_one_for_all_and_changed_by_cas(cluster: Clu
 
 
 @pytest.mark.skipif(not CONSUL, reason="ROSTRA_CONSUL_BIN names no consul binary")
-def test_consuls_own_cli_is_understood(cluster: Cluster) -> None:
+def test_consul_cli_works(cluster: Cluster) -> None:
     agent = client(cluster)
     theirs, ours = (f("operator", "raft", "list-peers") for f in (lambda *w: consul(agent, *w), agent.rostra))
     assert (theirs.status, theirs.out) == (ours.status, ours.out) == (0, ours.out)
@@ -141,7 +141,7 @@ def test_consuls_own_cli_is_understood(cluster: Cluster) -> None:
     assert (done.status, 'address "1.2.3.4:8300" was not found in the Raft configuration' in done.err) == (1, True)
 
 
-def test_a_leader_that_is_removed_hands_over_first_and_may_be_let_in_again(cluster: Cluster) -> None:
+def test_removed_leader_transfers_leadership_first_and_can_rejoin(cluster: Cluster) -> None:
     agent, removed = client(cluster), cluster.leading()
     agent.said("operator", "autopilot", "set-config", "-server-stabilization-time=1s")
     server_id = servers(agent)[removed.name]["ID"]
@@ -157,7 +157,7 @@ def test_a_leader_that_is_removed_hands_over_first_and_may_be_let_in_again(clust
     eventually("it has what was written without it", lambda: removed.api.keys("after-the-removal", "&stale"), 10)
 
 
-def test_a_server_that_lost_its_disk_is_taken_out_and_let_in_as_a_new_one(cluster: Cluster) -> None:
+def test_server_that_lost_its_disk_is_removed_and_admitted_as_new(cluster: Cluster) -> None:
     agent = client(cluster)
     agent.said("operator", "autopilot", "set-config", "-server-stabilization-time=1s")
     agent.api.write_key("kept", "1")
@@ -187,7 +187,7 @@ def test_a_server_that_lost_its_disk_is_taken_out_and_let_in_as_a_new_one(cluste
     agent.said("operator", "autopilot", "set-config", "-server-stabilization-time=10s")
 
 
-def test_without_a_majority_only_a_stale_question_is_answered(cluster: Cluster) -> None:
+def test_without_quorum_only_stale_queries_succeed(cluster: Cluster) -> None:
     left = cluster.leading()
     eventually("a leader is known", lambda: left.api.get(MEMBERS).headers.get("X-Consul-KnownLeader") == "true")
     for other in cluster.others(left):

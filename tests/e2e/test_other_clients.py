@@ -59,7 +59,7 @@ class View:
             self._index = index_now
 
 
-def test_templates_of_consul_template_are_rendered_anew_when_something_changes(agent: Agent) -> None:
+def test_consul_template_renders_again_after_a_change(agent: Agent) -> None:
     api = agent.api
     views = {
         'service "ct"': View(api, "/v1/health/service/ct", "&passing=1"),
@@ -85,7 +85,7 @@ def test_templates_of_consul_template_are_rendered_anew_when_something_changes(a
 
 
 def routes(api: Api) -> dict[str, list[str]]:
-    """What Traefik makes of the catalog at each refresh: the instances of all services that it is enabled for."""
+    """Read the catalog as Traefik does on each refresh: return the instances of all services that enable it."""
     found = {}
     enabled = "traefik.enable=true"
     for name, tags in api.get("/v1/catalog/services").json().items():
@@ -96,7 +96,7 @@ def routes(api: Api) -> dict[str, list[str]]:
     return found
 
 
-def test_traefik_finds_routes_and_hears_at_once_of_instances_that_fail(agent: Agent) -> None:
+def test_traefik_finds_routes_and_sees_failing_instances_at_once(agent: Agent) -> None:
     api = agent.api
     for port in (81, 82):
         service = {"Name": "shop", "ID": f"shop-{port}", "Port": port, "Tags": ["traefik.enable=true"]}
@@ -114,7 +114,7 @@ def test_traefik_finds_routes_and_hears_at_once_of_instances_that_fail(agent: Ag
     eventually("one is left", lambda: routes(api) == {"shop": both[:1]})
 
 
-def test_traefik_2_finds_instances_at_the_same_places_of_two_lists(agent: Agent) -> None:
+def test_traefik_2_finds_instances_in_the_same_order_in_both_lists(agent: Agent) -> None:
     for n in (3, 1, 4, 2, 5):
         service = {"Service": "paired", "ID": f"paired-{n * 7 % 5}", "Port": n}
         agent.api.done("/v1/catalog/register", {"Node": f"n{n}", "Address": f"10.0.0.{n}", "Service": service})

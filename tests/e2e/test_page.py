@@ -1,4 +1,4 @@
-"""The page in Chromium, on a real cluster with access control, real Envoys and their traffic.
+"""The web UI in Chromium, on a real cluster with ACLs, real Envoys and their traffic.
 
 Screenshots go to build/page/. With ROSTRA_RECORD_PICTURES=1, those of the README go to docs/pictures/.
 """
@@ -217,7 +217,7 @@ def shoot(tab: Visit, name: str, directory: str = "build/page") -> None:
 
 
 @pytest.mark.parametrize("view", [pytest.param(view, marks=[pytest.mark.long] * (view in LESSER)) for view in VIEWS])
-def test_a_view_shows_the_cluster_and_axe_finds_nothing(tab: Visit, view: str) -> None:
+def test_view_shows_the_cluster_and_passes_axe(tab: Visit, view: str) -> None:
     tab.open(view, *VIEWS[view])
     shoot(tab, view)
     assert tab.violations() == []
@@ -226,7 +226,7 @@ def test_a_view_shows_the_cluster_and_axe_finds_nothing(tab: Visit, view: str) -
 @pytest.mark.parametrize(
     "view", [view if view in ("overview", "topology") else pytest.param(view, marks=pytest.mark.long) for view in VIEWS]
 )
-def test_a_view_fits_a_phone_in_the_dark(tab: Visit, view: str) -> None:
+def test_view_fits_a_phone_in_dark_mode(tab: Visit, view: str) -> None:
     tab.page.set_viewport_size({"width": 375, "height": 760})
     tab.page.emulate_media(color_scheme="dark")
     tab.open(view, *VIEWS[view])
@@ -264,7 +264,7 @@ def test_a_service_is_one_box_of_the_topology_however_it_is_spelled(tab: Visit) 
     tab.sees("billing", "1/1 passing", within=".box.chosen")
 
 
-def test_a_denied_edge_says_why_and_is_allowed_after_a_simulation_by_the_keyboard(tab: Visit, shop: Shop) -> None:
+def test_denied_edge_is_explained_simulated_and_allowed_by_keyboard(tab: Visit, shop: Shop) -> None:
     tab.open("topology")
     tab.page.locator('.edge.bad[aria-label^="reports to stock"]').press("Enter")
     tab.sees("Decisiondenied", "default", within="dialog")
@@ -295,7 +295,7 @@ def test_allowing_a_denied_request_opens_its_route_and_no_more(tab: Visit, shop:
     eventually("others are not", lambda: ask(at, "/index/18/owner", "PUT").status == 403)
 
 
-def test_a_draft_of_an_intention_is_linted_and_overwrites_nobody(tab: Visit, shop: Shop) -> None:
+def test_intention_draft_is_linted_and_does_not_overwrite_concurrent_edits(tab: Visit, shop: Shop) -> None:
     tab.open("intentions?new=true")
     tab.field("Source").fill("*")
     tab.field("Destination").fill("vault")
@@ -317,7 +317,7 @@ def test_a_draft_of_an_intention_is_linted_and_overwrites_nobody(tab: Visit, sho
     assert (left["Name"], left["Permissions"][0]["HTTP"]["Methods"]) == ("*", ["GET"])
 
 
-def test_the_command_of_the_flows_gives_the_rows_that_are_shown(tab: Visit, shop: Shop) -> None:
+def test_copied_flows_command_returns_the_displayed_rows(tab: Visit, shop: Shop) -> None:
     tab.open("flows?by=decisions&source=web&denied=true")
     tab.press("Copy as CLI")
     tab.sees("mesh edges -since=5m -src=web -denied -by=source,destination,decision,rule", within="pre")
@@ -332,7 +332,7 @@ def test_weights_are_changed_by_hand(tab: Visit, shop: Shop) -> None:
 
 
 @pytest.mark.long
-def test_health_changes_by_itself_in_more_windows_than_a_browser_has_connections_for(tab: Visit, shop: Shop) -> None:
+def test_health_updates_live_in_more_tabs_than_the_browser_connection_limit(tab: Visit, shop: Shop) -> None:
     shop.register("queue", "passing", "is empty")
     with ExitStack() as stack:
         pages = [stack.enter_context(tab.context.new_page()) for _ in range(3)]
@@ -353,7 +353,7 @@ def test_a_failing_check_reaches_the_list_of_services_and_the_last_changes(tab: 
     tab.sees("critical", "queue", within='[aria-label="Changes in the last hour"] tr')
 
 
-def test_a_check_that_flaps_and_an_instance_that_the_guard_holds_say_so(tab: Visit, shop: Shop) -> None:
+def test_flapping_check_and_instance_held_by_health_guard_are_marked(tab: Visit, shop: Shop) -> None:
     api, ids = shop.api, [f"herd-{n}" for n in range(4)]
     api.done("/v1/operator/guard", {"Window": "1h"})
     for one in ids:
@@ -369,7 +369,7 @@ def test_a_check_that_flaps_and_an_instance_that_the_guard_holds_say_so(tab: Vis
         api.done(f"/v1/agent/service/deregister/{one}")
 
 
-def test_a_key_that_another_has_changed_shows_both_values_and_keeps_its_flags(tab: Visit, shop: Shop) -> None:
+def test_key_edit_conflict_shows_both_values_and_keeps_flags(tab: Visit, shop: Shop) -> None:
     path = f"/v1/kv/shop/motto?flags={2**64 - 1}"
     shop.api.done(path, b"first")
     tab.open("kv")
@@ -386,7 +386,7 @@ def test_a_key_that_another_has_changed_shows_both_values_and_keeps_its_flags(ta
     assert shop.api.get("/v1/kv/shop/motto").json()[0]["Flags"] == 2**64 - 1
 
 
-def test_a_copied_command_has_no_key_that_a_terminal_would_obey(tab: Visit, shop: Shop) -> None:
+def test_copied_command_has_no_control_characters(tab: Visit, shop: Shop) -> None:
     role = {"Name": "pasted", "Description": "it's\x15\x1b[201~\r\x9b\u202e%s\\"}
     made = shop.api.put("/v1/acl/role", role).json()
     tab.open(f"acl?tab=roles&id={made['ID']}")
@@ -410,7 +410,7 @@ def test_a_copied_command_writes_the_same_bytes(tab: Visit, shop: Shop) -> None:
     assert base64.b64decode(tab.field("Value (base64)").input_value()) == b"\xff\r\n"
 
 
-def test_a_token_with_few_rights_sees_nothing_more(tab: Visit, stranger: Visit, shop: Shop) -> None:
+def test_restricted_token_sees_only_what_it_may_read(tab: Visit, stranger: Visit, shop: Shop) -> None:
     tab.open("acl?tab=policies&id=new")
     tab.field("Name").fill("post")
     tab.field("Rules").fill('service "mail" { policy = "read" }\nnode "legacy" { policy = "read" }')
@@ -607,7 +607,7 @@ def test_a_refused_registration_shows_its_reason(browser: Any, module_processes:
 
 
 @pytest.mark.filterwarnings("ignore")  # of the provider's own libraries
-def test_somebody_logs_in_at_a_provider_and_the_token_ends_with_the_logout(stranger: Visit, shop: Shop) -> None:
+def test_oidc_login_and_logout_deletes_the_token(stranger: Visit, shop: Shop) -> None:
     provider = pytest.importorskip("oidc_provider_mock", reason="no OpenID provider: pip install -e .[lab]")
     stranger.context.route("https://**/*", lambda route: route.abort())  # the provider's page has a foreign style sheet
     with provider.run_server_in_thread(user_claims=[provider.User(sub="ann")]) as server:
@@ -631,7 +631,7 @@ def test_somebody_logs_in_at_a_provider_and_the_token_ends_with_the_logout(stran
     assert shop.api.get("/v1/acl/tokens?authmethod=people").json() == []
 
 
-def test_hostile_names_and_values_are_text_on_the_page_and_in_exports(tab: Visit, shop: Shop) -> None:
+def test_hostile_names_and_values_are_escaped_in_the_ui_and_exports(tab: Visit, shop: Shop) -> None:
     name = '=<img src=x onerror="throw 1">שלום🙂'
     value = f"<script>throw 2</script>\u202e{'W' * 10_000}"
     shop.register(name, "critical", value, node=name, Tags=[name, "__proto__"], Meta={"note": value[:500]})
@@ -658,7 +658,7 @@ def test_hostile_names_and_values_are_text_on_the_page_and_in_exports(tab: Visit
 
 
 @pytest.mark.parametrize("kind", ["policy", "role", "token"])
-def test_rights_are_changed_only_at_the_index_at_which_they_were_read(shop: Shop, kind: str) -> None:
+def test_acl_edits_use_check_and_set(shop: Shop, kind: str) -> None:
     body = {"Description" if kind == "token" else "Name": "guarded"}
     made = shop.api.put(f"/v1/acl/{kind}", body).json()
     path = f"/v1/acl/{kind}/{made.get('ID') or made['AccessorID']}?cas="
@@ -668,7 +668,7 @@ def test_rights_are_changed_only_at_the_index_at_which_they_were_read(shop: Shop
     assert shop.api.request("DELETE", f"{path}{changed['ModifyIndex']}").json()
 
 
-def test_every_server_tells_its_disk_and_only_servers_have_the_page(shop: Shop) -> None:
+def test_every_server_reports_its_disk_and_only_servers_serve_the_ui(shop: Shop) -> None:
     eventually("all tell", lambda: len(shop.local.get("/v1/internal/page/disks").json()) == 3)
     assert "ui_config.enabled" in shop.local.get("/ui/").text
 

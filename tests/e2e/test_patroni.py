@@ -36,7 +36,7 @@ TTL_S = 20  # the least that Patroni takes; its sessions have half of it
 
 
 def _postgres_directory() -> Path | None:
-    """Where PostgreSQL's programs are: Debian keeps a directory for each version, and off the path."""
+    """Return the directory of PostgreSQL's programs. Debian has one per version, outside the PATH."""
     versions = sorted(Path("/usr/lib/postgresql").glob("*/bin/postgres"), key=lambda p: float(p.parts[-3]))
     found = str(versions[-1]) if versions else shutil.which("postgres")
     return Path(found).parent if found else None
@@ -127,7 +127,7 @@ class Node:
             send(pid, number)
 
     def sql(self, statement: str) -> str:
-        """What it answers, in psql's plainest form. Raises AssertionError when it does not."""
+        """Run SQL and return psql's unformatted output. Raises AssertionError on failure."""
         assert POSTGRES
         url = f"postgresql://{USER}@{self.host}:{self.port}/postgres?connect_timeout=3"
         done = run([POSTGRES / "psql", url, "--no-psqlrc", "-qAtc", statement])
@@ -214,7 +214,7 @@ def nodes(processes: Processes, cluster: Cluster) -> Iterator[tuple[Node, Node]]
             print(f"--- Patroni {node.name}\n{node.log[-6000:]}")  # shown where the test failed
 
 
-def test_one_node_leads_whether_the_primary_dies_or_freezes_and_our_leader_with_it(
+def test_single_primary_when_it_dies_or_freezes_together_with_the_raft_leader(
     processes: Processes, cluster: Cluster, nodes: tuple[Node, Node]
 ) -> None:
     a, b = nodes

@@ -74,7 +74,7 @@ def targets(prometheus: Api) -> dict[str, dict[str, Any]]:
     return {found["labels"]["instance"]: {**found["labels"], "up": found["health"] == "up"} for found in active}
 
 
-def test_targets_come_and_go_with_the_instances_and_our_metrics_are_read(agent: Agent, prometheus: Api) -> None:
+def test_targets_follow_instances_and_metrics_are_scraped(agent: Agent, prometheus: Api) -> None:
     def register(name: str, instance: str, tag: str) -> None:
         service = {"Name": name, "ID": instance, "Tags": [tag], "Meta": {"rack": "7"}}
         agent.api.done("/v1/agent/service/register", {**service, "Address": agent.host, "Port": agent.ports.http})

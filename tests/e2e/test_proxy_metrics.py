@@ -1,4 +1,4 @@
-"""The page of the proxies: the built-in proxy and a real Envoy carry the same, and show the same."""
+"""The proxies' metrics endpoint: the built-in proxy and a real Envoy report the same traffic in the same way."""
 
 from __future__ import annotations
 
@@ -79,21 +79,21 @@ def test_both_kinds_of_proxies_show_a_connection_under_the_same_names_and_labels
     eventually("the series are the same", envoy_has_all, 10, 0.3)
 
 
-def test_a_page_shows_only_those_that_name_it_and_the_api_shows_all(host: Host) -> None:
+def test_metrics_endpoint_shows_only_its_proxies_and_the_api_shows_all(host: Host) -> None:
     caller(host.agent, "shy", "db")
     up = 'rostra_proxy_up{rostra_process="shy-sidecar-proxy",engine="builtin"} 1'
     eventually("the API has it", lambda: up in host.agent.api.get("/v1/agent/metrics/proxies").text, 30, 0.2)
     assert "shy" not in ask(host.page, "/metrics").text
 
 
-def test_idle_strangers_do_not_keep_prometheus_out(host: Host) -> None:
+def test_idle_connections_do_not_block_prometheus(host: Host) -> None:
     with ExitStack() as stack:
         idle = [stack.enter_context(socket.create_connection(host.page, 60)) for _ in range(2 * CONNECTIONS_MAX)]
         assert [ask(host.page, path).status for path in ("/metrics", "/v1/agent/self")] == [200, 404]
         assert idle[0].recv(1) == b""
 
 
-def test_a_taken_address_is_told_and_used_once_it_is_free(host: Host, module_processes: Processes) -> None:
+def test_address_in_use_is_reported_and_bound_once_free(host: Host, module_processes: Processes) -> None:
     agent = host.agent
     with socket.create_server((agent.host, 0)) as taken:
         other = Host(agent, taken.getsockname())
@@ -105,7 +105,7 @@ def test_a_taken_address_is_told_and_used_once_it_is_free(host: Host, module_pro
     eventually("the address is free again", lambda: socket.create_server(other.page)).close()
 
 
-def test_certificates_are_listed_and_a_young_leaf_is_no_alarm(host: Host) -> None:
+def test_certificates_are_listed_and_a_fresh_leaf_raises_no_alarm(host: Host) -> None:
     def listed() -> set[tuple[str, ...]]:
         rows = host.agent.api.get("/v1/agent/metrics/certificates").json()["certificates"]
         return {(row["subtype"], row["name"], row["severity"]) for row in rows}

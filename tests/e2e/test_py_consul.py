@@ -138,7 +138,7 @@ def test_all_consistency_modes_read_what_was_written(client: Any, consistency: s
         assert client.kv.get("modes", consistency=consistency)[1]["Value"] == consistency.encode()
 
 
-def test_a_transaction_is_done_whole_or_not_at_all(client: Any) -> None:
+def test_transaction_is_atomic(client: Any) -> None:
     def put(key: str, value: bytes) -> Any:
         return {"KV": {"Verb": "set", "Key": key, "Value": base64.b64encode(value).decode()}}
 
@@ -169,7 +169,7 @@ def test_a_lock_is_held_by_one_session_until_it_is_released(client: Any) -> None
     assert client.session.destroy(theirs)
 
 
-def test_destroying_a_session_wakes_who_waits_for_its_lock(client: Any, agent: Agent) -> None:
+def test_destroying_a_session_wakes_lock_waiters(client: Any, agent: Agent) -> None:
     session = client.session.create(lock_delay=0)
     assert client.kv.put("woken", "held", acquire=session)
     index, _ = client.kv.get("woken")
@@ -179,7 +179,7 @@ def test_destroying_a_session_wakes_who_waits_for_its_lock(client: Any, agent: A
     assert client.session.info(session)[1] is None
 
 
-def test_a_session_that_deletes_takes_its_keys_along(client: Any) -> None:
+def test_session_with_delete_behavior_deletes_its_keys(client: Any) -> None:
     session = client.session.create(lock_delay=0, behavior="delete")
     assert client.kv.put("ephemeral", "x", acquire=session)
     client.session.destroy(session)
@@ -210,7 +210,7 @@ def test_a_session_with_a_ttl_lives_while_it_is_renewed_and_is_listed(client: An
         client.session.renew(session)
 
 
-def test_a_session_that_is_not_renewed_ends_and_gives_its_lock_back(client: Any, agent: Agent) -> None:
+def test_unrenewed_session_expires_and_releases_its_lock(client: Any, agent: Agent) -> None:
     # py-consul lets nobody ask for less than 10 s; this agent's session_ttl_min is 1 s.
     session = agent.api.put("/v1/session/create", {"TTL": "2s", "LockDelay": "0s"}).json()["ID"]
     assert client.kv.put("expiring", "x", acquire=session)
@@ -235,7 +235,7 @@ def _status(client: Any, name: str, check_id: str) -> str:
     return next((row["Status"] for row in rows if row["CheckID"] == check_id), "")
 
 
-def test_a_service_with_a_ttl_check_passes_when_it_says_so(client: Any) -> None:
+def test_ttl_check_passes_after_an_update(client: Any) -> None:
     client.agent.service.register("ttl", service_id="ttl-1", port=80, tags=["a"], check=consul.Check.ttl("10m"))
     eventually("registered", lambda: _status(client, "ttl", "service:ttl-1") == "critical", 3)
     assert _passing(client, "ttl") == []
@@ -257,7 +257,7 @@ def test_a_ttl_that_is_not_renewed_turns_critical(client: Any) -> None:
     client.agent.service.deregister("lapsing")
 
 
-def test_an_http_check_follows_the_page(client: Any, agent: Agent) -> None:
+def test_http_check_follows_the_response_status(client: Any, agent: Agent) -> None:
     page = HealthPage(agent.host)
     try:
         client.agent.service.register("page", port=page.port, check=consul.Check.http(page.url, "1s", timeout="30s"))
@@ -295,7 +295,7 @@ def test_a_script_check_follows_the_exit_status(client: Any, tmp_path: Any) -> N
     client.agent.service.deregister("script")
 
 
-def test_a_check_of_its_own_is_added_to_a_service_and_removed(client: Any) -> None:
+def test_separate_check_is_added_to_a_service_and_removed(client: Any) -> None:
     client.agent.service.register("checked", port=80)
     assert client.agent.check.register("more", check=consul.Check.ttl("10m"), service_id="checked")
     assert client.agent.checks('Name == "more"')["more"]["ServiceID"] == "checked"
@@ -338,7 +338,7 @@ def test_a_prepared_query_is_made_run_changed_and_deleted(client: Any, agent: Ag
     client.agent.service.deregister("asked-1")
 
 
-def test_a_node_says_where_it_lies(client: Any) -> None:
+def test_node_reports_its_coordinates(client: Any) -> None:
     [row] = eventually("a coordinate", lambda: client.coordinate.nodes()[1], 30)
     assert (row["Node"], len(row["Coord"]["Vec"])) == ("client-node", 8)
     [datacenter] = client.coordinate.datacenters()
@@ -347,7 +347,7 @@ def test_a_node_says_where_it_lies(client: Any) -> None:
     assert client.coordinate.node("client-node")[1][0]["Segment"] == ""
 
 
-def test_a_node_of_someone_elses_is_registered_and_deregistered(client: Any) -> None:
+def test_external_node_is_registered_and_deregistered(client: Any) -> None:
     service = {"Service": "external", "ID": "ext", "Port": 443}
     assert client.catalog.register("elsewhere", "10.9.8.7", service=service)
     assert [r["Address"] for r in client.catalog.service("external")[1]] == ["10.9.8.7"]
@@ -397,7 +397,7 @@ def test_maintenance_takes_a_service_and_a_node_out_and_back(client: Any) -> Non
 # -- agent, status, mesh ---------------------------------------------------------------------------------------------
 
 
-def test_the_agent_tells_about_itself_and_its_cluster(client: Any, agent: Agent) -> None:
+def test_agent_describes_itself_and_its_cluster(client: Any, agent: Agent) -> None:
     shown = client.agent.self()
     assert (shown["Config"]["NodeName"], shown["Config"]["Server"]) == ("client-node", True)
     assert [m["Name"] for m in client.agent.members()] == ["client-node"]
@@ -414,7 +414,7 @@ def test_an_event_is_listed_with_its_payload(client: Any) -> None:
     assert client.event.list("deploy")[1][-1] | {"LTime": 0} == fired | {"Payload": b"v2"}
 
 
-def test_the_operator_reads_and_changes_how_servers_are_looked_after(client: Any) -> None:
+def test_autopilot_configuration_is_read_and_changed(client: Any) -> None:
     assert [server["Node"] for server in client.operator.raft_config()["Servers"]] == ["client-node"]
     assert client.operator.autopilot_health()["Healthy"]
     assert client.operator.update_autopilot_configuration(last_contact_threshold="1s")
@@ -445,12 +445,12 @@ REFUSED: list[tuple[type[Exception], Callable[[Any], Any]]] = [
 
 
 @pytest.mark.parametrize(("error", "call"), REFUSED)
-def test_a_refusal_is_the_error_that_the_client_knows(client: Any, error: type, call: Callable[[Any], Any]) -> None:
+def test_refusal_raises_the_clients_expected_exception(client: Any, error: type, call: Callable[[Any], Any]) -> None:
     with pytest.raises(error):
         call(client)
 
 
-def test_an_agent_is_restored_reloaded_listened_to_and_sent_away(module_processes: Processes) -> None:
+def test_restore_reload_monitor_and_leave(module_processes: Processes) -> None:
     agent = module_processes.dev("leaving")
     with consul.Consul(host=agent.host, port=agent.ports.http) as client:
         saved = client.snapshot.save()
@@ -474,7 +474,7 @@ def _methods(part: Any, path: str = "") -> Iterator[str]:
         yield from (path + name for name, _ in inspect.getmembers(type(part), inspect.isfunction) if name[0] != "_")
 
 
-def test_no_method_of_the_client_is_left_out(client: Any) -> None:
+def test_every_client_method_is_covered(client: Any) -> None:
     not_there_yet = ("acl.", "config.", "discovery_chain.", "connect.ca.update_configuration")
     tests = Path(__file__).read_text()
     methods = [name for name in _methods(client) if not name.startswith(not_there_yet)]

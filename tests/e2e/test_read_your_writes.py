@@ -1,4 +1,4 @@
-"""What the agent API acknowledged is what the next read shows, through a server's agent and through a client's."""
+"""Read-your-writes consistency of the agent API, through a server's agent and through a client agent."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_a_read_after_an_acknowledged_change_of_the_agent_shows_it(cluster: Clus
     shown(agent.api, "maintenance?enable=false", None, node, lambda rows: "_node_maintenance" not in str(rows))
 
 
-def test_a_change_whose_client_hangs_up_is_made_whole(cluster: Cluster) -> None:
+def test_change_completes_after_its_client_disconnects(cluster: Cluster) -> None:
     api = cluster.agents["c1"].api
     for i in range(10):
         body = b'{"Name": "gone%d", "Check": {"TTL": "1h"}}' % i
@@ -69,7 +69,7 @@ def test_a_change_whose_client_hangs_up_is_made_whole(cluster: Cluster) -> None:
     eventually("in the catalog as well", lambda: names <= set(api.get("/v1/catalog/services").json()))
 
 
-def test_without_a_leader_a_change_is_acknowledged_in_time_and_says_that_the_catalog_has_it_not(
+def test_without_a_leader_change_is_acknowledged_in_time_with_a_sync_error(
     processes: Processes,
 ) -> None:
     cluster = Cluster(processes, ["a1", "a2", "a3"], ["c9"])

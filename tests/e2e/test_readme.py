@@ -81,7 +81,7 @@ def test_tour_commands_print_what_the_page_says(processes: Processes) -> None:
     eventually("no process is left", lambda: processes.left() == [])
 
 
-def test_the_units_and_the_configuration_of_the_operators_page_are_whole(processes: Processes) -> None:
+def test_units_and_configuration_in_the_operator_docs_are_complete(processes: Processes) -> None:
     page = (REPO / "docs/operate/systemd.md").read_text()
     work = processes.directory / "host"
     work.mkdir()

@@ -1,4 +1,4 @@
-"""What this version leaves on disks and says to servers, read by the versions that were released before it."""
+"""Earlier releases can read the data that this version writes to disk and sends to servers."""
 
 from __future__ import annotations
 
@@ -72,13 +72,15 @@ def captured(store: Store) -> list[bytes]:
 
 
 def tables(chunks: list[bytes]) -> dict[str, Any]:
-    """What is in a small snapshot, by table. Each version has the floors of the tables that it knows."""
+    """Return the contents of a small snapshot by table. Each version has the index floors of the tables that it
+    knows.
+    """
     found = {name: rest for name, *rest in map(msgpack.unpackb, chunks)}
     del found["floors"]
     return found
 
 
-def test_whatever_a_release_does_not_know_says_since_which_level_it_exists(version: str, tmp_path: Path) -> None:
+def test_everything_unknown_to_a_release_declares_its_feature_level(version: str, tmp_path: Path) -> None:
     known = json.loads(run_in(release(version, tmp_path), KNOWN))
     assert known["level"] == LEVELS[version]
     levels: dict[str, int] = {}
@@ -98,9 +100,7 @@ def test_whatever_a_release_does_not_know_says_since_which_level_it_exists(versi
     assert {name: level for name, level in levels.items() if level <= known["level"]} == {}
 
 
-def test_a_release_comes_to_the_same_state_and_reads_ours_while_its_level_is_in_force(
-    version: str, tmp_path: Path
-) -> None:
+def test_release_reaches_the_same_state_and_reads_ours_at_its_feature_level(version: str, tmp_path: Path) -> None:
     old, store = release(version, tmp_path), Store()
     log = log_for(old)
     store.apply_all(log)
@@ -109,7 +109,7 @@ def test_a_release_comes_to_the_same_state_and_reads_ours_while_its_level_is_in_
     assert tables(msgpack.unpackb(run_in(old, LOAD, msgpack.packb(ours)))) == tables(ours)
 
 
-def test_the_command_that_raises_the_level_is_one_that_only_newer_versions_know(version: str, tmp_path: Path) -> None:
+def test_only_newer_versions_know_the_command_that_raises_the_feature_level(version: str, tmp_path: Path) -> None:
     kind, _ = encode_value(RaiseLevel(3))
     known = json.loads(run_in(release(version, tmp_path), KNOWN))
     assert (kind in known["commands"]) == (known["level"] >= RaiseLevel.since)

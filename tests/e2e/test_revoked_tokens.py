@@ -382,7 +382,7 @@ def test_a_native_service_closes_open_connections_after_a_deny_and_when_its_toke
                     assert job.recv(1) == b""
 
 
-def test_a_parked_query_ends_when_its_token_loses_the_permission(host: Host) -> None:
+def test_blocking_query_ends_when_its_token_loses_the_permission(host: Host) -> None:
     api, callee = host.agent.api, Callee.of(host.agent, host.app, "tcp")
     callee.register(supervise=False)
     for lose in (Grant.delete, lambda grant: grant.set_rules("")):

@@ -1,5 +1,7 @@
-"""The ports that other hosts reach (8300 RPC, 8301 joins) against strangers and against agents that want to be servers:
-every connection ends in bounded time with one line in a while, and nothing else happens."""
+"""The public ports (8300 RPC, 8301 join) against untrusted clients and agents that pose as servers.
+
+Every such connection is closed within a time limit, logging is throttled, and nothing else happens.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,7 @@ from tests.support.waiting import PATIENCE
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
-#: A stranger has 3 s, and an enrolled node 15 s between two requests. Machines may be busy.
+#: An untrusted client has 3 s, and an enrolled node 15 s between two requests. Machines may be busy.
 BOUND_S, SILENT_S = 6.0 * PATIENCE, 45.0
 SERVERS = ("s1", "s2", "s3")
 
@@ -132,7 +134,7 @@ def all_at_once(attacks: dict[str, Callable[[Target], Outcome]], target: Target)
 
 
 @pytest.mark.parametrize("port", ["rpc", "join"])
-def test_strangers_are_closed_in_time_and_get_no_answer(unmoved: House, port: str) -> None:
+def test_untrusted_clients_are_disconnected_in_time_without_a_response(unmoved: House, port: str) -> None:
     outcomes = all_at_once(rpc_attack.strangers(unmoved.mark), unmoved.target(port))
     for name, outcome in outcomes.items():
         assert outcome.closed_after_s < BOUND_S, name
@@ -142,7 +144,7 @@ def test_strangers_are_closed_in_time_and_get_no_answer(unmoved: House, port: st
     assert {"friend", "stranger"}.isdisjoint(m["Name"] for m in api.get("/v1/agent/members").json())
 
 
-def test_agents_that_misbehave_are_told_or_closed_and_are_no_servers(unmoved: House) -> None:
+def test_misbehaving_agents_get_an_error_or_are_disconnected_and_cannot_act_as_servers(unmoved: House) -> None:
     target = unmoved.target("rpc")
     outcomes = all_at_once(rpc_attack.insiders(), target)
     (_, answer) = outcomes["a Raft message on an agent's connection"].received
@@ -157,14 +159,14 @@ def test_agents_that_misbehave_are_told_or_closed_and_are_no_servers(unmoved: Ho
     assert len(peers) == 3
 
 
-def test_who_says_that_he_is_another_server_is_refused(unmoved: House) -> None:
+def test_impersonating_another_server_is_refused(unmoved: House) -> None:
     for name, outcome in all_at_once(rpc_attack.impostors(), unmoved.target("rpc")).items():
         assert outcome.closed_after_s < BOUND_S, name
         (answer,) = outcome.received
         assert answer["error"][0] in ("denied", "conflict"), (name, answer)
 
 
-def test_bombs_and_pickles_are_closed_and_leave_nothing(unmoved: House) -> None:
+def test_bombs_and_pickles_close_the_connection_without_side_effects(unmoved: House) -> None:
     target = unmoved.target("rpc")
     for name, attack in rpc_attack.bombers().items():  # few connections of one node are served at a time
         outcome = attack(target)
@@ -172,7 +174,7 @@ def test_bombs_and_pickles_are_closed_and_leave_nothing(unmoved: House) -> None:
         assert len(outcome.received) <= 1, name  # the answer to the hello
 
 
-def test_refused_connections_are_counted_and_leave_no_memory_behind(unmoved: House) -> None:
+def test_refused_connections_are_counted_and_leak_no_memory(unmoved: House) -> None:
     target, server = unmoved.target("rpc"), unmoved.agents["s2"]
     pid = server.server_pid()
 
@@ -194,7 +196,7 @@ def test_refused_connections_are_counted_and_leave_no_memory_behind(unmoved: Hou
 
 @pytest.mark.parametrize("port", ["rpc", "join"])
 @pytest.mark.parametrize("part", ["nothing", "half a TLS hello", "a TLS hello"])
-def test_five_hundred_idle_connections_are_closed_and_keep_nobody_out(unmoved: House, port: str, part: str) -> None:
+def test_five_hundred_idle_connections_are_closed_and_block_nobody(unmoved: House, port: str, part: str) -> None:
     data = {
         "nothing": b"",
         "half a TLS hello": rpc_attack.client_hello()[:100],
@@ -213,7 +215,7 @@ def test_five_hundred_idle_connections_are_closed_and_keep_nobody_out(unmoved: H
             assert rpc_attack.until_closed(sock, began).closed_after_s < BOUND_S
 
 
-def test_a_server_whose_founding_was_lost_says_so_and_does_not_start(processes: Processes) -> None:
+def test_server_that_lost_its_bootstrap_state_refuses_to_start(processes: Processes) -> None:
     data_dir = processes.directory / "s1"
     agent = processes.server("s1")
     agent.process.stop()
@@ -228,7 +230,7 @@ def test_a_server_whose_founding_was_lost_says_so_and_does_not_start(processes: 
     assert "Traceback" not in again.process.log
 
 
-def test_a_name_of_another_node_is_one_line_and_the_agent_stays_calm(processes: Processes) -> None:
+def test_node_name_conflict_is_logged_once_and_agent_keeps_running(processes: Processes) -> None:
     secret = base64.b64encode(os.urandom(32)).decode()
     server = processes.server("s1", f"-encrypt={secret}")
     join = [f"-encrypt={secret}", f"-retry-join={server.host}:{server.ports.serf}", "-retry-interval=1s"]

@@ -34,7 +34,7 @@ def loses_its_servers(agent: Agent, mesh: Mesh, server: Agent, processes: Proces
     eventually("the agent has found it", lambda: agent.api.get("/v1/kv/a").status == 404, 20)
 
 
-def test_a_snapshot_brings_a_lost_cluster_back(processes: Processes) -> None:
+def test_snapshot_restores_a_lost_cluster(processes: Processes) -> None:
     secret = f"-encrypt={processes.rostra('keygen').out.strip()}"
     server = processes.server("s1", secret)
     join = (f"-retry-join={server.host}:{server.ports.serf}", "-retry-interval=1s")
@@ -73,7 +73,7 @@ def test_a_snapshot_brings_a_lost_cluster_back(processes: Processes) -> None:
     echo.close()
 
 
-def test_a_development_agent_takes_over_what_another_one_had(processes: Processes, tmp_path: Path) -> None:
+def test_dev_agent_restores_another_dev_agents_snapshot(processes: Processes, tmp_path: Path) -> None:
     """Without `encrypt` nobody could open the CA of the first one: it is not in the snapshot."""
     first, second = processes.dev("dev"), processes.dev("dev")
     first.said("kv", "put", "a", "1")

@@ -1,4 +1,4 @@
-"""What an agent tells systemd, and how it goes when it is terminated."""
+"""An agent's notifications to systemd, and its behaviour on termination."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def systemd(tmp_path: Path) -> Iterator[Systemd]:
     found.close()
 
 
-def test_an_agent_says_that_it_is_ready_lives_reads_its_files_and_stops(processes: Processes, systemd: Systemd) -> None:
+def test_agent_notifies_ready_watchdog_reloading_and_stopping(processes: Processes, systemd: Systemd) -> None:
     env = {"NOTIFY_SOCKET": str(systemd.path), "WATCHDOG_USEC": "200000"}
     pid_file = processes.directory / "pid"
     agent = processes.agent("a1", "-dev", f"-pid-file={pid_file}", "-log-json", env=env)
@@ -78,13 +78,13 @@ def test_an_agent_says_that_it_is_ready_lives_reads_its_files_and_stops(processe
     )
     assert systemd.stop(agent.process) == 0
     assert [line for line in systemd.hear() if line != "WATCHDOG=1"][-1] == "STOPPING=1"  # it lives while it stops
-    assert {pid for pid, _ in systemd.said} == {agent.process.pid}  # and not its core
+    assert {pid for pid, _ in systemd.said} == {agent.process.pid}  # and not its server process
     assert not pid_file.exists()
     assert "agent is running" in [json.loads(line)["@message"] for line in agent.process.log.splitlines()]
 
 
 @pytest.mark.parametrize("unit", ["server", "connect proxies"])
-def test_the_other_units_say_so_too(processes: Processes, systemd: Systemd, unit: str) -> None:
+def test_other_units_notify_systemd_too(processes: Processes, systemd: Systemd, unit: str) -> None:
     env, host = {"NOTIFY_SOCKET": str(systemd.path), "WATCHDOG_USEC": "200000"}, new_host()
     flags = [f"-data-dir={processes.directory / 'data'}", f"-bind={host}", f"-server-port={free_port(host)}"]
     process = processes.start([*ROSTRA, *unit.split(), "-server", "-bootstrap-expect=1", *flags], env=env)
@@ -109,9 +109,7 @@ os.execv(argv[0], argv)
 """
 
 
-def test_what_is_asked_while_an_agent_is_restarted_waits_and_is_answered(
-    processes: Processes, systemd: Systemd
-) -> None:
+def test_requests_during_an_agent_restart_wait_and_are_served(processes: Processes, systemd: Systemd) -> None:
     cluster = Cluster(processes, ["s1"], ["c1"])
     cluster.start("s1")
     cluster.start("c1", env={"NOTIFY_SOCKET": str(systemd.path)})
@@ -149,7 +147,7 @@ def test_what_is_asked_while_an_agent_is_restarted_waits_and_is_answered(
 
 
 @pytest.mark.parametrize(("leaves", "status"), [("true", "left"), ("false", "failed")])
-def test_a_node_that_is_terminated_leaves_where_it_is_told_to(processes: Processes, leaves: str, status: str) -> None:
+def test_terminated_node_leaves_if_configured(processes: Processes, leaves: str, status: str) -> None:
     cluster = Cluster(processes, ["s1"], ["c1"], f"-hcl=leave_on_terminate = {leaves}")
     cluster.start()
     cluster.wait_until_healthy()
@@ -162,7 +160,7 @@ def test_a_node_that_is_terminated_leaves_where_it_is_told_to(processes: Process
     eventually(f"it has {status}", is_told, 20)
 
 
-def test_a_node_that_drains_is_in_no_answer_and_still_serves(processes: Processes) -> None:
+def test_draining_node_is_hidden_from_discovery_and_still_serves(processes: Processes) -> None:
     drains = '-hcl=leave_on_terminate = true performance { leave_drain_time = "10m" }'
     cluster = Cluster(processes, ["s1"], ["c1"], drains)
     cluster.start()

@@ -222,7 +222,7 @@ def test_the_test_agent_of_datadog_takes_a_trace(shop: Shop, module_processes: P
     datadog.kill_tree()
 
 
-def test_each_kind_of_header_is_read_and_comes_out_as_all_others(shop: Shop) -> None:
+def test_each_trace_header_format_is_read_and_propagated_in_all_formats(shop: Shop) -> None:
     shop.tell(Tracing={"Propagation": ["w3c", "b3", "b3multi", "datadog"]})
 
     def forms(trace: str, span: str, flag: str) -> list[dict[str, str]]:
@@ -282,7 +282,7 @@ def test_failed_denied_and_slow_requests_are_kept_without_being_sampled(shop: Sh
     assert (is_chain(spans), {(s.is_error, s.tags["rostra.kept"]) for s in spans}) == (True, {(False, "slow")})
 
 
-def test_a_stranger_cannot_make_a_gateway_sample(shop: Shop) -> None:
+def test_external_client_cannot_force_sampling_at_a_gateway(shop: Shop) -> None:
     shop.tell()
     got = ask(shop.to["door"], traceparent=f"00-{'a' * 32}-{PARENT}-01").json()["headers"]
     assert re.fullmatch("00-a{32}-.{16}-00", got["traceparent"][0])
@@ -354,7 +354,7 @@ def test_access_logs_go_to_the_collector_with_their_trace(shop: Shop) -> None:
     assert '"GET / HTTP/1.1" 200 - 0 ' in line.body.string_value
 
 
-def test_no_request_waits_for_a_collector_and_its_absence_is_said_and_counted(shop: Shop) -> None:
+def test_missing_collector_delays_no_request_and_is_logged_and_counted(shop: Shop) -> None:
     shop.tell(Tracing={"Sampling": 100})
     shop.collector.status = lambda: None
     trace = shop.traced()
@@ -367,7 +367,7 @@ def test_no_request_waits_for_a_collector_and_its_absence_is_said_and_counted(sh
     shop.collector.trace(trace, 4)
 
 
-def test_the_example_sends_writes_logs_and_metrics_of_a_client_and_its_server(
+def test_example_exports_writes_logs_and_metrics_of_client_and_server(
     module_processes: Processes, tmp_path: Path
 ) -> None:
     cluster = Cluster(module_processes, ["s1"], ["c1"])
@@ -408,7 +408,7 @@ def test_the_example_sends_writes_logs_and_metrics_of_a_client_and_its_server(
     cluster.agents["s1"].process.stop()
 
 
-def test_an_agent_without_a_token_sends_to_a_collector_whose_root_the_entry_names(
+def test_agent_without_a_token_exports_to_a_collector_with_the_configured_ca(
     module_processes: Processes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -432,7 +432,7 @@ def test_an_agent_without_a_token_sends_to_a_collector_whose_root_the_entry_name
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_one_percent_of_50000_requests_are_sampled_and_each_is_whole(shop: Shop) -> None:
+def test_one_percent_of_50000_requests_are_sampled_as_complete_traces(shop: Shop) -> None:
     shop.tell(Tracing={"Sampling": 1})
     ways = ["cart"] + ["stock"] * 9  # the way through three services takes four times as long
     with ThreadPoolExecutor(10) as pool:

@@ -108,7 +108,7 @@ def shop(running: Shop) -> Iterator[Shop]:
     eventually("Envoy takes all that it is told", lambda: not any(one["Problems"] for one in proxies().json()))
 
 
-def test_all_services_of_a_host_cost_one_envoy_which_may_do_little(shop: Shop) -> None:
+def test_all_services_of_a_host_share_one_unprivileged_envoy(shop: Shop) -> None:
     (pid,) = envoys_below(shop.agent.process.pid)
     assert shop.agent.proxy_pids() == []
     about = dict(re.findall(r"(\w+):\s+(\S+)", Path(f"/proc/{pid}/status").read_text()))
@@ -117,7 +117,7 @@ def test_all_services_of_a_host_cost_one_envoy_which_may_do_little(shop: Shop) -
     assert "PRIVATE KEY" not in shop.agent.said("connect", "envoy", "-sidecar-for=web", "-dump")
 
 
-def test_the_level_of_envoys_log_is_set_while_it_runs(shop: Shop) -> None:
+def test_envoy_log_level_changes_at_runtime(shop: Shop) -> None:
     assert "use one of info, warning" in shop.agent.rostra("proxy", "log-level", "web", "loud").err
     shop.agent.said("proxy", "log-level", "web", "debug")
     try:
@@ -126,14 +126,14 @@ def test_the_level_of_envoys_log_is_set_while_it_runs(shop: Shop) -> None:
         shop.agent.said("proxy", "log-level", "web", "warning")
 
 
-def test_an_application_is_told_its_caller_and_nothing_that_the_caller_made_up(shop: Shop) -> None:
+def test_application_gets_the_callers_identity_and_no_forged_headers(shop: Shop) -> None:
     headers = ask(shop.web, x_forwarded_client_cert="URI=root", x_rostra_source="root").json()["headers"]
     assert re.search("URI=spiffe://[^;]*/svc/web", headers["x-forwarded-client-cert"][0])
     assert "root" not in str(headers)
     assert "x-rostra" not in str(headers)
 
 
-def test_a_splitter_shares_requests_out_and_an_empty_leg_gives_its_share_away(shop: Shop) -> None:
+def test_splitter_divides_requests_and_redistributes_an_empty_legs_share(shop: Shop) -> None:
     shop.show("Canary")
     eventually("the canary answers", lambda: ask(shop.web).headers["x-canary"])
     assert 90 < counted(shop.web, 600)["new"] < 210
@@ -156,7 +156,7 @@ def test_a_redirect_leads_to_another_service(shop: Shop) -> None:
     reaches(shop.web, "spare")
 
 
-def test_instances_take_turns_where_the_policy_says_so(shop: Shop) -> None:
+def test_round_robin_policy_alternates_instances(shop: Shop) -> None:
     shop.show("Load balancing")
     shop.told("ROUND_ROBIN")
     eventually("each has a third", lambda: counted(shop.web, 60) == {"a": 20, "b": 20, "new": 20})
@@ -174,7 +174,7 @@ def test_timeouts_change_on_a_connection_that_is_open(shop: Shop) -> None:
         assert ask(connection, "/report", "POST").headers["x-rostra-reason"] == "stream_idle_timeout"
 
 
-def test_a_router_goes_by_header_path_method_and_query(shop: Shop) -> None:
+def test_router_matches_header_path_method_and_query(shop: Shop) -> None:
     shop.show("Routes")
     reaches(shop.web, "new", x_user="ada")
     got = ask(shop.web, "/beta/x?try", x_secret="1").json()
@@ -186,7 +186,7 @@ def test_a_router_goes_by_header_path_method_and_query(shop: Shop) -> None:
     reaches(shop.web, 503, x_user="ada")
 
 
-def test_no_write_of_an_entry_costs_a_request(shop: Shop) -> None:
+def test_writing_entries_fails_no_request(shop: Shop) -> None:
     with calling(shop.web, 0, "POST") as answers:
         for i in range(12):
             subset = {f"s{i}": {"Filter": f"Service.Meta.version == v{1 + i % 2}"}}
@@ -195,7 +195,7 @@ def test_no_write_of_an_entry_costs_a_request(shop: Shop) -> None:
     assert set(answers) == {"a", "b", "new"}
 
 
-def test_retries_reach_the_backend_as_often_as_was_said(shop: Shop) -> None:
+def test_retries_reach_the_backend_as_often_as_configured(shop: Shop) -> None:
     a, b = shop.apps["a"], shop.apps["b"]
     a.status = b.status = lambda: 502
     assert (ask(shop.web, "/once", "POST").status, (a.seen + b.seen)["/once"]) == (502, 1)
@@ -209,7 +209,7 @@ def test_retries_reach_the_backend_as_often_as_was_said(shop: Shop) -> None:
         assert who(ask(shop.web, "/slow", "POST")) == "b"
 
 
-def test_a_request_that_no_application_got_is_repeated_whatever_its_method(shop: Shop) -> None:
+def test_undelivered_request_is_retried_for_any_method(shop: Shop) -> None:
     shop.apps["a"].close()
     try:
         assert counted(shop.web, 30, method="POST") == {"b": 30}
@@ -217,7 +217,7 @@ def test_a_request_that_no_application_got_is_repeated_whatever_its_method(shop:
         shop.apps["a"].start()
 
 
-def test_a_request_at_which_an_application_closes_is_repeated_only_where_that_is_safe(shop: Shop) -> None:
+def test_request_closed_by_the_application_is_retried_only_if_safe(shop: Shop) -> None:
     a, b = shop.apps["a"], shop.apps["b"]
     a.status = lambda: 0
     while not a.seen["/safe"]:
@@ -242,7 +242,7 @@ def test_a_retry_goes_to_a_busy_instance_rather_than_to_the_dead_one_again(shop:
             shop.apps["a"].start()
 
 
-def test_an_instance_that_hangs_fails_no_safe_request_and_no_other_is_repeated(shop: Shop) -> None:
+def test_hanging_instance_fails_no_safe_request_and_unsafe_ones_are_not_retried(shop: Shop) -> None:
     write(shop.agent, entry("service-router", "api", Routes=[{"Destination": {"RequestTimeout": "4s"}}]))
     shop.told('"4s"')
     shop.apps["a"].status = lambda: None
@@ -274,7 +274,7 @@ def test_requests_that_wait_for_a_connection_count_against_their_instance(shop: 
         eventually("b has its half", lambda: b.seen["/held"] >= 9)
 
 
-def test_a_breaker_trips_and_heals_and_the_last_instance_stays(shop: Shop) -> None:
+def test_circuit_breaker_trips_recovers_and_keeps_the_last_instance(shop: Shop) -> None:
     a, b = shop.apps["a"], shop.apps["b"]
     shop.show("Circuit breaking")
     shop.told("base_ejection_time")
@@ -296,7 +296,7 @@ def test_a_breaker_trips_and_heals_and_the_last_instance_stays(shop: Shop) -> No
     assert counted(shop.web, 20) == {500: 20}
 
 
-def test_another_service_takes_over_from_instances_that_fail_checks_or_requests(shop: Shop) -> None:
+def test_failover_when_instances_fail_checks_or_requests(shop: Shop) -> None:
     shop.show("Failover")
     reaches(shop.web, "a", "b", "new")
     shop.health("fail", "a", "b", "new")
@@ -315,7 +315,7 @@ def test_a_cookie_keeps_a_caller_at_its_instance(shop: Shop) -> None:
     assert counted(shop.web, 20, cookie=first.headers["set-cookie"].partition(";")[0]) == {who(first): 20}
 
 
-def test_a_mirror_gets_copies_and_its_answers_count_for_nothing(shop: Shop) -> None:
+def test_mirror_gets_copies_and_its_responses_are_ignored(shop: Shop) -> None:
     shop.apps["new"].status = lambda: 400
     shop.show("Mirroring")
     shop.told("request_mirror_policies")
@@ -323,7 +323,7 @@ def test_a_mirror_gets_copies_and_its_answers_count_for_nothing(shop: Shop) -> N
     eventually("it has them", lambda: shop.apps["new"].seen["/copied"] == 20)
 
 
-def test_a_fault_meets_only_whom_it_names_and_ends_by_itself(shop: Shop) -> None:
+def test_injected_fault_affects_only_its_targets_and_expires(shop: Shop) -> None:
     shop.show("Fault injection")
     reaches(shop.web, 418, path="/pay", x_rostra_now="9999999999")
     assert (ask(shop.web).status, ask(shop.batch, "/pay").status) == (200, 200)
@@ -368,7 +368,7 @@ def test_no_service_takes_or_opens_the_port_of_another(shop: Shop) -> None:
     write(agent, entry("service-defaults", "spare"))
 
 
-def test_a_port_that_is_taken_is_told_stops_nobody_else_and_is_used_once_it_is_free(shop: Shop) -> None:
+def test_port_in_use_is_reported_blocks_no_other_service_and_is_bound_once_free(shop: Shop) -> None:
     agent = shop.agent
     with socket.create_server((agent.host, 0)) as taken:
         at = taken.getsockname()
@@ -408,7 +408,7 @@ def test_a_shift_is_shown_and_rolled_back(shop: Shop) -> None:
     ("statuses", "least", "ending", "left"),
     [((200,), 5, 0, ("new",)), ((200,), 10**6, 3, ("a", "b", "new")), ((200, 500), 5, 2, ("a", "b"))],
 )
-def test_an_automatic_shift_goes_on_goes_back_or_stops(
+def test_automatic_shift_advances_rolls_back_or_stops(
     shop: Shop, statuses: Any, least: int, ending: int, left: Any
 ) -> None:
     shop.apps["new"].status = itertools.cycle(statuses).__next__
@@ -478,7 +478,7 @@ def test_the_check_names_the_first_broken_link(shop: Shop) -> None:
     eventually("it is denied", lambda: broken() == ["intention web => api"])
 
 
-def test_a_tcp_upstream_keeps_its_connections_while_another_changes_hands(shop: Shop) -> None:
+def test_tcp_upstream_keeps_its_connections_during_another_upstreams_handover(shop: Shop) -> None:
     agent, tcp = shop.agent, [entry("service-defaults", name, Protocol="tcp") for name in ("db", "spare")]
     write(agent, *tcp)
     with closing(EchoServer(agent.host, "db")) as db:
@@ -513,7 +513,7 @@ def test_counters_have_the_tags_of_consuls_dashboards(shop: Shop) -> None:
     shop.agent.api.done("/v1/agent/service/deregister/seen")
 
 
-def test_wrong_keys_are_warned_of_and_escape_hatches_are_not_the_registrars_to_open(shop: Shop) -> None:
+def test_unknown_keys_warn_and_a_registration_cannot_enable_escape_hatches(shop: Shop) -> None:
     config = {"local_request_timout_ms": 1, "max_inbound_connections": "many", "envoy_local_cluster_json": "{}"}
     sidecar = {"Port": free_port(shop.agent.host), "Proxy": {"Config": config}}
     answer = shop.agent.api.put("/v1/agent/service/register", {"Name": "odd", "Connect": {"SidecarService": sidecar}})
@@ -565,7 +565,7 @@ TALKS: dict[str, list[tuple[bytes | None, bytes | None]]] = {
 
 
 @pytest.mark.parametrize("talk", TALKS)
-def test_the_corners_of_http_pass_both_proxies(running: Shop, talk: str) -> None:
+def test_http_edge_cases_pass_both_proxies(running: Shop, talk: str) -> None:
     agent, name = running.agent, re.sub(r"\W", "-", talk)
     with socket.create_server((agent.host, 0)) as listener:
         listener.settimeout(60)

@@ -111,7 +111,7 @@ def test_envoy_decides_as_acl_does(guarded: Guarded, policies: int) -> None:
 
 @pytest.mark.parametrize("action", ["deny", "allow"])
 @pytest.mark.parametrize("match", [{"PathPrefix": "/admin/"}, {"PathExact": "/admin/keys"}, {"PathRegex": "/admin/.*"}])
-def test_no_application_gets_a_path_of_which_any_reading_is_denied(guarded: Guarded, action: str, match: Any) -> None:
+def test_path_is_denied_if_any_interpretation_is_denied(guarded: Guarded, action: str, match: Any) -> None:
     rest = permission("allow" if action == "deny" else "deny", PathPrefix="/")
     rules, chance = guarded.permit(permission(action, **match), rest), Random(1)
     pieces = PIECES.split()
@@ -194,7 +194,7 @@ def test_every_header_that_envoy_merges_while_parsing_is_known() -> None:
     assert [name for name in names if name[0] != ":" and not is_merged(name)] == []
 
 
-def test_a_deny_counts_on_a_connection_that_is_open(guarded: Guarded) -> None:
+def test_deny_applies_to_an_open_connection(guarded: Guarded) -> None:
     guarded.permit(permission("allow", Methods=["GET"]))
     with guarded.connect() as connection:
         assert ask(connection).status == 200
@@ -202,7 +202,7 @@ def test_a_deny_counts_on_a_connection_that_is_open(guarded: Guarded) -> None:
         eventually("it is denied", lambda: ask(connection).headers["x-rostra-denied"] == "b => a")
 
 
-def test_a_former_listener_that_envoy_keeps_lets_nobody_past_new_permissions(guarded: Guarded) -> None:
+def test_draining_listener_does_not_bypass_new_permissions(guarded: Guarded) -> None:
     write(guarded.agent, *HTTP, intentions("c", b="allow"), only=True)
     eventually("b passes", lambda: guarded.passes("b", "c", [HttpRequest()]) == [True])
     lost = entry("jwt-provider", "lost", JSONWebKeySet={"Local": {"Filename": "/no/such/file"}})
@@ -212,7 +212,7 @@ def test_a_former_listener_that_envoy_keeps_lets_nobody_past_new_permissions(gua
     eventually("b does not pass", lambda: guarded.passes("b", "c", [HttpRequest()]) == [False])
 
 
-def test_a_denied_caller_does_not_hear_what_the_application_says_first(guarded: Guarded) -> None:
+def test_denied_caller_does_not_receive_the_applications_greeting(guarded: Guarded) -> None:
     agent = guarded.agent
     write(agent, intentions("db", a="allow", b="deny", ab="deny"))
 

@@ -1,4 +1,4 @@
-"""Transparent mode in two network namespaces: a host with web and api, and a stranger. Real nftables, real curl."""
+"""Transparent mode with real nftables and curl, in two network namespaces: a host with web and api, and an outsider."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ socketserver.ThreadingTCPServer(("", int(sys.argv[1])), http.server.SimpleHTTPRe
 """
 
 
-def test_rules_that_nobody_confirms_end_by_themselves(pair: Pair) -> None:
+def test_unconfirmed_rules_expire(pair: Pair) -> None:
     assert "redirect to :15001" in pair.redirect("-dry-run")
     assert pair.on(HOST, "nft", "list", "ruleset").out == ""
     eventually("the stranger is out", lambda: pair.redirect("-undo-after=2s") and pair.get(HOST, STRANGER) != "web")
@@ -101,7 +101,7 @@ def test_rules_that_nobody_confirms_end_by_themselves(pair: Pair) -> None:
     assert ("not confirmed" in pair.redirect("-status"), list(pair.units.iterdir())) == (True, [])
 
 
-def test_an_application_reaches_services_by_name_and_the_world_while_it_may(pair: Pair) -> None:
+def test_application_reaches_services_by_name_and_external_hosts_while_allowed(pair: Pair) -> None:
     world = [STRANGER, *["[fd77::2]"] * (pair.get("[fd77::2]") == "out")]
     pair.redirect("-confirm")
     virtual = pair.on(HOST, "dig", "@127.0.0.1", "-p8600", "+short", "api.virtual.consul").out.strip()
@@ -115,7 +115,7 @@ def test_an_application_reaches_services_by_name_and_the_world_while_it_may(pair
     eventually("both ends have counted", lambda: '"both"' in pair.on(HOST, *calls).out, every_s=0.2)
 
 
-def test_a_trial_that_ends_leaves_the_rules_that_were_confirmed(pair: Pair) -> None:
+def test_expired_trial_restores_the_confirmed_rules(pair: Pair) -> None:
     pair.redirect("-confirm")
     trial = "-undo-after=2s", "-exclude-inbound-port=80"
     eventually("the trial lets the stranger in", lambda: pair.redirect(*trial) and pair.get(HOST, STRANGER) == "web")
@@ -123,7 +123,7 @@ def test_a_trial_that_ends_leaves_the_rules_that_were_confirmed(pair: Pair) -> N
     assert pair.get(HOST, STRANGER) == ""
 
 
-def test_permissive_lets_strangers_in_and_names_them_and_undo_leaves_nothing(pair: Pair) -> None:
+def test_permissive_mode_admits_and_reports_outsiders_and_undo_cleans_up(pair: Pair) -> None:
     pair.redirect("-confirm")
     pair.on(HOST, "nft", "flush", "ruleset")  # as a boot does
     (unit,) = pair.units.glob("*.wants/*")

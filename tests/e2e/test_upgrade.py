@@ -81,7 +81,7 @@ class Fleet:
             assert self.load.lost(agent.api) == []
 
 
-def test_old_and_new_run_together_and_the_level_rises_with_the_last_server(processes: Processes) -> None:
+def test_mixed_versions_work_and_feature_level_rises_with_the_last_server(processes: Processes) -> None:
     fleet = Fleet(processes, "0.1.0", writes_per_s=40, questions_per_s=80)
     agents = fleet.cluster.agents
 
@@ -136,7 +136,7 @@ def test_rolling_upgrade_and_rollback_from_the_newest_release_lose_nothing(proce
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_old_and_new_proxies_work_under_both_servers_and_close_to_a_rule_for_requests(
+def test_old_and_new_proxies_work_with_both_servers_and_fail_closed_on_l7_rules(
     processes: Processes, version: str
 ) -> None:
     old = release(version, processes.directory)
@@ -166,7 +166,7 @@ def test_old_and_new_proxies_work_under_both_servers_and_close_to_a_rule_for_req
         eventually("neither lets in what it cannot look into", lambda: greetings() == {False})
 
 
-def test_a_server_that_does_not_know_the_level_is_not_let_in_and_is_told_why(processes: Processes) -> None:
+def test_server_below_the_feature_level_is_refused_with_the_reason(processes: Processes) -> None:
     secret = f"-encrypt={generate_secret()}"
     server = processes.server("s1", secret)
     eventually("the level", lambda: server.api.get("/v1/operator/features").json()["Level"] == LEVEL)

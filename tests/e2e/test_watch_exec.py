@@ -76,7 +76,7 @@ def running(agent: Agent, line: str) -> list[int]:
     return [pid for pid in descendants(agent.process.pid) if line in command_line(pid)]
 
 
-def test_a_program_reads_each_change_and_its_index(agent: Agent, seen: Path) -> None:
+def test_script_handler_gets_each_change_and_its_index(agent: Agent, seen: Path) -> None:
     eventually("it was told at the start", lambda: seen.read_text().endswith("null\n"))
     agent.said("kv", "put", "a/b", "1")
     eventually("it was told of the key", lambda: '"Value":"MQ=="' in seen.read_text())
@@ -85,7 +85,7 @@ def test_a_program_reads_each_change_and_its_index(agent: Agent, seen: Path) -> 
     assert int(index) == json.loads(row)["ModifyIndex"]
 
 
-def test_a_url_gets_the_same_by_post(agent: Agent, page: HealthPage) -> None:
+def test_http_handler_gets_each_change_by_post(agent: Agent, page: HealthPage) -> None:
     agent.said("services", "register", "-name=posted")
     eventually("it was told of the service", lambda: b"posted" in page.posted[-1][1])
     headers, body = page.posted[-1]
@@ -94,7 +94,7 @@ def test_a_url_gets_the_same_by_post(agent: Agent, page: HealthPage) -> None:
     assert int(headers["X-Consul-Index"]) > 1
 
 
-def test_a_url_that_answers_otherwise_is_told_in_the_log(agent: Agent, page: HealthPage) -> None:
+def test_http_handler_error_status_is_logged(agent: Agent, page: HealthPage) -> None:
     page.status = 500
     agent.said("services", "register", "-name=refused")
     failed = 'watch handler failed: watch=services reason="500 Internal Server Error" output="ok\\n"'
@@ -102,7 +102,7 @@ def test_a_url_that_answers_otherwise_is_told_in_the_log(agent: Agent, page: Hea
     page.status = 200
 
 
-def test_a_handler_that_fails_is_told_in_the_log_and_the_watch_goes_on(agent: Agent) -> None:
+def test_failing_handler_is_logged_and_the_watch_continues(agent: Agent) -> None:
     failed = 'watch handler failed: watch=event reason="exit status 3" output="told '
     before = agent.process.log.count(failed)
 
@@ -114,7 +114,7 @@ def test_a_handler_that_fails_is_told_in_the_log_and_the_watch_goes_on(agent: Ag
         eventually("its failure was told", partial(is_told, failed, before + number))
 
 
-def test_the_program_that_runs_handlers_is_started_again(agent: Agent, seen: Path) -> None:
+def test_handler_runner_is_restarted(agent: Agent, seen: Path) -> None:
     (pid,), size = running(agent, "handlers"), seen.stat().st_size
     os.kill(pid, signal.SIGKILL)
     eventually("its successor tells the handler anew", lambda: seen.stat().st_size > size, 20)
@@ -137,7 +137,7 @@ def test_exec_runs_a_command_and_shows_what_it_writes(agent: Agent) -> None:
     assert "_rexec" not in {event["Name"] for event in agent.api.get("/v1/event/list").json()}
 
 
-def test_what_is_no_job_is_told_in_the_log_and_harms_nobody(agent: Agent) -> None:
+def test_invalid_exec_job_is_logged_and_ignored(agent: Agent) -> None:
     programs, before = running(agent, "rostra.cli.jobs.handlers"), jobs_refused(agent)
     agent.said("kv", "put", "x/1/job", '{"Wait": 1, "Args": 5}')
     agent.said("kv", "put", "x/2/job", '{"Wait": "1"}')
@@ -153,7 +153,7 @@ def test_what_is_no_job_is_told_in_the_log_and_harms_nobody(agent: Agent) -> Non
     agent.said("kv", "delete", "-recurse", "x")
 
 
-def test_exec_says_what_to_do_where_nobody_answers(agent: Agent) -> None:
+def test_exec_gives_a_hint_if_no_node_responds(agent: Agent) -> None:
     done = agent.rostra("exec", "-node=nobody", "-wait=100ms", "true")
     assert (done.status, done.out) == (0, "0 / 0 node(s) completed / acknowledged\n")
     assert "disable_remote_exec = false" in done.err
@@ -162,7 +162,7 @@ def test_exec_says_what_to_do_where_nobody_answers(agent: Agent) -> None:
     assert "Invalid node filter" in wrong.err
 
 
-def test_a_command_ends_with_who_asked_for_it(agent: Agent, module_processes: Processes) -> None:
+def test_remote_command_ends_with_its_caller(agent: Agent, module_processes: Processes) -> None:
     asking = module_processes.start([*ROSTRA, "exec", f"-http-addr={agent.api.address}", "-verbose", "exec sleep 4321"])
     (pid,) = eventually("it runs", lambda: running(agent, "sleep 4321"))
     asking.stop(signal.SIGINT)
