@@ -129,7 +129,7 @@ def _blocking(handler: Handler) -> Handler:
     @wraps(handler)
     async def handle(request: Request, agent: Agent) -> Response:
         headers: dict[str, str] = {}
-        with suppress(Denied):  # the handler checks its arguments, and is then refused as well
+        with suppress(Denied):  # let the handler validate its arguments first; its own read is denied too
             headers = (await read_lists(request, agent, Policies(only=(MANAGEMENT,)))).headers
             del headers["Content-Type"]
         try:
@@ -144,7 +144,7 @@ def _blocking(handler: Handler) -> Handler:
     return handle
 
 
-# -- objects as they are shown -----------------------------------------------------------------------------------------
+# -- JSON of responses -------------------------------------------------------------------------------------------------
 
 
 def _hash(*values: object) -> str:
@@ -197,7 +197,7 @@ def _role_json(row: RoleRow, policies: Mapping[Key, Row]) -> Json:
 
 
 def _token_json(row: TokenRow, policies: Mapping[Any, Any], roles: Mapping[Any, Any], secret: str = "") -> Json:
-    """Return a token's JSON. `secret` is "" in lists, which omit it."""
+    """Return a token's JSON. If `secret` is "", SecretID is omitted."""
     links = _links(row, policies, roles)
     return {
         "AccessorID": row.accessor,
@@ -219,7 +219,7 @@ def _time(ms: int) -> str:
     return datetime.fromtimestamp(ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-# -- and as they are given ---------------------------------------------------------------------------------------------
+# -- lookups and request parsing ---------------------------------------------------------------------------------------
 
 
 async def rows_of(request: Request, agent: Agent, query: Any) -> Mapping[Key, Row]:
@@ -243,7 +243,7 @@ async def _named(request: Request, agent: Agent, of: Any, name: str) -> Any:
 
 
 async def _ids(request: Request, agent: Agent, given: Iterable[Json] | None, of: Any, what: str) -> tuple[str, ...]:
-    """Return the IDs of the policies or roles that the links name."""
+    """Return the IDs of the linked policies or roles, deduplicated. Raises HttpError for an unknown name."""
     given = list(given or ())
     rows = await _among(request, agent, of, (link["name"] for link in given if not link["id"]))
     ids = {row[1]: row[0] for row in rows.values()}
@@ -404,7 +404,7 @@ async def roles(request: Request, agent: Agent) -> Response:
 
 
 async def _for_list(request: Request, agent: Agent, of: Any, linked: set[str]) -> Mapping[Key, Row]:
-    """Return the policies or roles that the objects of a list link to: all of them if there are many."""
+    """Return the policies or roles with the `linked` IDs. Above LINKS_MAX IDs, fetch and return all of them."""
     return await (rows_of(request, agent, of()) if len(linked) > LINKS_MAX else _among(request, agent, of, linked))
 
 
@@ -549,10 +549,10 @@ async def own_token(request: Request, agent: Agent) -> Response:
 
 
 async def token_shown(request: Request, agent: Agent, row: Row, secret: str, **more: object) -> Response:
-    """Show a token with the names of its policies and roles. `secret` is HIDDEN unless the token is new.
+    """Respond with a token and the names of its policies and roles. `secret` is HIDDEN unless the token is new.
 
-    A new token asks for the names itself, because the caller of a login or a bootstrap may not read ACLs. If the names
-    cannot be read, the IDs stand for them: a new secret must not be lost. `more` are additional fields.
+    For a new token, the names are read with its own secret, because the caller of a login or a bootstrap may not read
+    ACLs. If that fails, IDs replace the names, so that the new secret is not lost. `more` are additional fields.
     """
     token = read_row(TokenRow, row)
     try:
@@ -595,7 +595,7 @@ async def set_token(request: Request, agent: Agent) -> Response:
         **({"name": body["name"]} if body["name"] else {}),
     }
     secret = "" if accessor else body["secret_id"] or str(uuid.uuid4())
-    repeated = body["secret_id"] if accessor and body["secret_id"] != HIDDEN else ""  # the servers may seal it
+    repeated = body["secret_id"] if accessor and body["secret_id"] != HIDDEN else ""  # resent for sealing
     command = SetToken(
         accessor or body["accessor_id"].lower() or str(uuid.uuid4()),
         given,
@@ -668,7 +668,7 @@ async def _check_immutable_fields(request: Request, agent: Agent, accessor: str,
         return
     row = await row_of(request, agent, Tokens, accessor)
     if row is None:
-        return  # the servers say that there is no such token
+        return  # the servers will report the unknown token
     if secret and await _accessor_of(agent, secret) != accessor:
         raise HttpError(500, "Changing a token's SecretID is not permitted")
     # Clients may drop the fraction of a second.
@@ -720,7 +720,7 @@ async def bootstrap(request: Request, agent: Agent) -> Response:
     return await token_shown(request, agent, row, command.secret, ID=command.secret)  # older scripts read ID
 
 
-# -- what somebody may do ----------------------------------------------------------------------------------------------
+# -- permission checks and templated policies --------------------------------------------------------------------------
 
 
 async def authorize(request: Request, agent: Agent) -> Response:

@@ -115,7 +115,7 @@ async def set_method(request: Request, agent: Agent) -> Response:
         "locality": body["token_locality"],
         "config": config,
     }
-    if body["token_name_format"]:  # older servers do not know it
+    if body["token_name_format"]:  # omitted if empty, because older servers do not know the field
         given["token_name_format"] = body["token_name_format"]
     if before is not None and given["type"] != before.type:
         raise HttpError(500, "the Type field of an Auth Method is immutable")

@@ -48,7 +48,7 @@ from rostra.server.state.rows import BESIDE_DEFINITION, ServiceRow, read_row
 from rostra.wire.durations import format_duration
 from rostra.wire.errors import BadRequest, Conflict
 
-#: How many nodes `services?node-meta=` reads concurrently.
+#: Maximum number of nodes whose services `services?node-meta=` reads. Further matching nodes are ignored.
 _NODES_MAX = 5000
 
 
@@ -183,7 +183,7 @@ async def node(request: Request, agent: Agent) -> Response:
 async def node_services(request: Request, agent: Agent) -> Response:
     """Returns a node and its services, as a list."""
     view = _ON_NODE_LIST.all
-    if request.query.get("filter"):  # which may leave none, and that is an empty list
+    if request.query.get("filter"):  # if the filter leaves no service, Services is [] and not null
         view = _ON_NODE_LIST.view("filter", join=partial(_join_node_list, nothing=b"[]"))
     query = NodeServices(request.require("node", "Missing node name"))
     return await answer_services(request, agent, query, view, cacheable=False)
@@ -202,7 +202,7 @@ async def datacenters(request: Request, agent: Agent) -> Response:
 # -- writing -----------------------------------------------------------------------------------------------------------
 
 
-#: The fields of a check definition that Consul's catalog stores.
+#: The proxy fields, and below them the check definition fields, that Consul's catalog stores.
 _PROXY = Table(tuple(field for name, field in PROXY.by_name.items() if name != "mode"), has_snake=True)
 _DEFINITION = Table(
     CHECK.only(
@@ -220,7 +220,7 @@ TENANCY = (*fields(types.PARTITION, "partition"), *fields(types.PEER, "peer_name
 SERVICE_IN_CATALOG = Table(
     SERVICE.only("kind id service tags address meta port enable_tag_override tagged_addresses weights"),
     SERVICE.only("ports socket_path locality"),
-    fields(types.UNREAD, "datacenter"),  # an agent shows its services with it
+    fields(types.UNREAD, "datacenter"),  # clients may send back what `/v1/agent/services` returned
     TENANCY,
     fields(_PROXY, "proxy"),
     fields(Table(fields(types.SWITCH, "native"), is_strict=False), "connect"),

@@ -52,7 +52,7 @@ async def answer_services(request: Request, agent: Agent, query: Any, view: Rend
 
     response = await answer(request, agent, query, view, options=replace(options, index=0), adapt=merging)
     response.headers["X-Consul-Index"] = str(max(1, *indexes.values()))
-    response.fast_path = None  # it depends on the entries, too
+    response.fast_path = None  # the body also depends on the configuration entries
     return response
 
 

@@ -163,7 +163,7 @@ async def apply(request: Request, agent: Agent) -> Response:
     Better: it is one transaction, in any order. Consul accepts entries one at a time, in dependency order.
     """
     command = await changes_in(request)
-    check_arguments(encode_value(command)[1])  # a server disconnects an agent that sends far too much
+    check_arguments(encode_value(command)[1])  # a server disconnects an agent that sends an oversized command
     done = command == ChangeEntries() or await write(agent.servers, command, request.caller)
     return json_response({"Applied": done, "Warnings": await _warnings(request, agent, command.writes) if done else []})
 
@@ -342,7 +342,7 @@ async def chain(request: Request, agent: Agent) -> Response:
     overrides = _read(request, _OVERRIDES, _body(request)) if request.method == "POST" else {}
     is_explained = request.query.flag("explain")
     if request.query.has("explain"):
-        request.query.drop("explain")  # `answer` would explain which rows there are
+        request.query.drop("explain")  # otherwise `answer` would apply its own row explanation
     how = read_options(request, agent)
     roots: RowSet[object] | None = await agent.results.cached(Roots(), has_acls=False) if how.cached else None  # public
     if roots is None:
@@ -366,7 +366,7 @@ async def chain(request: Request, agent: Agent) -> Response:
 
     view = _PART.view(options, is_explained, join=join)
     response = await answer(request, agent, ChainEntries(service, with_meta=True), view, options=how, cacheable=True)
-    response.fast_path = None  # it depends on the roots, too
+    response.fast_path = None  # the body also depends on the CA roots
     return response
 
 

@@ -24,7 +24,7 @@ from rostra.wire.pattern import pattern
 
 #: The event of `rostra exec`. It is listed only if requested by name, which only agents do.
 _OF_EXEC = "_rexec"
-#: An `?index` below this is an index of the state, which earlier releases sent. An event's almost never is.
+#: An `?index` below this is a Raft index, which earlier releases returned. An event ID's index is almost always larger.
 _STATE_INDEX_MAX = 1 << 40
 _ID = re.compile(rb'\{"ID":"([^"]*)"')
 #: (id, tags) of each service of this agent.
@@ -65,14 +65,14 @@ async def every(request: Request, agent: Agent) -> Response:
     elif 1 < options.index < _STATE_INDEX_MAX:
         response = await answer(request, agent, Events(), view, options=options)
     response.headers["X-Consul-Index"] = str(_index_of(response.body))
-    response.fast_path = None  # it depends on the services of this node, too
+    response.fast_path = None  # the body also depends on this node's services
     return response
 
 
 def _index_of(events: bytes) -> int:
     """Return the index of a rendered list: the two halves of the last event's UUID, XORed; 1 for an empty list.
 
-    The Go client computes the same of each event, to find which ones are new.
+    Consul's Go client computes the same value for each event, to find the new ones.
     """
     ids = _ID.findall(events)
     try:
@@ -116,7 +116,7 @@ def _filter(request: Request, which: str) -> str:
 
 @functools.lru_cache(maxsize=16_384)
 def _fits(filter_: str, text: str) -> bool:
-    """Return whether an event's filters match this node. An invalid regular expression matches nothing."""
+    """Return whether a filter matches `text`. An empty filter matches everything, and an invalid one nothing."""
     try:
         return not filter_ or pattern(filter_)(text)
     except BadRequest:

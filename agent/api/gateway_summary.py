@@ -33,7 +33,7 @@ HANDSHAKE_S = 5.0
 
 
 class _Target(NamedTuple):
-    """One handshake. `hostname` is sent as SNI, unless it is empty."""
+    """The target of one TLS handshake. `hostname` is sent as SNI, unless it is empty."""
 
     node: str
     address: str

@@ -67,7 +67,7 @@ async def put(request: Request, agent: Agent) -> Response:
         release=given_session(query.get("release")) if query.has("release") else None,
     )
     response = json_response(await write(agent.servers, command, request.caller))
-    response.fast_path = None if query or request.ignored else request.caller  # others get the same headers
+    response.fast_path = None if query or request.ignored else request.caller  # plain writes only
     return response
 
 
@@ -111,14 +111,16 @@ def _uint(text: str) -> int:
 
 
 def given_session(session: str) -> str:
-    """Validate the ID of a session that holds a lock. Raises HttpError."""
+    """Return a session ID in lower case. Raises HttpError if it is empty."""
     if not session:
         raise HttpError(500, "missing session")
     return session.lower()
 
 
 def locking_session(text: str) -> str:
-    """Validate the ID of a session that is to acquire a lock. Raises HttpError."""
+    """Return the ID of a session that acquires a lock, in lower case. Raises HttpError unless it has a UUID's
+    length.
+    """
     if len(given_session(text)) != _UUID_LENGTH:
         raise HttpError(500, "failed session lookup: index error: UUID must be 36 characters")
     return text.lower()

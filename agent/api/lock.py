@@ -1,6 +1,7 @@
-"""`GET /v1/kv/KEY?why`: who holds the lock on a key, since when and for how long yet, and what ended the hold before.
+"""`GET /v1/kv/KEY?why`: explains a lock: its holder, when the holder's session expires, and how the previous hold
+ended.
 
-The leader answers, whose clocks decide about sessions and lock-delays; see `server/leader/session_expiry.py`.
+The leader responds, because its clock times sessions and lock-delays; see `server/leader/session_expiry.py`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """`/v1/query`: stores and executes prepared queries. `agent/views/prepared_query.py` selects the instances.
 
-The agent executes a query, on the same cached rows as other reads of the service. Instances come in any order unless
-the query or the caller asks for `near`. There is one datacenter, so failover finds nothing.
+The agent executes a query, on the same cached rows as other reads of the service. Instances are shuffled unless the
+query or the caller asks for `near`. There is one datacenter, so failover finds nothing.
 """
 
 from __future__ import annotations
@@ -182,7 +182,7 @@ def _query_json(q: QueryRow) -> dict[str, object]:
 _QUERIES = Shape(lambda key, row: _query_json(read_row(QueryRow, row)))
 
 
-# -- running them ------------------------------------------------------------------------------------------------------
+# -- execution ---------------------------------------------------------------------------------------------------------
 
 
 async def execute(request: Request, agent: Agent) -> Response:
@@ -251,7 +251,7 @@ def _find(request: Request, definitions: RowSet[object]) -> QueryRow:
 async def _rows(
     request: Request, agent: Agent, query: Any, options: ReadOptions
 ) -> tuple[RowSet[object], Barrier, bool]:
-    """Return the rows and, with `?cached`, whether they came from a watch, which needs no server."""
+    """Return the rows, their barrier, and whether `?cached` was served from a watch, without asking a server."""
     if options.cached:
         live = await agent.results.cached(query, token=request.token, has_acls=agent.config.acl_enabled)
         if live is not None:
@@ -288,7 +288,7 @@ def _connect(request: Request) -> bool:
 
 
 async def _near(request: Request, agent: Agent, near: str) -> str:
-    """Return the node to sort by. A client on this host counts as the agent's node."""
+    """Return the node to sort by, resolving `_ip` to the client's node. A loopback client is on the agent's node."""
     if near != CLIENTS_NODE:
         return near
     asked_from = request.headers.get("X-Forwarded-For", "").partition(",")[0].strip()
@@ -301,7 +301,7 @@ async def _near(request: Request, agent: Agent, near: str) -> str:
             return OWN_NODE
         nodes = await agent.results.fetch(Nodes(), mode="stale", token=request.token)
         return next((row[_NAME] for row in nodes.rows.values() if row[_ADDRESS] == str(address)), "")
-    return OWN_NODE  # by a local socket
+    return OWN_NODE  # a client on a Unix socket
 
 
 _RUN = parameters("stale consistent cached limit near connect")

@@ -24,7 +24,7 @@ async def refused_registrations(request: Request, agent: Agent) -> Response:
     service, node = request.query.get("name"), agent.node_name
     own = refused_rows(agent.sync) if agent.sync is not None and request.can.node_read(node) else []
     rows = [(node, *row) for row in own if service.lower() in ("", row[1].lower()) and request.can.service_read(row[1])]
-    with suppress(BadRequest, NoLeader, Timeout):  # older servers, or none: this agent still knows its own
+    with suppress(BadRequest, NoLeader, Timeout):  # older server, or no leader: list only this node's
         reported = await agent.servers.call(REFUSALS_LIST, {"service": service}, caller=request.caller)
         rows += [row for row in reported if row[0] != node]
     return json_response([dict(zip(_FIELDS, row)) for row in sorted(rows)])

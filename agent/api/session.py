@@ -73,7 +73,7 @@ async def create(request: Request, agent: Agent) -> Response:
 
 
 def _checks(body: dict[str, Any]) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return the session's node checks and its other checks. `Checks` adds to them; an empty list means none at all."""
+    """Return the session's `NodeChecks` and legacy `Checks`. If either is given as empty, the session has neither."""
     if any(name in body and not body[name] for name in ("checks", "node_checks")):
         return (), ()
     checks = body.get("checks", ())

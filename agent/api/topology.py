@@ -39,7 +39,7 @@ _REGISTERED = "proxy-registration"
 
 
 class _Service:
-    """The instances of one name, and the sidecars in front of them."""
+    """A service's instances, its sidecars, and their upstreams."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -90,7 +90,9 @@ class _Mesh:
         return self._services.setdefault(name.lower(), _Service(name))
 
     def protocol(self, service: _Service, kind: str) -> str:
-        """Return a service's protocol. A gateway's is http only if none of its listeners uses tcp."""
+        """Return a service's protocol. For a gateway: tcp if any listener uses tcp, else http, or "" without
+        listeners.
+        """
         if not kind:
             return protocol_of(service.name, self._entries.get)[0]
         listeners = self._entries.get((kind, service.name.lower()), {}).get("Listeners", ())

@@ -72,7 +72,7 @@ async def transaction(request: Request, agent: Agent) -> Response:
         except HttpError as e:
             invalid.append((at, e.message))
     names, valid = [what for what, _ in operations], list(parts.values())
-    if invalid and all(map(_is_unconditional, valid)):  # nothing more to learn from the Raft log
+    if invalid and all(map(_is_unconditional, valid)):  # no other operation can fail, so skip the Raft log
         denied = await _denied(request, agent, valid) if valid and agent.config.acl_enabled else ()
         return _answer(names, _with_errors((denied, ()), list(parts), invalid))
     if not all(isinstance(part, LOOKS) for part in valid):
@@ -125,7 +125,7 @@ def _is_unconditional(part: object) -> bool:
 
 
 def _with_errors(outcome: Any, positions: list[int], invalid: list[tuple[int, str]]) -> Any:
-    """Merge the errors of the invalid operations with those of the valid ones, which were at `positions`."""
+    """Add the validation errors in `invalid` to an outcome. `positions` maps each part to its operation's index."""
     if not invalid:
         return outcome
     return sorted([*invalid, *((positions[at], why) for at, why in outcome[0] if at < len(positions))]), ()
@@ -236,9 +236,7 @@ def _of_check(given: Given) -> object:
 def _of_catalog(
     what: str, verb: str, node: str, version: int, registration: Callable[[], dict[str, Any]], **named: tuple[str, str]
 ) -> Any:
-    """Build the part for a catalog operation. `named` identifies a service or check on `node`, or is empty for the
-    node.
-    """
+    """Build the part for a catalog operation. `named` has the (ID, name) of a service or check; none for a node."""
     if verb == "get":
         return LookAtCatalog(node, **{field: given_id for field, (given_id, _) in named.items()})
     ids = {field: given_id or name for field, (given_id, name) in named.items()}
@@ -262,7 +260,7 @@ def _registration(node: Given) -> dict[str, object]:
     }
 
 
-# -- from rows to the answer -------------------------------------------------------------------------------------------
+# -- from rows to the response -----------------------------------------------------------------------------------------
 
 
 def _answer(names: Sequence[str], outcome: Any, **more: object) -> Response:

@@ -167,7 +167,7 @@ async def read_lists(request: Request, agent: Agent, *queries: Any, watch: bool 
     while True:
         asked = [results.fetch_with_barrier(query, mode=options.mode, token=request.token) for query in queries]
         found = await asyncio.gather(*asked)
-        # A change that came between two of the reads is in one of them only.
+        # Cap the index at the oldest barrier: a change between two reads appears in only one of them.
         index = min(max(entry.index for entry, _ in found), *(barrier.index for _, barrier in found))
         left_s = until - now()
         if index > options.index or left_s <= 0:
@@ -183,7 +183,7 @@ async def read_lists(request: Request, agent: Agent, *queries: Any, watch: bool 
             await live.ready(until - now())
         versions = {live: live.version for live in lives}
     headers = {"Content-Type": JSON_TYPE} | consistency_headers(options.mode, index, found[0][1])
-    if request.query.get("peer"):  # no row is a peer's
+    if request.query.get("peer"):  # there are no peers, so the result is empty
         return Lists([RowSet() for _ in found], headers)
     return Lists(
         [entry for entry, _ in found], headers | acl_filtered_header(request, any(entry.hides for entry, _ in found))
@@ -191,7 +191,7 @@ async def read_lists(request: Request, agent: Agent, *queries: Any, watch: bool 
 
 
 async def _any_change(versions: Mapping[Live[object], int], timeout_s: float) -> None:
-    """Wait until one of the watches is past its version, or for `timeout_s`. Raises what ended a watch."""
+    """Wait until one of the watches is past its version, or for `timeout_s`. Raises the error of a failed watch."""
     waits = [asyncio.ensure_future(live.wait_change(version, timeout_s)) for live, version in versions.items()]
     try:
         done, _ = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
@@ -226,7 +226,7 @@ async def _on_nodes(rows: Mapping[Key, Row], show: Callable[[Row], Json]) -> Map
     return found
 
 
-# -- shapes: unlike elsewhere, no tags are null ------------------------------------------------------------------------
+# -- JSON: unlike elsewhere, an empty list of tags is null -------------------------------------------------------------
 
 
 def _node(row: Row, services: list[Json], checks: list[Json]) -> Json:

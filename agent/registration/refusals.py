@@ -12,13 +12,13 @@ from rostra.wire.refusals import OF_NODE_MAX, REPORT_EVERY_S, TEXT_CHARS_MAX, Ro
 
 
 def refused_rows(sync: AntiEntropy) -> list[Row]:
-    """Return the refused services of this node, cut to the limits of a report."""
+    """Return (ID, name, reason) of this node's refused services, truncated to the limits of a report."""
     end = TEXT_CHARS_MAX
     return [(row.id[:end], row.name[:end], why[:end]) for row, why in sync.refused_services()[:OF_NODE_MAX]]
 
 
 async def report_refusals(sync: AntiEntropy) -> None:
-    """Report each change, and repeat the report while anything is refused. Ends only by cancellation."""
+    """Report the refusals when they change, and every REPORT_EVERY_S while there are any. Runs until cancelled."""
     while True:
         await sync.refusals_changed.wait()
         sync.refusals_changed.clear()

@@ -22,7 +22,7 @@ Functions = Mapping[str, Callable[..., object]]
 
 
 class _Action(NamedTuple):
-    """`keyword` is "if", "with", "range", or "" for a pipeline whose value is printed."""
+    """A parsed `{{ }}` action. `keyword` is "if", "with", "range", or "" for a pipeline whose value is printed."""
 
     keyword: str
     tokens: list[str]

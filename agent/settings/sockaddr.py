@@ -1,8 +1,8 @@
 """The functions of go-sockaddr templates, such as `{{ GetInterfaceIP "eth0" }}`.
 
-A file must select the same address as it does with Consul, so go-sockaddr's peculiarities are kept: a network matches
-only if it contains the interface's whole subnet, `exclude` with alternatives excludes each of them separately, and the
-flag "down" matches every interface.
+A configuration file must select the same address as it does with Consul, so go-sockaddr's quirks are kept: a network
+matches only if it contains the interface's whole subnet, `exclude` with alternatives excludes each of them separately,
+and the flag "down" matches every interface.
 """
 
 from __future__ import annotations
@@ -116,7 +116,7 @@ def expand(template: str, interfaces: list[InterfaceAddress]) -> str:
     }
     try:
         return render(template, functions, every)
-    except BadRequest as e:  # of a regular expression
+    except BadRequest as e:  # an invalid regular expression
         raise ValueError(e.message) from None
 
 
@@ -143,7 +143,7 @@ def _exclude(selector: str, value: str, addresses: list[_Address]) -> list[_Addr
 
 
 def _tests(selector: str, value: str) -> list[_Test]:
-    """Return one test for each alternative that go-sockaddr applies separately."""
+    """Return the predicates of an `include` or `exclude`: one per `|` alternative for network, rfc and type."""
     alternatives = value.lower().split("|")
     if selector in ("name", "address", "port"):
         matches, attribute = pattern(value), "string" if selector == "address" else selector
@@ -184,7 +184,7 @@ _OF_INTERFACE = {name.replace("pointtopoint", "point-to-point"): bit for name, b
 
 
 def _flag_test(names: list[str]) -> _Test:
-    """Match an interface that has all of the interface flags, or an address that has any of the others."""
+    """Return a predicate that is true if all the named interface flags are set, or any named address flag applies."""
     for name in names:
         _one_of({**_OF_INTERFACE, **_OF_ADDRESS}, name, "flag")
     bits = [_OF_INTERFACE[name] for name in names if name in _OF_INTERFACE]
@@ -205,7 +205,7 @@ def _offset(count: int, addresses: list[_Address]) -> list[_Address]:
 
 
 def _unique(name: str, addresses: list[_Address]) -> list[_Address]:
-    """Drop repetitions that follow each other."""
+    """Drop consecutive entries with the same address or name."""
     attribute = _one_of({"address": "string", "name": "name"}, name.lower(), "attribute")
     keys = [_attr(attribute, one) for one in addresses]
     return [one for one, key, previous in zip(addresses, keys, [None, *keys]) if key != previous]

@@ -267,7 +267,7 @@ def check_json(row: Row) -> Json:
         "CreateIndex": c.create_index,
         "ModifyIndex": c.modify_index,
     }
-    if c.definition:  # Consul has no such fields, so only a check that is held has them
+    if c.definition:  # move Rostra's own entries out of Definition; each is shown only if set
         shown["Definition"] = {key: value for key, value in c.definition.items() if key not in _NOT_OF_DEFINITION}
         shown |= {name: c.definition[key] for name, key in BESIDE_DEFINITION.items() if key in c.definition}
         marks = {"FlapScore": flap_score(c.definition), "GuardedStatus": guarded_status(c.definition)}
@@ -287,7 +287,7 @@ def guard_header(body: bytes) -> dict[str, str]:
     return {"X-Rostra-Guarded": "true"} if _has_guarded(body) else {}
 
 
-@lru_cache(4)  # all who wait for one change get the same body, and it is searched once
+@lru_cache(4)  # blocking queries that wake together share one body, so search it only once
 def _has_guarded(body: bytes) -> bool:
     return b'"Guarded":true' in body
 
@@ -311,7 +311,7 @@ def proxy_json(proxy: dict[str, Any] | None) -> Json:
 
 
 def _expose_json(given: Json) -> Json:
-    """Return the `Expose` object with only the fields that are set, and always the origin of each path."""
+    """Return the `Expose` object without its unset fields. Each path always has `ParsedFromCheck`."""
     out: Json = {"Checks": True} if given.get("Checks") else {}
     if given.get("Paths"):
         out["Paths"] = [
@@ -479,15 +479,16 @@ class Shape:
 
     def view(
         self,
-        *told: Hashable,
+        *cache_key: Hashable,
         keep: Callable[[Key, Row], bool] | None = None,
         join: Callable[[list[bytes]], bytes] | None = None,
         rules: tuple[Rule, ...] = (),
     ) -> Rendering:
-        """Return a view of the rows that pass `keep`, or else `rules`. `told` must list all that they and `join` depend
-        on.
+        """Return a view of the rows that pass `keep`, or `rules` if there is no `keep`.
+
+        `cache_key` must include every value that `keep`, `rules` and `join` depend on.
         """
-        return Rendering(self, (self, *told), self._encode, join or self._join, keep or keep_by(rules), rules)
+        return Rendering(self, (self, *cache_key), self._encode, join or self._join, keep or keep_by(rules), rules)
 
 
 def filtered(view: Rendering, expression: str, is_meant: Test) -> Rendering:
@@ -511,9 +512,7 @@ def member(name: object, shown: object) -> bytes:
 
 
 def as_array(parts: list[bytes]) -> bytes:
-    """Join fragments into `[a,b,c]`. The brackets go on the outer fragments, so that a large body is copied
-    only once.
-    """
+    """Join fragments into `[a,b,c]`. Modifies `parts` in place, so that a large body is copied only once."""
     if not parts:
         return b"[]"
     if len(parts) == 1:

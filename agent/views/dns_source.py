@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 SLICE_ROWS = 100
 #: Maximum number of origin nodes whose distances are cached.
 ORIGINS_MAX = 256
-#: If each of N agents watches all nodes, starting them all costs the servers N² rows.
+#: Largest cluster in which agents watch the nodes eagerly: N agents that do so cost the servers N² rows.
 NODES_AHEAD_MAX = 300
 
 
@@ -69,8 +69,8 @@ def dns_config(config: Config) -> DnsConfig:
 
 
 class CatalogSource:
-    """The DNS source. It watches from construction until `close()`. `token` is the agent's DNS token, `node`
-    its node.
+    """The catalog as a DNS source; it watches until `close()`. `token` and `node` are the agent's DNS token and
+    name.
     """
 
     def __init__(self, results: Results, *, node: str = "", datacenter: str = "dc1", token: str = "") -> None:
@@ -82,7 +82,7 @@ class CatalogSource:
         self._names = results.live(BARE_SERVICE_NAMES, token=token)
         self._spelling = _Spelling(self._names)
         self._nodes: _Nodes | None = None
-        self._removers = [self._names.on_change(_nothing)]  # held: it is always in use
+        self._removers = [self._names.on_change(_nothing)]  # a listener keeps the watch from expiring
 
     @property
     def nodes(self) -> _Nodes:
@@ -94,7 +94,7 @@ class CatalogSource:
         return self._nodes
 
     def expect(self, fleet: int) -> None:
-        """Note the cluster's size. In a small cluster, watch the nodes eagerly, so that their names survive an
+        """Start watching the nodes if the cluster size `fleet` is small, so that node names resolve during an
         outage.
         """
         if self._nodes is None and fleet <= NODES_AHEAD_MAX:
@@ -156,7 +156,7 @@ class CatalogSource:
     def service(self, name: str) -> _Service | None:
         if not self._spelling.all_of(name):
             return None
-        # The query pays no regard to case either, so one watch covers every spelling.
+        # The query is case-insensitive too, so one watch covers every spelling.
         live = self._results.live(ServiceInstances(name), token=self._token)
         return _Service(live, self._datacenter, lambda instances: self.prepare(name, instances))
 
@@ -228,8 +228,8 @@ class _Nodes(_Watched):
         self._datacenter = datacenter
         self._spelling = _Spelling(live)
         self._by_address: dict[bytes, str] = {}
-        self._addresses: list[tuple[int, bytes]] = []  # with their sizes, in order; made when it is asked for
-        self._above: set[str] = set()  # "b.c" for a node "a.b.c"
+        self._addresses: list[tuple[int, bytes]] = []  # sorted (length, address) pairs; built lazily
+        self._above: set[str] = set()  # parent domains: "b.c" and "c" for a node "a.b.c"
 
     def get(self, name: str) -> Node | None:
         found = self._spelling.all_of(name)
@@ -275,7 +275,7 @@ class _Addresses(_Watched):
 
     def __init__(self, live: Live[object]) -> None:
         super().__init__(live)
-        self._by_address: dict[bytes | str, str] = {}  # version 6 packed, version 4 as it is written
+        self._by_address: dict[bytes | str, str] = {}  # keys: IPv6 packed, IPv4 as text
 
     def service_at(self, ip: bytes) -> str:
         if self._version != self._live.version:
@@ -290,7 +290,7 @@ class _Addresses(_Watched):
 
 
 class _Queries(_Watched):
-    """All prepared queries."""
+    """The DNS view of the prepared queries."""
 
     def __init__(self, results: Results, node: str, token: str, nodes: Callable[[], _Nodes]) -> None:
         super().__init__(results.live(QueriesToRun(), token=token))
@@ -305,8 +305,9 @@ class _Queries(_Watched):
         return None if row is None else _Query(row, lambda node: self._nearness(node, client))
 
     def _nearness(self, node: str, client: Subnet | None) -> Nearness:
-        """Return the distances from the client: from a node in its subnet, else from this one. They may not be loaded
-        yet.
+        """Return the distances from `node`, which are empty until the coordinates have loaded.
+
+        `_ip` means a node in the client's subnet, or this node if the client is unknown or on loopback.
         """
         coordinates = self._results.live(Coordinates(), token=self._token)
         if self._distances_of != (version := coordinates.version) or len(self._distances) >= ORIGINS_MAX:
@@ -316,7 +317,7 @@ class _Queries(_Watched):
         elif node in (OWN_NODE, CLIENTS_NODE):
             node = self._node
         near = self._distances.get(node) or Nearness(node, coordinates.rows)
-        if near:  # it remembers each distance, which takes longer than all else of an answer
+        if near:  # cache it: computing the distances is the slowest part of a response
             self._distances[node] = near
         return near
 
@@ -349,7 +350,7 @@ def _ttl_s(text: str) -> int | None:
 
 
 class _Service(_Watched):
-    """The instances of one service."""
+    """The DNS view of one service's instances. `ready` converts a large service in slices."""
 
     def __init__(
         self, live: Live[object], datacenter: str, prepare: Callable[[Sequence[Instance]], None] = _nothing

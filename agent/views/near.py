@@ -19,12 +19,12 @@ from rostra.wire.errors import RostraError
 
 #: This agent's own node.
 OWN_NODE = "_agent"
-#: The node that has the address from which the client asks. For prepared queries only.
+#: The node with the client's IP address. For prepared queries only.
 CLIENTS_NODE = "_ip"
 #: Queries whose row keys begin with a node name.
 OF_NODES = (Nodes, Checks, ServiceInstances, ConnectInstances)
 SLICE_ROWS = 500
-#: How long the first answer waits for the coordinates.
+#: How long the first request waits for the coordinates.
 _READY_S = 2.0
 
 
@@ -66,7 +66,7 @@ async def nearness(results: Results, node: str, *, own: str, token: str) -> Near
     return Nearness(own if node == OWN_NODE else node, live.rows)
 
 
-# -- bodies in an order of their own ---------------------------------------------------------------------------------
+# -- sorting rendered bodies -------------------------------------------------------------------------------------------
 
 
 def apart(view: Rendering) -> Rendering:
@@ -92,7 +92,7 @@ async def nearest_first(pieces: list[tuple[str, bytes]], near: Nearness | None) 
             if at:
                 await asyncio.sleep(0)
             for node, _ in pieces[at : at + SLICE_ROWS]:
-                near.to_s(node)  # which is remembered
+                near.to_s(node)  # fills the cache for the sort
         pieces = sorted(pieces, key=lambda piece: near.to_s(piece[0]))
     return [piece for _, piece in pieces]
 

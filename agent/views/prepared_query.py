@@ -29,7 +29,7 @@ _CHECK_ID, _STATUS = CheckRow._fields.index("id"), CheckRow._fields.index("statu
 _TAGS, _SERVICE_META = ServiceRow._fields.index("tags"), ServiceRow._fields.index("meta")
 _NODE_META = NodeRow._fields.index("meta")
 
-#: `$$`; what stands between `${` and `}`; a `${` without an end.
+#: Matches `$$`, `${expression}`, or an unclosed `${`.
 _PART = re.compile(r"\$\$|\$\{([^}]*)\}|\$\{")
 _MATCH = re.compile(r"match\s*\(\s*(-?[0-9]{1,9})\s*\)")
 _VARIABLE = re.compile(r"[A-Za-z_][\w.]*")
@@ -37,7 +37,7 @@ _VARIABLES = ("name.full", "name.prefix", "name.suffix", "agent.segment")
 
 
 class Definitions:
-    """All prepared queries at one moment."""
+    """An index of the prepared queries by ID, name and template prefix."""
 
     def __init__(self, rows: Mapping[Key, Row]) -> None:
         self._rows = rows
@@ -77,7 +77,7 @@ def definitions_in(rows: RowSet[object]) -> Definitions:
     return definitions
 
 
-# -- what a definition may say -----------------------------------------------------------------------------------------
+# -- validation --------------------------------------------------------------------------------------------------------
 
 
 def check(query: QueryRow) -> None:
@@ -146,7 +146,7 @@ def _check_template(query: QueryRow) -> None:
 
 
 def fill_in(query: QueryRow, name: str) -> QueryRow:
-    """Render a template for `name`. Any other query is returned unchanged."""
+    """Render a template for `name`. A query that is not a template is returned unchanged."""
     if not query.template:
         return query
     found = _groups_in(query.regexp, name)

@@ -30,7 +30,7 @@ _SERVICE_TAGS, _NODE_META = ServiceRow._fields.index("tags"), NodeRow._fields.in
 
 
 class Reason(NamedTuple):
-    """Why a row is included or excluded. `rule` is a stable identifier for programs; `text` is for people."""
+    """The reason for including or excluding a row. `rule` is a stable identifier for programs; `text` is for people."""
 
     rule: str
     text: str
@@ -207,7 +207,7 @@ class Matching(NamedTuple):
 
 
 class Among(NamedTuple):
-    """Selects checks or services by their node's Meta. Their rows lack it, so `names` lists the matching ones."""
+    """Selects checks or services by node Meta. Their rows lack it, so `names` lists the matching nodes or services."""
 
     names: frozenset[str]
     metas: tuple[str, ...]

@@ -125,10 +125,10 @@ async def _ask(resolver: Resolver, packet: bytes) -> tuple[str, list[dict[str, A
 
 
 class _Asked(NamedTuple):
-    """The instances that a DNS name refers to, and the rules that select among them."""
+    """The instances that a DNS name refers to, and the functions that select them and build their records."""
 
     rows: list[Row]
-    wants: str  # besides health
+    wants: str  # describes the selection criteria other than health
     choose: Callable[[Sequence[Instance]], Sequence[Instance]]
     plan: Callable[[Sequence[Instance]], AnswerPlan]
 

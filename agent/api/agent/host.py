@@ -10,7 +10,7 @@ import platform
 import time
 from functools import partial
 
-#: Fields of /proc/meminfo, with Consul's names and order. Consul gives the others in lower case.
+#: Consul's names for fields of /proc/meminfo, in its order. Those in `_MEMORY_TOO` are only lower-cased.
 _MEMORY = {
     "free": "MemFree",
     "buffers": "Buffers",

@@ -118,7 +118,7 @@ def _own_address(config: Config) -> str:
     return config.advertise_addr or config.bind_addr
 
 
-# -- figures -----------------------------------------------------------------------------------------------------------
+# -- stats -------------------------------------------------------------------------------------------------------------
 
 
 def _stats(agent: Agent, is_server: bool, members: Iterable[MemberRow], leader: str, raft: Json) -> Json:

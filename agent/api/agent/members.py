@@ -108,7 +108,7 @@ def member_json(row: MemberRow, agent: Agent) -> Json:
     }
 
 
-# -- by hand -----------------------------------------------------------------------------------------------------------
+# -- manual membership changes -----------------------------------------------------------------------------------------
 
 
 async def join(request: Request, agent: Agent) -> Response:

@@ -114,7 +114,7 @@ def _token_for(request: Request, agent: Agent, definition: Json) -> ServiceToken
 
 
 def _service_in(request: Request, agent: Agent) -> Json:
-    """Return the definition in the body. A client may send back the `Datacenter` that it has read."""
+    """Return the service definition in the body, without a `Datacenter` field that names this datacenter."""
     body = definition_in(request, SERVICE)
     if body.get("Datacenter") == agent.datacenter:
         del body["Datacenter"]
@@ -222,7 +222,7 @@ def _service_of(agent: Agent, check_id: str) -> str:
     return check.row.service_id if check is not None else ""
 
 
-# -- what is registered -------------------------------------------------------------------------------------------
+# -- reads -------------------------------------------------------------------------------------------------------------
 
 
 async def services(request: Request, agent: Agent) -> Response:
@@ -278,7 +278,7 @@ async def checks(request: Request, agent: Agent) -> Response:
     local, is_meant = agent.local, compile_filter(request, CHECK_FIELDS)
     now = asyncio.get_running_loop().time()
     rows = (local.checks[i].shown(now) for i in sorted(local.checks))
-    can = request.can  # whoever reads a service sees its checks, here as in Consul
+    can = request.can  # as in Consul, service:read also shows the service's checks
     shown = {
         row.id: check_json(row) | {"ExposedPort": local.exposed_checks.port_of(row.id)}
         for row in rows
@@ -298,7 +298,7 @@ async def health_by_id(request: Request, agent: Agent) -> Response:
     if found is None or not request.can.service_read(found.row.name):
         reason = f"ServiceId {service_id} not found"
         empty = {"AggregatedStatus": CRITICAL, "Service": None, "Checks": None}
-        shown_as = reason if _wants_text(request) else empty  # in JSON both ways, as in Consul
+        shown_as = reason if _wants_text(request) else empty  # as in Consul, even the text is JSON-encoded
         return json_response(shown_as, status=404, headers={"X-Consul-Reason": reason})
     shown = _health_json(local, service_id)
     return _health_response(request, shown["AggregatedStatus"], shown)

@@ -61,7 +61,7 @@ async def _of_all_hosts(
     args: ConnectionsQuery = {"source": source, "destination": destination, "node": node, "ends": ends}
     try:
         told = await agent.servers.call(CONNECTIONS_GATHER, args, caller=request.caller, timeout_s=GATHER_S, once=ends)
-    except BadRequest:  # the request was already validated
+    except BadRequest:  # the request is valid, so the server does not know the method
         raise BadRequest(
             "this agent's server is too old to query all hosts: upgrade it, or query each host with ?local"
         ) from None
@@ -80,7 +80,7 @@ async def _of_this_host(
 
 
 def _body(hosts: _Hosts, hides: bool) -> bytes:
-    """Encode the response in a worker thread, row by row, because the encoder holds the GIL."""
+    """Encode the response. Runs in a worker thread, row by row, because the JSON encoder holds the GIL."""
     count, listed, rows, silent, of_envoy = 0, 0, list[bytes](), [], []
     for name, host in sorted(hosts, key=lambda one: one[0]):
         silent += [{"Node": name, "Proxy": proxy_id} for proxy_id in (host.silent if host else ("",))]

@@ -54,7 +54,7 @@ async def read(request: Request, agent: Agent) -> Response:
     by = tuple(dict.fromkeys(query.get("by", "source,destination").split(",")))
     names = (query.get(name) for name in ("source", "destination", "service"))
     question = FlowQuery.read((_since_s(request, "5m"), by, *names, query.flag("denied"), query.flag("live")))
-    # Counting a denied request once takes the source's flows too, and those have no decision.
+    # Fetch all flows: deduplicating a denied request needs the source's flow, which records no decision.
     asked = question if question.is_live else question._replace(only_denied=False)
     found = await (_of_this_host if query.flag("local") else _of_all_hosts)(request, agent, asked)
     return await _answer(request, found, "Flows", flows.flow_stats(found.tallies, question, found.now_s))
@@ -100,7 +100,7 @@ async def report(request: Request, agent: Agent) -> Response:
 
 
 def _call(own: str, row: Row) -> tuple[Flow, Counts]:
-    """Decode one reported call (see `connect_proxy/flows.py`). A proxy is trusted only about its own end."""
+    """Decode one reported flow (see `connect_proxy/flows.py`). A proxy is trusted only about its own end."""
     match row:
         case [
             [str(peer), "" | "allowed" | "denied" as decision, str(rule), str(subset), int(port), *_],
@@ -126,7 +126,7 @@ def _since_s(request: Request, usual: str) -> int:
 async def _of_all_hosts(request: Request, agent: Agent, question: FlowQuery) -> _Gathered:
     try:
         told = await agent.servers.call(FLOWS_GATHER, {"question": question}, caller=request.caller, timeout_s=GATHER_S)
-    except BadRequest:  # the request was already validated
+    except BadRequest:  # the request is valid, so the server does not know the method
         raise BadRequest(
             "this agent's server is too old to gather flows: upgrade it, or query this host alone with ?local"
         ) from None
@@ -138,7 +138,7 @@ async def _of_all_hosts(request: Request, agent: Agent, question: FlowQuery) -> 
 
 async def _of_this_host(request: Request, agent: Agent, question: FlowQuery) -> _Gathered:
     can, own = request.can, {service_of(one.row) for one in agent.local.services.values()}
-    sees_any = any(map(can.service_read, {question.destination, *own}))  # or anybody could keep the flow log busy
+    sees_any = any(map(can.service_read, {question.destination, *own}))  # no permission, no scan of the flow log
     answer, now_s = await agent.flows.answer(question) if sees_any else Answer({}), time.time()
     node = agent.node_name * can.node_read(agent.node_name)
     seen = ((flow._replace(node=node), t) for flow, t in answer.tallies.items() if flows.may_see(can, *flow[1:3]))

@@ -73,7 +73,7 @@ async def agent_roots(request: Request, agent: Agent) -> Response:
 
 
 async def _answer_roots(request: Request, agent: Agent, *, always_cached: bool = False) -> Response:
-    """Add `DaysRemaining` as of the next full hour, so that a body is encoded once an hour and never overstates it."""
+    """Respond with the roots. `DaysRemaining` is as of the next full hour: never too high, and cacheable until then."""
     hour = int(time.time()) // _HOUR_S + 1
 
     def encode(key: Key, row: Row) -> bytes:
@@ -86,7 +86,7 @@ async def _answer_roots(request: Request, agent: Agent, *, always_cached: bool =
         return Rendering(None, (plain.key, hour), encode, plain.join)
 
     response = await answer(request, agent, Roots(), _ROOT.all, always_cached=always_cached, adapt=with_days)
-    response.fast_path = None  # it depends on the time, too
+    response.fast_path = None  # the body also depends on the time
     return response
 
 
@@ -225,7 +225,7 @@ async def put_exact(request: Request, agent: Agent) -> Response:
 
 
 async def _warnings(request: Request, agent: Agent, given: SetIntention) -> dict[str, str]:
-    """Return the warnings header. A plain intention has only its names checked, which needs no RPC."""
+    """Return the warnings header. Without L7 or drain settings, only the names are checked, which needs no RPC."""
     if given.permissions or given.drain_ms:
         entry, faults = decode(given.entry)
         if not faults:
@@ -277,7 +277,7 @@ async def match(request: Request, agent: Agent) -> Response:
     if len(names) == 1:
         name = _name("name", names[0])
         asked = IntentionsFor(name) if by == "destination" else Intentions(source=name)
-    if not isinstance(asked, IntentionsFor):  # the servers would only filter, and an empty list would hide denies
+    if not isinstance(asked, IntentionsFor):  # servers filter these silently, which would hide denies
         await check_permissions(request, agent, _reads_named_intentions)
     return await answer(request, agent, asked, _matched(names, by), cacheable=True)
 
@@ -325,7 +325,7 @@ def _pair(request: Request) -> tuple[str, str]:
 
 
 def _name(label: str, value: str) -> str:
-    """Return a service name without its namespace prefix."""
+    """Return a service name without the prefix `default/`. Raises HttpError if it has more than one slash."""
     if value.count("/") > 1:
         raise HttpError(500, f"{label} \"{value}\" is invalid: input can contain at most one '/'")
     return value.removeprefix("default/")
@@ -410,7 +410,7 @@ def _refused(*problems: str) -> HttpError:
 async def _set(request: Request, agent: Agent, command: SetIntention) -> str:
     if problems := command.problems():
         raise _refused(*problems)
-    if command.id:  # servers of this version refuse that themselves, older ones would overwrite it
+    if command.id:  # current servers refuse a duplicate; older ones would overwrite the existing intention
         for other in await _of_pair(request, agent, (command.source, command.destination)):
             if other.id != command.id:
                 raise HttpError(500, duplicate(other))

@@ -22,7 +22,7 @@ from rostra.server.state.rows import MemberRow, read_row
 from rostra.wire.errors import BadRequest
 
 RELAYS_MAX = 5
-#: The others have nothing else to say.
+#: Maximum number of nodes that an error lists per pool. All nodes report the same text.
 NODES_SHOWN_MAX = 8
 _KEY = Table(fields(types.TEXT, "key"))
 

@@ -52,7 +52,7 @@ VOTER, REPLICA = "voter", "replica"
 Members = Sequence[RaftMember]
 #: Timeouts for a change and for reading the list before and after it. All three fit into a request's deadline.
 CHANGE_S, LOOK_S = 14.0, 7.5
-#: How long a request for the list of servers waits for a leader. An election takes less.
+#: After this long without a leader, a request for the list of servers fails at once. An election takes less.
 LEADERLESS_MS = 3000
 _NEVER = "0001-01-01T00:00:00Z"
 _DIGITS = re.compile(r"[0-9]{1,20}")
@@ -82,12 +82,10 @@ async def raft_configuration(request: Request, agent: Agent) -> Response:
     if not stale:
         known = await agent.servers.barrier("stale")
         if not known.known_leader and known.last_contact_ms > LEADERLESS_MS:
-            raise NoLeader(
-                "No cluster leader: use ?stale for this server's last known list"
-            )  # not after seconds of waiting
+            raise NoLeader("No cluster leader: use ?stale for this server's last known list")  # fail fast
     answer = await agent.servers.call(RAFT_CONFIGURATION, {"stale": stale}, caller=request.caller)
     waiting = () if stale else await agent.servers.call(RAFT_WAITING, {}, caller=request.caller)
-    last_index: dict[str, int] = {}  # only the leader knows them
+    last_index: dict[str, int] = {}  # by server ID; only the leader knows them
     if not stale:
         with suppress(RostraError):
             last_index = {row["id"]: row["last_index"] for row in (await _health(request, agent))["servers"]}
@@ -189,7 +187,7 @@ async def _change(
     try:
         return await agent.servers.call(method, args, caller=request.caller, timeout_s=CHANGE_S, once=True)
     except (NotFound, Timeout) as e:
-        # The change itself may have lost the response, by removing the leader or this agent's server.
+        # The response may be lost because the change succeeded: it removed the leader or this agent's server.
         try:
             found = done((await _configuration(request, agent))["members"])
         except RostraError:
@@ -358,7 +356,7 @@ def _configuration_of(request: Request, cas: int | None) -> SetAutopilot:
 
 
 def _ms(body: dict[str, Any], name: str) -> int | None:
-    """Convert a duration to whole milliseconds, rounding up."""
+    """Return the duration `body[name]` in milliseconds, rounded up, or None if absent. Raises BadRequest."""
     ms = None if body.get(name) is None else -(-body[name] // MILLISECOND)
     if ms is not None and not 0 <= ms <= MILLISECONDS_MAX:
         most = format_duration(MILLISECONDS_MAX * MILLISECOND)

@@ -86,7 +86,7 @@ async function follow(path, { everyMs = 0, parse = JSON.parse, isDue }, signal, 
   }
 }
 
-/** {data, headers, error} of a GET: by blocking queries, or anew after `everyMs`. `isDue()` ends that rest. */
+/** {data, headers, error} of a GET: by blocking queries, or polled every `everyMs`. `isDue()` ends that pause. */
 export function useLive(path, options = {}) {
   const [found, show] = useState({});
   useLayoutEffect(() => {

@@ -1,4 +1,4 @@
-// The health of all services. A server sums it up, and is asked anew as soon as a check changes.
+// The health of all services. A server summarizes it, and is asked again as soon as a check changes.
 
 import { useRef } from "./vendor/hooks.js";
 import { useLive } from "./api.js";

@@ -1,4 +1,4 @@
-// Boxes and arrows, as SVG whose parts are links. A move shifts the finished picture, and draws nothing anew.
+// Boxes and arrows, as SVG whose parts are links. Panning shifts the finished picture without redrawing it.
 
 import { useLayoutEffect, useMemo, useRef, useState } from "./vendor/hooks.js";
 import { HEIGHT, WIDTH, arrange, course, isCrowded, keyOf, line } from "./layout.js";
@@ -102,7 +102,7 @@ function picture(nodes, edges, layout) {
 export function Graph({ label, nodes, edges, isLow, children }) {
   const [frame, view, kept] = [useRef(), useRef(), useRef()];
   const [round, setRound] = useState(0);
-  const [held, hold] = useState(); // the picture that a pointer moves; new figures wait until it lets go
+  const [held, hold] = useState(); // the picture being dragged; new metrics wait until the drag ends
   const drawn = useMemo(() => {
     if (held) return held;
     kept.current = arrange(nodes, edges, kept.current, document.getElementById("main").clientWidth - 56);
