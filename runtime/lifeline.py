@@ -68,7 +68,7 @@ class Lifeline:
         except OSError:
             pass
 
-    def watch(self, on_end: Callable[[], None] | None = None, *, grace_s: float = 5.0) -> None:
+    def watch(self, on_end: Callable[[], object] | None = None, *, grace_s: float = 5.0) -> None:
         """End this process when the parent is gone: at once with status 0, unless there is an `on_end`.
 
         `on_end` runs on a thread (use `loop.call_soon_threadsafe`), and has `grace_s` for an orderly exit. Later

@@ -19,10 +19,10 @@ import stat
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import NoReturn, TypeVar
 
 from rostra.acl.authorizer import EVERYTHING
 from rostra.runtime import core_dumps, systemd, tuning
@@ -71,7 +71,7 @@ from rostra.server.methods.streams import Streams
 from rostra.server.methods.token_secrets import TokenSecrets
 from rostra.server.methods.ui import UiSummaries
 from rostra.server.node.authorizers import AclSettings, TokenAuthorizers
-from rostra.server.node.server_node import ServerNode
+from rostra.server.node.server_node import Effects, ServerNode
 from rostra.server.node.server_pool import Peers, dial
 from rostra.server.raft.configuration import LEARNER, REPLICA, Members, voters
 from rostra.server.raft.journal_format import Position, has_journal
@@ -85,11 +85,13 @@ from rostra.server.rpc.method import MethodHandler
 from rostra.server.settings import ServerSettings
 from rostra.server.state.store import Store
 from rostra.server.state.watch_keys import hide_watch_keys
+from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import Conflict, NoLeader, RostraError
 from rostra.wire.methods.status import ListedServer
 from rostra.wire.rpc import RpcClient, hello
 
 log = logging.get("server")
+_T = TypeVar("_T")
 
 EXIT_CANNOT = 1
 EXIT_DAMAGED = 78
@@ -375,7 +377,7 @@ class Server:
                 version=s.version,
             )
 
-    def _spawn(self, coro: Any) -> asyncio.Task[Any]:
+    def _spawn(self, coro: Coroutine[object, object, _T]) -> asyncio.Task[_T]:
         if self._tasks.stopped:
             coro.close()
             raise NoLeader("No cluster leader: this server is stopping")
@@ -545,7 +547,7 @@ class Server:
         self._roster.note_version(server_id, said)
         self._roster.note_serf_port(server_id, said)
 
-    def _on_effects(self, effects: Sequence[tuple[Any, ...]]) -> None:
+    def _on_effects(self, effects: Effects) -> None:
         """React to applied commands that rebind node names, revoke keys, or change trust anchors or join tokens."""
         for effect in effects:
             if effect[0] == "name-bound":
@@ -594,7 +596,7 @@ class Server:
         self.node.role_changed(is_leader, leader_id, term)
         self._wake_duties.set()
 
-    def _accept_raft(self, server_id: str, connection: Any) -> None:
+    def _accept_raft(self, server_id: str, connection: FrameConnection) -> None:
         if self._raft is None:
             connection.abort("not ready")
         else:
@@ -629,7 +631,7 @@ class Server:
     def _candidates(self) -> list[str]:
         return [*self.settings.candidates, *self._found]
 
-    async def _call_bootstrap(self, address: str, kind: str, args: dict[str, Any]) -> tuple[dict[str, Any], str]:
+    async def _call_bootstrap(self, address: str, kind: str, args: dict[str, object]) -> tuple[dict[str, object], str]:
         host, _, port = address.rpartition(":")
         connection, answer, key_hash = await dial(
             host.strip("[]"),
@@ -678,7 +680,7 @@ def _refusing() -> Iterator[None]:
         raise UnusableData(e.message) from None
 
 
-async def serve(settings: ServerSettings, ready: Callable[[dict[str, Any]], None], stop: asyncio.Event) -> None:
+async def serve(settings: ServerSettings, ready: Callable[[dict[str, object]], None], stop: asyncio.Event) -> None:
     server = Server(settings, stop.set)
     try:
         ready({"ready": await server.start()})
@@ -689,7 +691,11 @@ async def serve(settings: ServerSettings, ready: Callable[[dict[str, Any]], None
             await server.stop()
 
 
-def run(settings: ServerSettings, ready: Callable[[dict[str, Any]], None], watch: Callable[[Any], Any] | None) -> int:
+def run(
+    settings: ServerSettings,
+    ready: Callable[[dict[str, object]], None],
+    watch: Callable[[Callable[[], object]], object] | None,
+) -> int:
     """Run a server until SIGTERM, SIGINT (unless it is a child) or the end of the lifeline. Return the exit status."""
     import uvloop
 

@@ -51,7 +51,7 @@ class ServerSettings:
     version: str = ""
 
     @classmethod
-    def from_map(cls, message: Any) -> ServerSettings:
+    def from_map(cls, message: object) -> ServerSettings:
         """Parse the agent's message. Raises BadRequest if an agent of another version sends unknown settings."""
         known = {f.name for f in fields(cls)}
         if not isinstance(message, dict) or not set(message) <= known:

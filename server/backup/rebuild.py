@@ -12,7 +12,6 @@ import shutil
 import time
 import uuid
 from pathlib import Path
-from typing import Any
 
 from rostra.runtime.data_directory import DataDirectory
 from rostra.runtime.files import sync, write_durably
@@ -33,8 +32,10 @@ from rostra.server.state.acl import MANAGEMENT, TOKEN_KEY, SetToken
 from rostra.server.state.catalog import Deregister
 from rostra.server.state.cluster import CLUSTER_CA_KEY, BindNode, ForgetNode, SetVoter
 from rostra.server.state.cluster_ca import trust_of
+from rostra.server.state.dedup import Result
 from rostra.server.state.entry import FORMAT, pack_entry
 from rostra.server.state.join_token import SetJoinToken
+from rostra.server.state.protocols import Command
 from rostra.server.state.revoked import RevokeKey
 from rostra.server.state.rows import MemberRow
 from rostra.server.state.snapshot import Loader
@@ -140,7 +141,7 @@ class Rebuild:
     def add_agent_token(self, name: str) -> str:
         """Return the secret of a new token for the server's agent, with the permissions that its last one had."""
         own = ("node", name.lower(), (self._origin.datacenter,))
-        token: dict[str, Any] = {"identities": (own, ("builtin/dns", "", ()))}
+        token: dict[str, tuple[object, ...]] = {"identities": (own, ("builtin/dns", "", ()))}
         previous = [
             row for row in self.tables.tokens.rows.values() if row.description.split(",")[0] == f"agent of {name}"
         ]
@@ -204,9 +205,9 @@ class Rebuild:
             sealed = f"{key.id}:{seal(Secret(key.sealed.encode()), accessor, secret)}"  # the key is still in the clear
         self._apply(SetToken(accessor, {**token, "hash": self._hash(secret)}, sealed=sealed))
 
-    def _apply(self, command: Any) -> None:
+    def _apply(self, command: Command[object]) -> None:
         entry = (FORMAT, self._origin.cluster_id, ("", 0, 0), self._now_ms, "rebuild", "", *encode_value(command))
-        results: list[Any] = []
+        results: list[Result] = []
         while not results:  # a large change is applied in parts
             results, _, _ = self._store.apply_all([pack_entry(entry)])
         if results[0][0] != "ok":

@@ -131,12 +131,12 @@ def changes(present: Tables, saved: Tables) -> list[Change]:
     return [_compared(table, before[table.name]) for table in _shown(saved)]
 
 
-def _shown(tables: Tables) -> Iterator[Table[Any, Any]]:
+def _shown(tables: Tables) -> Iterator[Table[object, object]]:
     """Yield the tables of named user objects, omitting the servers' bookkeeping."""
     return (table for table in tables.all if table.make is not None and table.stays is not True)
 
 
-def _compared(table: Table[Any, Any], before: dict[object, object]) -> Change:
+def _compared(table: Table[object, object], before: dict[object, object]) -> Change:
     rows = table.rows
     return Change(
         table.name,
@@ -151,5 +151,5 @@ def _differs(row: Any, other: Any) -> bool:
     return row != other and any(a != b for name, a, b in zip(row._fields, row, other) if name not in _INDEXES)
 
 
-def _name(table: Table[Any, Any], key: object) -> str:
+def _name(table: Table[object, object], key: object) -> str:
     return "/".join(key) if isinstance(key, tuple) else str(key) or table.name

@@ -19,6 +19,7 @@ from typing import Any
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from rostra.acl import identity as spiffe
@@ -338,7 +339,7 @@ def _https_names(name: str, address: str) -> list[x509.GeneralName]:
 def _issue(
     issuer: x509.Certificate | None,
     issuer_key: PrivateKey,
-    public: Any,
+    public: CertificatePublicKeyTypes,
     *,
     subject: x509.Name,
     serial: int,
@@ -383,7 +384,7 @@ def _identifier_of(certificate: x509.Certificate) -> x509.SubjectKeyIdentifier:
         return _key_identifier(certificate.public_key())
 
 
-def _key_identifier(public: Any) -> x509.SubjectKeyIdentifier:
+def _key_identifier(public: CertificatePublicKeyTypes) -> x509.SubjectKeyIdentifier:
     """Return the SHA-256 of the whole SubjectPublicKeyInfo, which is Consul's SigningKeyID."""
     der = public.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
     return x509.SubjectKeyIdentifier(hashlib.sha256(der).digest())

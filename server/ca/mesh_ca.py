@@ -10,7 +10,7 @@ import asyncio
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 from rostra.runtime.log import RateLimited, get
 from rostra.runtime.wall_clock import show_time
@@ -28,6 +28,7 @@ from rostra.server.ca.settings import (
     OF_A_VAULT,
     is_unencrypted,
     login_files,
+    provider_config,
     read_config,
     settings_of,
     with_cluster_id,
@@ -249,11 +250,11 @@ class MeshCa:
             )
 
     async def _check_vault(
-        self, present: dict[str, Any], config: dict[str, Any], supplied: dict[str, str], caller: Caller | None
+        self, present: dict[str, object], config: dict[str, object], supplied: dict[str, str], caller: Caller | None
     ) -> None:
         """Refuse what only a server's own files may ask for: a Vault without TLS, and any file as a credential."""
-        fields, files = config.get("Config", {}), login_files(config, supplied)
-        if is_unencrypted(config) and fields["Address"] != present.get("Config", {}).get("Address"):
+        fields, files = provider_config(config), login_files(config, supplied)
+        if is_unencrypted(config) and fields["Address"] != provider_config(present).get("Address"):
             raise BadRequest(ADDRESS_RULE)
         if not _is_same_vault(present, config):
             files |= client_certificate_files(fields)
@@ -305,7 +306,7 @@ class MeshCa:
                 raise Conflict("no certificate request is pending: create one with `rostra connect ca csr`")
             ca = rotation.without_request(ca)
             kept = {name: value for name, value in ca.config.get("Config", {}).items() if name not in OF_A_VAULT}
-            config = {"Config": kept, "Provider": "external"}
+            config: dict[str, object] = {"Config": kept, "Provider": "external"}
             return (await self._adopt(ca, config, provider, forced, key_pem)).response(args)
 
     # -- how a root comes ---------------------------------------------------------------------------------------------
@@ -313,7 +314,7 @@ class MeshCa:
     async def _adopt(
         self,
         ca: Authority,
-        config: dict[str, Any],
+        config: dict[str, object],
         provider: Provider,
         forced: tuple[str, ...] = (),
         key_pem: str = "",
@@ -348,7 +349,7 @@ class MeshCa:
         return _Outcome(True, _logged(warnings) + uncrossed)
 
     def _intermediate(
-        self, provider: Provider, config: dict[str, Any], trust_domain: str, key_pem: str
+        self, provider: Provider, config: dict[str, object], trust_domain: str, key_pem: str
     ) -> tuple[RootRow, str]:
         """Return the provider's root with a new, tested intermediate, and the intermediate's private key. Blocks."""
         settings, now_ms = settings_of(config), self._node.wall_ms()
@@ -358,7 +359,7 @@ class MeshCa:
         )
         return verified_root(chain_pem, key_pem, trust_domain, now_ms, settings.leaf_ttl_s), key_pem
 
-    async def _new_provider(self, ca: Authority, config: dict[str, Any], supplied: dict[str, str]) -> Provider:
+    async def _new_provider(self, ca: Authority, config: dict[str, object], supplied: dict[str, str]) -> Provider:
         if "PrivateKey" in supplied:
             if await call_provider(issue.is_key_of, supplied["PrivateKey"], ca.active.cert_pem):
                 supplied = {"RootCert": ca.active.cert_pem} | supplied
@@ -369,7 +370,7 @@ class MeshCa:
                 "you supplied the active root: supply the next one with set-config, as PrivateKey and RootCert"
             )
         if _is_same_vault(ca.config, config) and (credential := (await self._of_active(ca)).get(PROVIDER_TOKEN)):
-            supplied = {"Params" if "AuthMethod" in config["Config"] else "Token": credential} | supplied
+            supplied = {"Params" if "AuthMethod" in provider_config(config) else "Token": credential} | supplied
         now_ms = self._node.wall_ms()
         return await call_provider(new_provider, config, supplied, ca.active.trust_domain, now_ms, self._token_dirs)
 
@@ -400,10 +401,10 @@ class MeshCa:
             raise self._node.level.too_early("a change of the CA", SetAuthority.since)
         return ca
 
-    def _check_level(self, config: dict[str, Any]) -> None:
+    def _check_level(self, config: dict[str, object]) -> None:
         """Refuse a field that an older server would ignore once it leads."""
         for name in NEWER_FIELDS:
-            if name in config.get("Config", {}) and self._node.level.in_force < NEWER_FIELDS_SINCE:
+            if name in provider_config(config) and self._node.level.in_force < NEWER_FIELDS_SINCE:
                 raise self._node.level.too_early(f"{name} in the CA's configuration", NEWER_FIELDS_SINCE)
 
     def _forced(self, args: CaChange) -> tuple[str, ...]:
@@ -426,12 +427,12 @@ def _logged(warnings: list[str]) -> tuple[str, ...]:
     return tuple(warnings)
 
 
-def _keeps_root(config: dict[str, Any], other: dict[str, Any]) -> bool:
+def _keeps_root(config: dict[str, object], other: dict[str, object]) -> bool:
     """Return whether the `other` configuration can be applied without asking a provider for a certificate."""
     old, new = settings_of(config), settings_of(other)
     has_same_key = old.key == new.key or new.provider == "external"
     return old.provider == new.provider and has_same_key and _is_same_vault(config, other)
 
 
-def _is_same_vault(config: dict[str, Any], other: dict[str, Any]) -> bool:
-    return all(config.get("Config", {}).get(name) == other.get("Config", {}).get(name) for name in OF_A_VAULT)
+def _is_same_vault(config: dict[str, object], other: dict[str, object]) -> bool:
+    return all(provider_config(config).get(name) == provider_config(other).get(name) for name in OF_A_VAULT)

@@ -10,10 +10,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 from rostra.server.ca import issue
-from rostra.server.ca.settings import settings_of, vault_credential
+from rostra.server.ca.settings import provider_config, settings_of, vault_credential
 from rostra.server.ca.vault import Vault
 from rostra.server.state.authority import PROVIDER_TOKEN
 from rostra.server.state.ca import ROOT_KEY
@@ -74,27 +74,29 @@ class External:
         raise BadRequest("its key is external")
 
 
-def provider_of(config: dict[str, Any], root_pem: str, secrets: dict[str, str], token_dirs: Sequence[str]) -> Provider:
+def provider_of(
+    config: dict[str, object], root_pem: str, secrets: dict[str, str], token_dirs: Sequence[str]
+) -> Provider:
     """Return the provider of an existing root. `secrets` are those of its stored secrets that could be unsealed."""
     name = settings_of(config).provider
     if name == "external":
         return External()
     if name == "vault" and PROVIDER_TOKEN in secrets:
-        return Vault(config["Config"], secrets[PROVIDER_TOKEN], token_dirs)
+        return Vault(provider_config(config), secrets[PROVIDER_TOKEN], token_dirs)
     if name == "consul" and ROOT_KEY in secrets:
         return BuiltIn(root_pem, secrets[ROOT_KEY])
     raise BadRequest("this server cannot open " + ("the credential for Vault" if name == "vault" else "the root's key"))
 
 
 def new_provider(
-    config: dict[str, Any], supplied: dict[str, str], trust_domain: str, now_ms: int, token_dirs: Sequence[str] = ()
+    config: dict[str, object], supplied: dict[str, str], trust_domain: str, now_ms: int, token_dirs: Sequence[str] = ()
 ) -> Provider:
     """Create the provider for a configuration. It generates a root, unless one is supplied or Vault has one."""
     settings = settings_of(config)
     if settings.provider == "external":
         return External()
     if settings.provider == "vault":
-        return Vault(config["Config"], vault_credential(config, supplied), token_dirs, create_for=trust_domain)
+        return Vault(provider_config(config), vault_credential(config, supplied), token_dirs, create_for=trust_domain)
     key_pem = supplied.get("PrivateKey") or issue.create_key(*settings.key)
     try:
         made, _ = issue.create_root(trust_domain, now_ms, 1, key_pem=key_pem, ttl_s=settings.root_ttl_s)

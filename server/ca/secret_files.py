@@ -22,9 +22,9 @@ SECRET_DIRS = ("/run/secrets", "/var/run/secrets")
 _LISTEN = "0A"
 
 
-def client_certificate_files(fields: Mapping[str, str]) -> dict[str, str]:
+def client_certificate_files(fields: Mapping[str, object]) -> dict[str, str]:
     """Return `CertFile` and `KeyFile` of a configuration's `Config`, if it has them."""
-    return {name: fields[name] for name in ("CertFile", "KeyFile") if name in fields}
+    return {name: str(fields[name]) for name in ("CertFile", "KeyFile") if name in fields}
 
 
 def within_token_dirs(field: str, name: str, token_dirs: Sequence[str]) -> Path:

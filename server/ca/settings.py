@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
-from typing import Any, NamedTuple
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple, TypedDict, cast
 from urllib.parse import urlsplit
 
 from rostra.mesh.entries import lines
 from rostra.mesh.fields import Cursor, Decoder, Duration, Field, Json, Number, Opaque, Switch, Table, Text, Unread
 from rostra.runtime.tls.secret import is_loopback
-from rostra.server.ca.vault_login import METHODS, credential_files, params_problems
+from rostra.server.ca.vault_login import METHODS, AuthMethod, credential_files, params_problems
 from rostra.wire.durations import parse_duration
 from rostra.wire.errors import BadRequest
 
@@ -39,6 +39,27 @@ class Settings(NamedTuple):
     key: tuple[str, int]  # type and bits
     leaves_per_s: float
     leaves_at_once: int
+
+
+class ProviderConfig(TypedDict, total=False):
+    """The Vault fields of a validated configuration's `Config`. `settings_of` parses the others."""
+
+    Address: str
+    Namespace: str
+    RootPKIPath: str
+    RootPKINamespace: str
+    CAFile: str
+    CAPath: str
+    CertFile: str
+    KeyFile: str
+    TLSServerName: str
+    TLSSkipVerify: bool
+    AuthMethod: AuthMethod
+
+
+def provider_config(config: Mapping[str, object]) -> ProviderConfig:
+    """Return the `Config` of a configuration that `read_config` has validated."""
+    return cast(ProviderConfig, config.get("Config", {}))
 
 
 def settings_of(config: Json) -> Settings:
@@ -115,7 +136,7 @@ def with_cluster_id(config: Json, cluster_id: str) -> Json:
 class _Lifetime(Duration):
     """A duration that keeps its spelling, because tools compare what they read with what they wrote."""
 
-    def read(self, given: object, at: Cursor) -> Any:
+    def read(self, given: object, at: Cursor) -> object:
         ns = super().read(given, at)
         if ns and abs(ns) > 100 * _YEAR_S * 10**9:
             return at.reject(f"{at.path[-1]} must be less than 100 years")
@@ -172,7 +193,7 @@ def _has_type(auth_method: Json) -> Iterator[str]:
 class _Ignored(Text):
     """A text that is checked and not stored."""
 
-    def read(self, given: object, at: Cursor) -> Any:
+    def read(self, given: object, at: Cursor) -> object:
         return None if super().read(given, at) is None else ""
 
 

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterator
 from heapq import nsmallest
-from typing import Any
 
 from rostra.runtime.wall_clock import show_time
 from rostra.server.ca.issue import is_made_here
 from rostra.server.ca.leaves import KEY_IS_LOST
 from rostra.server.ca.rotation import CANNOT_SAY, Nodes, lives, stragglers
 from rostra.server.ca.seal_keys import is_sealed
-from rostra.server.ca.settings import settings_of
+from rostra.server.ca.settings import provider_config, settings_of
 from rostra.server.state.authority import Authority, Holder, signing_key_name
 from rostra.server.state.rows import RootRow
 from rostra.wire.methods.ca import CaHealth
@@ -71,9 +70,9 @@ def health_of(ca: Authority, opened: Container[str], now_ms: int) -> CaHealth:
     return {"Health": alarms[0][0] if alarms else "passing", "Alarms": [text for _, text in alarms]}
 
 
-def warnings_of(config: dict[str, Any], root: RootRow) -> list[str]:
+def warnings_of(config: dict[str, object], root: RootRow) -> list[str]:
     """Return warnings about a Vault configuration that works but is probably unintended. They do not affect health."""
-    settings, given = settings_of(config), config.get("Config", {})
+    settings, given = settings_of(config), provider_config(config)
     if settings.provider != "vault":
         return []
     found, life = [], lives(root)[-1]

@@ -21,7 +21,7 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from rostra.acl.identity import AuthorityIdentity
 from rostra.runtime.tls.enrolment_ca import pem
 from rostra.server.ca.chain_check import CHAIN_MAX
-from rostra.server.ca.settings import settings_of
+from rostra.server.ca.settings import ProviderConfig, settings_of
 from rostra.server.ca.vault_client import Refused, VaultClient
 from rostra.server.ca.vault_login import login_request
 from rostra.server.state.authority import PROVIDER_TOKEN
@@ -41,7 +41,7 @@ class Vault:
     If `create_for` is a trust domain, `sign` first mounts the engine and generates a root if they are missing.
     """
 
-    config: dict[str, Any]
+    config: ProviderConfig
     credential: str
     token_dirs: Sequence[str] = ()
     create_for: str = ""

@@ -10,11 +10,12 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from rostra.runtime.client_tls import client_context
 from rostra.runtime.inputs import InputError, pem_path, read_pem
 from rostra.server.ca.secret_files import client_certificate_files, within_token_dirs
+from rostra.server.ca.settings import ProviderConfig
 from rostra.server.http_client import FETCH_S, Tls, Unreachable, fetch
 from rostra.wire.errors import BadRequest
 
@@ -38,7 +39,7 @@ class VaultClient:
     hidden: tuple[str, ...] = ()
 
     @classmethod
-    def configured(cls, config: dict[str, Any], token: str, token_dirs: Sequence[str]) -> VaultClient:
+    def configured(cls, config: ProviderConfig, token: str, token_dirs: Sequence[str]) -> VaultClient:
         address = config["Address"].rstrip("/")
         tls = _tls(config, token_dirs) if address.lower().startswith("https:") else None
         return cls(address, tls, config.get("Namespace", ""), token)
@@ -92,8 +93,9 @@ class VaultClient:
         return re.sub(r"^1 error occurred: \* ", "", " ".join(text.split()))[:300]
 
 
-def _tls(config: dict[str, Any], token_dirs: Sequence[str]) -> Tls:
-    name = "CAFile" if "CAFile" in config else "CAPath"  # the file wins, as in Vault's own client
+def _tls(config: ProviderConfig, token_dirs: Sequence[str]) -> Tls:
+    # The file wins, as in Vault's own client.
+    name: Literal["CAFile", "CAPath"] = "CAFile" if "CAFile" in config else "CAPath"
     try:
         context = client_context(ca_pem=_trusted(config, name), verify=not config.get("TLSSkipVerify"))
     except (OSError, InputError):
@@ -111,7 +113,7 @@ def _tls(config: dict[str, Any], token_dirs: Sequence[str]) -> Tls:
     return Tls(context, config.get("TLSServerName", ""))
 
 
-def _trusted(config: dict[str, Any], name: str) -> str:
+def _trusted(config: ProviderConfig, name: Literal["CAFile", "CAPath"]) -> str:
     """Return the certificates of `CAFile` or of all files below `CAPath`; "" if neither is set."""
     if name not in config:
         return ""

@@ -8,8 +8,8 @@ names that Consul uses. A file is read at each login, so another program can rep
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple, NotRequired, TypedDict
 from urllib.parse import quote
 
 from rostra.runtime.inputs import InputError, read_text
@@ -19,6 +19,13 @@ from rostra.wire.errors import BadRequest
 CREDENTIAL_CHARS_MAX = 16 << 10
 _ID = re.compile(r"[\w.-]{1,256}", re.ASCII)
 _JWT = re.compile(r"ey[\w-]+\.[\w-]+\.[\w-]+", re.ASCII)
+
+
+class AuthMethod(TypedDict):
+    """The stored `AuthMethod` of a configuration. Its `Params` are stored separately, as a secret."""
+
+    Type: str
+    MountPath: NotRequired[str]
 
 
 class _File(NamedTuple):
@@ -50,7 +57,7 @@ METHODS = {
 }
 
 
-def params_problems(kind: str, params: dict[str, Any]) -> Iterator[str]:
+def params_problems(kind: str, params: Mapping[str, object]) -> Iterator[str]:
     """Say what is missing or malformed in the `Params` of a method. No message contains a value."""
     method, files = METHODS[kind], credential_files(kind, params)
     for name, value in params.items():
@@ -62,14 +69,14 @@ def params_problems(kind: str, params: dict[str, Any]) -> Iterator[str]:
             yield f"the auth method {kind} needs {' or '.join(names)} in AuthMethod.Params"
 
 
-def credential_files(kind: str, params: dict[str, Any]) -> dict[_File, str]:
+def credential_files(kind: str, params: Mapping[str, object]) -> dict[_File, str]:
     """Return the paths of the files that a login reads. A value that is given directly wins over its file."""
     paths = {one: params.get(one.param) or one.default for one in METHODS[kind].files if not params.get(one.field)}
     return {one: str(path) for one, path in paths.items() if path}
 
 
 def login_request(
-    auth_method: dict[str, Any], params: dict[str, Any], token_dirs: Sequence[str]
+    auth_method: AuthMethod, params: Mapping[str, object], token_dirs: Sequence[str]
 ) -> tuple[str, dict[str, object]]:
     """Return the path and the body of the login. Blocks, and raises BadRequest."""
     kind = auth_method["Type"]

@@ -13,7 +13,6 @@ import secrets
 import ssl
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
 
 from rostra.runtime.tls.liveness_proof import NONCE_BYTES, PROBE_S, PROOF_BYTES_MAX, is_proof
 from rostra.server.leader.failure_detector import ProberRotation, Round
@@ -85,7 +84,7 @@ class Probing:
 
         await asyncio.gather(own(), check_port(), *map(through, round_.through))
 
-    async def _through(self, server_id: str, member: MemberRow, nonce: bytes) -> Any:
+    async def _through(self, server_id: str, member: MemberRow, nonce: bytes) -> object:
         if server_id == self._node.node_id:
             return await self._order(member, nonce)
         server = self._node.peer(server_id)

@@ -14,7 +14,6 @@ import ipaddress
 import math
 import time
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any
 
 from rostra.runtime.log import get
 from rostra.runtime.wall_clock import show_time
@@ -29,6 +28,7 @@ from rostra.server.state.rows import MemberRow
 from rostra.server.state.tables import Tables
 from rostra.wire.errors import BadRequest, Conflict, RostraError
 from rostra.wire.methods.members import IS_AGENT_CONNECTED, AgentKey
+from rostra.wire.rpc import RpcClient
 
 log = get("enrolment")
 
@@ -77,7 +77,7 @@ class Enrolment:
         *,
         server_id: Callable[[str], str | None],
         holds: Callable[..., bool],
-        others: Callable[[], Iterable[tuple[str, Any]]],
+        others: Callable[[], Iterable[tuple[str, RpcClient]]],
         probe: Callable[[MemberRow], Awaitable[bool]],
         on_enrolled: Callable[[], None],
         now: Callable[[], float] = time.monotonic,
@@ -238,7 +238,7 @@ class Enrolment:
         if self._holds(member.name, member.key_hash, within_s):
             return f"has a connection to server {self._node.name}"
 
-        async def ask(name: str, client: Any) -> str:
+        async def ask(name: str, client: RpcClient) -> str:
             try:
                 async with asyncio.timeout(ASK_S):
                     args: AgentKey = {"name": member.name, "key_hash": member.key_hash}

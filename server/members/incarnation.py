@@ -14,9 +14,9 @@ from __future__ import annotations
 import json
 import threading
 import uuid
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
 from rostra.runtime.data_directory import UnusableData
 from rostra.runtime.files import write_durably
@@ -175,7 +175,7 @@ def _check_identity(directory: Path, cluster: Membership | None) -> None:
     _check_key(directory, me.key_hash, me.name, refuse)
 
 
-def _check_key(directory: Path, key_hash: str, name: str, refuse: Any) -> None:
+def _check_key(directory: Path, key_hash: str, name: str, refuse: Callable[[str, str], UnusableData]) -> None:
     try:
         found = read_key_hash(directory)
     except BadRequest as e:

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, Protocol
 
 from rostra import __version__
 from rostra.runtime.log import get
+from rostra.server.raft.log import RaftLog
 from rostra.server.state.cluster import RaiseLevel
 from rostra.server.state.protocols import Command, Result_co
 from rostra.server.state.required_level import NEEDS
@@ -19,6 +20,7 @@ from rostra.server.state.store import Store
 from rostra.wire.errors import Conflict
 from rostra.wire.feature_level import FIRST_LEVEL, LEVEL
 from rostra.wire.methods.raft import Feature, Features, ServerLevel
+from rostra.wire.rpc import RpcClient
 
 log = get("level")
 
@@ -36,10 +38,10 @@ class Node(Protocol):
 
     node_id: str
     store: Store
-    raft: Any
+    raft: RaftLog | None
 
     @property
-    def peer(self) -> Callable[[str], Any]: ...
+    def peer(self) -> Callable[[str], RpcClient | None]: ...
 
     async def own_write(self, command: Command[Result_co], *, hold_s: float) -> Result_co: ...
 

@@ -39,7 +39,7 @@ UNKNOWN = "the leader was lost before it responded: the write may or may not hav
 #: Identifies a write for deduplication: (client id, sequence, first outstanding sequence).
 Origin = tuple[str, int, int]
 #: Starts a task that the server owns. Raises RostraError if the server is stopping.
-Spawn = Callable[[Coroutine[object, None, object]], asyncio.Task[object]]
+Spawn = Callable[[Coroutine[object, object, object]], asyncio.Task[object]]
 T = TypeVar("T")
 
 

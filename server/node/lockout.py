@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import ChainMap
 from itertools import chain
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import cast
 
 from rostra.server.node.authorizers import granted
 from rostra.server.state.acl import (
@@ -25,6 +25,7 @@ from rostra.server.state.acl import (
     TokenRow,
 )
 from rostra.server.state.auth_method import DeleteMethod
+from rostra.server.state.protocols import Command
 from rostra.server.state.tables import Tables
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest
@@ -35,7 +36,7 @@ CAN_LOCK_OUT = frozenset(
 )
 
 
-def check_lockout(command: Any, accessor: str, tables: Tables, datacenter: str, now_ms: int) -> None:
+def check_lockout(command: Command[object], accessor: str, tables: Tables, datacenter: str, now_ms: int) -> None:
     """Raise BadRequest if the command deletes the caller's token, or leaves no unexpired token with `acl:write`.
 
     `accessor` is the caller's. Other tokens are examined only if the command takes the permission from the caller.
@@ -60,9 +61,9 @@ def check_lockout(command: Any, accessor: str, tables: Tables, datacenter: str, 
     )
 
 
-def _tables_after(command: Any, tables: Tables) -> Tables:
+def _tables_after(command: Command[object], tables: Tables) -> Tables:
     """Return a stand-in for the tokens, roles and policies as the command would leave them. It supports only `get`."""
-    changed: dict[str, dict[str, Any]] = {"tokens": {}, "roles": {}, "policies": {}}
+    changed: dict[str, dict[str, object]] = {"tokens": {}, "roles": {}, "policies": {}}
     # `apply` refuses changes to global-management itself. A DeleteToken that gets here spares the caller's token.
     match command:
         case SetToken(exists=True) if (old := tables.tokens.get(command.accessor)) is not None:

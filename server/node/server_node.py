@@ -32,6 +32,7 @@ from rostra.server.raft.log import RaftLog
 from rostra.server.state.acl import NO_ACLS, SetToken
 from rostra.server.state.catalog import Deregister
 from rostra.server.state.commands import COMMAND_VOCABULARY
+from rostra.server.state.dedup import Result
 from rostra.server.state.entry import FORMAT as ENTRY_FORMAT
 from rostra.server.state.entry import UnknownEntry, pack_entry
 from rostra.server.state.protocols import Command, Query, Result_co
@@ -150,7 +151,7 @@ class ServerNode:
 
     # -- the log calls ----------------------------------------------------------------------------------------
 
-    def apply(self, entries: Sequence[bytes]) -> list[Any]:
+    def apply(self, entries: Sequence[bytes]) -> list[Result]:
         """Apply one Raft entry's commands in order; called by the log, also for what it replays at the start."""
         began_ns = time.monotonic_ns() if self.spans.waiting else 0
         try:
@@ -312,7 +313,7 @@ class ServerNode:
         self,
         origin: Origin,
         kind: str,
-        args: dict[str, Any],
+        args: dict[str, object],
         *,
         actor: str = "",
         source: str = "",
@@ -350,7 +351,7 @@ class ServerNode:
         outcome: Outcome,
         origin: Origin,
         kind: str,
-        args: dict[str, Any],
+        args: dict[str, object],
         actor: str,
         source: str,
         caller: Caller | None,

@@ -6,7 +6,6 @@ KV writes are not timed here: they are the fast path, and the agent already time
 from __future__ import annotations
 
 import time
-from typing import Any
 
 from rostra.runtime.metrics import Histogram, durations
 from rostra.wire.outcome import Outcome
@@ -42,10 +41,10 @@ class TimedOutcome:
     def done(self) -> bool:
         return self._outcome.done()
 
-    def set_result(self, result: Any) -> None:
+    def set_result(self, result: object) -> None:
         for timer in self._timers:
             timer.add(time.perf_counter() - self._began)
         self._outcome.set_result(result)
 
-    def set_exception(self, error: Any) -> None:
+    def set_exception(self, error: Exception) -> None:
         self._outcome.set_exception(error)

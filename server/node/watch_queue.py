@@ -15,7 +15,6 @@ import time
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from typing import Any
 
 from rostra.wire.errors import BadRequest
 from rostra.wire.frames import pack
@@ -109,10 +108,10 @@ class Answer:
     same permissions.
     """
 
-    rows: dict[Any, Any]
+    rows: dict[object, object]
     index: int
     hashes: tuple[int, ...]
-    visible: Callable[[Any, Any], bool] | None
+    visible: Callable[[object, object], bool] | None
     offer: Offer | None
     once: bool
     is_shared: bool
@@ -131,14 +130,14 @@ class Answers:
         # per connection: its slots and their users
         self._places: dict[object, tuple[asyncio.Semaphore, list[None]]] = {}
         #: id of a row -> (its key, the row, both packed, their mark)
-        self._packed: dict[int, tuple[Any, Any, bytes, bytes]] = {}
+        self._packed: dict[int, tuple[object, object, bytes, bytes]] = {}
         self._packed_bytes = 0
         #: (an edition, the marks of an offer) -> the chunks that were sent for it
         self._compared: dict[tuple[Hashable, bytes], list[tuple[int, bytes]]] = {}
         self._compared_bytes = 0
         self._forgets = False
 
-    def offered(self, marks: Any, node: str) -> Offer | None:
+    def offered(self, marks: object, node: str) -> Offer | None:
         """Return the resume offer of a request, or None if it has none or a limit is reached. Raises BadRequest."""
         if marks is None:
             return None
@@ -249,7 +248,7 @@ class Answers:
         flags |= DONE | hides | (END if answer.once else 0)
         yield flags, join_rows(flags, answer.index, answer.hashes, part, list(unmet.values()))
 
-    def _keep(self, key: Any, row: Any, packed: bytes, mark: bytes) -> None:
+    def _keep(self, key: object, row: object, packed: bytes, mark: bytes) -> None:
         if self._packed_bytes + len(packed) <= PACKED_BYTES_MAX:
             self._forget_later()
             self._packed[id(row)] = key, row, packed, mark

@@ -20,6 +20,7 @@ from rostra.runtime.log import RateLimited, get
 from rostra.server.node.forwarding import Spawn
 from rostra.server.node.watch_queue import SLICE_ROWS, Answer, Answers, Offer
 from rostra.server.state.acl import PERMISSIONS_KEY
+from rostra.server.state.protocols import Query
 from rostra.server.state.store import Invalidations, Store
 from rostra.server.state.watch_keys import parent_directories, watch_key_hash
 from rostra.wire.caller import Caller
@@ -36,10 +37,10 @@ MISSED_MAX = 65_536
 
 
 #: (key, row, previous row or None) for changed rows, and (key, previous row) for removed rows.
-Changes = list[tuple[Any, Any, Any]]
-Removals = list[tuple[Any, Any]]
+Changes = list[tuple[object, object, object]]
+Removals = list[tuple[object, object]]
 #: Returns the authorizer that filters a query's rows for a caller. Raises Denied.
-MaySee = Callable[[Any, Caller], Authorizer]
+MaySee = Callable[[Query[object], Caller], Authorizer]
 
 _PERMISSIONS_HASH = watch_key_hash(PERMISSIONS_KEY)
 
@@ -95,10 +96,10 @@ class SharedWatch:
     values.
     """
 
-    def __init__(self, hub: Watches, query: Any) -> None:
+    def __init__(self, hub: Watches, query: Query[object]) -> None:
         self._hub, self.query = hub, query
-        self.rows: dict[object, tuple[object, ...]] = {}
-        self._copy: dict[Any, Any] | None = None  # of `rows`, for sending first results
+        self.rows: dict[object, object] = {}
+        self._copy: dict[object, object] | None = None  # of `rows`, for sending first results
         self._moment = object()  # replaced after each refresh
         self.watch_keys: tuple[str, ...] = ()
         self.index = 0
@@ -251,8 +252,8 @@ class SharedWatch:
             self._unsubscribe(subscriber)
         self._hub.forget(self)
 
-    async def _evaluate(self) -> dict[object, tuple[object, ...]]:
-        rows: dict[object, tuple[object, ...]] = {}
+    async def _evaluate(self) -> dict[object, object]:
+        rows: dict[object, object] = {}
         answers = self._hub.answers
         evaluation = self._hub.store.evaluate(self.query)
         self._listen(evaluation.watch_keys)
@@ -348,7 +349,9 @@ class SharedWatch:
             counts["watch_bytes_deltas"] += len(chunk)
             stream.send(chunk)
 
-    def _seen(self, can: Authorizer, changed: Changes, removed: Removals) -> tuple[list[tuple[Any, Any]], list[Any]]:
+    def _seen(
+        self, can: Authorizer, changed: Changes, removed: Removals
+    ) -> tuple[list[tuple[object, object]], list[object]]:
         """Filter a change by an authorizer. A row that is no longer visible counts as removed."""
         if can is EVERYTHING:
             return [(key, row) for key, row, _ in changed], [key for key, _ in removed]
@@ -368,7 +371,7 @@ class SharedWatch:
         return row is not None and (can is EVERYTHING or self.query.visible(can, key, row))
 
     def _delta(
-        self, changed: list[tuple[Any, Any]], removed: list[Any], index: int, *, done: bool = True
+        self, changed: list[tuple[object, object]], removed: list[object], index: int, *, done: bool = True
     ) -> Iterator[bytes]:
         hashes = hashes_of(self.watch_keys)
         parts: list[tuple[object, object]] = [(part, ()) for part in _slices(changed)]
@@ -430,7 +433,7 @@ class SharedWatch:
         subscriber.missed = None
 
 
-def _slices(rows: list[tuple[Any, Any]]) -> Iterable[list[tuple[Any, Any]]]:
+def _slices(rows: list[tuple[Any, object]]) -> Iterable[list[tuple[object, object]]]:
     """Split rows so that each chunk stays near CHUNK_BYTES and is quick to encode."""
     part: list[tuple[object, object]] = []
     size = 0
@@ -480,7 +483,7 @@ class Watches:
 
     def subscribe(
         self,
-        query: object,
+        query: Query[object],
         stream: ServedStream,
         can: Authorizer,
         *,

@@ -5,9 +5,8 @@ from __future__ import annotations
 import ipaddress
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 from rostra.server.state.coordinate import CoordinateRow
 from rostra.wire.caller import Caller, read_caller
@@ -32,7 +31,7 @@ class Peer:
     node_id: str = ""
     ca_key: bytes = b""  # the key of its certificate's CA, if only the enrolment CA vouches for that CA
     join_token: str = ""  # the id of the join token that it presented instead of a node certificate
-    about: dict[str, Any] = field(default_factory=dict)
+    about: dict[str, object] = field(default_factory=dict)
     #: The feature level and the version that its hello announces.
     level: int = 1
     version: str = ""
@@ -51,7 +50,7 @@ class About:
     version: str
 
 
-def about_node(message: dict[str, Any], own_datacenter: str, seen_address: str) -> About:
+def about_node(message: Mapping[str, object], own_datacenter: str, seen_address: str) -> About:
     """Validate an agent's hello and return its description of the node. Raises BadRequest."""
     address = text_in(message, "address", 253) or seen_address
     try:
@@ -65,7 +64,7 @@ def about_node(message: dict[str, Any], own_datacenter: str, seen_address: str) 
     return About(text_in(message, "datacenter", 64) or own_datacenter, address, port, text_in(message, "version", 64))
 
 
-def caller_of_peer(caller: Sequence[Any]) -> Caller | None:
+def caller_of_peer(caller: Sequence[object]) -> Caller | None:
     """Return the caller that another server forwards a request for, or None if that server acts for itself.
 
     Servers before 0.1.0 never name a caller.
@@ -84,13 +83,13 @@ def coordinate_in(args: NodeCoordinate) -> CoordinateRow:
     return CoordinateRow(node, tuple(map(float, vec)), *map(float, numbers[DIMENSIONS:]))
 
 
-def index_in(value: Any) -> int:
+def index_in(value: object) -> int:
     if type(value) is not int or value < 0:
         raise BadRequest("an index is a number from 0 on")
     return value
 
 
-def text_in(message: dict[str, Any], name: str, chars_max: int) -> str:
+def text_in(message: Mapping[str, object], name: str, chars_max: int) -> str:
     value = message.get(name, "")
     if value is None:
         return ""
@@ -99,7 +98,7 @@ def text_in(message: dict[str, Any], name: str, chars_max: int) -> str:
     return value
 
 
-def origin_in(origin: Any) -> tuple[str, int, int]:
+def origin_in(origin: Sequence[object]) -> tuple[str, int, int]:
     client, sequence, first = origin
     if type(client) is not str or type(sequence) is not int or type(first) is not int:
         raise BadRequest("malformed origin of a write")
@@ -107,7 +106,7 @@ def origin_in(origin: Any) -> tuple[str, int, int]:
         raise BadRequest("malformed origin of a write")
     if not 0 < len(client) <= 64:
         raise BadRequest("a client's id has 1 to 64 characters")
-    return origin  # type: ignore[no-any-return]
+    return origin  # type: ignore[return-value]
 
 
 _SEQUENCE_MAX = (1 << 63) - 1

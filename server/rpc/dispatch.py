@@ -21,6 +21,7 @@ from rostra.server.rpc.outcomes import AgentWrite, Proposed
 from rostra.server.state.acl import PERMISSIONS_KEY, last_expiry_ms
 from rostra.server.state.commands import COMMAND_VOCABULARY, EDGE_VOCABULARY, QUERY_VOCABULARY
 from rostra.server.state.operator import SetAutopilot, check_remote_autopilot
+from rostra.server.state.protocols import Query
 from rostra.server.state.txn import Transact
 from rostra.server.state.watch_keys import watch_key_hash
 from rostra.wire.bounds import NAME_CHARS_MAX, check_arguments
@@ -55,7 +56,7 @@ CLIENTS_OF_A_CONNECTION_MAX = 8
 #: Results up to this many rows are evaluated in one step; `node/watches.py` evaluates larger ones in slices.
 SMALL_ANSWER_ROWS = 32
 
-_Answer = Callable[[Any, ServedStream, Authorizer], None]
+_Answer = Callable[[Query[object], ServedStream, Authorizer], None]
 #: The queries and RPC methods that a server refuses while `connect.enabled` is false.
 _OF_MESH_CA = frozenset(
     ("ca.roots", "ca.config", "ca.status", "ca.configure", "ca.rotate", "ca.request", "ca.import", "connect.sign")
@@ -137,12 +138,12 @@ class Dispatcher:
         else:
             raise Unknown(f"unknown verb {verb[:64]!r} between servers")
 
-    def handle_join(self, served: Served, request_id: int, verb: str, arguments: Sequence[Any]) -> None:
+    def handle_join(self, served: Served, request_id: int, verb: str, arguments: Sequence[object]) -> None:
         if verb != "join":
             raise Denied("a join token can only be used to join")
         self._call_method(served, request_id, NODE_JOIN, {}, None)
 
-    def handle_bootstrap(self, served: Served, request_id: int, verb: str, arguments: Sequence[Any]) -> None:
+    def handle_bootstrap(self, served: Served, request_id: int, verb: str, arguments: Sequence[object]) -> None:
         (args,) = arguments
         if not isinstance(args, dict):
             raise BadRequest("the arguments of a greeting are a map")
@@ -174,7 +175,7 @@ class Dispatcher:
         self,
         min_index: int,
         answer: _Answer,
-        query: Any,
+        query: Query[object],
         stream: ServedStream,
         can: Authorizer | None,
         may_see: Callable[[], Authorizer],
@@ -192,7 +193,12 @@ class Dispatcher:
             answer(query, stream, can)
 
     async def _later(
-        self, min_index: int, answer: _Answer, query: Any, stream: ServedStream, may_see: Callable[[], Authorizer]
+        self,
+        min_index: int,
+        answer: _Answer,
+        query: Query[object],
+        stream: ServedStream,
+        may_see: Callable[[], Authorizer],
     ) -> None:
         if stream.cancelled:
             return
@@ -206,7 +212,7 @@ class Dispatcher:
         except Exception as e:
             stream.fail(self.unforeseen("read", e))
 
-    def _read_now(self, query: Any, stream: ServedStream, can: Authorizer) -> None:
+    def _read_now(self, query: Query[object], stream: ServedStream, can: Authorizer) -> None:
         try:
             evaluation = self._node.store.evaluate(query, can)
             if len(evaluation.keys) > SMALL_ANSWER_ROWS:
@@ -261,24 +267,24 @@ class Dispatcher:
         served.reply(request_id, (store.index, packed, known, contact_ms))
 
     def _call_method(
-        self, served: Served, request_id: int, kind: str, args: dict[str, Any], caller: Caller | None
+        self, served: Served, request_id: int, kind: str, args: dict[str, object], caller: Caller | None
     ) -> None:
         work = partial(self._run, self._named("act", kind, args), kind, args, caller, served.peer)
         self._spawn(self._settle(*_answers(served, request_id), work))
 
-    def _stream(self, served: Served, request_id: int, kind: str, args: dict[str, Any], caller: Caller) -> None:
+    def _stream(self, served: Served, request_id: int, kind: str, args: dict[str, object], caller: Caller) -> None:
         handler = self._named("stream", kind, args)
         if served.byte_streams >= BYTE_STREAMS_MAX:
             raise TooLarge(f"more than {BYTE_STREAMS_MAX} streams of bytes on one connection")
         stream = served.open_bytes(request_id)
 
-        async def work() -> Any:
+        async def work() -> object:
             stream.on_cancel = asyncio.current_task().cancel  # type: ignore[union-attr]
             return None if stream.cancelled else await self._run(handler, kind, args, caller, served.peer, stream)
 
         self._spawn(self._settle(stream.end, stream.fail, work))
 
-    def _named(self, what: str, kind: str, args: dict[str, Any]) -> MethodHandler:
+    def _named(self, what: str, kind: str, args: dict[str, object]) -> MethodHandler:
         handler = self._handlers.get(kind)
         if handler is None or handler.streams is not (what == "stream"):
             raise Unknown(f"unknown {what} {str(kind)[:64]!r}")
@@ -290,11 +296,11 @@ class Dispatcher:
         self,
         handler: MethodHandler,
         kind: str,
-        args: dict[str, Any],
+        args: dict[str, object],
         caller: Caller | None,
         peer: Peer,
         *stream: ServedBytes,
-    ) -> Any:
+    ) -> object:
         can, tables = self._node.can(caller), self._node.store.tables
         if can is not EVERYTHING and not handler.may(can, tables, args):
             raise self._node.refused(caller, can, lambda can: handler.may(can, tables, args), repr(args))
@@ -302,7 +308,10 @@ class Dispatcher:
         return await handler.run(peer, args, caller, *stream)
 
     async def _settle(
-        self, reply: Callable[[Any], None], fail: Callable[[RostraError], None], work: Callable[[], Awaitable[Any]]
+        self,
+        reply: Callable[[object], None],
+        fail: Callable[[RostraError], None],
+        work: Callable[[], Awaitable[object]],
     ) -> None:
         """Run `work` and send its result or error. It is a function, because a stopping server may never start this
         task.
@@ -344,7 +353,7 @@ def not_a_server(node: ServerNode, peer: Peer) -> str:
     return f"{peer.name} is not a server of this cluster"
 
 
-def _answers(served: Served, request_id: int) -> tuple[Callable[[Any], None], Callable[[RostraError], None]]:
+def _answers(served: Served, request_id: int) -> tuple[Callable[[object], None], Callable[[RostraError], None]]:
     return partial(served.reply, request_id), partial(served.fail, request_id)
 
 
@@ -353,9 +362,9 @@ _EDGE_KINDS = frozenset(EDGE_VOCABULARY)
 _FLAT_KINDS = frozenset(kind for kind in EDGE_VOCABULARY if EDGE_VOCABULARY.is_flat(kind)) - {SetAutopilot.kind}
 
 
-def _query(served: Served, kind: Any, args: Any) -> Any:
+def _query(served: Served, kind: str, args: dict[str, object]) -> Query[object]:
     if len(served.streams) >= STREAMS_MAX:
         raise TooLarge(f"more than {STREAMS_MAX} watches on one connection")
-    query = QUERY_VOCABULARY.decode(kind, args)
+    query: Query[object] = QUERY_VOCABULARY.decode(kind, args)
     check_arguments(args)
     return query

@@ -54,7 +54,7 @@ class Hosts:
     def __init__(self, is_heard: Callable[[Peer], bool], *, host_s: float, at_once: int) -> None:
         self._is_heard, self._host_s, self._at_once = is_heard, host_s, at_once
         self.streams: dict[str, tuple[Peer, ServedBytes]] = {}  # by node
-        self._awaited: dict[tuple[str, int], asyncio.Future[Any]] = {}
+        self._awaited: dict[tuple[str, int], asyncio.Future[object]] = {}
         self._numbers = itertools.count(secrets.randbits(48))  # a response may be meant for another server process
 
     async def hold(self, peer: Peer, args: NoArguments, caller: Caller | None, stream: ServedBytes) -> None:
@@ -66,7 +66,7 @@ class Hosts:
             if self.streams.get(peer.name) is own:
                 del self.streams[peer.name]
 
-    def answered(self, peer: Peer, number: int, answer: Any) -> None:
+    def answered(self, peer: Peer, number: int, answer: object) -> None:
         if (awaited := self._awaited.get((peer.name, number))) and not awaited.done():
             awaited.set_result(answer)
 
@@ -85,7 +85,7 @@ class Hosts:
             async with asyncio.timeout(HOSTS_S):
                 await asyncio.gather(*(work() for _ in left[: self._at_once]))
 
-    async def ask(self, name: str, *question: Any) -> Any:
+    async def ask(self, name: str, *question: object) -> Any:
         """Send a query to one host and return its response. Raises TimeoutError or RostraError."""
         host = self.streams.get(name)
         if host is None or host[1].cancelled or not self._is_heard(host[0]):

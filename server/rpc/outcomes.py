@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from rostra.server.node.forwarding import Write
+from rostra.server.state.dedup import Result
 from rostra.wire.errors import NoLeader, RostraError
 from rostra.wire.rpc import Served
 
@@ -20,7 +19,7 @@ class Proposed:
     def done(self) -> bool:
         return False
 
-    def set_result(self, result: Any) -> None:
+    def set_result(self, result: object) -> None:
         self._served.reply(self._request_id, result)
 
     def set_exception(self, error: Exception) -> None:
@@ -36,7 +35,7 @@ class AgentWrite(Write):
         self._served, self._request_id = served, request_id
         self.submit()
 
-    def completed(self, result: Any) -> None:
+    def completed(self, result: Result) -> None:
         if result[0] == "ok":
             self._served.reply(self._request_id, result[1])
         else:
