@@ -38,7 +38,7 @@ def told(source: Path, constraints: Path) -> tuple[int, str]:
         (advisory("some-package", {"introduced": "0"}, withdrawn="2026-01-01T00:00:00Z"), False),
     ],
 )
-def test_an_advisory_is_told_where_it_is_about_the_version_that_is_pinned(
+def test_advisory_is_reported_if_it_affects_the_pinned_version(
     tmp_path: Path, entry: dict[str, object], is_affected: bool
 ) -> None:
     constraints, archive = tmp_path / "constraints.txt", tmp_path / "all.zip"
@@ -50,7 +50,7 @@ def test_an_advisory_is_told_where_it_is_about_the_version_that_is_pinned(
     assert ("some-package 1.10: X-" in said) == is_affected
 
 
-def test_what_is_no_advisory_is_told_in_one_line(tmp_path: Path) -> None:
+def test_invalid_advisory_is_a_one_line_error(tmp_path: Path) -> None:
     (tmp_path / "x.json").write_text("{")
     status, said = told(tmp_path, ROOT / "constraints.txt")
     assert status == 2

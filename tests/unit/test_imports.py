@@ -166,7 +166,7 @@ def part_of(module: str) -> str:
 
 
 def own(found: Import) -> str | None:
-    """What is imported of this package, without its name; None for anything else."""
+    """Return the imported name relative to this package, or None for an import from elsewhere."""
     return found.imported.removeprefix("rostra.") if found.imported.startswith("rostra.") else None
 
 
@@ -182,7 +182,7 @@ def is_module(name: str) -> bool:
 
 
 @pytest.mark.parametrize("part", ALLOWED)
-def test_a_part_imports_only_what_lies_below_it(part):
+def test_package_imports_only_lower_layers(part):
     wrong = []
     for found in imports():
         target = own(found)
@@ -210,7 +210,7 @@ def test_a_library_is_imported_where_it_belongs(library):
 
 
 @pytest.mark.parametrize("part", PURE)
-def test_pure_parts_import_no_clock_no_chance_and_no_io(part):
+def test_pure_packages_import_no_clock_randomness_or_io(part):
     allowed = PURE[part] | PURE_LIBRARIES[part] | {"__future__", "rostra"}
     wrong = [
         f"{found.where} imports {found.imported}"
@@ -244,7 +244,7 @@ def test_the_command_line_starts_with_the_standard_library_only():
     assert wrong == []
 
 
-def test_every_part_was_looked_at():
+def test_every_package_is_checked():
     looked_at = {part_of(found.importer) for found in imports()}
     assert {"wire", "acl", "server.state"} <= looked_at
     assert len(imports()) > 100
@@ -254,7 +254,7 @@ def test_every_part_was_looked_at():
 FOR_TYPES = ("server.state.transaction", "server.state.tables")
 
 
-def test_no_modules_import_each_other_in_a_circle() -> None:
+def test_no_import_cycles() -> None:
     modules = {found.importer for found in imports()}
     imported: dict[str, set[str]] = {module: set() for module in modules}
     for found in imports():

@@ -1,4 +1,4 @@
-"""Maps that cross the network may grow: each reader takes what it knows and passes over the rest."""
+"""Maps sent over the network may gain keys: each reader ignores the keys that it does not know."""
 
 from __future__ import annotations
 
@@ -34,6 +34,6 @@ def grown(value: Any) -> Any:
 
 
 @pytest.mark.parametrize("what", READERS)
-def test_what_a_newer_peer_adds_to_a_map_changes_nothing(what: str) -> None:
+def test_unknown_map_keys_from_a_newer_peer_are_ignored(what: str) -> None:
     read, known = READERS[what]
     assert read(grown(known)) == read(known)

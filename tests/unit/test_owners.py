@@ -1,6 +1,6 @@
-"""Nothing runs in the background whose end nobody sees: tasks and threads are made by `runtime.service`, or are listed.
+"""Every background task and thread is supervised: it is created by `runtime.service`, or is listed here.
 
-Read from the source. Who adds a line here says who sees the end, and what happens then.
+The test reads the source. A new entry must say what observes the task's end, and what happens then.
 """
 
 from __future__ import annotations
@@ -62,10 +62,10 @@ def found() -> list[tuple[str, str, int]]:
     return [maker for tree in TREES for path in sorted((ROOT / tree).rglob("*.py")) for maker in makers(path)]
 
 
-def test_every_task_and_thread_has_somebody_who_sees_its_end():
+def test_every_task_and_thread_is_supervised():
     unseen = [f"{module}:{line} in {function}" for module, function, line in found() if (module, function) not in SEEN]
     assert unseen == []
 
 
-def test_the_list_of_those_that_are_seen_names_nothing_that_is_gone():
+def test_list_of_supervised_tasks_has_no_stale_entries():
     assert SEEN.keys() - {(module, function) for module, function, _ in found()} == set()

@@ -13,17 +13,17 @@ STALL_S = 0.1
 
 
 def across_a_stall() -> list[float]:
-    """What the clocks of the loop, of the parts and of leases say of it."""
+    """Return how long a stall lasted by the clocks of the loop, the components and the leases."""
     clocks = (asyncio.get_running_loop().time, time.monotonic, lambda: boottime_ns() / 1e9)
     before = [clock() for clock in clocks]
     time.sleep(STALL_S)
     return [clock() - was for clock, was in zip(clocks, before)]
 
 
-async def test_a_stall_is_no_time() -> None:
+async def test_stall_does_not_advance_the_clock() -> None:
     assert max(across_a_stall()) < STALL_S
 
 
 @pytest.mark.real_time
-async def test_a_stall_counts_for_a_test_that_is_about_it() -> None:
+async def test_stall_advances_the_clock_in_a_real_time_test() -> None:
     assert min(across_a_stall()) >= STALL_S

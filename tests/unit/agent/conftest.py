@@ -52,7 +52,7 @@ _CLIENTS = ThreadPoolExecutor(64, thread_name_prefix="client")
 
 
 class Api:
-    """What a client sees. Every call is a connection of its own unless `keep` is given."""
+    """The API as a client sees it. Every call opens a new connection unless `keep` is given."""
 
     def __init__(self, host: str, port: int, servers: StoreServers, agent: Agent, server: HttpServer) -> None:
         self.host, self.port = host, port

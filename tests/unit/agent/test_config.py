@@ -257,7 +257,7 @@ def test_the_addresses_of_this_host_include_loopback() -> None:
 # ── files ──
 
 
-def test_a_directory_is_read_in_the_order_of_names_and_other_files_are_left_alone(write: Any) -> None:
+def test_directory_is_read_in_name_order_and_other_files_are_ignored(write: Any) -> None:
     write("d/b.hcl", 'node_name = "b" retry_join = ["2"]')
     write("d/a.json", '{"node_name": "a", "retry_join": ["1"]}')
     write("d/notes.txt", "not configuration")
@@ -552,7 +552,7 @@ def test_a_key_of_older_files_is_taken_with_a_warning(text: str) -> None:
     assert text.split()[0] in warning
 
 
-def test_null_is_not_set_at_every_depth_and_empty_in_lists_and_maps_of_strings(write: Any) -> None:
+def test_null_means_unset_at_every_depth_and_empty_in_string_lists_and_maps(write: Any) -> None:
     write(
         "null.json",
         """{"node_name": null, "ports": {"http": null}, "dns_config": null, "retry_join": [null, "10.0.0.1"],
@@ -575,7 +575,7 @@ def test_null_is_not_set_at_every_depth_and_empty_in_lists_and_maps_of_strings(w
     }
 
 
-def test_a_whole_number_may_be_written_as_a_float_and_no_other_type_stands_for_another(write: Any) -> None:
+def test_integer_may_be_written_as_a_float_and_no_other_type_is_coerced(write: Any) -> None:
     write("f.json", '{"ports": {"http": 8501.0}, "service": {"name": "a", "port": 1e2, "weights": {"passing": 2.0}}}')
     c = load([*BASE, "-config-file=f.json"])
     assert (c.http_port, c.services[0].value["port"]) == (8501, 100)
@@ -664,7 +664,7 @@ def test_unusable_setting_is_refused(text: str, said: str) -> None:
     assert said in problem
 
 
-def test_a_check_may_belong_to_a_service_of_another_file_to_a_sidecar_or_to_one_that_was_registered_before(
+def test_check_may_belong_to_another_files_service_a_sidecar_or_a_registered_service(
     write: Any, tmp_path: Path
 ) -> None:
     service = 'service { name = "web" port = 1 connect { sidecar_service {} } }'
@@ -677,7 +677,7 @@ def test_a_check_may_belong_to_a_service_of_another_file_to_a_sidecar_or_to_one_
     assert len(load([*BASE, f"-data-dir={tmp_path / 'data'}", f"-hcl={text}"]).checks) == 1
 
 
-def test_script_checks_of_files_are_taken_where_they_are_allowed() -> None:
+def test_script_checks_in_files_are_accepted_if_enabled() -> None:
     text = 'service { name = "a" check { script_args = ["x"] interval = "10s" } }'
     for key in ("enable_script_checks", "enable_local_script_checks"):
         assert len(from_hcl(f"{key} = true {text}").services) == 1
@@ -688,7 +688,7 @@ def test_script_checks_of_files_are_taken_where_they_are_allowed() -> None:
 # ── watches ──
 
 
-def test_watches_are_read_with_one_value_where_there_may_be_several(write: Any) -> None:
+def test_watches_accept_a_single_value_in_place_of_a_list(write: Any) -> None:
     header = (
         '{ type = "nodes", handler_type = "http", http_handler_config { path = "http://x", header { a = ["b"] } } }'
     )
@@ -740,7 +740,7 @@ def rows_of_the_page() -> list[tuple[list[str], list[str], list[str]]]:
     return rows
 
 
-def test_the_page_on_configuration_has_every_key_and_flag_and_no_other() -> None:
+def test_docs_list_exactly_the_keys_and_flags() -> None:
     keys = [key for row in rows_of_the_page() for key in row[0]]
     flags = [flag for row in rows_of_the_page() for flag in row[1]]
     known = {key: s for s in config.SETTINGS.values() for key in s.keys}
@@ -770,7 +770,7 @@ def test_docs_list_reloadable_settings() -> None:
     assert re.findall(r"`([^`]+)`", told) == [s.name for s in config.SETTINGS.values() if s.reloadable]
 
 
-def test_the_page_on_configuration_has_every_field_of_a_definition_with_its_meaning() -> None:
+def test_docs_describe_every_definition_field() -> None:
     told = DOCS.read_text().split("## Definitions\n")[1].split("\n## ")[0]
     for title, table in EXPLAINED.items():
         part = told.split(f"### `{title}`\n")[1].split("\n### ")[0]

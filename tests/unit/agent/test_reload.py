@@ -1,4 +1,4 @@
-"""The configuration read anew: whole or not at all, with what was registered over HTTP left alone."""
+"""Configuration reloads are atomic, and keep what was registered over HTTP."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ async def test_services_and_checks_follow_the_files_and_others_stay(running: Run
     assert (set(running.local.services), running.statuses()) == ({"over-http"}, {})
 
 
-async def test_a_check_keeps_its_state_and_goes_on(running: Running) -> None:
+async def test_check_keeps_its_state_and_keeps_running(running: Running) -> None:
     text = f'service {{ name = "a" }} check {{ service_id = "a" {TTL[8:] % ("c", "critical")}'
     running.write(text)
     await running.reload()
@@ -73,7 +73,7 @@ async def test_a_check_keeps_its_state_and_goes_on(running: Running) -> None:
     assert (row.status, row.output) == ("passing", "fine")
 
 
-async def test_a_sidecar_that_its_service_has_no_more_goes(running: Running) -> None:
+async def test_sidecar_removed_from_its_service_is_deregistered(running: Running) -> None:
     running.write('service { name = "a" port = 1 connect { sidecar_service {} } }')
     await running.reload()
     assert set(running.local.services) == {"a", "a-sidecar-proxy"}
@@ -100,7 +100,7 @@ async def test_a_service_of_a_file_wins_over_one_that_was_registered_over_http(r
         ("ports { dns = 8500 }", "DNS"),
     ],
 )
-async def test_a_faulty_file_changes_nothing_and_says_why(running: Running, text: str, said: str) -> None:
+async def test_invalid_file_changes_nothing_and_reports_why(running: Running, text: str, said: str) -> None:
     running.write('service { name = "a" port = 1 } log_level = "warn"')
     before = await running.reload()
     running.write(text)
@@ -110,7 +110,7 @@ async def test_a_faulty_file_changes_nothing_and_says_why(running: Running, text
     assert (set(running.local.services), running.current_config.config) == ({"a"}, before)
 
 
-async def test_what_fails_halfway_is_taken_back(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_partial_failure_is_rolled_back(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     running.write('service { name = "a" port = 1 }')
     before = await running.reload()
     register = running.local.register_service
@@ -128,9 +128,7 @@ async def test_what_fails_halfway_is_taken_back(running: Running, monkeypatch: p
     assert running.current_config.config is before
 
 
-async def test_what_fails_halfway_gives_back_what_came_over_http(
-    running: Running, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_rollback_restores_http_registrations(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     ttl = {"TTL": "1h", "Status": "passing"}
     await running.local.register_service({"Name": "a", "Port": 9, "Check": {"CheckID": "of-a", **ttl}})
     await running.local.register_check({"Name": "alone", **ttl})
@@ -151,7 +149,7 @@ async def test_what_fails_halfway_gives_back_what_came_over_http(
     assert running.statuses() == {"alone": "passing", "of-a": "passing"}
 
 
-async def test_each_part_is_told_and_what_needs_a_restart_stays_and_is_named(running: Running) -> None:
+async def test_each_component_is_notified_and_restart_only_settings_are_reported(running: Running) -> None:
     told: list[Config] = []
     running.reload.parts.append(told.append)
     running.write(
@@ -167,7 +165,7 @@ async def test_each_part_is_told_and_what_needs_a_restart_stays_and_is_named(run
     assert (await running.reload()).log_level == "info"
 
 
-async def test_what_came_with_the_start_is_of_the_files_too(running: Running) -> None:
+async def test_definitions_loaded_at_startup_follow_the_files_too(running: Running) -> None:
     running.write('service { name = "a" }')
     running.current_config.config = load(running.argv)
     await running.reload.begin()

@@ -1,4 +1,4 @@
-"""What an agent loads. Each test has an interpreter of its own: this one has loaded everything."""
+"""The modules that an agent imports. Each test starts its own interpreter, since this one has imported everything."""
 
 import subprocess
 import sys

@@ -27,7 +27,7 @@ async def test_every_acl_route_says_that_acls_are_off(api, method, path):
     assert (answer.status, answer.text) == (401, "ACL support disabled")
 
 
-async def test_what_consul_has_not_is_not_there_either(api):
+async def test_routes_that_consul_lacks_do_not_exist(api):
     assert (await api.get("/v1/acl/nonsense")).status == 404
     assert (await api.call("GET", "/v1/acl/bootstrap")).status == 405
 

@@ -176,7 +176,7 @@ async def test_a_node_is_shown_with_its_services_as_a_map_and_as_a_list(filled):
     assert listed["Services"] == list(node["Services"].values())
 
 
-async def test_nothing_is_null_or_empty_as_clients_know_it(api):
+async def test_empty_results_are_null_or_empty_as_in_consul(api):
     assert (await api.get("/v1/catalog/node/nope")).text == "null"
     assert (await api.get("/v1/catalog/node-services/nope")).text == '{"Node":null,"Services":null}'
     assert (await api.get("/v1/catalog/service/nope")).text == "[]"
@@ -250,7 +250,7 @@ async def test_a_missing_name_is_400(api, path, text):
     assert (reply.status, reply.text) == (400, text)
 
 
-async def test_a_filter_leaves_what_it_means(api):
+async def test_filter_selects_matching_rows(api):
     for name, port in (("a", 1), ("b", 2)):
         await api.put("/v1/catalog/register", {"Node": "n", "Address": "a", "Service": {"Service": name, "Port": port}})
     nodes = (await api.get("/v1/catalog/nodes?filter=Node==n")).json
@@ -269,7 +269,7 @@ async def test_a_filter_that_would_take_long_on_a_row_is_refused(api):
     assert (refused.status, "takes too long in a text of 4096 characters" in refused.text) == (400, True)
 
 
-async def test_a_filter_wakes_nobody_for_what_it_hides(api):
+async def test_filtered_out_change_wakes_no_blocking_query(api):
     async def register(service_id: str, port: int) -> None:
         service = {"Service": "web", "ID": service_id, "Port": port}
         await api.put("/v1/catalog/register", {"Node": "n", "Address": "a", "Service": service})
@@ -283,7 +283,7 @@ async def test_a_filter_wakes_nobody_for_what_it_hides(api):
     assert [row["Service"]["ID"] for row in (await waiting).json] == ["web1", "web3"]
 
 
-async def test_a_filter_where_there_is_nothing_to_ask_for_is_ignored_and_said(api):
+async def test_unsupported_filter_is_ignored_with_a_warning(api):
     reply = await api.get("/v1/session/list?filter=ID==x")
     assert (reply.status, reply.headers["X-Rostra-Warning"]) == (200, 'parameter "filter" was ignored')
 
@@ -327,7 +327,7 @@ async def test_the_services_of_a_node_without_any_are_null_in_the_list(api):
 
 
 @pytest.mark.parametrize("address", ["0.0.0.0", "::", "[::]"])
-async def test_an_address_that_stands_for_all_addresses_is_none_of_a_service(api, address):
+async def test_wildcard_address_is_refused_for_a_service(api, address):
     reply = await api.put(
         "/v1/catalog/register", {"Node": "n", "Address": "10.0.0.1", "Service": {"Service": "s", "Address": address}}
     )
@@ -336,7 +336,7 @@ async def test_an_address_that_stands_for_all_addresses_is_none_of_a_service(api
     assert (await api.put("/v1/catalog/register", {"Node": "n", "Address": address})).status == 200  # as Consul
 
 
-async def test_what_a_registration_leaves_out_is_not_sent_and_does_not_stay_as_it_was(api, monkeypatch):
+async def test_omitted_registration_fields_are_not_sent_and_are_reset(api, monkeypatch):
     await api.put("/v1/catalog/register", REGISTRATION)
     monkeypatch.setattr(api.servers, "apply", applied := Mock(wraps=api.servers.apply))
     bare = {"Service": {"ID": "web-2", "Service": "web"}, "Checks": [{"CheckID": "c1", "ServiceID": "web-2"}]}

@@ -16,7 +16,7 @@ HALVES = [{"Weight": 50, "ServiceSubset": name} for name in ("v1", "v2")]
 TO_V2 = {"Service": "api", "ServiceSubset": "v2"}
 
 
-async def test_the_schema_of_a_kind_takes_its_entries_and_no_wrong_ones(api):
+async def test_schema_accepts_valid_entries_and_rejects_invalid_ones(api):
     validator = jsonschema.Draft202012Validator((await api.get("/v1/config/schema/service-splitter")).json)
     splitter = {"Kind": "service-splitter", "Name": "api"}
     assert [validator.is_valid(splitter | {"Splits": [{"Weight": one}]}) for one in (100, 101)] == [True, False]

@@ -48,12 +48,12 @@ async def test_a_coordinate_is_kept_as_it_was_given(located: Any) -> None:
         ({"Vec": [1]}, 500, "incompatible coordinate"),
     ],
 )
-async def test_what_is_no_coordinate_is_refused(located: Any, coordinate: Any, status: int, text: str) -> None:
+async def test_invalid_coordinate_is_refused(located: Any, coordinate: Any, status: int, text: str) -> None:
     reply = await located.put("/v1/coordinate/update", {"Node": "s1", "Coord": coordinate})
     assert (reply.status, reply.text.partition(" a list")[0]) == (status, text)
 
 
-async def test_lists_begin_with_the_nearest_and_wake_for_their_rows_alone(located: Any) -> None:
+async def test_lists_sort_nearest_first_and_wake_only_for_their_rows(located: Any) -> None:
     for node, at in (("n1", 0.5), ("n2", 0.3), ("n3", 0.2)):
         located.servers.apply(Register(node, "a", service={"id": "web", "name": "web", "tags": ("t",)}))
         await put(located, node, at)

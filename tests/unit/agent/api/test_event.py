@@ -31,7 +31,7 @@ async def test_an_event_is_fired_and_listed(api: Any) -> None:
     assert [event["Name"] for event in await listed(api, "?name=empty")] == ["empty"]
 
 
-async def test_what_exec_fires_is_listed_for_who_names_it(api: Any) -> None:
+async def test_exec_events_are_listed_when_requested_by_name(api: Any) -> None:
     await api.put("/v1/event/fire/_rexec")
     await api.put("/v1/event/fire/seen")
     assert [event["Name"] for event in await listed(api)] == ["seen"]
@@ -46,7 +46,7 @@ async def test_what_exec_fires_is_listed_for_who_names_it(api: Any) -> None:
         ("x?dc=nope", "", "No path to datacenter"),
     ],
 )
-async def test_what_cannot_be_fired_is_500_with_a_known_text(api: Any, target: str, body: str, text: str) -> None:
+async def test_invalid_event_is_500_with_consuls_text(api: Any, target: str, body: str, text: str) -> None:
     reply = await api.put(f"/v1/event/fire/{target}", body)
     assert (reply.status, reply.text) == (500, text)
 
@@ -58,7 +58,7 @@ async def test_an_event_without_a_name_is_400(api: Any) -> None:
 
 @pytest.mark.parametrize("pattern", ["((", "a{9999}", "[", "*", "(%3F=a)"])
 @pytest.mark.parametrize("which", ["node", "service"])
-async def test_a_filter_that_is_no_pattern_of_linear_time_is_refused(api: Any, which: str, pattern: str) -> None:
+async def test_filter_must_be_a_linear_time_regular_expression(api: Any, which: str, pattern: str) -> None:
     reply = await api.put(f"/v1/event/fire/x?{which}={pattern}")
     assert (reply.status, reply.text.partition(":")[0]) == (500, f"Invalid {which} filter")
 
@@ -77,7 +77,7 @@ async def test_a_filter_that_is_no_pattern_of_linear_time_is_refused(api: Any, w
         ("node=nope&service=w", False),
     ],
 )
-async def test_an_event_is_shown_by_the_nodes_for_which_it_is_meant(api: Any, query: str, is_shown: bool) -> None:
+async def test_event_is_listed_only_on_its_target_nodes(api: Any, query: str, is_shown: bool) -> None:
     api.agent.local.services["w1"] = SimpleNamespace(row=ServiceRow("s1", "w1", "web", tags=("x1",)))
     await api.put(f"/v1/event/fire/x?{query}")
     assert len(await listed(api)) == is_shown

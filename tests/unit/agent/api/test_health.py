@@ -88,7 +88,7 @@ async def test_a_check_s_definition_is_kept_with_canonical_durations(filled):
     assert check["Definition"] == {**CHECK_C8["Definition"], "DeregisterCriticalServiceAfter": "1m0s"}
 
 
-async def test_passing_leaves_out_every_instance_with_another_check(filled):
+async def test_passing_omits_instances_with_a_non_passing_check(filled):
     assert ids(await filled.get("/v1/health/service/web?passing")) == []
     await filled.put("/v1/catalog/deregister", {"Node": "n1", "CheckID": "nodecheck"})
     await filled.put(
@@ -167,7 +167,7 @@ async def test_checks_in_a_state_are_restricted_to_nodes_by_their_meta(api):
 
 
 @pytest.mark.parametrize("change", ["a check", "the node"])
-async def test_who_waits_for_checks_of_some_nodes_hears_of_checks_and_of_nodes(api, change):
+async def test_node_filtered_check_query_wakes_for_check_and_node_changes(api, change):
     await register(api, "n", {"external-node": "true" if change == "a check" else "false"})
     path = "/v1/health/state/any?node-meta=external-node:true"
     first = await api.get(path)

@@ -129,7 +129,7 @@ async def test_a_lock_is_acquired_shown_and_released(api):
         ("GET", "/v1/kv/a?wait=10", 400, "Invalid wait time"),
     ],
 )
-async def test_mistakes_have_the_statuses_and_texts_that_clients_know(api, method, path, status, text):
+async def test_errors_have_consuls_statuses_and_texts(api, method, path, status, text):
     reply = await api.call(method, path, b"x" if method == "PUT" else None)
     assert (reply.status, reply.text) == (status, text)
 
@@ -154,7 +154,7 @@ async def test_the_effective_consistency_is_shown(api, query, shown):
     assert reply.headers["X-Consul-Effective-Consistency"] == shown
 
 
-async def test_deleting_what_is_not_there_succeeds_whatever_version_is_named(api):
+async def test_deleting_a_missing_key_succeeds_with_any_cas_index(api):
     for version in (0, 5):
         assert (await api.delete(f"/v1/kv/missing?cas={version}")).text == "true"
     await api.put("/v1/kv/there", b"v")

@@ -62,7 +62,7 @@ async def test_the_instances_of_a_query_come_in_any_order(web: Any) -> None:
     assert len(await run(web, "q/execute?limit=3")) == 3
 
 
-async def test_the_nearest_come_first_where_the_query_or_its_caller_wants_that(web: Any) -> None:
+async def test_nearest_come_first_if_the_query_or_caller_asks(web: Any) -> None:
     assert await run(web, "near-n1/execute") == ["n1", "n2", "n3", "n4"]
     assert await run(web, "near-n1/execute?near=n3&limit=2") == ["n3", "n2"]
     assert await run(web, "q/execute?near=_agent") == ["n2", "n1", "n3", "n4"]
@@ -107,14 +107,14 @@ def template(service: str = "web", regexp: str = "") -> dict[str, Any]:
         ({"Name": "q", "Service": {"Failover": 5}}, 400, "Request decode failed: Service.Failover must be an object"),
     ],
 )
-async def test_what_is_no_query_is_one_clear_line(api: Any, body: Any, status: int, text: str) -> None:
+async def test_invalid_query_is_a_one_line_error(api: Any, body: Any, status: int, text: str) -> None:
     reply = await api.call("POST", QUERY, body)
     assert (reply.status, reply.text.count("\n")) == (status, 0)
     assert text in reply.text
     assert (await api.get(QUERY)).json == []
 
 
-async def test_a_query_that_another_client_wrote_wrong_finds_what_it_can(web: Any) -> None:
+async def test_malformed_stored_query_still_returns_what_it_can(web: Any) -> None:
     template = {"template": "name_prefix_match", "regexp": "((", "service": "${match(1)}${", "dns_ttl": "x"}
     web.servers.apply(SetQuery("3", {"name": "odd-", **template}))
     assert await run(web, "odd-1/execute") == []

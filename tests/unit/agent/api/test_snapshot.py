@@ -1,4 +1,4 @@
-"""`/v1/snapshot`: an archive of what the servers send, and nothing for them of one that is not whole."""
+"""`/v1/snapshot`: saving archives what the servers send, and an incomplete archive never reaches them."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ ABOUT = {
 }
 
 
-async def test_a_snapshot_is_an_archive_of_what_the_server_has(api: Api) -> None:
+async def test_snapshot_is_an_archive_of_the_servers_state(api: Api) -> None:
     api.servers.replies["snapshot.save"] = (pack(ABOUT), STATE[:70_000], STATE[70_000:])
     for path, mode in (
         ("/v1/snapshot", "default"),
@@ -55,7 +55,7 @@ async def test_a_snapshot_is_an_archive_of_what_the_server_has(api: Api) -> None
         assert api.servers.asked[-1] == ("snapshot.save", {"mode": mode})
 
 
-async def test_another_datacenter_and_a_lost_server_are_said_before_anything_is_sent(api: Api) -> None:
+async def test_wrong_datacenter_and_lost_server_are_reported_before_streaming(api: Api) -> None:
     api.servers.replies["snapshot.save"] = NoLeader()
     reply = await api.get("/v1/snapshot")
     assert (reply.status, reply.text) == (500, "No cluster leader")
@@ -64,7 +64,7 @@ async def test_another_datacenter_and_a_lost_server_are_said_before_anything_is_
         assert (reply.status, reply.text) == (500, "No path to datacenter")
 
 
-async def test_an_archive_that_the_server_does_not_finish_has_no_end(api: Api) -> None:
+async def test_interrupted_archive_is_visibly_truncated(api: Api) -> None:
     api.servers.replies["snapshot.save"] = (pack(ABOUT), STATE[:70_000])
     got = await api.raw(b"GET /v1/snapshot HTTP/1.1\r\nHost: a\r\n\r\n")
     assert not got.endswith(b"0\r\n\r\n")
@@ -91,9 +91,7 @@ async def test_a_restore_gives_the_servers_the_state_and_what_to_keep(api: Api) 
         ("?stale", b"", 500, "stale not allowed for restore"),
     ],
 )
-async def test_what_is_no_snapshot_never_reaches_a_server(
-    api: Api, path: str, body: bytes, status: int, why: str
-) -> None:
+async def test_invalid_snapshot_never_reaches_a_server(api: Api, path: str, body: bytes, status: int, why: str) -> None:
     reply = await api.put(f"/v1/snapshot{path}", body)
     assert reply.status == status
     assert why in reply.text
@@ -101,7 +99,7 @@ async def test_what_is_no_snapshot_never_reaches_a_server(
 
 
 @pytest.mark.parametrize("query", ["", "?stale"])  # the second one is refused before its body is read
-async def test_a_body_that_breaks_off_restores_nothing_and_is_no_error_of_ours(
+async def test_truncated_body_restores_nothing_and_is_not_an_internal_error(
     api: Api, query: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     head = f"PUT /v1/snapshot{query} HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\n".encode()
@@ -116,7 +114,7 @@ async def test_a_body_that_breaks_off_restores_nothing_and_is_no_error_of_ours(
     assert caplog.text == ""
 
 
-async def test_a_disk_without_room_is_said(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_full_disk_is_reported(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(**_: Any) -> Any:
         return open("/dev/full", "w+b", buffering=0)
 
@@ -132,7 +130,7 @@ async def test_one_snapshot_is_restored_at_a_time(api: Api) -> None:
     assert (reply.status, "wait until that finishes" in reply.text) == (409, True)
 
 
-async def test_who_stops_reading_an_archive_frees_the_server(api: Api) -> None:
+async def test_client_that_stops_reading_releases_the_server(api: Api) -> None:
     closed = asyncio.Event()
 
     async def state() -> Any:

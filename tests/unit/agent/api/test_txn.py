@@ -20,7 +20,7 @@ def kv(verb: str, key: str = "a", value: str = "", **fields: Any) -> dict[str, A
     return {"KV": {"Verb": verb, "Key": key, "Value": b64encode(value.encode()).decode(), **fields}}
 
 
-async def test_operations_are_done_together_and_show_their_rows(api):
+async def test_operations_apply_atomically_and_return_their_rows(api):
     reply = await api.put("/v1/txn", [kv("set", value="1", Flags=7), kv("get"), kv("delete", "b")])
     assert reply.status == 200
     index = api.servers.store.index
@@ -28,7 +28,7 @@ async def test_operations_are_done_together_and_show_their_rows(api):
     assert reply.json == {"Results": [{"KV": row}, {"KV": row | {"Value": "MQ=="}}], "Errors": None}
 
 
-async def test_each_operation_that_fails_is_told_and_nothing_is_done(api):
+async def test_each_failed_operation_is_reported_and_nothing_is_applied(api):
     operations = [kv("set"), kv("get", "no"), kv("cas", "b", Index=9), kv("set", "c")]
     reply = await api.put("/v1/txn", operations)
     assert reply.status == 409
@@ -42,7 +42,7 @@ async def test_each_operation_that_fails_is_told_and_nothing_is_done(api):
     assert api.servers.store.evaluate(GetKey("a")).rows() == []
 
 
-async def test_what_only_reads_is_no_entry_of_the_log(api):
+async def test_read_only_transaction_writes_no_raft_entry(api):
     api.servers.apply(SetKey("a", b"1"))
     before = api.servers.store.index
     reply = await api.put("/v1/txn?consistent", [kv("get"), kv("get-tree", ""), {"Node": {"Verb": "get"}}][:1])
@@ -68,7 +68,7 @@ async def test_what_only_reads_is_no_entry_of_the_log(api):
         ([{"KV": {"Verb": "set", "Key": "a", "Value": "?"}}], "[0].KV.Value must be base64"),
     ],
 )
-async def test_a_body_that_is_no_transaction_gets_one_line(api, body, text):
+async def test_invalid_body_is_a_one_line_error(api, body, text):
     reply = await api.put("/v1/txn", body)
     assert (reply.status, reply.text[: 22 + len(text)]) == (400, f"Failed to parse body: {text}")
     assert "\n" not in reply.text
@@ -111,14 +111,14 @@ async def test_a_transaction_may_be_larger_than_a_value_in_it():
         ({"Service": {"Verb": "set", "Service": {"Address": "0.0.0.0"}}}, "Invalid service address"),
     ],
 )
-async def test_what_is_wrong_in_itself_is_told_by_its_operation(api, operation, why):
+async def test_validation_error_is_reported_for_its_operation(api, operation, why):
     before = api.servers.store.index
     reply = await api.put("/v1/txn", [kv("set"), operation])
     assert (reply.status, reply.json["Errors"]) == (409, [{"OpIndex": 1, "What": why}])
     assert api.servers.store.index == before
 
 
-async def test_a_lock_is_taken_checked_and_given_up(api):
+async def test_lock_is_acquired_checked_and_released(api):
     api.servers.apply(CreateSession(SESSION, "s1", node_checks=()))
     locked = await api.put("/v1/txn", [kv("lock", Session=SESSION.upper()), kv("check-session", Session=SESSION)])
     assert [row["KV"]["Session"] for row in locked.json["Results"]] == [SESSION] * 2

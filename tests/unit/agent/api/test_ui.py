@@ -11,7 +11,7 @@ def service(node: str, service_id: str, name: str, **fields: object) -> Register
     return Register(node, "10.0.0.1", service={"id": service_id, "name": name, **fields})
 
 
-async def test_a_page_that_waits_answers_when_one_of_its_lists_has_changed(api, monkeypatch):
+async def test_blocking_ui_query_returns_when_one_of_its_lists_changes(api, monkeypatch):
     monkeypatch.setattr("rostra.agent.api.ui.LOOK_EVERY_S", 0.01)
     first = await api.get("/v1/internal/ui/services")
     waiting = asyncio.create_task(api.get(f"/v1/internal/ui/services?index={first.index}&wait=20s"))
@@ -49,7 +49,7 @@ async def test_usage_counts_names_instances_and_parts_of_the_mesh(api):
     }
 
 
-async def test_the_keyring_names_the_nodes_and_not_all_of_many(api):
+async def test_keyring_lists_a_limited_number_of_nodes(api):
     from rostra.server.state.cluster import BindNode
 
     for n in range(20):

@@ -1,4 +1,4 @@
-"""What the page asks: problems, changes, and rehearsals of intentions."""
+"""The web UI's summary routes: problems, recent changes and intention simulations."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ def check(status: str, output: str = "") -> Register:
     return Register("n", "192.0.2.1", checks=({"id": "disk", "status": status, "output": output},))
 
 
-async def test_a_problem_wakes_who_waits_and_goes_when_its_check_passes(api):
+async def test_problem_wakes_blocking_queries_and_clears_when_its_check_passes(api):
     api.servers.apply(check("passing"))
     for status, wanted in (("critical", [200 * "x"]), ("passing", [])):
         before = await api.get("/v1/internal/page/problems")
@@ -21,7 +21,7 @@ async def test_a_problem_wakes_who_waits_and_goes_when_its_check_passes(api):
         assert [one["Output"] for one in (await waiting).json] == wanted
 
 
-async def test_another_status_is_a_change_and_another_output_is_none(api):
+async def test_status_change_is_listed_and_output_change_is_not(api):
     for command in (check("passing"), check("passing", "more"), check("warning")):
         api.servers.apply(command)
     told = [(one.kind, one.what) for one in api.servers.store.recent if one.node == "n"]

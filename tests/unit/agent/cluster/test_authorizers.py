@@ -1,4 +1,4 @@
-"""What a caller may do with what its agent answers by itself, also while no server can be asked."""
+"""Authorization of the requests that an agent serves itself, including while no server is reachable."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Servers:
 
 
 @pytest.mark.parametrize("policy", ["extend-cache", "async-cache"])
-async def test_without_servers_what_was_known_last_goes_on_to_hold(policy: str) -> None:
+async def test_last_known_permissions_apply_without_servers(policy: str) -> None:
     servers = Servers()
     rights = AgentAuthorizers(servers, policy)  # type: ignore[arg-type]
     assert (await rights(Caller("known"))).can.service_write("web")

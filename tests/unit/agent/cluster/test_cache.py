@@ -48,7 +48,7 @@ async def test_a_second_fetch_asks_for_a_barrier_but_reads_nothing(servers, resu
     assert (servers.reads, servers.barriers) == (1, barriers + 1)
 
 
-async def test_a_touch_of_what_it_read_invalidates_an_entry_and_others_stay(servers, results):
+async def test_invalidation_drops_only_the_affected_entry(servers, results):
     for key in ("a", "b"):
         servers.apply(SetKey(key, b"1"))
     a, b = await results.fetch(GetKey("a")), await results.fetch(GetKey("b"))
@@ -80,7 +80,7 @@ async def test_a_key_that_changes_often_is_cached_between_its_changes(servers, r
     assert servers.reads == reads
 
 
-async def test_an_answer_that_was_touched_on_its_way_is_given_but_not_kept(servers, results):
+async def test_result_invalidated_in_flight_is_returned_but_not_cached(servers, results):
     servers.apply(SetKey("a", b"1"))
     servers.read_gate = asyncio.Event()
     slow = asyncio.create_task(results.fetch(GetKey("a")))
@@ -94,7 +94,7 @@ async def test_an_answer_that_was_touched_on_its_way_is_given_but_not_kept(serve
     assert (await results.fetch(GetKey("a"))).rows["a"][1] == b"2"
 
 
-async def test_identical_reads_at_once_are_one_read(servers, results):
+async def test_concurrent_identical_reads_are_deduplicated(servers, results):
     servers.apply(SetKey("a", b"1"))
     servers.read_gate = asyncio.Event()
     calls = [asyncio.create_task(results.fetch(GetKey("a"))) for _ in range(10)]
@@ -119,7 +119,7 @@ async def test_a_request_after_a_write_does_not_join_a_read_from_before_it(serve
     assert (await results.fetch(GetKey("a"))).rows["a"][1] == b"2"
 
 
-async def test_a_caller_that_gives_up_does_not_take_the_read_from_the_others(servers, results):
+async def test_cancelled_caller_does_not_cancel_a_shared_read(servers, results):
     servers.apply(SetKey("a", b"1"))
     servers.read_gate = asyncio.Event()
     gives_up, stays = (asyncio.create_task(results.fetch(GetKey("a"))) for _ in range(2))
@@ -130,19 +130,19 @@ async def test_a_caller_that_gives_up_does_not_take_the_read_from_the_others(ser
     assert (await stays).keys == ["a"]
 
 
-async def test_tokens_do_not_share_answers(servers, results):
+async def test_tokens_do_not_share_results(servers, results):
     servers.apply(SetKey("a", b"1"))
     one = await results.fetch(GetKey("a"), token="one")
     assert await results.fetch(GetKey("a"), token="two") is not one
     assert await results.fetch(GetKey("a"), token="one") is one
 
 
-async def test_different_queries_with_equal_fields_do_not_share_answers(servers, results):
+async def test_different_queries_with_equal_fields_do_not_share_results(servers, results):
     servers.apply(SetKey("a", b"1"))
     assert len({id(await results.fetch(q("a"))) for q in (GetKey, ListKeys, KeyNames)}) == 3
 
 
-async def test_a_new_session_forgets_everything(servers, results):
+async def test_new_connection_clears_the_cache(servers, results):
     servers.apply(SetKey("a", b"1"))
     entry = await results.fetch(GetKey("a"))
     servers.disconnect()
@@ -167,7 +167,7 @@ async def test_the_cache_is_bounded_by_bytes_and_drops_the_least_used(servers):
     await results.close()
 
 
-async def test_rendering_counts_towards_the_bound(servers, results):
+async def test_rendered_bytes_count_towards_the_size_limit(servers, results):
     servers.apply(SetKey("a", b"x" * 10_000))
     entry = await results.fetch(GetKey("a"))
     before = results.bytes_used
@@ -175,7 +175,7 @@ async def test_rendering_counts_towards_the_bound(servers, results):
     assert results.bytes_used >= before + 10_000
 
 
-async def test_the_memory_of_touches_is_bounded_and_forgotten_ones_count_as_touched(servers, results, monkeypatch):
+async def test_invalidation_history_is_limited_and_overflow_invalidates(servers, results, monkeypatch):
     monkeypatch.setattr("rostra.agent.cluster.cache.TOUCHED_MAX", 10)
     servers.apply(SetKey("a", b"1"))
     servers.read_gate = asyncio.Event()
@@ -209,7 +209,7 @@ async def test_each_row_is_encoded_once_for_all_views_of_a_shape(servers, result
     assert len(encoded) == 5
 
 
-async def test_a_long_encoding_is_shared_and_lets_the_loop_turn(servers, results):
+async def test_long_encoding_is_shared_and_yields_to_the_event_loop(servers, results):
     for i in range(400):
         servers.apply(SetKey(f"k{i:03}", b"x"))
     entry = await results.fetch(ListKeys("k"))
@@ -332,12 +332,12 @@ async def test_rows_are_kept_in_key_order_in_whatever_order_a_server_sends_them(
     assert live.keys == sorted(live.rows) == ["kb", "kc"]
 
 
-async def test_users_of_one_question_share_its_watch(servers, results):
+async def test_identical_queries_share_a_watch(servers, results):
     assert results.live(ListKeys("k")) is results.live(ListKeys("k"))
     assert results.live(ListKeys("k")) is not results.live(ListKeys("k"), token="t")
 
 
-async def test_a_lost_session_keeps_the_rows_and_the_next_one_brings_only_differences(servers, results):
+async def test_lost_connection_keeps_the_rows_and_reconnect_fetches_only_changes(servers, results):
     servers.apply(SetKey("ka", b"1"))
     servers.apply(SetKey("kb", b"1"))
     live = results.live(ListKeys("k"))
@@ -355,7 +355,7 @@ async def test_a_lost_session_keeps_the_rows_and_the_next_one_brings_only_differ
     assert live.age_s == 0.0
 
 
-async def test_a_refused_watch_tells_those_who_wait():
+async def test_refused_watch_notifies_its_waiters():
     class Refusing(StoreServers):
         async def watch(self, query, *, token=""):
             raise Denied("no")
@@ -440,7 +440,7 @@ async def test_three_hundred_watchers_of_a_thousand_instances_do_not_hold_the_lo
     assert steps.seen.high < 20.0  # the limit is 2; the margin is for other work on the machine that runs the tests
 
 
-async def test_a_first_answer_is_told_once_it_can_be_read_even_if_it_is_empty(servers, results):
+async def test_first_result_notifies_once_readable_even_if_empty(servers, results):
     servers.apply(SetKey("a", b"1"))
     for query, keys in ((GetKey("a"), ["a"]), (GetKey("none"), [])):
         live = results.live(query)

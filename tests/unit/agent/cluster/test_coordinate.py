@@ -1,4 +1,4 @@
-"""Where nodes lie: sites with a server of their own, and how near their nodes are to each other."""
+"""Network coordinates of nodes in several sites, each of which has its own server."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ def test_nodes_of_one_site_are_nearest_to_each_other_and_sites_as_far_as_their_s
             assert ways[other] * 1000 == pytest.approx(expected_ms, rel=0.25, abs=0.5)
 
 
-def test_a_node_stays_where_it_was_until_it_has_moved() -> None:
+def test_coordinate_is_stable_until_the_node_moves() -> None:
     before = at("a")
     assert at("a", 0.25) != before
     assert located([(ms + 0.25) / 1000 for ms in SITES["a"]], before) is before
     assert located([ms / 1000 for ms in SITES["b"]], before) != before
 
 
-async def test_the_way_to_a_server_is_that_of_one_packet() -> None:
+async def test_server_distance_is_one_way_latency() -> None:
     port = kept_port()
     server = await asyncio.start_server(lambda reader, writer: writer.close(), "127.0.0.1", port)
     async with server:
@@ -47,7 +47,7 @@ async def test_the_way_to_a_server_is_that_of_one_packet() -> None:
     assert await measure_s(ServerAddress(host="", port=0)) == math.inf
 
 
-async def test_a_server_that_is_gone_counts_no_more_after_some_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_lost_server_is_ignored_after_some_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
     ways = {"k1": 0.001, "k2": 0.02}
     told: list[dict[str, Any]] = []
 

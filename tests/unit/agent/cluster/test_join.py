@@ -1,4 +1,4 @@
-"""Port 8301 on real sockets and TLS: discovery, probes, and who is turned away."""
+"""Port 8301 on real sockets and TLS: discovery, probes and refused clients."""
 
 import asyncio
 import contextlib
@@ -41,7 +41,7 @@ async def listening(identity, info=None, servers=(), **limits):
         await listener.stop()
 
 
-async def test_discovery_finds_the_servers_that_others_know_each_once(tmp_path):
+async def test_discovery_finds_each_known_server_once(tmp_path):
     a, b, c = (node(tmp_path, n) for n in "abc")
     known = [ServerHint("10.0.0.1", 8300, "k1", "id1", "s1", "dc1"), ServerHint("10.0.0.2", 8300)]
     more = [ServerHint("10.0.0.2", 8300, "k2"), ServerHint("10.0.0.3", 8300, "k3")]
@@ -52,7 +52,7 @@ async def test_discovery_finds_the_servers_that_others_know_each_once(tmp_path):
     assert {i.name for i in agents.values()} == {"a", "b"}
 
 
-async def test_an_address_without_a_port_means_the_asking_nodes_own(tmp_path):
+async def test_address_without_a_port_uses_the_callers_port(tmp_path):
     a, b = node(tmp_path, "a"), node(tmp_path, "b")
     async with listening(a, servers=[ServerHint("10.0.0.1", 8300)]) as (_, address):
         host, port = parse_address(address)
@@ -85,7 +85,7 @@ async def test_all_addresses_of_a_name_are_asked_each_time(tmp_path, monkeypatch
 
 
 @pytest.mark.parametrize("speaks", [b"HTTP/1.1 400 Bad Request\r\n\r\n", pack({"protocol": "ok"})])
-async def test_another_port_than_the_join_port_is_named_as_the_mistake(tmp_path, speaks):
+async def test_wrong_port_is_reported(tmp_path, speaks):
     a, b = node(tmp_path, "a"), node(tmp_path, "b")
     is_http = speaks.startswith(b"HTTP")
 
@@ -110,7 +110,7 @@ async def test_another_port_than_the_join_port_is_named_as_the_mistake(tmp_path,
     server.close()
 
 
-async def test_the_agent_of_a_server_names_itself_with_the_key_that_tls_proved(tmp_path):
+async def test_server_agent_reports_itself_with_its_tls_verified_key(tmp_path):
     a, b = node(tmp_path, "a"), node(tmp_path, "b")
     info = about(a, "server", rpc_address="10.0.0.9", rpc_port=8300)
     async with listening(a, info) as (_, address):
@@ -118,7 +118,7 @@ async def test_the_agent_of_a_server_names_itself_with_the_key_that_tls_proved(t
     assert found == [ServerHint("10.0.0.9", 8300, a.key_hash, a.node_id, "a", "dc1")]
 
 
-async def test_the_key_that_a_server_proves_itself_comes_before_what_others_remember_of_its_address(tmp_path):
+async def test_verified_server_key_takes_precedence_over_reported_keys(tmp_path):
     a, b, c = (node(tmp_path, n) for n in "abc")
     info = about(b, "server", rpc_address="10.0.0.2", rpc_port=8300)
     stale = [ServerHint("10.0.0.2", 8300, "of who was there before")]
@@ -128,7 +128,7 @@ async def test_the_key_that_a_server_proves_itself_comes_before_what_others_reme
             assert [s.key_hash for s in found] == [b.key_hash, "of who was there before"]
 
 
-async def test_where_others_differ_about_a_key_each_is_worth_a_try(tmp_path):
+async def test_conflicting_reported_keys_are_all_tried(tmp_path):
     a, b, c = (node(tmp_path, n) for n in "abc")
     known, more = [ServerHint("10.0.0.2", 8300, "k1")], [ServerHint("10.0.0.2", 8300, "k2")]
     async with listening(a, servers=known) as (_, first), listening(b, servers=more) as (_, second):
@@ -136,7 +136,7 @@ async def test_where_others_differ_about_a_key_each_is_worth_a_try(tmp_path):
     assert [s.key_hash for s in found] == ["k1", "k2"]
 
 
-async def test_addresses_that_do_not_answer_are_told_with_a_reason_and_hurt_nobody(tmp_path):
+async def test_unreachable_addresses_are_reported_and_do_not_affect_others(tmp_path):
     a, b, stranger = node(tmp_path, "a"), node(tmp_path, "b"), node(tmp_path, "x", Secret(os.urandom(32)))
     failures: dict[str, str] = {}
     async with listening(a, servers=[ServerHint("h", 1)]) as (_, good), listening(stranger) as (_, foreign):
@@ -153,7 +153,7 @@ async def test_addresses_that_do_not_answer_are_told_with_a_reason_and_hurt_nobo
     assert "is `encrypt` the same" in failures[foreign]
 
 
-async def test_a_node_whose_secret_the_listener_does_not_know_is_told_so(tmp_path):
+async def test_node_with_an_unknown_secret_gets_an_error(tmp_path):
     a, stranger = node(tmp_path, "a"), node(tmp_path, "x", Secret(os.urandom(32)))
     context = stranger.client_context()
     assert isinstance(context, contexts.Reloading)
@@ -164,7 +164,7 @@ async def test_a_node_whose_secret_the_listener_does_not_know_is_told_so(tmp_pat
     assert "encrypt" in failures[address]
 
 
-async def test_a_probe_says_whether_the_right_node_lives(tmp_path):
+async def test_probe_reports_whether_the_expected_node_is_alive(tmp_path):
     a, b = node(tmp_path, "a"), node(tmp_path, "b")
     async with listening(a) as (_, address):
         assert (await probe(address, a.key_hash, b)).name == "a"
@@ -201,7 +201,7 @@ async def test_a_client_without_a_certificate_gets_no_answer(tmp_path, capsys):
     assert "rejected" in capsys.readouterr().err
 
 
-async def test_strangers_cause_one_line_and_not_a_thousand(tmp_path, capsys):
+async def test_logging_of_untrusted_clients_is_throttled(tmp_path, capsys):
     async with listening(node(tmp_path, "a")) as (listener, address):
         for _ in range(30):
             _, writer = await asyncio.open_connection(*parse_address(address))
@@ -211,7 +211,7 @@ async def test_strangers_cause_one_line_and_not_a_thousand(tmp_path, capsys):
     assert capsys.readouterr().err.count("rejected") == 1
 
 
-async def test_those_who_connect_and_say_nothing_do_not_keep_others_out(tmp_path):
+async def test_silent_connections_do_not_block_others(tmp_path):
     a, b = node(tmp_path, "a"), node(tmp_path, "b")
     async with listening(a, timeout_s=30) as (listener, address):
         idle = [await asyncio.open_connection(*parse_address(address)) for _ in range(3 * join.HANDSHAKES_MAX)]
@@ -229,7 +229,7 @@ async def test_silent_connections_are_closed_in_time(tmp_path):
         await eventually(lambda: listener.connections == 0)
 
 
-async def test_who_says_nothing_gives_way_to_who_comes_when_all_places_are_taken(tmp_path):
+async def test_silent_connection_is_evicted_at_the_limit(tmp_path):
     a, b = node(tmp_path, "a"), node(tmp_path, "b")
     async with listening(a, connections_max=2, timeout_s=30) as (listener, address):
         held = [await asyncio.open_connection(*parse_address(address)) for _ in range(2)]
@@ -240,7 +240,7 @@ async def test_who_says_nothing_gives_way_to_who_comes_when_all_places_are_taken
             writer.close()
 
 
-async def test_connections_are_bounded_and_places_are_given_back(tmp_path):
+async def test_connections_are_limited_and_slots_are_released(tmp_path):
     a, b = node(tmp_path, "a"), node(tmp_path, "b")
     async with listening(a, connections_max=2) as (listener, address):
         held = [await session(address, b) for _ in range(2)]
@@ -309,7 +309,7 @@ async def test_a_request_that_is_too_long_ends_the_connection(tmp_path):
         {"kind": "error", "reason": "no"},
     ],
 )
-async def test_a_node_that_answers_nonsense_is_a_failure_of_its_address_only(tmp_path, reply):
+async def test_malformed_response_fails_only_its_address(tmp_path, reply):
     a, b = node(tmp_path, "a"), node(tmp_path, "b")
 
     def answering():
@@ -336,11 +336,11 @@ async def test_a_node_that_answers_nonsense_is_a_failure_of_its_address_only(tmp
         (" h ", ("h", 8301)),
     ],
 )
-def test_addresses_are_read(text, expected):
+def test_addresses_are_parsed(text, expected):
     assert parse_address(text) == expected
 
 
 @pytest.mark.parametrize("text", ["", ":8301", "h:0x1", "h:0", "h:65536", "[::1", "[::1]8301", "a b", "h:-1"])
-def test_addresses_that_are_none_are_refused(text):
+def test_invalid_addresses_are_refused(text):
     with pytest.raises(BadRequest):
         parse_address(text)

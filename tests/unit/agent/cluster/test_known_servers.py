@@ -1,4 +1,4 @@
-"""The servers' list as an agent has it, and tells it to whoever joins."""
+"""The list of servers that an agent keeps and gives to joining nodes."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def keys(known: KnownServers) -> list[str]:
     return [server.key_hash for server in known.remembered()]
 
 
-async def test_a_server_that_is_replaced_is_known_by_its_new_key_though_no_session_ends(session: Session) -> None:
+async def test_replaced_servers_new_key_is_learned_without_reconnecting(session: Session) -> None:
     known = KnownServers(None, every_s=0.01)  # type: ignore[arg-type]
     keeping = asyncio.create_task(known.keep(session))
     await eventually(lambda: keys(known) == ["k1"])

@@ -12,7 +12,7 @@ from rostra.wire.errors import BadRequest
 JOINS = ("10.1.2.3", "10.1.2.4")
 
 
-def test_who_founds_a_cluster_needs_no_secret_although_it_knows_the_others(tmp_path: Path) -> None:
+def test_bootstrapping_server_needs_no_secret_although_it_knows_its_peers(tmp_path: Path) -> None:
     config = Config(server=True, data_dir=str(tmp_path), bind_addr="10.1.2.3", retry_join=JOINS)
     with pytest.raises(BadRequest, match="no cluster secret"):
         secrets(config)

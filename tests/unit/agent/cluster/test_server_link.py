@@ -1,4 +1,4 @@
-"""What becomes of a write whose server is lost on the way: done, refused, not done and unknown are told apart."""
+"""The outcome of a write whose server is lost in flight: done, refused, not done or unknown."""
 
 from __future__ import annotations
 
@@ -157,9 +157,7 @@ def write(request: pytest.FixtureRequest) -> Any:
 
 
 @pytest.mark.parametrize("script", [(DONE,), (LOSE, DONE), (LOSE, LOSE, DONE)])
-async def test_a_write_is_done_under_one_number_however_many_connections_it_takes(
-    start: Any, write: Any, script: Any
-) -> None:
+async def test_write_keeps_its_sequence_number_across_reconnects(start: Any, write: Any, script: Any) -> None:
     session, server = await start(*script)
     assert await write(session, 5) is True
     assert len(server.writes) == len(script)
@@ -167,7 +165,7 @@ async def test_a_write_is_done_under_one_number_however_many_connections_it_take
 
 
 @pytest.mark.parametrize("script", [(("err", "conflict", "x"),), (LOSE, ("err", "conflict", "x"))])
-async def test_a_refusal_is_a_refusal(start: Any, write: Any, script: Any) -> None:
+async def test_refused_write_is_reported_as_refused(start: Any, write: Any, script: Any) -> None:
     session, _ = await start(*script)
     with pytest.raises(Conflict):
         await write(session, 5)
@@ -203,7 +201,7 @@ async def test_a_write_is_unknown_when_its_server_was_lost_and_no_other_is_found
 
 
 @pytest.mark.parametrize(("fleet", "most_s"), [(0, 0.05), (5000, 5.05), (1_000_000, 20.05)])
-async def test_agents_of_a_larger_fleet_come_back_further_apart(fleet: int, most_s: float) -> None:
+async def test_reconnects_spread_further_in_a_larger_fleet(fleet: int, most_s: float) -> None:
     drawn: list[float] = []
 
     async def nobody(has_failed: bool) -> list[ServerAddress]:
@@ -221,7 +219,7 @@ async def test_agents_of_a_larger_fleet_come_back_further_apart(fleet: int, most
     assert drawn == [pytest.approx(most_s)]
 
 
-async def test_a_server_is_not_left_while_its_answer_to_a_ping_is_behind_others_that_are_coming(
+async def test_server_is_kept_while_its_ping_reply_is_queued_behind_other_frames(
     start: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(servers, "LOCAL_PING_TIMEOUT_S", 0.2)
@@ -230,15 +228,13 @@ async def test_a_server_is_not_left_while_its_answer_to_a_ping_is_behind_others_
     await eventually(lambda: server.pings_max >= 4)
 
 
-def test_agents_of_a_larger_fleet_wait_longer_for_a_slow_server_but_not_until_their_nodes_fail() -> None:
+def test_larger_fleet_waits_longer_for_a_slow_server_but_not_until_nodes_fail() -> None:
     assert patience_s(5) < 0.01 < 1 < patience_s(2000) < patience_s(5000)
     unnoticed_s = servers.PING_EVERY_S + RESPITE_MAX_S + servers.PING_TIMEOUT_S + patience_s(1_000_000)
     assert unnoticed_s + FIRST_SPREAD_MAX_S < MOVING_S
 
 
-async def test_the_core_of_this_host_is_not_left_as_soon_as_another_server(
-    start: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_local_server_process_gets_a_longer_timeout(start: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(servers, "PING_TIMEOUT_S", 0.05)
     session, server = await start(SILENT)
     server.ignores_pings = True
@@ -247,7 +243,7 @@ async def test_the_core_of_this_host_is_not_left_as_soon_as_another_server(
     assert session.reconnects == 1
 
 
-async def test_who_asks_while_the_last_frames_of_a_lost_connection_wait_for_their_turn_does_not_hold_the_loop(
+async def test_request_during_a_lost_connections_last_frames_does_not_block_the_loop(
     start: Any,
 ) -> None:
     session, _ = await start(DONE)
@@ -260,7 +256,7 @@ async def test_who_asks_while_the_last_frames_of_a_lost_connection_wait_for_thei
     assert await session.write(SetKey("a", b"1"), timeout_s=60) is True
 
 
-async def test_a_watch_that_was_answered_believes_a_refusal_only_of_a_server_that_has_caught_up(start: Any) -> None:
+async def test_established_watch_accepts_a_refusal_only_from_a_caught_up_server(start: Any) -> None:
     session, server = await start(DONE)
     server.watched = ["rows", "refusal", "rows", "refusal", "refusal"]
     watch = session.watch(ServiceNames(), token="t")
@@ -271,7 +267,7 @@ async def test_a_watch_that_was_answered_believes_a_refusal_only_of_a_server_tha
 
 
 @pytest.mark.parametrize("answer", [SILENT, UNKNOWN])
-async def test_a_write_that_fails_leaves_nothing_for_the_collector_of_cycles(start: Any, answer: Any) -> None:
+async def test_failed_write_leaves_no_reference_cycles(start: Any, answer: Any) -> None:
     class Value(bytearray):
         """One that can be referred to weakly."""
 

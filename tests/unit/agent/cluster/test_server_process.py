@@ -1,4 +1,4 @@
-"""The core that an agent attaches to belongs to somebody else, who may start it anew elsewhere."""
+"""An agent attached to a separately managed server process, which may restart at another address."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 from rostra.agent.cluster.server_process import ServerProcess
 
 
-def test_a_core_that_moved_when_it_started_anew_is_found_again(tmp_path: Path) -> None:
+def test_server_process_is_found_after_restarting_elsewhere(tmp_path: Path) -> None:
     (tmp_path / "server").mkdir()
     (tmp_path / "node-id").write_text("id\n")
     noted = tmp_path / "server" / "socket"

@@ -13,7 +13,7 @@ from rostra.wire.errors import BadRequest, Denied, Internal
 CONFIG = Config(token_default=Secret("configured"))
 
 
-async def test_a_given_token_wins_and_is_kept_for_its_owner_only(tmp_path: Path) -> None:
+async def test_token_set_at_runtime_wins_and_is_stored_for_its_owner_only(tmp_path: Path) -> None:
     tokens = Tokens(tmp_path)
     tokens.follow(CONFIG)
     assert (tokens.default, tokens.agent) == ("configured", "configured")
@@ -38,7 +38,7 @@ def test_services_of_files_may_be_registered_with_the_agents_own_token() -> None
     assert tokens.of_service("own", from_file=True) == "own"
 
 
-async def test_a_refusal_names_where_the_agent_has_the_token_from() -> None:
+async def test_refusal_names_the_tokens_source() -> None:
     tokens = Tokens()
     assert (
         tokens.named(Denied("no"), tokens.dns).message == "no (no token is set for it, so the anonymous token decided)"
@@ -59,7 +59,7 @@ def test_dns_is_answered_with_a_token_of_its_own_or_the_default_one() -> None:
     assert (tokens.dns, tokens.default) == ("reader", "default")
 
 
-async def test_dns_of_an_agent_that_was_given_nothing_but_its_own_token_is_answered_with_that() -> None:
+async def test_dns_falls_back_to_the_agent_token_if_it_is_the_only_one() -> None:
     tokens = Tokens()
     tokens.follow(Config(token_agent=Secret("configured")))
     assert tokens.dns == ""  # as in Consul, whose configuration this may be
@@ -75,7 +75,7 @@ async def test_consuls_own_file_is_read(tmp_path: Path) -> None:
     assert (tokens.default, tokens.agent) == ("d", "a")
 
 
-async def test_without_a_directory_nothing_is_kept_and_listeners_are_told() -> None:
+async def test_without_a_directory_nothing_is_stored_and_listeners_are_notified() -> None:
     tokens, told = Tokens(), []
     tokens.on_change.append(lambda: told.append(tokens.default))
     await tokens.give("default", "x")

@@ -1,4 +1,4 @@
-"""What the configuration forbids for whole requests."""
+"""Access restrictions that the configuration applies to whole requests."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from rostra.agent.http.access import AccessRules
 from rostra.agent.http.errors import HttpError
 
 
-def test_a_blocked_path_is_refused_with_the_setting_that_does_it() -> None:
+def test_blocked_path_is_refused_and_the_setting_is_named() -> None:
     gate = AccessRules(block=("/v1/agent/metrics", "/v1/kv/secret/"))
     gate.check("GET", "/v1/kv/public", "10.0.0.1")
     for path in ("/v1/agent/metrics", "/v1/kv/secret/x"):

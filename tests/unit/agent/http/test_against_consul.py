@@ -47,7 +47,7 @@ def as_in_1_8(value: dict[str, Any]) -> dict[str, Any]:
 
 
 def shown(value: Any) -> Any:
-    """Without what every server chooses by itself, and without the node that each of the two runs on."""
+    """Return the value without server-generated fields and without the node that each side runs on."""
     if isinstance(value, dict):
         left_out = {"CreateIndex", "ModifyIndex", "CreatedAt", "UpdatedAt", "Hash", "consul", "LTime", "LockIndex"}
         left_out |= {"Index", "LastContact", "KnownLeader", "ConsistencyLevel"}  # of transactions that only read
@@ -97,7 +97,7 @@ class Both:
         return self._sides[name]
 
     def ask(self, side: str, method: str, path: str, body: Any = None, **headers: str) -> tuple[int, Any]:
-        """What one of the two says, as it says it."""
+        """Return one side's response unchanged."""
         sent = self._filled(side, body) if isinstance(body, str) else body
         filled = {name: self._filled(side, value) for name, value in headers.items()}
         return self._sides[side](method, self._filled(side, path), sent, **filled)
@@ -192,7 +192,7 @@ def services_and_checks(ask: Both) -> None:
 
 
 def pages(ask: Both) -> None:
-    """What Consul's own page asks, and what is told of gateways while there are none."""
+    """Compare the requests of Consul's web UI, and the gateway responses when there are no gateways."""
 
     def look() -> None:
         for view in ("nodes", "services", "node/N9", "node/m9", "node/nope", "node/", "services?ns=x", "nodes?wait=x"):
@@ -658,7 +658,7 @@ _FILTERS = """
     ],
     ids=lambda story: story.__name__,
 )
-async def test_our_answers_are_consuls(both: Any, story: Callable[[Both], None]) -> None:
+async def test_responses_match_consul(both: Any, story: Callable[[Both], None]) -> None:
     await both(story)
 
 
@@ -666,5 +666,5 @@ async def test_our_answers_are_consuls(both: Any, story: Callable[[Both], None])
 @pytest.mark.parametrize(
     "story", [random_keys, random_registrations, random_transactions], ids=lambda story: story.__name__
 )
-async def test_what_becomes_of_random_writes_is_what_consul_does(both: Any, story: Any, seed: int) -> None:
+async def test_random_writes_have_the_same_effect_as_in_consul(both: Any, story: Any, seed: int) -> None:
     await both(story, seed)

@@ -1,4 +1,6 @@
-"""As test_against_consul.py, of what an agent answers by itself: its services and checks, and what is done by hand."""
+"""Compare the agent's own endpoints with Consul's: services, checks and operator actions. See
+test_against_consul.py.
+"""
 
 from __future__ import annotations
 
@@ -210,7 +212,7 @@ def maintenance(ask: Both) -> None:
 
 
 def by_hand(ask: Both) -> None:
-    """What has no effect on either, and all that is refused."""
+    """Compare operator actions that have no effect on either side, or that are refused."""
     for path in ("force-leave/nope", "force-leave/nope?prune", "force-leave/", "token/default", "token/nope", "token/"):
         ask("PUT", f"/v1/agent/{path}", {"Token": "x"})
     for path in ("members?segment=x", "members?segment=x&wan=1", "monitor?loglevel=x"):
@@ -233,5 +235,5 @@ def by_hand(ask: Both) -> None:
 @pytest.mark.parametrize(
     "story", [services, checks, checks_of_services, maintenance, by_hand], ids=lambda story: story.__name__
 )
-async def test_our_agent_answers_as_consuls(ours: Api, consul: Asked, story: Callable[[Both], None]) -> None:
+async def test_agent_responses_match_consul(ours: Api, consul: Asked, story: Callable[[Both], None]) -> None:
     await asyncio.to_thread(_play, Asked(ours.host, ours.port), consul, story)

@@ -49,16 +49,16 @@ async def ask(api: Any, route: Route, query: str) -> Any:
     return await api.get(f"{path}?{NEEDED.get(route.path, '')}&{query}")
 
 
-def test_the_page_of_the_api_is_made_of_the_routes() -> None:
+def test_api_reference_is_generated_from_the_routes() -> None:
     assert PAGE.read_text().partition(BEGIN)[2] == "\n" + tables(all_routes()), "run `make docs`"
 
 
-def test_every_handler_says_what_its_route_does_and_every_parameter_has_a_meaning() -> None:
+def test_every_route_and_parameter_is_documented() -> None:
     assert [f"{route.method} {route.path}" for route in all_routes() if not told(route.handler)[0]] == []
     assert {name for route in all_routes() for name in route.query or ()} - set(MEANINGS) == set()
 
 
-async def test_whatever_declares_index_waits_for_a_change(api):
+async def test_routes_that_declare_index_block(api):
     async def check(route: Route) -> str:
         index = (await ask(api, route, "")).index
         started = time.monotonic()
@@ -71,18 +71,18 @@ async def test_whatever_declares_index_waits_for_a_change(api):
 
 
 @pytest.mark.parametrize("mode", ["stale", "consistent"])
-async def test_whatever_declares_a_mode_and_an_index_answers_in_that_mode(api, mode):
+async def test_routes_that_declare_consistency_modes_honour_them(api, mode):
     for route in reads_that_declare(mode):
         assert (await ask(api, route, mode)).headers.get("X-Consul-Effective-Consistency", mode) == mode, route.path
 
 
-async def test_whatever_declares_to_be_cached_says_whether_it_was(api):
+async def test_routes_that_declare_cached_report_hit_or_miss(api):
     assert [
         r.path for r in reads_that_declare("cached") if "X-Cache" not in (await ask(api, r, "cached")).headers
     ] == []
 
 
-async def test_whatever_declares_a_filter_or_an_explanation_has_it_and_nothing_else_does(api):
+async def test_only_routes_that_declare_filter_or_explain_support_them(api):
     for route in reads_that_declare():
         filtered = await ask(api, route, "filter=(")
         is_refused = filtered.text.startswith("Failed to create boolean expression evaluator")

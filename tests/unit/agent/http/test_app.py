@@ -16,7 +16,7 @@ from tests.unit.agent.conftest import make_api
 BIG = 524289
 
 
-async def test_an_unknown_path_is_404_and_says_what_is_not_there(api):
+async def test_unknown_path_is_404_and_is_named(api):
     for method in ("GET", "PUT", "OPTIONS", "HEAD"):
         reply = await api.call(method, "/v1/nope")
         said = "" if method == "HEAD" else f"there is no endpoint {method} /v1/nope"
@@ -54,7 +54,7 @@ async def test_unclean_paths_are_redirected(api, path, location):
     assert (reply.status, reply.headers["Location"]) == (301, location)
 
 
-async def test_the_root_says_what_answers_here(api):
+async def test_root_path_names_the_product(api):
     reply = await api.get("/")
     assert (reply.status, reply.text) == (200, "Consul Agent")
 
@@ -66,7 +66,7 @@ async def test_a_redirect_cannot_smuggle_a_header(api):
 
 
 @pytest.mark.parametrize("path", ["/v1/kv/a%00b", "/v1/kv/%0d%0a", "/v1/kv/%ff", "/v1/kv/%1b[31m"])
-async def test_a_path_that_cannot_be_shown_is_400(api, path):
+async def test_unprintable_path_is_400(api, path):
     assert (await api.put(path, b"x")).status == 400
     assert (await api.get("/v1/kv/?keys")).json == []
 
@@ -81,7 +81,7 @@ async def test_a_target_with_a_wrong_escape_is_400_and_stores_nothing(api, targe
     assert (await api.get("/v1/kv/?keys")).json == []
 
 
-async def test_200_lines_of_headers_are_taken(api):
+async def test_200_header_lines_are_accepted(api):
     lines = b"".join(b"X-%d: y\r\n" % i for i in range(200))
     got = await api.raw(b"GET /v1/status/leader HTTP/1.1\r\nHost: x\r\nConnection: close\r\n" + lines + b"\r\n")
     assert got.startswith(b"HTTP/1.1 200 ")
@@ -112,7 +112,7 @@ async def test_a_value_of_512_kib_is_stored(api):
     assert len((await api.get("/v1/kv/big?raw")).body) == BIG - 1
 
 
-async def test_a_body_of_another_endpoint_is_bounded_too(api):
+async def test_body_limit_applies_to_other_endpoints(api):
     reply = await api.put("/v1/session/create", b" " * (BIG + 100))
     assert reply.status == 413
     assert reply.text == f"Request body({BIG + 100} bytes) too large, max size: 524288 bytes."
@@ -136,7 +136,7 @@ async def test_expect_100_continue_is_answered_before_the_body(api):
         (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03\r\n\r\n", b"400"),
     ],
 )
-async def test_what_is_not_http_is_refused_and_closed_without_a_traceback(api, request_bytes, status):
+async def test_non_http_input_is_refused_and_closed_without_a_traceback(api, request_bytes, status):
     got = await api.raw(request_bytes)
     assert got.startswith(b"HTTP/1.1 " + status)
     assert b"Connection: close" in got
@@ -166,14 +166,14 @@ async def test_pretty_indents_by_four_and_ends_with_a_newline(api):
     assert (await api.get("/v1/status/peers?pretty")).text == '[\n    "127.0.0.1:8300"\n]\n'
 
 
-async def test_a_large_answer_arrives_whole(api):
+async def test_large_response_is_complete(api):
     for i in range(5):
         await api.put(f"/v1/kv/big/{i}", bytes([65 + i]) * 500_000)
     rows = (await api.get("/v1/kv/big/?recurse")).json
     assert [len(row["Value"]) for row in rows] == [666668] * 5
 
 
-async def test_a_failing_handler_is_500_and_says_nothing_of_its_insides(capsys):
+async def test_failing_handler_is_500_without_internal_details(capsys):
     async def broken(request, agent):
         raise ValueError("a secret of the insides")
 
@@ -199,7 +199,7 @@ async def test_a_request_that_takes_too_long_is_ended_with_500(monkeypatch):
     await api.server.close(1.0)
 
 
-async def test_a_client_may_hold_only_so_many_connections_and_gets_room_again():
+async def test_connection_limit_per_client_is_enforced_and_released():
     api = await make_api(config=Config(http_max_conns_per_client=2))
     held = [await asyncio.open_connection(api.host, api.port) for _ in range(2)]
     got = await api.raw(b"")
@@ -257,7 +257,7 @@ async def test_requests_are_counted_by_route_not_by_path(api):
     assert histogram.count == 2
 
 
-async def test_close_lets_an_answer_in_flight_finish():
+async def test_close_lets_a_response_in_flight_finish():
     entered, go = asyncio.Event(), asyncio.Event()
 
     async def slow(request, agent):
@@ -274,7 +274,7 @@ async def test_close_lets_an_answer_in_flight_finish():
     await closing
 
 
-async def test_write_turns_let_the_loop_turn_between_large_writes():
+async def test_large_writes_yield_to_the_event_loop():
     turns, order = WriteScheduler(bytes_per_turn=10), list[int | str]()
 
     async def writer(name: int) -> None:

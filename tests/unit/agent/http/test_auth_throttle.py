@@ -5,7 +5,7 @@ import pytest
 from rostra.agent.http.auth_throttle import ADDRESSES_MAX, FREE, WAIT_MAX_S, AuthThrottle
 
 
-def test_refusals_of_unknown_tokens_wait_longer_the_more_there_are() -> None:
+def test_delay_grows_with_the_number_of_unknown_tokens() -> None:
     now = [1000.0]
     guesses = AuthThrottle(lambda: now[0])
     assert [guesses.wait_s("a") for _ in range(FREE)] == pytest.approx([0.0] * FREE)
@@ -17,7 +17,7 @@ def test_refusals_of_unknown_tokens_wait_longer_the_more_there_are() -> None:
     assert guesses.wait_s("a") == pytest.approx(0.0)
 
 
-def test_addresses_are_forgotten_before_they_fill_the_memory() -> None:
+def test_tracked_addresses_are_limited() -> None:
     guesses = AuthThrottle(lambda: 1000.0)
     for i in range(2 * ADDRESSES_MAX):
         guesses.wait_s(str(i))

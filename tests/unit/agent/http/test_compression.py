@@ -22,12 +22,12 @@ from rostra.server.state.kv import SetKey
         ("xgzip, gzipped", False),
     ],
 )
-def test_gzip_is_used_only_where_it_is_named(accepted, is_accepted):
+def test_gzip_is_used_only_if_accepted_by_name(accepted, is_accepted):
     assert accepts_gzip(accepted) is is_accepted
 
 
 @pytest.mark.parametrize("size", [BYTES_MIN, INLINE_BYTES + 1, 300_000])
-async def test_a_client_that_accepts_gzip_gets_it_hot_or_not_and_never_another_clients(api, size):
+async def test_only_clients_that_accept_gzip_get_it_on_either_path(api, size):
     value = b"v" * size
     api.servers.apply(SetKey("a", value))
     for _ in range(3):
@@ -44,13 +44,13 @@ async def test_a_client_that_accepts_gzip_gets_it_hot_or_not_and_never_another_c
     assert gzip.decompress(reply.body) == b"w" * size
 
 
-async def test_small_answers_are_not_compressed(api):
+async def test_small_responses_are_not_compressed(api):
     api.servers.apply(SetKey("a", b"1"))
     reply = await api.get("/v1/kv/a?raw", **{"Accept-Encoding": "gzip"})
     assert (reply.body, reply.headers["Content-Encoding"]) == (b"1", None)
 
 
-async def test_a_body_is_compressed_once_and_what_is_kept_is_bounded():
+async def test_body_is_compressed_once_and_the_cache_is_limited():
     kept = Compression(kept_bytes_max=100_000)
     body = bytes(20_000)
     first, second = Response(200, body), Response(200, body)

@@ -1,4 +1,4 @@
-"""What a connection does with its bytes, in whatever pieces they come: whose answer is whose, what ends, what waits."""
+"""HTTP connections under any fragmentation of their input: response order, disconnects, timeouts and limits."""
 
 from __future__ import annotations
 
@@ -28,9 +28,7 @@ CHUNKED = b"PUT /v1/kv/c HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r
 @pytest.mark.parametrize("is_https", [False, True], ids=["http", "https"])
 @settings(max_examples=3, deadline=None)
 @given(seed=st.integers(0, 2**32 - 1))
-def test_each_client_gets_its_own_answers_in_order_and_none_older_than_an_acknowledged_write(
-    loop: str, is_https: bool, seed: int
-) -> None:
+def test_each_client_gets_its_own_responses_in_order_and_never_stale(loop: str, is_https: bool, seed: int) -> None:
     with asyncio.Runner(loop_factory=LOOPS[loop]) as runner:
         assert runner.run(in_process(seed, 320, 8, is_https=is_https))["hot"] > 0  # or nothing was tried
 
@@ -81,7 +79,7 @@ async def test_a_handler_ends_when_its_client_closes_its_sending_side_and_then_r
     await api.server.close(1.0)
 
 
-async def test_a_handler_ends_when_its_client_on_a_unix_socket_goes(tmp_path):
+async def test_handler_ends_when_its_unix_socket_client_disconnects(tmp_path):
     api, entered, left = await _with_parked()
     api.server._reaper = ConnectionReaper(look_s=0.01)
     await api.server.listen_unix(str(tmp_path / "s"))
@@ -93,7 +91,7 @@ async def test_a_handler_ends_when_its_client_on_a_unix_socket_goes(tmp_path):
     await api.server.close(1.0)
 
 
-async def test_at_its_limit_a_client_gets_the_place_of_a_connection_that_it_has_half_closed():
+async def test_client_at_its_limit_reuses_the_slot_of_a_half_closed_connection():
     api, entered, left = await _with_parked(Config(http_max_conns_per_client=1))
     _, writer = await asyncio.open_connection(api.host, api.port)
     writer.write(PARKED)
@@ -108,7 +106,7 @@ async def test_at_its_limit_a_client_gets_the_place_of_a_connection_that_it_has_
     await api.server.close(1.0)
 
 
-async def test_a_client_that_connects_and_goes_leaves_nothing_behind(api):
+async def test_client_that_connects_and_disconnects_leaks_nothing(api):
     for data in (b"", b"GET /v1/kv/a HT", GET):
         _, writer = await asyncio.open_connection(api.host, api.port)
         writer.write(data)
@@ -121,7 +119,7 @@ async def test_a_client_that_connects_and_goes_leaves_nothing_behind(api):
 
 
 @pytest.mark.needs_fast_path
-async def test_a_head_that_trickles_is_refused_when_its_time_is_over(api):
+async def test_slow_request_head_times_out(api):
     api.server._reaper = ConnectionReaper(head_s=0.2, look_s=0.02)
     reader, writer = await asyncio.open_connection(api.host, api.port)
 
@@ -138,7 +136,7 @@ async def test_a_head_that_trickles_is_refused_when_its_time_is_over(api):
     assert b"Connection: close" in got
 
 
-async def test_a_head_that_came_whole_is_not_measured_by_that(api):
+async def test_head_timeout_does_not_apply_to_a_complete_head(api):
     api.servers.apply(SetKey("a", b"1"))
     api.server._reaper = ConnectionReaper(head_s=60.0, look_s=0.01)
     reader, writer = await asyncio.open_connection(api.host, api.port)
@@ -173,7 +171,7 @@ async def test_a_malformed_body_that_comes_with_its_head_is_400_and_nothing_is_d
     "head", [CHUNKED + b"3\r\nabc\r\n", CHUNKED.replace(b"Transfer-Encoding: chunked", b"Content-Length: 9") + b"abc"]
 )
 @pytest.mark.needs_fast_path
-async def test_a_body_that_its_client_leaves_unfinished_is_400_and_nothing_is_done(api, head):
+async def test_truncated_body_is_400_without_effect(api, head):
     reader, writer = await asyncio.open_connection(api.host, api.port)
     writer.write(head)
     writer.write_eof()
@@ -181,7 +179,7 @@ async def test_a_body_that_its_client_leaves_unfinished_is_400_and_nothing_is_do
     assert (await api.get("/v1/kv/c")).status == 404
 
 
-async def test_a_body_that_does_not_come_is_408_and_not_done(monkeypatch):
+async def test_missing_body_is_408_without_effect(monkeypatch):
     monkeypatch.setattr("rostra.agent.http.app.REQUEST_S", 0.05)
     monkeypatch.setattr("rostra.agent.http.app.Deadlines.LOOK_S", 0.02)
     api = await make_api()
@@ -193,13 +191,13 @@ async def test_a_body_that_does_not_come_is_408_and_not_done(monkeypatch):
 
 
 @pytest.mark.needs_fast_path
-async def test_a_head_is_bounded(api):
+async def test_request_head_size_is_limited(api):
     lines = b"".join(b"X-%d: %s\r\n" % (i, b"y" * 1000) for i in range(HEAD_BYTES_MAX // 1000 + 2))
     got = await api.raw(b"GET / HTTP/1.1\r\nHost: x\r\n" + lines + b"\r\n")
     assert got.startswith(b"HTTP/1.1 431 ")
 
 
-async def test_what_a_connection_keeps_is_bounded_and_it_is_not_read_from_beyond_that():
+async def test_reading_pauses_at_the_connections_buffer_limit():
     api, entered, _ = await _with_parked()
     _, writer = await asyncio.open_connection(api.host, api.port)
     writer.write(PARKED)
@@ -223,7 +221,7 @@ async def test_what_a_connection_keeps_is_bounded_and_it_is_not_read_from_beyond
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_others_go_on_while_one_client_sends_one_byte_chunks_and_pipelines(loop: str) -> None:
+def test_one_byte_chunks_and_pipelining_do_not_starve_other_clients(loop: str) -> None:
     """In each turn of the loop a connection is given so much only; how long a turn takes is the bench's to say."""
 
     async def run() -> None:
@@ -264,14 +262,14 @@ def test_others_go_on_while_one_client_sends_one_byte_chunks_and_pipelines(loop:
     "body", [b"\r\n", b"Content-Length: 3\r\n\r\nabc", b"Transfer-Encoding: chunked\r\n\r\n1\r\na\r\n0\r\n\r\n"]
 )
 @pytest.mark.needs_fast_path
-async def test_what_is_pipelined_behind_a_request_for_an_upgrade_is_answered(api, upgrade, body):
+async def test_request_pipelined_after_an_upgrade_request_is_served(api, upgrade, body):
     first = b"GET /v1/status/leader HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: " + upgrade + b"\r\n" + body
     got = await api.raw(first + b"GET /v1/status/peers HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
     assert got.count(b"HTTP/1.1 200 OK") == 2
     assert got.endswith(b'["127.0.0.1:8300"]')
 
 
-async def test_where_aiohttp_differs_its_own_way_still_answers(api):
+async def test_fallback_serves_requests_if_aiohttp_is_incompatible(api):
     api.servers.apply(SetKey("a", b"1"))
     api.server._fits = False
     got = await api.raw(GET + GET.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n"))

@@ -1,4 +1,4 @@
-"""`?explain`, and the explanation of DNS: whatever the catalog and the question are, they say what the answer does."""
+"""`?explain` and DNS explanations agree with the real response for any catalog and query."""
 
 from __future__ import annotations
 
@@ -124,7 +124,7 @@ async def get(agent: Agent, path: str, **query: Any) -> Any:
 
 
 def names_in(path: str, shown: Any) -> list[Any]:
-    """What identifies each thing that an answer shows, as explanations name it."""
+    """Return the identifier of each item in a response, as explanations name it."""
     if path.startswith("/v1/catalog/node/"):
         return [("n1", one["ID"]) for one in (shown or {"Services": {}})["Services"].values()]
     if path.startswith("/v1/catalog/node-services/"):
@@ -154,7 +154,7 @@ def name_of(candidate: dict[str, Any]) -> Any:
     some(st.sampled_from(TAGS), max_size=2),
     some(st.sampled_from(METAS), max_size=2),
 )
-def test_an_explanation_says_in_of_what_the_answer_has_and_why_not_of_the_rest(
+def test_explanation_includes_what_the_response_has_and_gives_reasons_for_the_rest(
     found: list[dict[str, Any]], passing: bool, is_filtered: bool, tags: list[str], metas: list[str]
 ) -> None:
     async def ask(agent: Agent) -> None:
@@ -174,9 +174,7 @@ def test_an_explanation_says_in_of_what_the_answer_has_and_why_not_of_the_rest(
 
 @settings(max_examples=60, deadline=None)
 @given(catalogs, st.booleans(), st.sampled_from(("A", "AAAA", "SRV", "ANY", "TXT")))
-def test_an_explanation_of_a_name_says_in_of_what_dns_answers(
-    found: list[dict[str, Any]], only_passing: bool, qtype: str
-) -> None:
+def test_dns_explanation_includes_what_dns_returns(found: list[dict[str, Any]], only_passing: bool, qtype: str) -> None:
     async def ask(agent: Agent) -> None:
         source = CatalogSource(agent.results)
         await eventually(lambda: source.is_ready)
@@ -237,7 +235,7 @@ def check(check_id: str, status: str = "critical", **fields: str) -> dict[str, s
         ),
     ],
 )
-async def test_a_check_that_keeps_an_instance_out_is_named_with_what_it_says(api, given, rule, text):
+async def test_check_that_excludes_an_instance_is_named_with_its_output(api, given, rule, text):
     service = {"id": "w", "name": "web", "tags": ("v1",)}
     api.servers.apply(Register("n1", "10.0.0.1", service=service, checks=(given,)))
     (one,) = (await api.get("/v1/health/service/web?passing&tag=V1&explain")).json["Candidates"]
@@ -250,7 +248,7 @@ async def test_a_check_that_keeps_an_instance_out_is_named_with_what_it_says(api
     assert isinstance((await api.get("/v1/health/service/web?explain=false")).json, list)
 
 
-async def test_txt_records_say_what_is_out_and_why_but_not_what_checks_have_put_out(api, monkeypatch):
+async def test_txt_records_explain_exclusions_without_check_output(api, monkeypatch):
     for node, status in (("n1", "passing"), ("n2", "critical")):
         checks = (check("c", status, service_id="w", output="password"),)
         api.servers.apply(Register(node, f"10.0.0.{node[1]}", service={"id": "w", "name": "web"}, checks=checks))
@@ -274,7 +272,7 @@ async def test_a_name_of_any_bytes_is_explained_or_refused(api):
                 plan_texts(await dns.in_lines(api.agent, times * (bytes((len(label),)) + label) + encode_host(rest)))
 
 
-async def test_an_explanation_says_how_old_its_source_may_be(api):
+async def test_explanation_reports_its_staleness(api):
     api.servers.last_contact_ms = 40
     fresh = (await api.get("/v1/catalog/nodes?explain")).json["Source"]
     assert (fresh["Mode"], fresh["Stale"]) == ("leader", False)
@@ -290,7 +288,7 @@ async def test_an_explanation_says_how_old_its_source_may_be(api):
     assert (source["Mode"], source["Stale"]) == ("cached", True)
 
 
-async def test_an_explanation_blocks_until_it_would_be_another_one(api):
+async def test_explanation_blocks_until_it_changes(api):
     def register(status: str) -> None:
         api.servers.apply(Register("n1", "10.0.0.1", service={"id": "w", "name": "web"}, checks=(check("c", status),)))
 
@@ -302,7 +300,7 @@ async def test_an_explanation_blocks_until_it_would_be_another_one(api):
     assert one["Status"] == "warning"
 
 
-async def test_a_name_with_many_instances_is_explained_in_turns(api, monkeypatch):
+async def test_explaining_many_instances_yields_to_the_event_loop(api, monkeypatch):
     for number in range(250):
         api.servers.apply(Register("n1", "10.0.0.1", service={"id": f"w{number}", "name": "web"}))
     at_once, most = 0, 0

@@ -69,6 +69,6 @@ async def test_setting_that_turns_it_off_is_named_once(logged, api, changes, set
     assert "on again" in on
 
 
-async def test_other_hosts_are_not_told(api):
+async def test_report_is_not_shown_to_other_hosts(api):
     response = await info.version(Request("GET", "/v1/agent/version", {}, remote="192.0.2.1"), api.agent)
     assert "HTTPFastPath" not in json.loads(response.body)

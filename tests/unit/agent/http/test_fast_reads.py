@@ -1,4 +1,4 @@
-"""Hot reads: the same bytes, answered again without parsing, and never a stale byte."""
+"""The read fast path: a repeated request is served without parsing, and never with stale data."""
 
 from __future__ import annotations
 
@@ -60,11 +60,11 @@ async def client(api):
     client.writer.close()
 
 
-async def test_the_insides_of_this_aiohttp_fit(api):
+async def test_installed_aiohttp_internals_are_compatible(api):
     assert api.server.fast_reads.enabled
 
 
-async def test_a_repeated_get_is_hot_and_says_the_same(api, client):
+async def test_repeated_get_takes_the_fast_path_with_the_same_response(api, client):
     plain = await client.ask(GET)
     hot = await client.ask(GET)
     assert hot_count(api) == 1
@@ -80,7 +80,7 @@ async def test_a_change_is_seen_at_once(api, client):
     assert hot_count(api) >= 30
 
 
-async def test_every_hot_answer_waits_for_a_barrier_of_its_own_time(api, client):
+async def test_every_fast_read_waits_for_a_fresh_barrier(api, client):
     await client.ask(GET)
     before = api.servers.barriers
     for i in range(1, 6):
@@ -88,7 +88,7 @@ async def test_every_hot_answer_waits_for_a_barrier_of_its_own_time(api, client)
         assert api.servers.barriers == before + i
 
 
-async def test_a_write_while_the_barrier_is_on_its_way_is_not_missed(api, client):
+async def test_write_during_a_barrier_is_not_missed(api, client):
     await client.ask(GET)
     api.servers.barrier_gate = asyncio.Event()
     client.writer.write(GET)
@@ -109,7 +109,7 @@ async def test_the_last_contact_is_that_of_the_barrier(api, client):
     assert b"X-Consul-LastContact: 42\r\n" in head
 
 
-async def test_a_404_can_be_hot_and_ends_when_the_key_comes(api, client):
+async def test_404_takes_the_fast_path_until_the_key_exists(api, client):
     missing = GET.replace(b"/a ", b"/later ")
     for _ in range(3):
         assert (await client.ask(missing))[0].startswith(b"HTTP/1.1 404")
@@ -118,7 +118,7 @@ async def test_a_404_can_be_hot_and_ends_when_the_key_comes(api, client):
     assert (await client.ask(missing))[0].startswith(b"HTTP/1.1 200")
 
 
-async def test_without_servers_a_hot_read_is_500_like_any_other(api, client):
+async def test_fast_read_without_servers_is_500(api, client):
     await client.ask(GET)
     api.servers.disconnect()
     head, body = await client.ask(GET)
@@ -129,7 +129,7 @@ async def test_without_servers_a_hot_read_is_500_like_any_other(api, client):
 @pytest.mark.parametrize(
     "query", [b"index=1", b"index=1&wait=1ms", b"near=_agent", b"explain", b"cached&near=_agent", b"cached&index=1"]
 )
-async def test_queries_that_depend_on_more_than_the_rows_are_never_hot(api, client, query):
+async def test_queries_that_depend_on_more_than_rows_skip_the_fast_path(api, client, query):
     api.servers.apply(Register("n", "10.0.0.1", service={"id": "web", "name": "web"}))
     request = GET.replace(b"/v1/kv/a ", b"/v1/health/service/web?" + query + b" ")
     for _ in range(3):
@@ -143,7 +143,7 @@ def web(port: int) -> Register:
 
 @pytest.fixture
 async def watch(api, client):
-    """The one from which CACHED is answered, now the short way."""
+    """Return the watch that serves CACHED, which is now on the fast path."""
     api.servers.apply(web(80))
 
     async def is_hot() -> bool:
@@ -154,7 +154,7 @@ async def watch(api, client):
     return api.agent.results.live(ServiceInstances("web"))
 
 
-async def test_a_cached_answer_is_hot_says_the_same_and_asks_no_server(api, client, watch):
+async def test_cached_response_takes_the_fast_path_without_a_server_call(api, client, watch):
     asked, before = (api.servers.reads, api.servers.barriers), hot_count(api)
     hot = await client.ask(CACHED)
     plain = await client.ask(CACHED.replace(b"Host: x", b"Host: y"))
@@ -163,14 +163,14 @@ async def test_a_cached_answer_is_hot_says_the_same_and_asks_no_server(api, clie
     assert {b"X-Cache: HIT", b"Age: 0"} <= without_date(hot[0])
 
 
-async def test_a_cached_answer_is_never_older_than_its_watch(api, client, watch):
+async def test_cached_response_is_never_older_than_its_watch(api, client, watch):
     api.servers.apply(web(81))
     await eventually(lambda: watch.index == api.servers.store.index)
     for _ in range(2):
         assert b'"Port":81' in (await client.ask(CACHED))[1]
 
 
-async def test_without_servers_a_cached_answer_says_its_age_each_time(api, client, watch):
+async def test_cached_response_reports_its_age_without_servers(api, client, watch):
     api.servers.disconnect()
     for age_s in (70, 140):
         watch._fresh_at = api.agent.results.connected_at = asyncio.get_running_loop().time() - age_s
@@ -178,7 +178,7 @@ async def test_without_servers_a_cached_answer_says_its_age_each_time(api, clien
         assert int(head.partition(b"Age: ")[2].split()[0]) >= age_s
 
 
-async def test_a_cached_answer_ends_when_the_servers_refuse_its_token(api, client, watch, monkeypatch):
+async def test_cached_response_is_invalidated_when_its_token_is_refused(api, client, watch, monkeypatch):
     def refuse(*_: object) -> None:
         raise Denied("ACL not found")
 
@@ -188,14 +188,14 @@ async def test_a_cached_answer_ends_when_the_servers_refuse_its_token(api, clien
     assert (await client.ask(CACHED))[0].startswith(b"HTTP/1.1 403")
 
 
-async def test_a_cached_answer_ends_with_its_watch(api, client, watch):
+async def test_cached_response_is_invalidated_when_its_watch_ends(api, client, watch):
     api.agent.results._end_one()
     await eventually(lambda: not api.servers._watches)
     api.servers.apply(web(81))
     assert b'"Port":81' in (await client.ask(CACHED))[1]
 
 
-async def test_a_hot_answer_counts_as_a_use_of_its_watch(api, client, watch):
+async def test_fast_read_keeps_its_watch_alive(api, client, watch):
     used, before = watch.last_used, hot_count(api)
     watch.last_used -= 100
     await client.ask(CACHED)
@@ -203,7 +203,7 @@ async def test_a_hot_answer_counts_as_a_use_of_its_watch(api, client, watch):
     assert watch.last_used >= used
 
 
-async def test_other_methods_and_other_headers_are_other_requests(api, client):
+async def test_different_method_or_headers_do_not_share_a_response(api, client):
     await client.ask(GET)
     put = b"PUT /v1/kv/b HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\nx"
     for _ in range(2):
@@ -215,7 +215,7 @@ async def test_other_methods_and_other_headers_are_other_requests(api, client):
     assert hot_count(api) == 1
 
 
-async def test_a_connection_that_wrote_in_two_pieces_is_hot_again_afterwards(api, client):
+async def test_connection_returns_to_the_fast_path_after_a_split_request(api, client):
     await client.ask(GET)
     client.writer.write(b"PUT /v1/kv/b HTTP/1.1\r\nHost: x\r\nContent-Length: 10\r\n\r\n12345")
     await client.writer.drain()
@@ -235,7 +235,7 @@ async def test_a_body_that_looks_like_a_known_request_is_a_body(api, client):
     assert (await client.ask(b"GET /v1/kv/b?raw HTTP/1.1\r\nHost: x\r\n\r\n"))[1] == GET
 
 
-async def test_pipelined_hot_reads_are_answered_in_order(api, client):
+async def test_pipelined_fast_reads_are_served_in_order(api, client):
     other = GET.replace(b"/a ", b"/b ")
     api.servers.apply(SetKey("b", b"2"))
     await client.ask(GET)
@@ -268,7 +268,7 @@ async def test_connection_close_is_honoured_every_time(api):
     assert hot_count(api) == 0
 
 
-async def test_stored_answers_are_bounded_by_bytes(api, client):
+async def test_stored_responses_are_limited_by_size(api, client):
     api.server.fast_reads.bytes_max = 5000
     for i in range(50):
         await client.ask(GET.replace(b"/a ", b"/a?x=%d " % i))
@@ -276,7 +276,7 @@ async def test_stored_answers_are_bounded_by_bytes(api, client):
     assert api.server.fast_reads.bytes_used == sum(a.cost for a in api.server.fast_reads.answers.values())
 
 
-async def test_a_client_that_leaves_while_its_barrier_is_out_harms_nobody(api, client):
+async def test_disconnect_during_a_barrier_affects_no_other_client(api, client):
     await client.ask(GET)
     api.servers.barrier_gate = asyncio.Event()
     leaving = await Client.connect(api)
@@ -289,7 +289,7 @@ async def test_a_client_that_leaves_while_its_barrier_is_out_harms_nobody(api, c
     assert (await client.answer())[1].endswith(b"}]")
 
 
-async def test_hot_reads_stay_off_where_aiohttp_differs(api):
+async def test_fast_reads_stay_off_if_aiohttp_is_incompatible(api):
     class Changed(Connection):
         async def start(self) -> None:
             await asyncio.Event().wait()

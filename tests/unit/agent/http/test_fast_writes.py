@@ -1,4 +1,4 @@
-"""Hot writes: a PUT with known headers, done without being parsed again, and just as it would have been done else."""
+"""The write fast path: a PUT with known headers is not parsed again, and has the same effect as on the normal path."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def client(api: Api) -> Any:
     client.writer.close()
 
 
-async def test_the_second_write_with_the_same_headers_is_hot_and_says_the_same(api, client):
+async def test_second_write_with_the_same_headers_takes_the_fast_path(api, client):
     first, second = await client.ask(put("a", b"11")), await client.ask(put("folder/b.c/", b"\r\n"))
     assert len(api.servers.begun) == 1
     assert first[1] == second[1] == b"true"
@@ -55,7 +55,7 @@ async def test_the_second_write_with_the_same_headers_is_hot_and_says_the_same(a
         ("/a", None),
     ],
 )
-async def test_a_path_that_has_to_be_understood_is_never_hot(api, client, path, key):
+async def test_path_that_needs_parsing_skips_the_fast_path(api, client, path, key):
     await client.ask(put("known", b"1"))
     head, _ = await client.ask(put(path, b"2"))
     assert api.servers.begun == []
@@ -74,14 +74,14 @@ async def test_a_path_that_has_to_be_understood_is_never_hot(api, client, path, 
         ("traceparent: 00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01",),
     ],
 )
-async def test_other_headers_are_another_request(api, client, lines):
+async def test_different_headers_skip_the_fast_path(api, client, lines):
     await client.ask(put("a", b"1"))
     client.writer.write(put("a", b"2", *lines))
     await eventually(lambda: client.reader._buffer)  # an answer, whichever it is
     assert api.servers.begun == []
 
 
-async def test_what_was_said_to_one_request_alone_is_not_repeated_to_others(api, client):
+async def test_request_specific_response_is_not_reused(api, client):
     first, _ = await client.ask(put("a?nobody=reads-this", b"1"))
     second, _ = await client.ask(put("a", b"2"))
     assert (b"X-Rostra-Warning" in first, b"X-Rostra-Warning" in second) == (True, False)
@@ -93,7 +93,7 @@ async def test_a_write_with_a_token_is_made_with_that_token(api, client):
     assert [caller.token for caller in api.servers.begun] == ["one", "two"]
 
 
-async def test_a_body_that_comes_later_or_brings_the_next_request_along_is_a_body(api, client):
+async def test_delayed_or_pipelined_body_is_framed_correctly(api, client):
     await client.ask(put("a", b"12345"))
     request = put("a", b"67890")
     client.writer.write(request[:-3])
@@ -104,7 +104,7 @@ async def test_a_body_that_comes_later_or_brings_the_next_request_along_is_a_bod
     assert (value_of(api, "a"), value_of(api, "b"), value_of(api, "c")) == (b"67890", b"abcde", b"fghij")
 
 
-async def test_what_follows_a_hot_write_sees_it_and_is_answered_after_it(api, client):
+async def test_request_after_a_fast_write_sees_it_and_is_served_after_it(api, client):
     await client.ask(put("a", b"1"))
     client.writer.write(put("a", b"2"))
     await eventually(lambda: api.servers.begun)
@@ -117,7 +117,7 @@ async def test_what_follows_a_hot_write_sees_it_and_is_answered_after_it(api, cl
     ("error", "text", "outcome"),
     [(BadRequest("no"), b"no", b"refused"), (Timeout("may be done"), b"may be done", b"unknown")],
 )
-async def test_a_hot_write_that_fails_is_answered_like_any_other(api, client, error, text, outcome):
+async def test_failed_fast_write_gets_the_normal_error(api, client, error, text, outcome):
     await client.ask(put("a", b"1"))
     api.servers.write_errors = [error]
     hot = await client.ask(put("a", b"2"))
@@ -130,7 +130,7 @@ async def test_a_hot_write_that_fails_is_answered_like_any_other(api, client, er
     assert value_of(api, "a") == b"1"
 
 
-async def test_without_a_server_a_write_goes_the_long_way(api, client):
+async def test_write_without_a_server_takes_the_normal_path(api, client):
     await client.ask(put("a", b"1"))
     api.servers.disconnect()
     assert (await client.ask(put("a", b"2")))[0].startswith(b"HTTP/1.1 500")
@@ -145,7 +145,7 @@ async def test_a_client_that_closes_its_sending_side_still_gets_the_answer(api, 
     assert await client.reader.read() == b""
 
 
-async def test_where_writes_are_restricted_each_is_looked_at():
+async def test_each_write_is_checked_if_writes_are_restricted():
     api = await make_api(config=Config(allow_write_http_from=("127.0.0.0/8",)))
     client = await Client.connect(api)
     for _ in range(3):
@@ -155,7 +155,7 @@ async def test_where_writes_are_restricted_each_is_looked_at():
     await api.server.close()
 
 
-async def test_a_write_after_a_reload_or_with_another_token_of_the_agent_is_looked_at_anew(api, client):
+async def test_write_is_checked_again_after_a_reload_or_agent_token_change(api, client):
     for n in range(1, 4):
         await client.ask(put("a", b"1"))
         head, _ = await client.ask(put("a", b"2"))
@@ -168,7 +168,7 @@ async def test_a_write_after_a_reload_or_with_another_token_of_the_agent_is_look
     assert api.servers.begun[-1].token == "token-2"
 
 
-async def test_an_agent_that_stops_answers_hot_writes_first(api, client):
+async def test_stopping_agent_finishes_fast_writes_first(api, client):
     await client.ask(put("a", b"1"))
     client.writer.write(put("a", b"2"))
     await eventually(lambda: api.servers.begun)

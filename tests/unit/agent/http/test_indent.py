@@ -19,7 +19,7 @@ VALUES = st.recursive(
 
 
 @given(value=VALUES, compact=st.booleans(), ascii_only=st.booleans())
-def test_what_is_indented_is_what_python_writes(value: Any, compact: bool, ascii_only: bool) -> None:
+def test_indentation_matches_pythons(value: Any, compact: bool, ascii_only: bool) -> None:
     body = json.dumps(value, separators=(",", ":") if compact else None, ensure_ascii=ascii_only).encode()
     pretty = json.dumps(value, indent=4, ensure_ascii=ascii_only).encode() + b"\n"
     assert b"".join(indented(body)) == pretty

@@ -1,4 +1,4 @@
-"""Servers of a newer version, whose rows have a field more: an agent's answers stay what they are."""
+"""An agent's responses do not change when newer servers send rows with an extra field."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def widened(row):
 
 
 @pytest.mark.parametrize("path", PATHS)
-async def test_a_field_that_an_agent_does_not_know_changes_no_answer(api, path):
+async def test_unknown_row_field_changes_no_response(api, path):
     service = {"id": "w1", "name": "web", "port": 80, "tags": ("a",)}
     check = {"id": "c1", "status": "passing", "service_id": "w1"}
     for command in (

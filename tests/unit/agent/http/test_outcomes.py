@@ -1,4 +1,4 @@
-"""What a client is told of a change that failed: refused, certainly not done, or perhaps done; the same for all."""
+"""Every failed write reports its outcome in the same way: refused, certainly not applied, or unknown."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ CHANGES = [
 
 
 @pytest.mark.parametrize("change", CHANGES, ids=lambda c: f"{c[0]} {c[1]}")
-async def test_a_change_says_the_same_of_each_way_to_fail(api, change):
+async def test_all_writes_report_each_failure_in_the_same_way(api, change):
     for error, status, outcome in (
         (NoLeader(), 500, "not-done"),
         (Timeout("a write may or may not have been done"), 500, "unknown"),
@@ -47,7 +47,7 @@ async def test_a_change_says_the_same_of_each_way_to_fail(api, change):
     assert "X-Rostra-Outcome" not in done.headers
 
 
-async def test_a_request_that_the_edge_refuses_was_not_done(api):
+async def test_request_refused_by_the_http_layer_is_reported_as_not_done(api):
     reply = await api.put("/v1/kv/a?cas=x")
     assert (reply.status, reply.headers["X-Rostra-Outcome"]) == (500, "refused")
     assert "X-Rostra-Outcome" not in (await api.get("/v1/kv/?raw")).headers
@@ -59,7 +59,7 @@ async def test_rpc_call_on_lost_connection_has_unknown_outcome(api):
     assert (reply.status, reply.headers["X-Rostra-Outcome"]) == (500, "unknown")
 
 
-async def test_a_change_that_takes_too_long_or_breaks_is_unknown(monkeypatch):
+async def test_timed_out_or_crashed_write_has_unknown_outcome(monkeypatch):
     async def endless(request, agent):
         await asyncio.Event().wait()
         return Response()

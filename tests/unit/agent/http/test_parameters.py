@@ -1,4 +1,4 @@
-"""What nobody reads is refused, or the answer says that it was ignored: as Consul 1.8.7 refuses and ignores."""
+"""Unknown fields and parameters are refused, or ignored with a warning, as Consul 1.8.7 refuses or ignores them."""
 
 from __future__ import annotations
 
@@ -78,12 +78,12 @@ async def test_a_namespace_in_a_registration_is_refused_by_name(api, body):
         ),
     ],
 )
-async def test_other_strict_routes_refuse_in_their_own_words(api, method, path, status, text):
+async def test_other_strict_routes_have_their_own_error_texts(api, method, path, status, text):
     reply = await api.call(method, path, {"Foo": 1})
     assert (reply.status, reply.text) == (status, text)
 
 
-async def test_a_field_that_consul_ignores_has_no_effect_and_the_answer_says_so(api):
+async def test_field_that_consul_ignores_is_ignored_with_a_warning(api):
     reply = await api.put("/v1/session/create", {"lock_delay": "3s", "ServiceChecks": [], "Fo\r\no": 1, "Name": "n"})
     assert reply.status == 200
     assert reply.headers["X-Rostra-Warning"] == r'unknown field "lock_delay", unknown field "Fo\r\no" were ignored'
@@ -104,7 +104,7 @@ async def test_a_field_that_consul_ignores_has_no_effect_and_the_answer_says_so(
         ("PUT", "/v1/catalog/register"),
     ],
 )
-async def test_a_namespace_is_refused_and_an_empty_one_is_none(api, method, path):
+async def test_namespace_is_refused_unless_empty(api, method, path):
     by_query = await api.call(method, path + "?ns=team1", b"")
     assert (by_query.status, by_query.text) == (400, f'Bad request: Invalid query parameter: "ns" - {ENTERPRISE}')
     header = {"X-Consul-Namespace": "team1"}
@@ -119,7 +119,7 @@ async def test_a_namespace_is_refused_and_an_empty_one_is_none(api, method, path
     assert "X-Rostra-Warning" not in empty.headers
 
 
-async def test_a_parameter_that_nobody_reads_is_named_in_each_answer(api):
+async def test_unknown_parameter_is_named_in_each_response(api):
     for _ in range(3):  # the third comes from what is stored
         reply = await api.get("/v1/catalog/nodes?passing&stale&tag=x")
         assert (reply.status, reply.headers["X-Rostra-Warning"]) == (
@@ -139,11 +139,11 @@ async def test_many_unknown_names_make_a_short_warning(api):
 
 
 @pytest.mark.parametrize("route", [r for r in all_routes() if not r.path.startswith("/ui")])
-def test_every_route_says_which_parameters_it_reads(route):
+def test_every_route_declares_its_parameters(route):
     assert route.query is not None
 
 
-def test_a_body_finds_its_fields_in_lists_and_maps_and_whatever_their_case():
+def test_body_fields_match_case_insensitively_in_lists_and_maps():
     inner = Table(fields(types.WHOLE, "c"), is_strict=False)
     body = Table(
         fields(types.UNREAD, "a"),
@@ -167,7 +167,7 @@ OF_THE_CLUSTER = [route for route in all_routes() if route.datacenter]
     [r for r in OF_THE_CLUSTER if not r.path.startswith("/v1/agent/")],
     ids=lambda route: f"{route.method} {route.path}",
 )
-async def test_what_is_of_the_cluster_is_refused_for_another_datacenter(api, route):
+async def test_cluster_routes_refuse_another_datacenter(api, route):
     path = re.sub(r"{\w+}", "x", route.path)
     index = api.servers.store.index
     reply = await api.call(route.method, f"{path}?dc=elsewhere", b"{}" if route.method != "GET" else b"")
@@ -175,7 +175,7 @@ async def test_what_is_of_the_cluster_is_refused_for_another_datacenter(api, rou
     assert api.servers.store.index == index
 
 
-def test_what_is_of_this_agent_alone_says_nothing_about_datacenters():
+def test_agent_local_routes_ignore_the_datacenter():
     of_the_agent = {route.path for route in all_routes() if not route.datacenter}
     served_by_servers = {"/v1/agent/connect/ca/roots", "/v1/agent/connect/ca/leaf/{service}"}
     acl = ("/v1/acl/", "/v1/internal/acl/")

@@ -240,7 +240,7 @@ def _await_coordinate(ask: Both, node: str) -> None:
     [definitions, refused_definitions, templates, chosen_instances, queries_of_sessions, coordinates],
     ids=lambda story: story.__name__,
 )
-async def test_our_answers_are_consuls(both: Any, api: Any, story: Callable[[Both], None]) -> None:
+async def test_responses_match_consul(both: Any, api: Any, story: Callable[[Both], None]) -> None:
     def update(args: dict[str, Any]) -> Any:
         return api.servers.apply(UpdateCoordinates((coordinate_in(args),)))
 

@@ -51,7 +51,7 @@ def test_each_address_has_its_rate_after_a_burst() -> None:
     assert error.value.headers == {"Retry-After": "1"}
 
 
-def test_a_token_has_no_more_from_many_addresses() -> None:
+def test_token_limit_is_shared_across_addresses() -> None:
     rates = RequestRateLimit(0, 10, clock=lambda: 100.0)
     count = sum(taken(rates, "PUT", str(i), "secret") for i in range(50))
     assert count == 10 * BURST_S
@@ -60,14 +60,14 @@ def test_a_token_has_no_more_from_many_addresses() -> None:
     assert "secret" not in error.value.message
 
 
-def test_callers_are_forgotten_before_they_fill_the_memory() -> None:
+def test_tracked_callers_are_limited() -> None:
     rates = RequestRateLimit(1, 1, clock=lambda: 100.0)
     for i in range(CALLERS_MAX + 100):
         rates.check("GET", str(i), "")
     assert len(rates._due) == CALLERS_MAX
 
 
-async def test_requests_past_the_limit_get_429_on_the_fast_ways_too() -> None:
+async def test_rate_limit_applies_on_the_fast_path() -> None:
     api = await make_api(config=Config(request_limits="enforcing", read_rate=1, write_rate=1))
     assert (await api.call("PUT", "/v1/kv/a", b"1")).status == 200
     answered = 0
@@ -111,7 +111,7 @@ def test_lists_are_refused_first_then_reads_then_writes_and_renewals_last() -> N
 
 
 @pytest.mark.parametrize("flood", [LIST, READ, WRITE])
-def test_a_flood_takes_nothing_from_the_kinds_that_go_before_it(flood: str) -> None:
+def test_flood_does_not_starve_higher_priorities(flood: str) -> None:
     order, now, got = [LIST, READ, WRITE, RENEWAL], [0.0], Counter[str]()
     before = order[order.index(flood) + 1 :]
     rate = RpcRateLimit(10, 100, clock=lambda: now[0])
@@ -133,7 +133,7 @@ def test_the_smallest_burst_and_rate_still_let_every_kind_pass() -> None:
         rate.check(*routed(RENEWAL))
 
 
-def test_a_list_is_what_goes_through_all_of_a_kind() -> None:
+def test_full_scans_are_classified_as_lists() -> None:
     assert {route.path for route in all_routes() if route.method == "GET"} >= LISTS
     for path in ("kv/a?keys", "catalog/nodes", "health/state/any", "config/mesh", "config/mesh/"):
         assert kind_of(*routed(f"GET /v1/{path}")) == "lists"
@@ -142,7 +142,7 @@ def test_a_list_is_what_goes_through_all_of_a_kind() -> None:
     assert kind_of(*routed("POST /v1/query")) == "writes"
 
 
-def test_a_token_has_so_many_places_and_gets_each_back_however_its_query_ends() -> None:
+def test_token_regains_its_blocking_query_slot_however_the_query_ends() -> None:
     parked = BlockingQueryLimit(lambda connections: False, 2)
     with ExitStack() as held:
         held.enter_context(parked.place("secret", 1))
@@ -159,7 +159,7 @@ def test_a_token_has_so_many_places_and_gets_each_back_however_its_query_ends() 
 
 
 @pytest.mark.needs_fast_path
-async def test_at_its_limit_a_token_gets_the_place_of_a_query_whose_client_has_gone(serve) -> None:
+async def test_token_at_its_limit_reuses_the_slot_of_a_disconnected_query(serve) -> None:
     api = await serve(config=Config(watches_per_token=1))
     _, writer = await asyncio.open_connection(api.host, api.port)
     writer.write(b"GET /v1/kv/a?index=999 HTTP/1.1\r\nHost: a\r\n\r\n")

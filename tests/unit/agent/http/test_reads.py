@@ -37,13 +37,13 @@ async def parked(api, path, n=1):
     return call
 
 
-async def test_an_index_below_the_present_one_answers_at_once(api):
+async def test_old_index_returns_at_once(api):
     api.servers.apply(SetKey("a", b"1"))
     reply = await api.get("/v1/kv/a?index=1&wait=10s")
     assert reply.json[0]["Key"] == "a"
 
 
-async def test_a_parked_query_answers_when_its_key_changes(api):
+async def test_blocking_query_returns_when_its_key_changes(api):
     api.servers.apply(SetKey("a", b"1"))
     first = await api.get("/v1/kv/a")
     call = await parked(api, f"/v1/kv/a?index={first.index}&wait=10s")
@@ -53,7 +53,7 @@ async def test_a_parked_query_answers_when_its_key_changes(api):
     assert reply.index > first.index
 
 
-async def test_unrelated_writes_do_not_wake_it(api):
+async def test_unrelated_writes_do_not_wake_a_blocking_query(api):
     api.servers.apply(SetKey("a", b"1"))
     first = await api.get("/v1/kv/a")
     call = await parked(api, f"/v1/kv/a?index={first.index}&wait=10s")
@@ -65,7 +65,7 @@ async def test_unrelated_writes_do_not_wake_it(api):
     assert (await call).status == 404
 
 
-async def test_a_change_that_the_filter_hides_does_not_wake_it(api):
+async def test_filtered_out_change_does_not_wake_a_blocking_query(api):
     api.servers.apply(instance(1))
     api.servers.apply(instance(2, "critical"))
     first = await api.get("/v1/health/service/web?passing")
@@ -81,7 +81,7 @@ async def test_a_change_that_the_filter_hides_does_not_wake_it(api):
     assert [r["Service"]["ID"] for r in reply.json] == ["w1", "w2"]
 
 
-async def test_at_the_end_of_the_wait_it_answers_with_the_same_index(api):
+async def test_wait_timeout_returns_the_same_index(api):
     api.servers.apply(SetKey("a", b"1"))
     first = await api.get("/v1/kv/a")
     started = time.monotonic()
@@ -90,7 +90,7 @@ async def test_at_the_end_of_the_wait_it_answers_with_the_same_index(api):
     assert time.monotonic() - started >= 0.2
 
 
-async def test_at_the_end_of_the_wait_the_index_covers_hidden_changes(api):
+async def test_index_after_wait_timeout_covers_filtered_out_changes(api):
     api.servers.apply(instance(1, "critical"))
     first = await api.get("/v1/health/service/web?passing")
     call = await parked(api, f"/v1/health/service/web?passing&index={first.index}&wait=300ms")
@@ -100,7 +100,7 @@ async def test_at_the_end_of_the_wait_the_index_covers_hidden_changes(api):
     assert reply.index > first.index
 
 
-async def test_an_index_ahead_of_the_present_one_waits(api):
+async def test_future_index_blocks(api):
     api.servers.apply(SetKey("a", b"1"))
     started = time.monotonic()
     reply = await api.get("/v1/kv/a?index=99999&wait=100ms")
@@ -116,7 +116,7 @@ async def test_a_missing_key_can_be_waited_for(api):
     assert (await call).status == 200
 
 
-async def test_watchers_of_one_question_share_one_watch_and_one_encoding(api):
+async def test_identical_queries_share_one_watch_and_one_encoding(api):
     api.servers.apply(instance(1))
     first = await api.get("/v1/health/service/web")
     calls = [asyncio.create_task(api.get(f"/v1/health/service/web?index={first.index}&wait=10s")) for _ in range(20)]
@@ -140,7 +140,7 @@ async def test_a_change_before_the_watch_began_is_not_lost(api):
     assert reply.index > first.index
 
 
-async def test_a_lost_session_ends_no_parked_query_and_the_next_answer_catches_up(api):
+async def test_blocking_query_survives_a_lost_connection_and_catches_up(api):
     api.servers.apply(SetKey("a", b"1"))
     first = await api.get("/v1/kv/a")
     call = await parked(api, f"/v1/kv/a?index={first.index}&wait=10s")
@@ -153,7 +153,7 @@ async def test_a_lost_session_ends_no_parked_query_and_the_next_answer_catches_u
     assert (await call).json[0]["Value"] == "Mg=="
 
 
-async def test_an_index_that_went_back_wakes_the_parked(api):
+async def test_index_going_backwards_wakes_blocking_queries(api):
     api.servers.apply(SetKey("a", b"1"))
     for i in range(5):
         api.servers.apply(SetKey("a", b"%d" % i))
@@ -184,7 +184,7 @@ async def test_cached_is_a_miss_and_then_hits_that_ask_no_server(api):
     assert (api.servers.reads, api.servers.barriers) == (reads, barriers)
 
 
-async def test_cached_answers_without_servers_and_says_how_old_it_is(api):
+async def test_cached_works_without_servers_and_reports_its_age(api):
     api.servers.apply(instance(1))
     await api.get("/v1/health/service/web?cached")
     async with asyncio.timeout(30):
@@ -214,7 +214,7 @@ async def test_cached_and_consistent_contradict_each_other(api):
 
 
 @pytest.mark.parametrize("path", ["/v1/catalog/nodes?cached", "/v1/kv/a?cached"])
-async def test_cached_is_ignored_where_consul_does_not_know_it(api, path):
+async def test_cached_is_ignored_on_routes_where_consul_ignores_it(api, path):
     assert "X-Cache" not in (await api.get(path)).headers
 
 
@@ -227,7 +227,7 @@ async def test_reads_see_every_write_that_was_acknowledged_before(api):
 @pytest.mark.parametrize(
     ("wait", "seconds"), [("", 20), ("?wait=30m", 1800), ("?wait=2h", 3600), ("?wait=0s", 20), ("?wait=5s", 5)]
 )
-def test_blocking_wait_s_a_question_waits_is_bounded_by_the_settings_alone(wait, seconds):
+def test_blocking_wait_is_limited_only_by_the_settings(wait, seconds):
     servers = StoreServers()
     config = Config(default_query_time_s=20.0, max_query_time_s=3600.0)
     agent = partial_agent(servers, Results(servers), current_config=CurrentConfig(config))

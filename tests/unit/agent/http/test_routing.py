@@ -38,14 +38,14 @@ ROUTER = Router(
         ("/v1/connect/intentions/matches", "/v1/connect/intentions/{id}", {"id": "matches"}),
     ],
 )
-def test_a_path_leads_to_the_most_literal_route_and_the_last_placeholder_takes_the_rest(path, pattern, params):
+def test_most_literal_route_wins_and_last_placeholder_takes_the_rest(path, pattern, params):
     match = ROUTER.find(path)
     assert match is not None
     assert match.routes["GET"].path == pattern
     assert match.params == params
 
 
-def test_allow_names_options_and_then_the_methods_in_their_order():
+def test_allow_header_lists_options_first_and_then_the_methods():
     match = ROUTER.find("/v1/kv/a")
     assert match is not None
     assert match.allow == "OPTIONS,GET,PUT"
@@ -58,7 +58,7 @@ def test_a_path_that_lacks_its_last_slash_is_redirected():
 
 
 @pytest.mark.parametrize("path", ["/", "/v1", "/v1/", "/v2/kv/a", "*", "", "/v1/connect"])
-def test_other_paths_lead_nowhere(path):
+def test_unknown_paths_match_no_route(path):
     assert ROUTER.find(path) is None
 
 
@@ -104,7 +104,7 @@ def test_the_token_is_the_parameter_or_the_header_or_the_bearer(target, headers,
 
 
 @pytest.mark.parametrize("opening", [b"[", b'{"a":'])
-def test_json_that_nests_too_deep_is_refused_before_it_costs_anything(opening):
+def test_deeply_nested_json_is_refused_before_parsing(opening):
     closing = b"]" if opening == b"[" else b"}"
     assert load_json(opening * 100 + b"1" + closing * 100)
     for depth in (101, 500, 1000, 1024, 100_000):
@@ -112,7 +112,7 @@ def test_json_that_nests_too_deep_is_refused_before_it_costs_anything(opening):
             load_json(opening * depth + b"1" + closing * depth)
 
 
-def test_a_body_has_so_many_arrays_and_objects_and_items_and_its_texts_count_for_nothing():
+def test_json_container_and_item_limits_ignore_string_contents():
     few, items = b",".join([b"{}"] * 4_000), b",".join([b"1"] * 20_000)
     assert len(load_json(b"[" + few + b"]")) == 4_000
     assert len(load_json(b"[" + items + b"]")) == 20_000
@@ -128,7 +128,7 @@ def test_a_body_has_so_many_arrays_and_objects_and_items_and_its_texts_count_for
             load_json(body)
 
 
-def test_a_request_has_so_many_parameters():
+def test_number_of_parameters_is_limited():
     assert len(list(Query("&".join(f"p{i}" for i in range(1_000))).names())) == 1_000
     with pytest.raises(BadRequest, match="more than 1000 parameters"):
         Query("&" * 1_000)

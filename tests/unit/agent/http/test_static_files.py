@@ -1,4 +1,4 @@
-"""The files of the page: what is served, and that others' libraries are as they were taken."""
+"""The web UI's files: which ones are served, and that vendored libraries are unmodified."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from rostra.agent.settings.table import Config
 from tests.support.processes import REPO
 
 
-def test_the_page_is_on_for_servers_unless_the_setting_says_otherwise() -> None:
+def test_web_ui_is_on_by_default_for_servers() -> None:
     configs = (Config(), Config(ui=True), Config(dev=True), Config(server=True), Config(server=True, ui=False))
     assert [config.has_web_ui for config in configs] == [False, True, True, True, False]
 
 
-async def test_every_view_is_the_same_file_which_may_load_nothing_foreign_or_inline() -> None:
+async def test_every_view_serves_one_file_that_forbids_external_and_inline_content() -> None:
     page = StaticFiles()
     first = await page.answer("/ui/services", {"Accept-Encoding": "gzip"})
     assert gzip.decompress(first.body) == (STATIC / "index.html").read_bytes()
@@ -46,7 +46,7 @@ def test_vendored_files_have_their_hashes_and_their_licences_are_named() -> None
         assert all(name.removesuffix(".LICENSE") in text for name in files if name.endswith(".LICENSE"))
 
 
-def test_our_modules_keep_the_bounds_of_all_code() -> None:
+def test_ui_modules_keep_the_code_size_limits() -> None:
     for path in (*STATIC.glob("*.*"), *STATIC.glob("views/*")):
         lines = path.read_text().splitlines()
         assert len(lines) <= 700, path

@@ -1,4 +1,4 @@
-"""Bodies that come and answers that go piece by piece, where the route says so."""
+"""Streamed request and response bodies, on the routes that declare them."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ WHOLE = b"".join(PIECES)
 
 
 class Streams:
-    """What the handlers below did."""
+    """A record of what the handlers below did."""
 
     def __init__(self) -> None:
         self.go_on = asyncio.Event()
@@ -94,7 +94,7 @@ async def api(streams: Streams) -> AsyncIterator[Api]:
     await api.agent.results.close()
 
 
-async def test_an_answer_goes_out_in_pieces_and_the_connection_goes_on(api: Api) -> None:
+async def test_response_is_chunked_and_the_connection_stays_open(api: Api) -> None:
     reply = await api.get("/v1/pieces")
     assert (reply.status, reply.body) == (200, WHOLE)
     assert reply.headers["Transfer-Encoding"] == "chunked"
@@ -104,29 +104,31 @@ async def test_an_answer_goes_out_in_pieces_and_the_connection_goes_on(api: Api)
     assert got.count(b"HTTP/1.1 200 OK") == got.count(b"\r\n0\r\n\r\n") == 2
 
 
-async def test_to_a_client_of_http_1_0_the_end_of_the_connection_is_the_end(api: Api) -> None:
+async def test_http_1_0_stream_ends_by_closing_the_connection(api: Api) -> None:
     head, _, body = (await api.raw(b"GET /v1/pieces HTTP/1.0\r\nConnection: keep-alive\r\n\r\n")).partition(b"\r\n\r\n")
     assert body == WHOLE
     assert b"chunked" not in head
 
 
-async def test_what_fails_before_the_first_piece_is_an_error_like_any_other(api: Api) -> None:
+async def test_failure_before_the_first_chunk_is_a_normal_error(api: Api) -> None:
     reply = await api.get("/v1/refused")
     assert (reply.status, reply.text) == (409, "not now")
 
 
-async def test_an_answer_that_fails_in_its_middle_has_no_end(api: Api) -> None:
+async def test_failure_mid_stream_omits_the_final_chunk(api: Api) -> None:
     got = await api.raw(b"GET /v1/cut-off HTTP/1.1\r\nHost: a\r\n\r\n")
     assert got.endswith(b"6\r\na part\r\n")
 
 
-async def test_an_answer_ends_when_its_client_has_gone(api: Api, streams: Streams) -> None:
+async def test_stream_ends_when_its_client_disconnects(api: Api, streams: Streams) -> None:
     await api.raw(b"GET /v1/endless HTTP/1.1\r\nHost: a\r\n\r\n", until=b"\r\n\r\n")
     streams.go_on.set()  # one that only stopped sending would read this
     await eventually(streams.closed.is_set)
 
 
-async def test_a_client_that_does_not_read_is_left(api: Api, streams: Streams, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_that_does_not_read_is_disconnected(
+    api: Api, streams: Streams, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(reply, "WRITE_S", 0.2)
     streams.go_on.set()
     _, writer = await asyncio.open_connection(api.host, api.port, limit=1)
@@ -135,7 +137,7 @@ async def test_a_client_that_does_not_read_is_left(api: Api, streams: Streams, m
     writer.close()
 
 
-async def test_a_server_that_stops_waits_for_no_endless_answer(api: Api, streams: Streams) -> None:
+async def test_shutdown_does_not_wait_for_endless_streams(api: Api, streams: Streams) -> None:
     reader, writer = await asyncio.open_connection(api.host, api.port)
     writer.write(b"GET /v1/endless HTTP/1.1\r\nHost: a\r\n\r\n")
     await reader.readuntil(b"\r\n\r\n")
@@ -144,11 +146,11 @@ async def test_a_server_that_stops_waits_for_no_endless_answer(api: Api, streams
     writer.close()
 
 
-async def test_a_route_that_does_not_say_so_gives_no_pieces(api: Api) -> None:
+async def test_route_cannot_stream_unless_declared(api: Api) -> None:
     assert (await api.get("/v1/undeclared")).status == 500
 
 
-async def test_a_body_is_taken_as_it_comes(api: Api, streams: Streams) -> None:
+async def test_request_body_is_read_as_it_arrives(api: Api, streams: Streams) -> None:
     size = 2 << 20
     assert (await api.put("/v1/take", b"x" * size)).json == size
     assert len(streams.taken) > 1
@@ -158,13 +160,13 @@ async def test_a_body_is_taken_as_it_comes(api: Api, streams: Streams) -> None:
     assert (await api.raw(head, *[chunk] * 32, b"0\r\n\r\n")).endswith(b"\r\n\r\n%d" % size)
 
 
-async def test_a_body_has_its_bound_and_nothing_of_it_need_be_taken(api: Api) -> None:
+async def test_streamed_body_is_limited_and_need_not_be_read(api: Api) -> None:
     assert (await api.put("/v1/take", b"x" * (4 << 20))).status == 413
     refused = b"PUT /v1/take?refuse HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\nhello"
     assert (await api.raw(refused, until=b"enough")).startswith(b"HTTP/1.1 409")
 
 
-async def test_a_body_that_does_not_go_on_is_408(monkeypatch: pytest.MonkeyPatch, streams: Streams) -> None:
+async def test_stalled_body_is_408(monkeypatch: pytest.MonkeyPatch, streams: Streams) -> None:
     monkeypatch.setattr(app, "REQUEST_S", 0.2)
     monkeypatch.setattr(app.Deadlines, "LOOK_S", 0.05)
     api = await make_api(streams.routes())

@@ -21,7 +21,7 @@ async def body(rows: RowSet, shape: Shape) -> bytes:
     return (await rows.render(shape.all))[0].body
 
 
-async def test_what_a_shape_shows_is_what_its_bytes_say() -> None:
+async def test_shape_objects_match_their_encoded_bytes() -> None:
     row = NodeRow("é", "", "10.0.0.1", "dc1", meta={"a": '"'}, create_index=2**63)
     shape = Shape(lambda key, row: node_json(row))
     assert json.loads(await body(rows_of(a=row), shape)) == [shape.show("a", row)]

@@ -113,7 +113,7 @@ async def test_unknown_names_start_no_watch(dns: Dns) -> None:
     assert len(dns.results._lives) == before
 
 
-async def test_answers_go_on_without_servers_and_their_age_is_known(dns: Dns) -> None:
+async def test_answers_continue_without_servers_and_their_age_is_known(dns: Dns) -> None:
     dns.register("n1", "web")
     await eventually(lambda: dns.source.service("web"))
     assert await dns.addresses("web.service.consul") == ["10.0.0.1"]
@@ -138,7 +138,7 @@ async def test_nothing_is_known_before_the_first_server() -> None:
     await results.close()
 
 
-async def test_a_deregistered_service_does_not_exist_and_its_watch_is_let_go(dns: Dns) -> None:
+async def test_deregistered_service_does_not_exist_and_its_watch_is_released(dns: Dns) -> None:
     dns.register("n1", "web")
     await eventually(lambda: dns.source.service("web"))
     await dns.ask("web.service.consul")
@@ -182,7 +182,7 @@ def test_a_row_of_an_older_server_makes_an_instance() -> None:
     assert (instance.node, instance.datacenter, instance.port, instance.tags) == ("n1", "dc9", 80, frozenset({"a"}))
 
 
-async def test_an_address_of_their_own_leads_to_services_and_follows_changes(dns: Dns) -> None:
+async def test_service_address_resolves_and_follows_changes(dns: Dns) -> None:
     dns.register("n1", "Web", address="10.9.9.9")
     dns.register("n2", "api", address="10.9.9.9")
     dns.register("n2", "six", address="FD00::0099")
@@ -204,7 +204,7 @@ async def test_an_address_of_their_own_leads_to_services_and_follows_changes(dns
     assert await name_of("9.9.9.10.in-addr.arpa") == []
 
 
-async def test_what_speaks_for_a_service_in_the_mesh_is_found_under_connect(dns: Dns) -> None:
+async def test_mesh_endpoints_of_a_service_are_found_under_connect(dns: Dns) -> None:
     dns.register("n1", "web")
     proxy = {"destination_service_name": "web"}
     dns.register("n2", "web-sidecar-proxy", kind="connect-proxy", proxy=proxy, address="10.5.5.5")
@@ -213,7 +213,7 @@ async def test_what_speaks_for_a_service_in_the_mesh_is_found_under_connect(dns:
     assert dns.source.connect("none") is None
 
 
-async def test_a_small_fleet_watches_its_nodes_ahead_and_a_large_one_from_the_first_question(dns: Dns) -> None:
+async def test_small_fleet_watches_nodes_eagerly_and_large_fleet_lazily(dns: Dns) -> None:
     dns.register("n7", "web")
     dns.source.expect(NODES_AHEAD_MAX + 1)
     await eventually(lambda: dns.source.service("web"))
@@ -224,7 +224,7 @@ async def test_a_small_fleet_watches_its_nodes_ahead_and_a_large_one_from_the_fi
     await eventually(lambda: dns.results.live_if_ready(Nodes(), token="another"))
 
 
-async def test_nodes_with_dots_in_their_names_make_names_above_them(dns: Dns) -> None:
+async def test_dotted_node_names_create_parent_names(dns: Dns) -> None:
     dns.register("a.B.c", "web")
     await eventually(lambda: dns.source.service("web"))
     await dns.ask("x.node.consul")
@@ -267,7 +267,7 @@ async def test_a_prepared_query_with_near_names_the_nearest_first(dns: Dns) -> N
     assert sorted(await found("q3")) == ["1", "2", "3", "4"]
 
 
-async def test_near_ip_is_near_the_subnet_that_a_resolver_asks_for_and_the_reply_says_so(dns: Dns) -> None:
+async def test_near_ip_uses_and_echoes_the_client_subnet(dns: Dns) -> None:
     for node in ("n1", "n2", "n259"):  # the last is 10.0.1.3
         dns.register(node, "web")
     vectors = {"n1": 0.0, "n2": 0.3, "n259": 0.1}

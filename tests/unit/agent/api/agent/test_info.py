@@ -1,4 +1,4 @@
-"""What an agent says of itself and of its machine."""
+"""The endpoints that describe the agent and its host."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ async def test_self_has_what_clients_read(serve):
     assert {"DebugConfig", "Coord", "Meta"} <= set(shown)
 
 
-async def test_self_says_where_the_node_lies(api):
+async def test_self_has_the_nodes_coordinates(api):
     assert (await api.get("/v1/agent/self")).json["Coord"]["Error"] == 1.5
     api.servers.apply(UpdateCoordinates((CoordinateRow("s1", (1.0,) * 8, 0.5, 0.0, 0.001),)))
     await eventually(lambda: "s1" in api.agent.results.live(Coordinates()).rows)
@@ -39,7 +39,7 @@ async def test_self_shows_no_secret(serve):
     assert "hidden-" not in (await api.get("/v1/agent/self")).text
 
 
-async def test_the_host_and_the_version_are_told(api):
+async def test_host_and_version_are_reported(api):
     host = (await api.get("/v1/agent/host")).json
     assert (host["Memory"]["total"] > 0, len(host["CPU"]) > 0, host["Disk"]["path"], host["Errors"]) == (
         True,

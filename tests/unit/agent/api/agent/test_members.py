@@ -14,7 +14,7 @@ def client_node(api):
     api.servers.apply(BindNode("c1", "key-c1", "client", "127.0.0.35", node_id="id-c1"))
 
 
-async def test_members_of_the_wan_are_the_servers_under_the_names_and_the_port_that_consul_gives_them(api):
+async def test_wan_members_are_the_servers_with_consuls_names_and_port(api):
     for query in ("wan=1", "wan=true"):
         (server,) = (await api.get(f"/v1/agent/members?{query}")).json
         assert (server["Name"], server["Port"], server["Tags"]["role"]) == ("s1.dc1", 8302, "consul")
@@ -33,7 +33,7 @@ async def test_members_have_the_fields_that_consuls_cli_prints(api):
     assert (client["Tags"]["build"], client["ProtocolCur"]) == ("1.8.7:", 2)
 
 
-async def test_force_leave_passes_the_node_on_and_says_when_there_is_none(serve):
+async def test_force_leave_forwards_the_node_and_reports_an_unknown_one(serve):
     told = []
 
     async def force_leave(node: str, prune: bool, caller: Caller) -> None:
@@ -56,7 +56,7 @@ async def test_force_leave_passes_the_node_on_and_says_when_there_is_none(serve)
     assert told == [("c1", False), ("c/1", True), ("nope", False), ("alive", False)]
 
 
-async def test_an_address_that_cannot_be_joined_is_told_with_the_reason(serve):
+async def test_failed_join_reports_the_reason(serve):
     async def join(address: str) -> None:
         if address != "10.0.0.1":
             raise NoLeader("connection refused")
@@ -68,7 +68,7 @@ async def test_an_address_that_cannot_be_joined_is_told_with_the_reason(serve):
     assert (await api.put("/v1/agent/join/10.0.0.1?wan=1")).status == 500
 
 
-async def test_who_cannot_leave_is_told_why(serve):
+async def test_refused_leave_reports_the_reason(serve):
     async def leave() -> None:
         raise Conflict("without s1 2 of 2 voting servers are needed, and only 1 can be reached")
 

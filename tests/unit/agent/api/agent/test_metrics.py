@@ -1,4 +1,4 @@
-"""`/v1/agent/metrics`, of the agent and of the core beside it."""
+"""`/v1/agent/metrics`, for the agent and its server process."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ async def test_metrics_are_served_as_json_and_for_prometheus(api):
     assert prometheus.headers["Content-Type"] == "text/plain; version=0.0.4; charset=utf-8"
 
 
-async def test_numbers_of_the_core_have_their_types(serve):
+async def test_server_process_metrics_have_their_types(serve):
     api = await serve(server_process=SimpleNamespace())
     api.servers.replies["server.metrics"] = CORE
     lines = (await api.get("/v1/agent/metrics?format=prometheus")).text.splitlines()

@@ -1,4 +1,4 @@
-"""`/v1/agent/monitor`: whoever asks follows the log of the agent, and of the core on its host."""
+"""`/v1/agent/monitor` streams the logs of the agent and of the server process on its host."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def follow(api: Api, query: str) -> tuple[asyncio.StreamReader, asyncio.St
     return reader, writer
 
 
-async def test_lines_come_as_they_are_written_at_the_level_asked_for(api: Api) -> None:
+async def test_lines_are_streamed_at_the_requested_level(api: Api) -> None:
     reader, writer = await follow(api, "loglevel=debug")
     log.get("x").debug("a small thing", n=1)
     await reader.readline()  # the chunk's size
@@ -48,7 +48,7 @@ async def test_lines_come_as_they_are_written_at_the_level_asked_for(api: Api) -
     await eventually(is_left)
 
 
-async def test_logjson_gives_an_object_a_line(api: Api) -> None:
+async def test_logjson_gives_one_object_per_line(api: Api) -> None:
     reader, writer = await follow(api, "logjson")
     log.get("x").debug("not shown")
     log.get("x").info("shown")
@@ -62,7 +62,7 @@ async def test_an_unknown_level_is_400(api: Api) -> None:
     assert (reply.status, reply.text) == (400, "Bad request: Unknown log level: loud")
 
 
-async def test_few_can_follow_at_once(api: Api) -> None:
+async def test_concurrent_monitors_are_limited(api: Api) -> None:
     writers = [(await follow(api, ""))[1] for _ in range(FOLLOWERS_MAX)]
     reply = await api.get("/v1/agent/monitor")
     assert (reply.status, "the log already has" in reply.text) == (409, True)
@@ -70,7 +70,7 @@ async def test_few_can_follow_at_once(api: Api) -> None:
         writer.close()
 
 
-async def test_the_log_of_the_core_on_this_host_is_in_it() -> None:
+async def test_local_server_process_log_is_included() -> None:
     api = await make_api()
     api.servers.replies["server.log"] = b"a line of the core\n"
     agent = replace(api.agent, server_process=cast(Any, object()))
@@ -82,7 +82,7 @@ async def test_the_log_of_the_core_on_this_host_is_in_it() -> None:
     await api.agent.results.close()
 
 
-async def test_a_line_of_the_core_that_comes_in_two_pieces_stays_one(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_split_line_from_the_server_process_is_reassembled(monkeypatch: pytest.MonkeyPatch) -> None:
     api = await make_api()
     more = asyncio.Event()
 

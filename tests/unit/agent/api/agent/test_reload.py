@@ -38,7 +38,7 @@ async def test_without_acls_there_are_no_tokens_to_set(api):
     assert (reply.status, reply.text) == (401, "ACL support disabled")
 
 
-async def test_a_token_goes_by_each_name_that_consul_has_for_it(guarded):
+async def test_token_is_set_under_each_of_consuls_names(guarded):
     tokens = guarded.agent.tokens
     for name in ("default", "acl_token"):
         assert (await guarded.put(f"/v1/agent/token/{name}", {"token": f"of-{name}"})).status == 200
@@ -58,7 +58,7 @@ async def test_a_token_goes_by_each_name_that_consul_has_for_it(guarded):
     assert tokens.default == "of-acl_token"
 
 
-async def test_who_brings_no_token_speaks_with_the_agents(serve):
+async def test_request_without_a_token_uses_the_agents(serve):
     seen: list[str] = []
 
     async def authorize(caller: Any) -> Any:

@@ -189,9 +189,7 @@ async def test_a_sidecar_is_shown_as_consul_shows_it() -> None:
         ("maintenance", None, 400, "Missing value for enable"),
     ],
 )
-async def test_what_is_wrong_is_told_with_consuls_status_and_words(
-    path: str, body: Any, status: int, text: str
-) -> None:
+async def test_errors_have_consuls_status_and_text(path: str, body: Any, status: int, text: str) -> None:
     async with api() as a:
         assert await a.put(f"/v1/agent/{path}", body) == (status, text)
 
@@ -236,7 +234,7 @@ async def test_health_of_a_service_is_its_status_code() -> None:
         assert (by_id.status, by_id.body) == (503, b"maintenance")
 
 
-async def test_health_of_what_is_not_there_is_404() -> None:
+async def test_health_of_an_unknown_service_is_404() -> None:
     async with api() as a:
         by_id = await a.call("GET", "/v1/agent/health/service/id/nope")
         by_name = await a.call("GET", "/v1/agent/health/service/name/nope")
@@ -245,7 +243,7 @@ async def test_health_of_what_is_not_there_is_404() -> None:
         assert (by_name.status, by_name.body) == (404, b"[]")
 
 
-async def test_a_hash_waits_for_a_change_of_the_service() -> None:
+async def test_hash_query_blocks_until_the_service_changes() -> None:
     async with api() as a:
         await a.put("/v1/agent/service/register", Y1)
         digest = (await a.get("/v1/agent/service/y1"))["ContentHash"]
@@ -315,7 +313,7 @@ async def test_a_namespace_in_a_registration_is_refused() -> None:
             assert (response.status, b"Namespaces are a Consul Enterprise feature" in response.body) == (400, True)
 
 
-async def test_what_nobody_reads_in_a_body_is_refused() -> None:
+async def test_unknown_body_field_is_refused() -> None:
     async with api() as a:
         for method, path, body, text in (
             ("PUT", "check/update/c", {"Status": "passing", "Foo": 1}, "Request"),
@@ -432,13 +430,13 @@ async def test_what_a_proxy_exposes_is_shown_as_consul_shows_it(given: Any, show
         ([{"Path": "/x", "Foo": 1}], 'unknown field "Foo"'),
     ],
 )
-async def test_what_cannot_be_exposed_is_refused(paths: Any, said: str) -> None:
+async def test_invalid_expose_configuration_is_refused(paths: Any, said: str) -> None:
     async with api() as a:
         status, text = await a.put("/v1/agent/service/register", _proxy({"Paths": paths}))
         assert (status, said in text) == (400, True), text
 
 
-async def test_null_is_not_set_in_a_body_at_every_depth() -> None:
+async def test_null_means_unset_at_every_depth() -> None:
     body = {
         "Name": "x",
         "Port": None,

@@ -135,7 +135,7 @@ async def test_intentions_are_written_and_read_by_their_names(api):
     assert (gone.status, gone.text) == (404, "Intention not found")
 
 
-async def test_match_lists_the_strongest_first_and_null_for_names_without_any(api):
+async def test_match_sorts_by_precedence_and_gives_null_for_no_match(api):
     await create(api, "*", "*", "deny")
     await create(api, "*", "db")
     await create(api, "web", "db")
@@ -199,7 +199,7 @@ async def test_check_answers_with_the_winner_or_the_default(api):
         ),
     ],
 )
-async def test_mistakes_have_known_texts(api, method, path, body, status, text):
+async def test_errors_have_consuls_texts(api, method, path, body, status, text):
     reply = await api.call(method, "/v1/connect/intentions" + (f"/{path}" if path else ""), body)
     assert (reply.status, reply.text) == (status, text)
 
@@ -300,7 +300,7 @@ ACTION = "Action must be set to 'allow' or 'deny'"
         ({"Meta": {"k": 5}}, "Failed to decode request body: Meta must be a map of strings"),
     ],
 )
-async def test_what_an_intention_cannot_be_is_refused_as_consul_does(api, fields, text):
+async def test_invalid_intention_is_refused_as_in_consul(api, fields, text):
     body = {"SourceName": "web", "DestinationName": "db", "Action": "deny", **fields}
     reply = await api.call("POST", "/v1/connect/intentions", body)
     assert (reply.status, reply.text) == (500, text)
@@ -316,7 +316,7 @@ async def test_the_longest_description_and_meta_are_kept(api):
     assert row["Precedence"] == 9
 
 
-async def test_an_address_without_effect_is_ignored_and_the_answer_says_so(api):
+async def test_unused_address_is_ignored_with_a_warning(api):
     body = {"SourceName": "web", "DestinationName": "db", "Action": "deny", "DefaultAddr": "10.0.0.1", "DefaultPort": 5}
     reply = await api.call("POST", "/v1/connect/intentions", body)
     assert reply.headers["X-Rostra-Warning"] == "field DefaultAddr, field DefaultPort were ignored"
@@ -329,7 +329,7 @@ async def test_an_update_without_all_fields_is_refused(api):
 
 
 @pytest.mark.parametrize(("source", "destination"), [("web", "db"), ("*", "*"), ("a/b", "db"), ("web", "a/b")])
-async def test_each_write_of_a_plain_intention_warns_just_of_a_name_that_can_never_match(api, source, destination):
+async def test_plain_intention_write_warns_only_about_a_name_that_cannot_match(api, source, destination):
     body = {"SourceName": source, "DestinationName": destination, "Action": "allow"}
     made = await api.call("POST", "/v1/connect/intentions", body)
     changed = await api.put(f"/v1/connect/intentions/{made.json['ID']}", body)

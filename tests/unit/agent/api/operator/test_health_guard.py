@@ -1,4 +1,4 @@
-"""What clients and operators see of the guard, and of a check that flaps."""
+"""The health guard and flap damping, as clients and operators see them."""
 
 from __future__ import annotations
 
@@ -79,8 +79,8 @@ async def test_a_check_that_flaps_shows_its_score(api: Api) -> None:
     assert why == {"Rule": "flapping", "Text": text}
 
 
-async def test_marks_that_an_agent_makes_up_reach_no_answer(api: Api) -> None:
-    odd = {"toString": 1}  # the page could not print it
+async def test_marks_forged_by_an_agent_are_not_shown(api: Api) -> None:
+    odd = {"toString": 1}  # the web UI could not print it
     report(api, "critical", 1, definition={"FlapScore": odd, "Guarded": odd})
     for path in ("/v1/health/service/web", "/v1/internal/page/problems", PASSING + "&explain"):
         answer = await api.get(path)

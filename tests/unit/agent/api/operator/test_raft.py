@@ -68,7 +68,7 @@ async def test_the_configuration_has_consuls_fields_and_ours(api):
     assert (row["WaitingFor"], row["Problem"]) == ("1m1.5s", "its name is taken")
 
 
-async def test_a_stale_question_is_passed_on_as_one_and_asks_no_leader(api):
+async def test_stale_query_is_forwarded_as_stale_without_the_leader(api):
     api.servers.replies |= {"raft.configuration": {"index": 0, "members": []}, "raft.waiting": NoLeader()}
     reply = await api.get("/v1/operator/raft/configuration?stale")
     assert (reply.status, reply.json) == (200, {"Servers": [], "Index": 0, "Waiting": []})
@@ -96,7 +96,7 @@ async def test_a_server_is_removed_by_its_id_or_its_address(api, query):
         ("POST", "?id=a&name=b", "only one of ?name= or ?id="),
     ],
 )
-async def test_which_server_is_meant_must_be_said_in_one_way(api, method, query, text):
+async def test_server_must_be_identified_in_exactly_one_way(api, method, query, text):
     reply = await api.call(method, f"/v1/operator/raft/peer{query}")
     assert (reply.status, text in reply.text) == (400, True)
     assert not api.servers.asked
@@ -110,7 +110,7 @@ async def test_which_server_is_meant_must_be_said_in_one_way(api, method, query,
         (Timeout("it may or may not have been done"), 500),
     ],
 )
-async def test_a_change_of_servers_that_fails_says_why(api, error, status):
+async def test_failed_membership_change_reports_the_reason(api, error, status):
     api.servers.replies["raft.configuration"] = {"index": 1, "members": [server("s1")]}
     api.servers.replies |= dict.fromkeys(("raft.remove-peer", "raft.add-peer", "raft.transfer-leader"), error)
     for method, path in (("DELETE", "peer?id=id-s1"), ("POST", "peer?name=s4"), ("PUT", "transfer-leader?id=id-s1")):
@@ -118,7 +118,7 @@ async def test_a_change_of_servers_that_fails_says_why(api, error, status):
         assert (reply.status, reply.text) == (status, error.message)
 
 
-async def test_a_server_that_is_none_is_told_in_the_words_that_clients_know(api):
+async def test_unknown_server_has_the_error_text_that_clients_match(api):
     api.servers.replies["raft.configuration"] = {"index": 1, "members": [server("s1")]}
     api.servers.replies["raft.transfer-leader"] = NotFound("no such server")
     for query, meant in (("address=1.2.3.4:8300", 'address "1.2.3.4:8300"'), ("id=x", 'id "x"')):
@@ -128,7 +128,7 @@ async def test_a_server_that_is_none_is_told_in_the_words_that_clients_know(api)
     assert (reply.status, reply.text.partition(":")[0]) == (500, 'id "x" was not found in the Raft configuration')
 
 
-async def test_a_name_is_taken_where_an_id_is_asked_for(api):
+async def test_name_is_accepted_in_place_of_an_id(api):
     members = [server("s1"), server("s2")]
     api.servers.replies |= {"raft.configuration": {"index": 1, "members": members}, "raft.remove-peer": ()}
     assert (await api.delete("/v1/operator/raft/peer?id=s2")).status == 200
@@ -137,7 +137,7 @@ async def test_a_name_is_taken_where_an_id_is_asked_for(api):
     assert (await api.put("/v1/operator/raft/transfer-leader?id=s2")).json["Leader"]["ID"] == "id-s2"
 
 
-async def test_who_looks_for_a_server_that_autopilot_removed_is_told_so(api):
+async def test_server_removed_by_autopilot_is_reported_as_such(api):
     removed = [{"id": "id-s2", "name": "s2", "address": "127.0.0.2:8300", "ago_s": 10}]
     api.servers.replies["raft.configuration"] = {"index": 1, "members": [server("s1")], "removed": removed}
     for query in ("id=s2", "id=id-s2", "address=127.0.0.2:8300"):
@@ -146,7 +146,7 @@ async def test_who_looks_for_a_server_that_autopilot_removed_is_told_so(api):
 
 
 @pytest.mark.parametrize("error", [NotFound("no such server"), Timeout("it may or may not have been done")])
-async def test_where_the_answer_was_lost_the_list_tells_whether_it_was_done(api, error):
+async def test_lost_response_is_resolved_from_the_server_list(api, error):
     replies = api.servers.replies
     before, after = [server("s1"), server("s2", leader=True)], [server("s1", leader=True), server("s4", "learner")]
 
@@ -161,7 +161,7 @@ async def test_where_the_answer_was_lost_the_list_tells_whether_it_was_done(api,
     assert (await api.put("/v1/operator/raft/transfer-leader")).status == 500  # who led before is not known
 
 
-async def test_a_waiting_server_is_let_in_by_name(api):
+async def test_pending_server_is_admitted_by_name(api):
     api.servers.replies["raft.add-peer"] = server("s4", "learner")
     reply = await api.call("POST", "/v1/operator/raft/peer?name=s4")
     assert (reply.status, api.servers.asked[-1]) == (200, ("raft.add-peer", {"name": "s4"}))
@@ -239,7 +239,7 @@ async def test_what_was_read_can_be_written_back(api):
     assert (await api.get(CONFIGURATION)).json == read
 
 
-async def test_a_client_of_consul_that_writes_back_what_it_knows_does_not_switch_admission(api):
+async def test_consul_client_writing_back_known_fields_keeps_the_admission_setting(api):
     await api.put(CONFIGURATION, {"AutoAdmitServers": True})
     await api.put(CONFIGURATION, {"MinQuorum": 5})
     body = (await api.get(CONFIGURATION)).json
@@ -279,7 +279,7 @@ async def test_cas_writes_only_over_the_version_that_was_read(api):
         ({"DisableUpgradeMigration": True}, "DisableUpgradeMigration is a setting of Consul Enterprise"),
     ],
 )
-async def test_a_configuration_that_cannot_be_meant_is_refused_and_changes_nothing(api, body, text):
+async def test_invalid_configuration_is_refused_and_changes_nothing(api, body, text):
     reply = await api.put(CONFIGURATION, body)
     assert (reply.status, text in reply.text) == (400, True), reply.text
     assert (await api.get(CONFIGURATION)).json["ModifyIndex"] == 0
@@ -295,7 +295,7 @@ async def test_a_stale_configuration_is_read_without_asking_the_leader(api):
     assert (await api.get(f"{CONFIGURATION}?stale")).json["MaxTrailingLogs"] == 250
 
 
-async def test_health_is_200_while_all_servers_are_well(api):
+async def test_health_is_200_while_all_servers_are_healthy(api):
     row = condition(server("s1", leader=True), contact_ms=0)
     api.servers.replies["autopilot.health"] = {
         "healthy": True,
@@ -323,7 +323,7 @@ async def test_health_is_200_while_all_servers_are_well(api):
     assert reply.json["Servers"][1]["LastContact"] == "12ms"
 
 
-async def test_health_is_429_with_the_same_body_where_one_is_not(api):
+async def test_health_is_429_with_the_same_body_if_a_server_is_unhealthy(api):
     lost = condition(server("s3"), healthy=False, contact_ms=None)
     api.servers.replies["autopilot.health"] = {
         "healthy": False,
@@ -359,7 +359,7 @@ async def test_the_state_lists_servers_by_id_and_is_200_either_way(api):
     assert reply.json["Servers"]["id-s1"]["Meta"] == {"rack": "a"}
 
 
-async def test_without_a_leader_nothing_is_said_of_health(api):
+async def test_health_is_not_reported_without_a_leader(api):
     api.servers.replies["autopilot.health"] = NoLeader()
     reply = await api.get("/v1/operator/autopilot/health")
     assert (reply.status, reply.text) == (500, "No cluster leader")
@@ -368,7 +368,7 @@ async def test_without_a_leader_nothing_is_said_of_health(api):
 # -- features ----------------------------------------------------------------------------------------------------------
 
 
-async def test_each_feature_says_whether_it_is_in_force_and_which_server_it_waits_for(api):
+async def test_each_feature_reports_whether_it_is_active_and_which_server_blocks_it(api):
     why = "s2 runs 0.1.0, which supports feature level 2: upgrade it"
     api.servers.replies["feature.list"] = {
         "level": 2,
