@@ -35,7 +35,6 @@ from rostra.server.raft import (
     storage,
 )
 from rostra.server.raft import log as raft_log
-from rostra.server.rpc import endpoint
 from tests.sim.cluster import (
     CONVERGED_WITHIN_S,
     FAULTS_MIN,
@@ -283,7 +282,6 @@ def _virtual(world: World) -> Iterator[None]:
         (raft_log, "check_library", lambda: None),
         (raft_log, "Links", ObservedLinks),
         (raft_log, "Role", ObservedRole),
-        (endpoint, "time", _Time),
         # As small as everything else here, so that all of them matter.
         (proposals, "BATCH_BYTES_MAX", 4 << 10),
         (storage, "POSITION_EVERY_S", 0.3),
@@ -298,7 +296,8 @@ def _virtual(world: World) -> Iterator[None]:
         (logging, "_threshold", logging.LEVELS["debug"] if world.trace is not None else 1000),
         (logging.Log, "write", _writer(world)),
     ]
-    before = [(place, name, getattr(place, name)) for place, name, _ in replaced if hasattr(place, name)]
+    # This raises if a target was renamed, so that no patch silently loses its effect.
+    before = [(place, name, getattr(place, name)) for place, name, _ in replaced]
     for place, name, new in replaced:
         setattr(place, name, new)
     try:
