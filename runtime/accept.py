@@ -29,6 +29,6 @@ async def accept(listener: socket.socket) -> tuple[socket.socket, str]:
             continue
         if not isinstance(peer, tuple):
             return accepted, ""
-        with contextlib.suppress(OSError):  # the peer has gone already: its first read says so
+        with contextlib.suppress(OSError):  # the peer has disconnected; the first read reports it
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         return accepted, peer[0]

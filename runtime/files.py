@@ -26,7 +26,7 @@ def atomic_file(path: Path, *, mode: int = 0o600, put: Callable[[str, Path], Non
             os.fsync(fd)
         put(name, path)
     finally:
-        with suppress(OSError):  # it has gone to `path`
+        with suppress(OSError):  # already renamed to `path`
             os.unlink(name)
     sync(path.parent)
 

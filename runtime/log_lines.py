@@ -47,7 +47,7 @@ class LogLines:
             if not self._waiting:  # a thread may have added one in between
                 await self._came.wait()
         taken = b"".join([self._waiting.popleft() for _ in range(len(self._waiting))])
-        self._waiting_bytes = 0  # a line that a thread adds just now may not count
+        self._waiting_bytes = 0  # may miss a line that a thread adds concurrently
         lost, self._lost = self._lost, 0
         if lost:  # the follower reads this line, too
             log.warn("a log reader was too slow; lines were dropped", lines=lost)

@@ -69,7 +69,7 @@ def forget_sockets() -> None:
 
 
 def _name(what: str, host: str, port: int) -> str:
-    return f"{what} {host} {port}".replace(":", ".")  # a colon stands between names
+    return f"{what} {host} {port}".replace(":", ".")  # colons separate descriptor names
 
 
 async def run_watchdog() -> None:

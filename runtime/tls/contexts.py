@@ -116,7 +116,7 @@ class Reloading(_Handing):
     _identity: Identity
     _version: int
     _make: Callable[[int, Identity], ssl.SSLContext]
-    _making: threading.Lock  # the last one that is made must be the newest
+    _making: threading.Lock  # so that an older context never replaces a newer one
 
     def __new__(
         cls, protocol: int, identity: Identity, make: Callable[[int, Identity], ssl.SSLContext] | None = None
@@ -300,7 +300,7 @@ def _context(protocol: int, identity: Identity) -> ssl.SSLContext:
             context.load_verify_locations(cadata=guest_pem)
     context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_COMPRESSION
     if protocol == ssl.PROTOCOL_TLS_SERVER:
-        context.num_tickets = 0  # nobody resumes; each would cost a message and let a dropped anchor live on
+        context.num_tickets = 0  # unused; tickets cost a message each and outlive a removed trust anchor
     elif GROUP:
         context.set_ecdh_curve(GROUP)
     return context
@@ -373,7 +373,7 @@ class Handshakes:
         old = {one: self._groups.get(one) for one in islice(limits, _OLDEST)}
         largest = Counter(old.values()).most_common(1)[0][0]
         oldest = next(one for one, group in old.items() if group is largest)
-        with contextlib.suppress(RuntimeError):  # its time is up already
+        with contextlib.suppress(RuntimeError):  # it has already timed out
             limits.pop(oldest).reschedule(asyncio.get_running_loop().time())
 
     async def handshake(
@@ -400,7 +400,7 @@ class Handshakes:
                     place.callback(self._places.release)
                     if self._pace.gives_way:
                         await yield_to_established()
-                    if accepted in self._pending:  # else the first in a long line would all be cut off half way
+                    if accepted in self._pending:  # time in the queue does not count toward the timeout
                         limit.reschedule(loop.time() + left_s)
                     place.callback(loop.call_later(self._pace.place_s, place.close).cancel)
                     self._dawdling[accepted] = limit
@@ -424,7 +424,7 @@ class Handshakes:
             await shaken
         except BaseException:
             if not shaken.cancel() and not shaken.cancelled():
-                shaken.exception()  # it counts as seen
+                shaken.exception()  # mark the exception as retrieved
             layer.abort()
             raise
         finally:
@@ -443,7 +443,7 @@ async def _first_record(accepted: socket.socket) -> None:
     accepted.setblocking(False)
     wanted = 5
     for _ in range(25):
-        # The kernel wakes us when so much is there, and not for each byte.
+        # Have the kernel wake us only when that many bytes have arrived.
         accepted.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, wanted)
         await _readable(accepted)
         try:
@@ -466,7 +466,7 @@ async def _first_record(accepted: socket.socket) -> None:
                 continue
         elif not head:
             raise ClosedWithoutData("closed before sending any data")
-        # Woken with less than was asked for: the peer has ended its side, or this kernel does not count for us.
+        # Woken with too few bytes: the peer has closed its side, or the kernel ignores SO_RCVLOWAT.
         await asyncio.sleep(0.02)
     raise ConnectionResetError("closed during the TLS ClientHello")
 
@@ -564,7 +564,7 @@ def explain(error: BaseException) -> str:
     if isinstance(error, ConnectionRefusedError):
         return "connection refused: nothing listens there"
     if isinstance(error, ConnectionResetError | BrokenPipeError) and (not text or error.errno):
-        # A peer that does not trust our certificate mostly just goes; so do port scans and TCP checks.
+        # A peer that does not trust our certificate usually just disconnects, as do port scans and TCP checks.
         return (
             "the peer closed the connection during the TLS handshake: a scan or a TCP check, or it does not trust our"
             " certificate (is `encrypt` the same on both nodes?)"

@@ -243,11 +243,11 @@ class NodeIdentity:
         anchors = "".join([*cluster_pem, *(pem(cert) for cert, _ in enrolment)])
         write_if_changed(self.anchors_path, anchors.encode())
         write_if_changed(self.cert_path, chain.encode())
-        # Not whether the files changed: the other process of this node may have written them first.
+        # Do not rely on a change of the files: the other process of this node may have written them first.
         if (anchors, chain) != (self.anchors_pem, self._chain_pem):
             self.anchors_pem, self._chain_pem = anchors, chain
             self.version += 1
-        # Last: others may look while a thread is in here.
+        # Set this last, because other threads may read meanwhile.
         self._cluster_pem, self._trusts_secret, self.issuer = tuple(cluster_pem), trust["enrolment"], issuer
         self.renew_at = renew_at
 

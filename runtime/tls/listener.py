@@ -53,4 +53,4 @@ async def serve(
     async with Tasks("tls") as tasks:
         while True:
             tasks.start("handshake", let_in(*await accept(listener)))
-            await asyncio.sleep(0)  # one in a turn; and the task has begun, so it closes the socket if we end
+            await asyncio.sleep(0)  # one per turn; also starts the task, which closes the socket if cancelled

@@ -222,7 +222,7 @@ class TlsLayer(asyncio.Protocol):
         if self.is_closing():
             return
         self._is_closing = True
-        with contextlib.suppress(ssl.SSLError):  # it would like to wait for the peer's end
+        with contextlib.suppress(ssl.SSLError):  # it would wait for the peer's close_notify
             self._tls.unwrap()
         self._hand_on()
         if not self._below.is_closing():

@@ -38,7 +38,7 @@ class Membership:
         These are the introduced servers, and the members of the previous list until the current one is committed
         (`is_settled`): it may be rolled back, and then only they can tell this server.
         """
-        before = () if is_settled else self._lists[-2:][0][1]  # the same once more where there is no list before
+        before = () if is_settled else self._lists[-2:][0][1]  # the current list if there is no previous one
         return _latest((*self._introduced, *before, *self.members))
 
     def introduce(self, introduced: Members) -> None:

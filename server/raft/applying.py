@@ -90,7 +90,7 @@ class Applier:
             if len(outcome) > len(part):
                 raise Internal(f"apply of {len(part)} proposals returned {len(outcome)} results")
             results += outcome
-            done += len(outcome)  # fewer: the next one is half done
+            done += len(outcome)  # if short, the next proposal is partly applied
             if done < len(proposals) and self._perf() >= until:
                 self._partly = (index, proposals, done, results)
                 return False

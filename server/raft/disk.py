@@ -218,5 +218,5 @@ class _Lane(threading.Thread):
 def _outcome(work: Callable[[], object]) -> tuple[object, Exception | None]:
     try:
         return work(), None
-    except Exception as e:  # whatever it was: the owner decides
+    except Exception as e:  # the caller decides how to handle any error
         return None, e

@@ -76,7 +76,7 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
         self.lsn = 0  # sequence number of the last record
         self.durable_lsn = 0
         self._undurable: deque[tuple[int, int]] = deque()  # (lsn, index) of the entries not yet on disk
-        self._forget_lsn = 0  # of the last record after which an older segment may not be needed any more
+        self._forget_lsn = 0  # the last record that may have made an older segment obsolete
 
         self._buffer: list[bytes] = []  # parts of frames
         self._salt = found.header.salt if found.header is not None else 0
@@ -438,7 +438,7 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
         if writer is None:
             return
         try:
-            for job in list(self._jobs):  # what the lane has not done yet, or not reported
+            for job in list(self._jobs):  # jobs that the lane has not yet run or reported
                 job.run()
             if not self._failed and (self._buffer or self._noted is None or self._noted[0] != self._commit):
                 offset = self._tail - sum(map(len, self._buffer))
@@ -446,7 +446,7 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
                 data = b"".join([*self._buffer, note])
                 writer.write(offset, data)
                 self.position = (self._segments[-1].number, offset + len(data))
-        except Exception:  # nobody was told that this is on the disk
+        except Exception:  # these records were never reported as durable
             self._failed = True
         self._buffer.clear()
         writer.close()

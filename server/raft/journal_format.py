@@ -39,9 +39,7 @@ RECORD_BYTES_MAX = 8 << 20
 ENTRY, TRUNC_FROM, META, COMMIT, BASE, RESET = 1, 2, 3, 4, 5, 6
 
 HEADER_STRUCT = struct.Struct("<8sIHH")  # magic, format, length of the cluster id, length of the node id
-_POSITION = struct.Struct(
-    "<QQ"
-)  # from format 2 on: number of the segment, where the one before ended (0: there was none)
+_POSITION = struct.Struct("<QQ")  # since format 2: segment number, end of the previous segment (0 if none)
 FRAME_STRUCT = struct.Struct("<II")  # length of the body, crc32 of the body
 ENTRY_STRUCT = struct.Struct("<BQQ")  # type, index, term; the command follows
 META_STRUCT = struct.Struct("<BQ")  # type, term; the id voted for follows, empty if none

@@ -120,7 +120,7 @@ class Replay:
             segment.end = at + FRAME_STRUCT.size + len(body)
             frame_count += 1
         if not is_last:
-            return  # the next one says where it must end
+            return  # the next segment's header says where this one must end
         junk = data[segment.end :].rstrip(b"\0")
         witness = synced_beyond(data, segment.end, segment.end + len(junk), header.salt) if junk else None
         if witness is not None or (header.format > 1 and frame_count < len(OPENING_RECORDS)):

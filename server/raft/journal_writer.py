@@ -67,7 +67,7 @@ class DiskJob:
                 started = time.perf_counter()
                 try:
                     self._work()
-                except Exception as e:  # whatever it was: what is on the disk is unknown now
+                except Exception as e:  # after any error, the content of the disk is unknown
                     self._error = e
                 self._is_done = True
                 self._seconds = time.perf_counter() - started

@@ -130,7 +130,7 @@ class RaftLog:
         while (
             self.run_state.is_running and voters(self.members) == {self._node_id} and not self._syncobj.is_established()
         ):
-            await asyncio.sleep(self._timing.heartbeat_s / 10)  # for its own disk
+            await asyncio.sleep(self._timing.heartbeat_s / 10)  # the sole voter waits only for its own sync
         while self.applied_index < committed and self.run_state.is_running:
             await self._applying.reached(committed)
 

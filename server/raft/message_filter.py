@@ -64,7 +64,7 @@ class MessageFilter:
         self._round = 0
         self._answer_next: int | None = None
         self._is_news = False
-        self._is_beyond = False  # it begins behind our last entry
+        self._is_beyond = False  # the append begins after our last entry
         self._asked_full = 0
         self.dropped = 0
 
@@ -217,7 +217,7 @@ class MessageFilter:
             next_index = self._answer_next or next_index
         elif message["reset"] and self._is_beyond and not self._has_room() and self._asked_full % FULL_ASKS_EVERY:
             self._asked_full += 1
-            message = {**message, "reset": False}  # it would be sent again at once, for nothing
+            message = {**message, "reset": False}  # else the leader would resend at once, in vain
         elif message["reset"]:
             self._asked_full += self._is_beyond and not self._has_room()
             # H11: our committed prefix always matches the leader's log, so one round trip replaces a search.

@@ -40,17 +40,17 @@ _FIELDS: dict[str, tuple[int, dict[str, type]]] = {
     # "Would you vote for me in `term`?" Changes nothing at the other side.
     "pre_vote": (7, {"term": int, "last_log_index": int, "last_log_term": int}),
     "pre_vote_reply": (8, {"term": int, "current": int, "granted": bool}),
-    # "You are behind: the term is at least `term`." The answer to a leader or candidate of the past.
+    # "You are behind: the term is at least `term`." The response to a stale leader or candidate.
     "stale": (9, {"term": int}),
-    # Leader → the follower that shall follow it: stand for election at once.
+    # Leader → transferee: start an election at once (leadership transfer).
     "timeout_now": (10, {"term": int}),
-    # Leader → follower: a piece of the snapshot file `id` of `size` bytes that ends with entry (index, snap_term).
+    # Leader → follower: a chunk of the snapshot file `id` of `size` bytes that ends with entry (index, snap_term).
     # Without data: how much of it do you have?
     "snapshot": (
         11,
         {"term": int, "r": int, "id": str, "index": int, "snap_term": int, "size": int, "offset": int, "data": bytes},
     ),
-    # Follower → leader: the next piece wanted begins at `offset`; `done`: everything up to `index` is here for good.
+    # Follower → leader: the next chunk must begin at `offset`; `done`: everything up to `index` is durable.
     "snapshot_answer": (12, {"term": int, "r": int, "id": str, "index": int, "offset": int, "done": bool}),
     # The first message on each connection, in both directions: the sender's number of starts, the names of its latest
     # processes (the current one last), and its last durable entry.

@@ -32,7 +32,7 @@ BLOCK_BYTES = 256 << 10
 #: Sync after this many bytes, because one large sync at the end would delay the journal's syncs.
 SYNC_BYTES = 4 << 20
 
-# Kinds of frames. On disk for ever: never renumbered, never reused.
+# Frame types. Stored on disk: never renumber or reuse one.
 HEADER, CHUNK, END = b"\x01", b"\x02", b"\x03"
 
 TAKING = "snapshot-taking.new"
@@ -245,7 +245,7 @@ class SnapshotWriter:
         self._waiting_bytes = 0
         #: Bytes that are added but not yet written. The caller should wait while this is large.
         self.backlog_bytes = 0
-        # The lines below belong to the lane.
+        # Only the lane's thread uses the attributes below.
         self._file: File | None = None
         self._offset = self._unsynced = self._crc = 0
         self._count = self._size = 0
@@ -363,7 +363,7 @@ class Incoming:
             file = disk.open(self._name, read_only=True)
             self.offset = file.size if file.size <= size else 0
             file.close()
-        self._file: File | None = None  # this and the next belong to the lane
+        self._file: File | None = None  # only the lane's thread uses this and the next attribute
         self._unsynced = 0
 
     def write(self, offset: int, data: bytes, done: Done) -> None:

@@ -362,7 +362,7 @@ class Snapshots:
         assert disk is not None
         try:
             file = await self._in_lane(lambda: open_snapshot(disk, snapshot))
-        except OSError as e:  # a newer one has taken its place
+        except OSError as e:  # a newer snapshot has replaced it
             log.debug("snapshot is gone before it was sent", error=str(e))
             self._stop_waiting(peer_id, snapshot.id)
             return
@@ -553,7 +553,7 @@ class Snapshots:
                     await self._load(snapshot, loader)
                     swap = loader.finish()
                 except ValueError as e:
-                    # Of a later release, most likely. The server's own log and state are as good as before.
+                    # Most likely a snapshot of a later release. The server's own log and state are unchanged.
                     log.err("a snapshot of the leader cannot be read by this release", error=str(e))
                     assert self._disk is not None
                     await self._in_lane(partial(self._disk.remove, snapshot.name))

@@ -730,7 +730,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "H21.10",
-        "who was away hears nobody that was let in meanwhile",
+        "a returning server ignores servers that joined meanwhile",
         "server/members/roster.py",
         (
             "if raft.leader_id is None and raft.last_heard_age_s() > ALONE_S and self.hear(",
@@ -751,14 +751,14 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "H21.12",
-        "a stranger is heard although there is a leader",
+        "a non-member is accepted although there is a leader",
         "server/members/roster.py",
         ("if raft.leader_id is None and raft", "if raft"),
         by="tests/cluster/test_membership.py test_h21_introduction_is_ignored_with_current_or_recent_leader",
     ),
     _mutant(
         "H21.13",
-        "a stranger is heard in the moment of an election",
+        "a non-member is accepted during an election",
         "server/members/roster.py",
         ("is None and raft.last_heard_age_s() > ALONE_S and", "is None and"),
         by="tests/cluster/test_membership.py test_h21_introduction_is_ignored_with_current_or_recent_leader",
@@ -782,7 +782,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "who has a leader does not look for a member that it cannot reach",
         "server/members/rediscovery.py",
         ("            if self._misses_one() or not self._has_asked:", "            if not self._has_asked:"),
-        by="tests/sim/test_moves.py test_a_server_that_knows_only_old_addresses_is_looked_for_by_those_that_have_a_leader",
+        by="tests/sim/test_moves.py test_server_with_stale_addresses_is_found_by_the_majority",
     ),
     _mutant(
         "MOVED.2",

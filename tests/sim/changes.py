@@ -1,8 +1,8 @@
-"""The operator: other servers in the list, one change at a time, while everything else goes wrong.
+"""The simulated operator, who changes the membership one server at a time while faults are injected.
 
-A job is a generator that is continued every now and then: it looks at what the leader says and does the next step, or
-the same one again, because any step's outcome may be unknown. Jobs are drawn at random; one that has begun is finished
-after everything is healed. Voters are only taken away where a majority of the rest can be reached.
+A job is a generator that is resumed periodically. It reads the leader's member list and takes the next step, or repeats
+the last one, because the outcome of any step may be unknown. Jobs are chosen at random. A job that has begun is
+finished after all faults are healed. A voter is removed only if a majority of the remaining voters is reachable.
 """
 
 from __future__ import annotations
@@ -40,12 +40,14 @@ class Operator:
 
     @property
     def may_disturb(self) -> bool:
-        """Whether others may change the list."""
+        """Return whether a fault may change the membership now."""
         return self.cluster.profile.operator and self._job is None
 
     def remove_now(self, leader: Server, server_id: str) -> None:
-        """Once, whatever comes of it. Not where a machine was given up for good meanwhile: with both, no majority is
-        left that anything could bring back."""
+        """Try once to remove a server, whatever the outcome.
+
+        Does nothing during a job, which may have destroyed a machine: both losses could leave no majority.
+        """
         if self._job is None and not leader.loop.is_dead and leader.raft is not None:
             wanted = tuple(m for m in leader.raft.members if m.id != server_id)
             leader.loop.run_now(self._propose, leader, wanted)
@@ -56,7 +58,9 @@ class Operator:
         return None if leader is None or leader.loop.is_paused else leader
 
     def _leads_now(self, leader: Server) -> bool:
-        """Whether a majority has answered it just now. (Its lease may be void: leadership may be on offer.)"""
+        """Return whether a majority has just responded to this leader. Its lease may still be void during a leadership
+        transfer.
+        """
         raft = leader.raft
         assert raft is not None
         return raft._clock() < raft._replication.quorum_round() + raft._lease.duration_ns
@@ -111,7 +115,7 @@ class Operator:
         yield from self._admit(self.cluster.new_machine(), REPLICA)
 
     def _drop(self) -> Job:
-        """A server that does not vote goes."""
+        """Remove a non-voter."""
         machine = self._pick(lambda m: not m.votes)
         if machine is not None:
             yield from self._remove(machine)
@@ -122,7 +126,7 @@ class Operator:
             yield from self._remove(machine)
 
     def _replace(self) -> Job:
-        """A machine burns down; another one is put in its place."""
+        """Destroy a machine, and replace it with a new one."""
         machine = self._pick(lambda m: m.votes)
         if machine is None:
             return
@@ -134,7 +138,7 @@ class Operator:
         yield from self._promote(machine)
 
     def _move(self) -> Job:
-        """A server comes back under another address."""
+        """Restart a server at another address."""
         machine = self._pick(lambda m: True)
         if machine is None:
             return
@@ -194,13 +198,14 @@ class Operator:
             return tuple(m for m in members if m.id != gone)
 
         yield from self._change(removed)
-        for _ in range(self.chance.randint(0, 8)):  # it may go on for a while, and disturb whom it can
+        # The removed server may keep running for a while, and try to disrupt the others.
+        for _ in range(self.chance.randint(0, 8)):
             yield
         machine.is_gone = True
         machine.cut_power()
 
     def _change(self, edit: Callable[[Members], Members], is_done: Callable[[Members], bool] = lambda _: True) -> Job:
-        """Until a leader says that the list is settled and as `edit` makes it, and `is_done` agrees."""
+        """Retry a change until a leader reports the list that `edit` returns as committed, and `is_done` agrees."""
         while True:
             leader = self._leader()
             if leader is not None and leader.raft is not None and leader.raft.members_committed:
@@ -237,7 +242,7 @@ class Operator:
         leader.spawn(propose())
 
     def _pick(self, fits: Callable[[Any], bool]) -> Machine | None:
-        """The machine of some member that fits."""
+        """Choose the machine of a random matching member."""
         leader = self._leader()
         ids = {m.id for m in leader.members if fits(m)} if leader is not None else set()
         machines = [m for m in self.cluster.machines if m.id in ids and not m.is_gone]

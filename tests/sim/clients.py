@@ -1,7 +1,7 @@
-"""Clients of the cluster: they write and read through any server, and repeat what got no answer under the same number.
+"""Simulated clients, which write and read through any server and retry with the same sequence number.
 
-A client believes an answer, an error that says "not done", and nothing else: after a silence, a lost server or an
-unknown outcome it asks another server the same thing under the same origin. It goes on until it knows.
+A client trusts only a response or a "not done" error. After a timeout, a lost server or an unknown outcome, it sends
+the same request with the same origin to another server, until it knows the outcome.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ if TYPE_CHECKING:
     from tests.sim.cluster import Cluster
     from tests.sim.server import Server
 
-#: The product tells "not done" from "unknown" to the end.
+#: The product always distinguishes "not done" from "unknown".
 TRUST_NOT_DONE = True
 
-#: One way between a client and its server.
+#: One-way latency between a client and its server.
 TRIP_S = 0.0002
-#: Without any server to ask, a client looks again after this long.
+#: Retry interval of a client when no server is available.
 AGAIN_S = 0.03
 
 
@@ -44,31 +44,31 @@ class Client:
         return server
 
     def leave(self, server: Server | None = None) -> None:
-        """Ask another one from now on (if it was `server`)."""
+        """Switch to another server, if `server` is the current one."""
         if server is None or server is self._server:
             self._server = None
 
     def write(
         self, kind: str, args: dict[str, Any], server: Server | None = None, then: Callable[[], None] | None = None
     ) -> None:
-        """At `server` first, or at any. `then` follows the acknowledgement."""
+        """Start a write at `server`, or at any server. Call `then` after the acknowledgement."""
         self._sequence += 1
         write = self.outstanding[self._sequence] = Write(self, self._sequence, kind, args)
         write.wanted, write.then = server, then
         write.send()
 
     def read(self, mode: str, key: str, server: Server | None = None) -> None:
-        """From `server`, or from any."""
+        """Start a read at `server`, or at any server."""
         Read(self, mode, key, server).send()
 
 
 class Question:
-    """Something asked of servers until it is answered."""
+    """A request that is retried until it gets a response."""
 
     def __init__(self, client: Client) -> None:
         self.client, self.world = client, client.world
         self.is_over = False
-        #: whom to ask first
+        #: the server to try first
         self.wanted: Server | None = None
         self._attempt = 0
         self._asked: Server | None = None
@@ -101,7 +101,7 @@ class Question:
             server.loop.fire(Handle(self.ask, (server,)))
 
     def lost(self, server: Server) -> None:
-        """`server` has died."""
+        """Handle the death of `server`."""
         if server is self._asked and not self.is_over:
             self._asked = None
             self.world.after(TRIP_S, self._gone)
@@ -121,14 +121,14 @@ class Question:
     # -- of each kind
 
     def ask(self, server: Server) -> None:
-        """In the server's process."""
+        """Run the request in the server's process."""
         raise NotImplementedError
 
     def answer(self, server: Server, outcome: Any) -> None:
         raise NotImplementedError
 
     def unknown(self) -> None:
-        """No answer will come, or it will be late."""
+        """Handle an attempt whose response is lost or late."""
         raise NotImplementedError
 
 
@@ -137,7 +137,7 @@ class Write(Question):
         super().__init__(client)
         self.sequence, self.kind, self.args = sequence, kind, args
         self.origin = (client.id, sequence)
-        #: Some attempt may still be done, whatever another one is told.
+        #: An earlier attempt may still be applied, whatever the response to a later one.
         self.is_unknown = False
         self._begun_s = self.world.now
         self.then: Callable[[], None] | None = None

@@ -1,7 +1,7 @@
-"""A cluster of simulated machines, its clients and its operator, and how one run of it goes.
+"""A cluster of simulated machines, with its clients and its operator.
 
-First everything is done to it that can happen (`faults.py`) while clients write and read; then all is healed, and the
-cluster has to take a write and converge within bounded time.
+A run has two phases. First, faults are injected (`faults.py`) while clients write and read. Then all faults are healed,
+and the cluster must accept a write and converge within a time limit.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from tests.sim.oracle import Oracle
 from tests.sim.server import Machine, Server
 from tests.sim.world import World
 
-#: A seed counts from here on.
+#: The minimum activity for a seed to be meaningful.
 OPERATIONS_MIN, FAULTS_MIN, LEADERSHIPS_MIN = 500, 10, 3
 
-#: After everything is healed: a write is done, and all servers are equal, within so many seconds of true time.
+#: Time limits after healing, in true seconds, for a write to succeed and for all servers to converge.
 WRITE_WITHIN_S, CONVERGED_WITHIN_S = 8.0, 20.0
 
 
-#: Clients begin nothing new while so many writes are open.
+#: Clients start no new operation while this many writes are in flight.
 OPEN_WRITES_MAX = 40
 
 
@@ -38,7 +38,7 @@ class Profile:
     clients: int = 3
     keys: int = 6
     drift: float = 0.05
-    #: chance that a turn of a loop is interrupted; how much time each look at the fine clock takes
+    #: probability that a loop turn is interrupted; time that each `perf_counter` reading takes
     interrupted: float = 0.02
     perf_step: float = 0.0
     timing: Timing = field(default_factory=lambda: Timing(0.08, 0.3, 0.6))
@@ -53,7 +53,7 @@ class Profile:
 
     @staticmethod
     def of(seed: int, chance: Any) -> Profile:
-        """The usual mixture."""
+        """Return a profile with the usual mixture of parameters."""
         snapshots = chance.random() < 0.6
         kib = chance.choice((8, 16, 32))
         return Profile(
@@ -94,7 +94,7 @@ class Cluster:
         self.written_s = 0.0  # when the first write that began after that was acknowledged
         self._values = 0
         self._silent_until = 0.0  # clients do not write for a while
-        #: What the fault injector expects to see stopping, by the number of its machine.
+        #: Machines, by number, that the fault injector expects to fail-stop.
         self.doomed: set[int] = set()
         self.dead: list[Server] = []
         self.is_quiet = False  # clients begin nothing new
@@ -109,7 +109,7 @@ class Cluster:
         self.operations += 1
 
     def written(self, begun_s: float) -> None:
-        """A write that began at `begun_s` was acknowledged."""
+        """Record the acknowledgement of a write that began at `begun_s`."""
         if self.healed_at and self.written_s == 0.0 and begun_s >= self.healed_at:
             self.written_s = self.world.now
 
@@ -127,7 +127,7 @@ class Cluster:
             self.chance.choice(self.clients).read("default", self.chance.choice(self.keys), server)
 
     def _challenge(self, new: Server, old: Server) -> None:
-        """A write at the new leader; once it is acknowledged, reads at one that does not know yet."""
+        """Write at the new leader, and then read at a deposed leader that has not noticed yet."""
         chance = self.chance
 
         def written() -> None:
@@ -143,21 +143,21 @@ class Cluster:
         self.oracle.compare_hash(server.id, position, server.node.store)
 
     def died(self, server: Server) -> None:
-        # What it leaves is kept to the end: finalizers of dead coroutines must not run in the middle.
+        # Keep the dead process until the run ends, so that finalizers of its coroutines do not run in the middle.
         self.dead.append(server)
         for question in list(server.asked):
             question.lost(server)
         server.asked.clear()
 
     def clear(self) -> None:
-        """The run is over."""
+        """Clean up after the run."""
         running = [machine.server for machine in self.machines if machine.server is not None]
         for server in [*self.dead, *running]:
             server.loop.clear()
         self.dead.clear()
 
     def crash(self, machine: Machine, *, power: bool | None = None) -> None:
-        """`machine` stops now, in the middle of whatever it does."""
+        """Crash `machine` now, in the middle of its work."""
         if power is None:
             power = self.chance.random() < 0.6
         if power:
@@ -195,7 +195,7 @@ class Cluster:
         return machine
 
     def has_converged(self) -> bool:
-        """All writes are settled, and all members have applied the same, all of it."""
+        """Return whether all writes are settled and all members have applied the whole log."""
         leader = self.leader()
         if self.open_writes or not self.operator.is_idle or leader is None:
             return False
@@ -232,7 +232,7 @@ class Cluster:
     # -- load
 
     def offer(self) -> None:
-        """The next operations of some client; then again after a while."""
+        """Start the next operations of a random client, and schedule the next call."""
         if self.is_quiet:
             return
         if self.open_writes > OPEN_WRITES_MAX:

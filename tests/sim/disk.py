@@ -1,9 +1,9 @@
-"""A virtual disk: what was synced survives a power cut, what was only written survives in any part, or not at all.
+"""A virtual disk. Synced data survives a power failure; any part of the unsynced data may be lost.
 
-Two levels. The *content* is what a running machine sees: all that was written. The *durable* state is what is there
-after a power cut: synced data for certain, and of the writes, renames and removals since then an arbitrary subset, the
-writes torn by page or byte. A killed process loses nothing that it has written, but that is still not durable: a later
-power cut may take it. Work in a lane takes time, and a crash meanwhile cuts it between or inside its steps.
+The *content* is what a running machine sees: everything written. The *durable* state is what remains after a power
+failure: all synced data, and an arbitrary subset of the later writes, renames and removals, with writes torn by page or
+byte. Killing a process loses none of its writes, but does not make them durable either. Work in a lane takes time, and
+a crash can interrupt it between or inside its steps.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class _Inode:
         self.pending: list[tuple[int, bytes | None]] = []
 
     def settle(self) -> None:
-        """All that is pending is on the disk."""
+        """Make all pending writes durable."""
         for change in self.pending:
             _apply(self.durable, change)
         self.pending.clear()
@@ -57,7 +57,7 @@ def _apply(data: bytearray, change: tuple[int, bytes | None]) -> None:
 
 
 class _Job:
-    """Work of one lane, at it."""
+    """The job that a lane is running."""
 
     __slots__ = ("ends", "seconds", "steps")
 
@@ -93,7 +93,7 @@ class VirtualDisk:
     # -- the machine
 
     def process_died(self) -> None:
-        """Lanes end between two steps; what was written stays in memory."""
+        """Stop the lanes between two steps. Written data stays in the page cache."""
         self._cut_jobs()
         self._rebuild()
 
@@ -170,25 +170,25 @@ class VirtualDisk:
             inode.rebuild()
 
     def _lose(self, inode: _Inode) -> None:
-        """A sync has failed: the system has forgotten which pages were to be written, and some were not."""
+        """Simulate a failed sync: the kernel marks the dirty pages clean, although some were not written."""
         for change in inode.pending:
             if self.chance.random() < 0.5:
                 _apply(inode.durable, change)
         inode.pending.clear()
 
     def copy(self) -> dict[str, bytes]:
-        """All files, as a backup has them."""
+        """Return a backup of all files."""
         return {name: bytes(inode.content) for name, inode in self._names.items()}
 
     def put(self, files: dict[str, bytes]) -> None:
-        """These files instead of what is there; no process is at it."""
+        """Replace the disk's content with these files. No process may have the disk open."""
         self.wipe()
         for name, data in files.items():
             inode = self._names[name] = self._durable_names[name] = _Inode()
             inode.content, inode.durable = bytearray(data), bytearray(data)
 
     def wipe(self) -> None:
-        """Somebody has put another disk in."""
+        """Replace the disk with an empty one."""
         self._cut_jobs()
         self._names.clear()
         self._durable_names.clear()
@@ -250,12 +250,12 @@ class VirtualDisk:
     def _begin(self, loop: Loop, lane: str) -> None:
         work, done = self._queues[lane].popleft()
         job = self._jobs[lane] = _Job()
-        # The thread wakes up a moment later; what it sees and does is of that moment.
+        # The thread wakes up a moment later, and sees the state of that moment.
         job.ends = self._world.at(self._world.now + 0.00002, self._work, loop, lane, job, work, done)
 
     def _work(self, loop: Loop, lane: str, job: _Job, work: Callable[[], Any], done: Callable[..., None]) -> None:
         if lane == EXECUTOR and len(self._jobs) > 1:
-            # What opens or closes a file waits for those who are at it, by a lock of theirs.
+            # Work that opens or closes a file waits on a lock for the jobs that are running.
             job.ends = self._world.after(0.0001, self._work, loop, lane, job, work, done)
             return
         self._working = job

@@ -1,7 +1,7 @@
-"""What goes wrong: each fault begins, and most end after a while. Ended or not, `heal` undoes all of them.
+"""Fault injection. Most faults end after a while, and `heal` undoes all of them.
 
-A fault counts when it really did something: a crash of a machine that runs, a cut of a connection that exists. The
-leader is hit more often than chance would have it.
+A fault is counted only if it had an effect, such as the crash of a running machine or the cut of an open connection.
+The leader is chosen as the victim more often than other servers.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ Undo = Callable[[], None]
 
 @dataclass
 class Kept:
-    """A data directory as it was."""
+    """A backup of a data directory."""
 
     files: dict[str, bytes]
     lineage: tuple[str, ...]
@@ -105,7 +105,7 @@ class Faults:
             undo()
 
     def heal(self) -> None:
-        """No more faults, and those that are there end."""
+        """Stop injecting faults, and end the active ones."""
         self._is_over = True
         undo, self._undo = self._undo, {}
         for each in undo.values():
@@ -124,7 +124,7 @@ class Faults:
     # -- whom
 
     def _victim(self) -> Machine | None:
-        """A running machine, the leader's more often than not."""
+        """Choose a running machine, preferring the leader's."""
         leader = self.cluster.leader()
         if leader is not None and self.chance.random() < 0.55:
             return leader.machine
@@ -151,7 +151,7 @@ class Faults:
         return True
 
     def stop(self) -> bool:
-        """SIGTERM, and another start."""
+        """Stop a server gracefully, as by SIGTERM, and restart it."""
         machine = self._victim()
         if machine is None or machine.server is None:
             return False
@@ -176,7 +176,7 @@ class Faults:
         return True
 
     def crash_all(self) -> bool:
-        """One power supply; they come back one after another."""
+        """Cut the power of all machines at once, and restart them one after another."""
         for machine in self.cluster.machines:
             if machine.server is not None:
                 self.cluster.crash(machine, power=True)
@@ -226,7 +226,7 @@ class Faults:
         return True
 
     def _pause(self, server: Server, seconds: float) -> None:
-        """In the middle of what it does next."""
+        """Pause a process in the middle of its next work."""
         loop = server.loop
 
         def burnt() -> None:
@@ -236,7 +236,7 @@ class Faults:
         loop.fuse, loop.burnt = self.chance.randint(0, 12), burnt
 
     def depose(self) -> bool:
-        """The leader stands still or is cut off for long enough to lose its place, and is asked all the time."""
+        """Pause or partition the leader until it is deposed, and keep sending it requests."""
         leader = self.cluster.leader()
         others = self._others(leader.machine) if leader is not None else []
         if leader is None or not others:
@@ -260,7 +260,7 @@ class Faults:
         return True
 
     def _question(self, server: Server, until: float) -> None:
-        """Somebody goes on asking `server`, whatever has become of it."""
+        """Keep sending requests to `server`, whatever its state."""
         if self.world.now < until and not server.loop.is_dead and not self._is_over:
             client = self.chance.choice(self.cluster.clients)
             mode = "default" if self.chance.random() < 0.85 else "consistent"
@@ -268,7 +268,9 @@ class Faults:
             self.world.after(0.003 + 0.02 * self.chance.random(), self._question, server, until)
 
     def shift_majority(self) -> bool:
-        """The leader's disk stalls and some do not hear it. Then it loses its power, and comes back with them."""
+        """Stall the leader's disk and cut it off from some servers. Then cut its power, and restart it among those
+        servers.
+        """
         leader = self.cluster.leader()
         if leader is None:
             return False
@@ -412,7 +414,7 @@ class Faults:
         machine = self._victim()
         if machine is None:
             return False
-        hangs = self.chance.random() < 0.15  # for longer than a leader with such a disk leads on
+        hangs = self.chance.random() < 0.15  # longer than a leader tolerates a stalled disk
         machine.disk.next_sync_s = 3.2 + self.chance.random() if hangs else 0.2 + 0.5 * self.chance.random()
         self.world.note(machine.name, f"has a disk that {'hangs' if hangs else 'stalls'}")
         return True
@@ -442,7 +444,7 @@ class Faults:
         return True
 
     def _doom(self, machine: Machine) -> None:
-        """Its process is expected to stop; it is started again, whether it has stopped or not."""
+        """Expect the machine's process to fail-stop, and restart it in either case."""
         doomed, number = self.cluster.doomed, machine.number
         doomed.add(number)
         self.world.after(6.0, doomed.discard, number)
@@ -451,7 +453,7 @@ class Faults:
     # -- data directories
 
     def lose_data(self) -> bool:
-        """A server comes back on an older copy of its directory, or without a part of it, and later on its own."""
+        """Restart a server on an older or incomplete copy of its directory, and later on the real one."""
         machine = self._victim()
         if machine is None or machine.server is None or len(self._others(machine)) < 2 or machine.id in self._lossy:
             return False
@@ -463,7 +465,7 @@ class Faults:
         return True
 
     def _isolate_rest(self, machine: Machine, server_id: str, copy: Kept) -> None:
-        """Only a bare majority goes on, with this server in it: nobody else has what it acknowledges then."""
+        """Leave a bare majority that includes this server, so that no other server gets the entries it acknowledges."""
         leader = self.cluster.leader()
         others = self._others(machine)
         others.sort(key=lambda other: other.server is not leader)  # the leader first
@@ -479,7 +481,7 @@ class Faults:
             self._lose(machine, server_id, copy, [])
 
     def _lose(self, machine: Machine, server_id: str, copy: Kept, partners: list[Machine]) -> None:
-        """`partners`: who else has what this server has acknowledged lately; they are away for a while."""
+        """Make a server lose data. `partners`, the other holders of its latest entries, are unavailable for a while."""
         self._lossy.discard(server_id)
         if self._is_over or machine.server is None or machine.id != server_id or machine.number in self.cluster.doomed:
             return
@@ -501,7 +503,7 @@ class Faults:
                 del files[name]
             machine.disk.put(files)
             must_refuse = Kept.of(machine).place < machine.reached
-        if not must_refuse:  # nothing promises that this is seen
+        if not must_refuse:  # detection of this loss is not guaranteed
             kept.put(machine)
             self._start_later(machine)
             return
@@ -525,7 +527,7 @@ class Faults:
         machine.start()
 
     def _all_know(self, machine: Machine, copy: Kept) -> bool:
-        """Whether every other server has it on its disk that this one was started once more after the copy."""
+        """Return whether every other server has durably recorded that this one was restarted after the backup."""
         for other in self._others(machine):
             data = other.disk.copy().get(WITNESS, b"{}")
             seen = json.loads(data).get("seen", {}) if data else {}
@@ -563,7 +565,7 @@ class Faults:
         leader.spawn(transfer())
 
     def remove_alone(self) -> bool:
-        """A leader without a majority is told to remove those that it cannot reach, one after the other."""
+        """Tell a leader without a majority to remove the unreachable servers, one after another."""
         leader, operator = self.cluster.leader(), self.cluster.operator
         if leader is None or leader.raft is None or not operator.may_disturb:
             return False
@@ -585,9 +587,10 @@ class Faults:
         return True
 
     def move_apart(self) -> bool:
-        """Some servers, or all, stop; each comes back under another address, and some cannot be reached yet.
+        """Restart some or all servers at new addresses, while some are still unreachable.
 
-        Each is told at its start where the others are then: of two, the one that came later knows about the other.
+        Each server is given the others' current addresses when it starts. So of any two, the later one knows the
+        other's address.
         """
         there = [m for m in self.cluster.machines if not m.is_gone]
         if len(there) < 2:

@@ -1,9 +1,9 @@
 """A virtual network: byte streams between processes, as transports under the real `FrameConnection`s.
 
-A stream keeps order and repeats nothing, as TCP does. What was handed over still arrives, unless the machine loses its
-power or the connection is cut: then a prefix of the bytes arrives. A blocked path swallows silently in its direction
-(the sender notices nothing; what was on its way is sent again when the path is healed). A dead process's peers are
-told; a dead machine's are not, until somebody answers there again.
+Like TCP, a stream keeps order and duplicates nothing. Sent data arrives, unless the machine loses power or the
+connection is cut: then only a prefix arrives. A blocked path silently drops traffic in one direction, and the data is
+retransmitted when the path is healed. The peers of a dead process are notified. The peers of a dead machine are not,
+until a machine responds at that address again.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from typing import Any, Protocol
 
 from tests.sim.world import Handle, Loop, World
 
-#: One-way trips of a connection before it is there on both sides: SYN and TLS.
+#: One-way trips needed to establish a connection: SYN and TLS.
 TRIPS = 3
 #: A machine that does not answer is tried again after this long.
 KNOCK_AGAIN_S = 1.0
-#: A stream's bytes come in two pieces this often.
+#: Probability that sent bytes arrive in two pieces.
 SPLIT = 0.02
 
 
@@ -32,7 +32,7 @@ class Process(Protocol):
     key_hash: str
 
     def incoming(self, transport: End) -> None:
-        """Somebody has connected. On this process's loop."""
+        """Accept a connection. Runs on this process's loop."""
 
 
 class Path:
@@ -41,11 +41,11 @@ class Path:
     __slots__ = ("blocked", "delay_s", "held", "jitter_s", "slow_s", "stalled_until")
 
     def __init__(self) -> None:
-        self.blocked = 0  # by so many faults
+        self.blocked = 0  # the number of faults that block it
         self.delay_s, self.jitter_s = 0.00005, 0.0003
         self.slow_s = 0.0
         self.stalled_until = 0.0
-        self.held: list[End] = []  # what these have said waits until the path is healed
+        self.held: list[End] = []  # ends whose data waits until the path is healed
 
 
 class Network:
@@ -64,7 +64,7 @@ class Network:
         return path
 
     def arrival(self, path: Path) -> float:
-        """When something arrives that is sent now."""
+        """Return the arrival time of data that is sent now."""
         chance = self.world.chance
         at = self.world.now + path.delay_s + path.jitter_s * chance.random()
         if path.slow_s:
@@ -100,7 +100,7 @@ class Network:
         self.world.at(self.arrival(there), self._shake, process, host, answer, TRIPS)
 
     def _shake(self, process: Process, host: str, answer: asyncio.Future[End], trips: int) -> None:
-        """The handshake goes to and fro. A packet of it that is swallowed ends it; who dials gives up in time."""
+        """Simulate the handshake. A dropped packet ends it, and the dialling side times out."""
         if process.loop.is_dead or answer.done():
             return
         there, back = self.path(process.host, host), self.path(host, process.host)
@@ -138,7 +138,7 @@ class Network:
                 end.resume()
 
     def connections(self, a: str, b: str) -> list[End]:
-        """One end of each connection between two hosts that both sides believe in."""
+        """Return one end of each connection between two hosts that both sides consider open."""
         self._ends = [end for end in self._ends if end.is_alive]
         return [e for e in self._ends if e.owner.host == a and e.other.host == b and e.peer.is_alive]
 
@@ -166,7 +166,7 @@ class End:
         self._generation = 0  # of what was scheduled for `_flying`
         self._is_held = False
         self._said_end = False
-        self.is_alive = True  # this side believes in the connection
+        self.is_alive = True  # this side considers the connection open
 
     # -- asyncio's transport
 
@@ -220,7 +220,7 @@ class End:
             self._path.held.append(self)
 
     def resume(self) -> None:
-        """The path is healed: after a while what was swallowed is sent again."""
+        """Retransmit the dropped data, shortly after the path is healed."""
         self._is_held = False
         self._generation += 1
         self._last_arrival = self._world.now + 0.4 * self._world.chance.random() ** 2
@@ -250,7 +250,7 @@ class End:
         peer.owner.loop.fire(Handle(peer._take, (data,)))
 
     def _to_nobody(self, data: bytes | None) -> None:
-        """There is no such connection there any more: the system there says so, if there is one."""
+        """Handle data for a connection that no longer exists: the remote kernel resets it, if its machine is up."""
         if data is None or not self.is_alive or self.other.host in self._network.powered_off:
             return
         back = self._network.path(self.other.host, self.owner.host)
@@ -262,7 +262,7 @@ class End:
             self.owner.loop.fire(Handle(self._lost, (ConnectionResetError("connection reset by peer"),)))
 
     def _take(self, data: bytes | None) -> None:
-        """In this end's process: bytes, or the end of the stream."""
+        """Deliver bytes, or the end of the stream, in this end's process."""
         if not self.is_alive:
             return
         if self.protocol is None:
@@ -278,20 +278,20 @@ class End:
             self._take(data)
 
     def _lost(self, error: Exception | None) -> None:
-        """In this end's process."""
+        """Report the lost connection, in this end's process."""
         if self.is_alive:
             self.is_alive = False
             if self.protocol is not None:
                 self.protocol.connection_lost(error)
 
     def _end(self) -> None:
-        """This side has ended it; its protocol is told in a later turn."""
+        """Close this end, and notify its protocol in a later turn."""
         self.is_alive = False
         if self.protocol is not None:
             self.owner.loop.call_soon(self.protocol.connection_lost, None)
 
     def _tear(self) -> None:
-        """Of what is on its way, a prefix arrives."""
+        """Deliver only a prefix of the data in flight."""
         flying = b"".join(data for data in self._flying if data is not None)
         self._flying.clear()
         self._generation += 1
@@ -302,7 +302,7 @@ class End:
             self._send_off()
 
     def cut(self) -> None:
-        """Something on the way has ended the connection: both sides learn of it, after some of the bytes."""
+        """Cut the connection, as a middlebox would. Both sides notice after a prefix of the data."""
         for end in (self, self.peer):
             if end.is_alive and not end._said_end:
                 end._tear()

@@ -1,9 +1,10 @@
-"""What must never happen, checked as it happens: the one order of all writes, and what everyone was told of it.
+"""The oracle, which checks the safety invariants during a run: one total order of writes, and results that agree with
+it.
 
-The order is what the first server to reach a position has applied there; every other server, at any later time, after
-any restart and any snapshot, has to apply the same. A small model of keys, versions and remembered results, written
-anew from what the product promises, says what the result of each write has to be and what a read at an index has to
-show. So an acknowledgement, a refusal, a "not done" and a read can each be judged at the moment when it is given.
+The first server to reach a position defines the entry there. Every other server must apply the same entry, also after a
+restart or a snapshot. A small independent model of keys, versions and deduplicated results predicts the result of each
+write, and the value of a read at any index. So each acknowledgement, refusal, "not done" and read is checked at the
+moment when it is returned.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class Oracle:
         self._first: dict[str, int] = {}
         self._kept: dict[Origin, tuple[Any, ...]] = {}
         # -- what was said
-        self.floor = 1  # what every read that begins now has to have seen
+        self.floor = 1  # the minimum index for a read that begins now
         self.not_done: set[Origin] = set()
         self.acknowledged = self.refused = self.denied = 0
         self.reads = {"default": 0, "consistent": 0, "stale": 0}
@@ -56,14 +57,14 @@ class Oracle:
             self._world.violated("one leader a term", f"{other} and {server_id} lead term {term}")
 
     def votes_for(self, server_id: str, term: int, candidate: str) -> None:
-        """`server_id` has told somebody that its vote of `term` is `candidate`'s."""
+        """Record that `server_id` has announced its vote for `candidate` in `term`."""
         self.speaks(server_id, term)
         other = self.votes.setdefault((server_id, term), candidate)
         if other != candidate:
             self._world.violated("one vote a term", f"{server_id} voted for {other} and {candidate} in term {term}")
 
     def speaks(self, server_id: str, term: int) -> None:
-        """`server_id` has given a promise under `term`: it may never come back with a lower one."""
+        """Record that `server_id` has made a promise in `term`. It must never restart with a lower term."""
         if self._spoken_terms.get(server_id, 0) < term:
             self._spoken_terms[server_id] = term
 
@@ -75,7 +76,7 @@ class Oracle:
     # -- applying
 
     def applied(self, server_id: str, position: int, entries: Any, results: list[tuple[Any, ...]], store: Any) -> int:
-        """A server has applied these at `position`, with these results. The position afterwards."""
+        """Check the entries and results that a server applied at `position`. Return its new position."""
         known, known_results = self.entries, self.results
         before = position
         for entry, result in zip(entries, results):
@@ -115,7 +116,7 @@ class Oracle:
         )
 
     def _extend(self, server_id: str, data: bytes, result: tuple[Any, ...]) -> None:
-        """The order grows by an entry, whose result the model foretells."""
+        """Append an entry to the total order, with the result that the model predicts."""
         entry = decode_entry(data)
         position = len(self.entries)
         self.entries.append(data)
@@ -128,7 +129,7 @@ class Oracle:
             )
 
     def _model(self, position: int, entry: Any) -> tuple[Any, ...] | None:
-        """The result; None: whatever it is. Refusals without their texts."""
+        """Return the predicted result, or None if any is allowed. Errors have no message text."""
         origin = (entry.client_id, entry.sequence)
         if origin in self._kept:
             self.repeated += 1
@@ -180,14 +181,14 @@ class Oracle:
         values.append(value)
 
     def version(self, key: str) -> int:
-        """The key's modify index now, for a CAS that is likely to succeed."""
+        """Return the key's current modify index, for a CAS that is likely to succeed."""
         row = self._kv.get(key)
         return row[1] if row else 0
 
     # -- what clients were told
 
     def was_acknowledged(self, origin: Origin, result: tuple[Any, ...]) -> None:
-        """A client was told ("ok", value) or ("err", code)."""
+        """Check the result that a client received: ("ok", value) or ("err", code)."""
         position = self.position_of.get(origin)
         if position is None:
             self._world.violated("acknowledged means applied", f"{origin} was answered {result!r}, and is nowhere")
@@ -203,7 +204,7 @@ class Oracle:
         self.floor = max(self.floor, self.index_after[position])
 
     def was_not_done(self, origin: Origin) -> None:
-        """A client was told that its write was not done and never will be."""
+        """Check a "not done" response: the write must never be applied."""
         self.denied += 1
         self.not_done.add(origin)
         if origin in self.position_of:
@@ -212,7 +213,7 @@ class Oracle:
             )
 
     def was_read(self, server_id: str, mode: str, floor: int, key: str, answer: tuple[int, int, bytes | None]) -> None:
-        """A read that began when the floor was `floor` has shown (index of the state, index of the answer, value)."""
+        """Check a read that began at `floor` and returned (state index, response index, value)."""
         index, changed_index, value = answer
         self.reads[mode] += 1
         if mode != "stale":

@@ -49,7 +49,7 @@ from tests.sim.server import ObservedLinks, ObservedRole
 from tests.sim.world import World
 
 WORKERS = 2
-#: Collecting a run's garbage costs more than a new process every now and then.
+#: Starting a new process now and then is cheaper than collecting each run's garbage.
 SEEDS_OF_A_WORKER, CHUNK = 16, 4
 TRACE_LINES = 60
 
@@ -59,7 +59,7 @@ class Outcome:
     """The result of one seed."""
 
     seed: int
-    invariant: str = ""  # that was broken; empty: none
+    invariant: str = ""  # the violated invariant, or empty
     detail: str = ""
     trace: list[str] = field(default_factory=list)
     digest: str = ""  # equal for equal runs
@@ -92,7 +92,7 @@ class Outcome:
         return self.counts["reads default"] > 0 and self.counts["reads consistent"] > 0
 
     def report(self) -> str:
-        """For people, of a failure."""
+        """Return a readable report of a failure."""
         lines = [
             f"seed {self.seed} at {self.virtual_s:.6f} s: {self.invariant}",
             self.detail,
@@ -109,7 +109,7 @@ def run_seed(
     trace: int = 0,
     explain: bool = True,
 ) -> Outcome:
-    """One run. `trace`: so many of the last lines are kept; `explain`: a failed run is run again for its trace."""
+    """Run one seed, and keep the last `trace` lines. With `explain`, rerun a failed seed to get its trace."""
     started = time.process_time()
     outcome = _run(seed, profile, trace)
     if outcome.invariant and explain and not trace:
@@ -223,7 +223,7 @@ def _outcome(seed: int, world: World, cluster: Cluster, faults: Faults) -> Outco
 
 
 class _Time:
-    """Stands for the module `time` in the code under test."""
+    """A replacement for the module `time` in the code under test."""
 
     @staticmethod
     def monotonic() -> float:
@@ -252,7 +252,7 @@ class _Logger:
 
 
 class _Ordered(set[Any]):
-    """A set of nodes that is walked in the order of their ids, whatever the hashes of this process are."""
+    """A set of nodes that iterates in ID order, regardless of hash randomization."""
 
     def __iter__(self) -> Iterator[Any]:
         return iter(sorted(super().__iter__()))
@@ -272,7 +272,7 @@ def _in_order(set_peers: Callable[..., None]) -> Callable[..., None]:
 
 @contextlib.contextmanager
 def _virtual(world: World) -> Iterator[None]:
-    """Clocks, chance and log lines of the code under test are the world's."""
+    """Patch the code under test to use the simulated clocks, randomness and log."""
     pysyncobj_adapter.check_library()
     replaced: list[tuple[Any, str, Any]] = [
         (library, "monotonicTime", _Time.monotonic),
@@ -282,7 +282,7 @@ def _virtual(world: World) -> Iterator[None]:
         (raft_log, "check_library", lambda: None),
         (raft_log, "Links", ObservedLinks),
         (raft_log, "Role", ObservedRole),
-        # As small as everything else here, so that all of them matter.
+        # Scale the limits down, so that a small run reaches all of them.
         (proposals, "BATCH_BYTES_MAX", 4 << 10),
         (storage, "POSITION_EVERY_S", 0.3),
         (replication, "MESSAGE_BYTES", 8 << 10),
@@ -320,7 +320,7 @@ def _writer(world: World) -> Callable[..., None]:
 
 @contextlib.contextmanager
 def _no_collections() -> Iterator[None]:
-    """Finalizers run when a run is over, and not in the middle of it."""
+    """Disable garbage collection, so that finalizers run only after a run."""
     was = gc.isenabled()
     gc.disable()
     try:
@@ -340,7 +340,7 @@ def _work(seed: int) -> Outcome:
 
 
 def run_many(first: int, seeds: int, workers: int = WORKERS) -> int:
-    """Runs the seeds and prints totals. The exit status: 0 when none failed."""
+    """Run the seeds and print totals. Return the exit status, which is 0 if none failed."""
     started = time.monotonic()
     totals: Counter[str] = Counter()
     failures: list[Outcome] = []

@@ -44,9 +44,9 @@ if TYPE_CHECKING:
 CLUSTER_ID = "5c1f7f0e-4c5e-4f2b-9a57-0f6d6f1f7a10"
 PORT = 8300
 DATACENTER = "dc1"
-#: Nothing is encrypted here; that servers alone have it counts.
+#: Nothing is encrypted here. It matters only that servers alone have this key.
 CA_KEY = "the key of the cluster CA"
-#: When every run begins.
+#: The wall-clock time at which every run begins.
 EPOCH_S = 1_700_000_000.0
 
 #: Kinds of Raft messages (messages.py) that promise something under their term.
@@ -67,14 +67,14 @@ class Machine:
         self.server: Server | None = None
         #: switched off for good
         self.is_gone = False
-        #: what is noted beside the server's key: its processes, and how far its journal has been on the disk
+        #: stored beside the server's key: the names of its processes, and its durable journal position
         self.lineage: tuple[str, ...] = ()
         self.reached = START_POSITION
-        #: a part of what it had is missing: it is expected not to start, or to stop
+        #: it has lost data, and is expected to refuse to start, or to stop
         self.has_lost = False
-        #: all of it was put back from an older copy: what it says under terms is not its own word
+        #: restored from an older backup, so the oracle ignores its votes and terms
         self.is_copy = False
-        #: what it starts with where neither log nor snapshot says otherwise
+        #: the initial members, used if neither the log nor a snapshot has a list
         self.members: Members = ()
         self._identify()
 
@@ -100,7 +100,7 @@ class Machine:
             self.server = Server(self)
 
     def kill(self) -> None:
-        """kill -9: what was written and sent is in the hands of the system."""
+        """Kill the process, as by `kill -9`. The kernel keeps what was written and sent."""
         server = self._stop("killed")
         if server is not None:
             self.disk.process_died()
@@ -124,7 +124,7 @@ class Machine:
         return server
 
     def replace(self) -> None:
-        """Another server is installed here, with an empty disk and a new identity; not started yet."""
+        """Install a new server here, with an empty disk and a new identity. Do not start it."""
         self.disk.wipe()
         self.generation += 1
         self.lineage, self.reached = (), START_POSITION
@@ -132,7 +132,7 @@ class Machine:
         self._identify()
 
     def move(self, *, power: bool = False) -> None:
-        """It stops, and will come back under another address."""
+        """Stop the server, and give its machine another address."""
         if power:
             self.cut_power()
         else:
@@ -164,9 +164,9 @@ class Server:
         self.members: Members = ()
         self._server_ids: dict[str, str] = {}
         self._introduced_ids: dict[str, str] = {}
-        #: Its -retry-join: where the others are when it is started. Whoever moves later is not where it says.
+        #: Its -retry-join: the others' addresses at its start. Later moves make them stale.
         self._joins = [f"{m.name}:{PORT}" for m in self.cluster.machines if m is not machine and not m.is_gone]
-        #: what clients have asked of this process: told when it dies
+        #: client requests in flight, which are notified when this process dies
         self.asked: dict[Any, None] = {}
         world.note(self.host, f"starts as {self.id}")
         loop.run_now(self._start)
@@ -281,7 +281,7 @@ class Server:
             self.machine.reached = max(place, self.machine.reached)
 
     async def stop(self) -> None:
-        """In order; the process ends with it."""
+        """Shut down gracefully, and exit the process."""
         raft = self.raft
         if raft is not None and raft.is_leader:
             with contextlib.suppress(RostraError, TimeoutError):
@@ -347,12 +347,12 @@ class Server:
     def _follow_servers(self) -> None:
         listed = {m.id for m in self.members}
         heard = self.raft.accepted_peers if self.raft is not None else ()
-        strangers = [m for m in heard if m.id not in listed]
-        servers = (*self.members, *strangers)
+        introduced = [m for m in heard if m.id not in listed]
+        servers = (*self.members, *introduced)
         self._server_ids.clear()
         self._server_ids.update({m.key_hash: m.id for m in self.members})
         self._introduced_ids.clear()
-        self._introduced_ids.update({m.key_hash: m.id for m in strangers})
+        self._introduced_ids.update({m.key_hash: m.id for m in introduced})
         if self.raft is not None:
             self.peers.follow(servers)
         self.endpoint.drop_removed_servers()
@@ -427,7 +427,7 @@ class Server:
             self.raft.accept(server_id, connection)
 
     def spoke(self, to: str, payload: bytes) -> None:
-        """A Raft message leaves this process."""
+        """Report an outgoing Raft message to the oracle."""
         kind, oracle = payload[1], self.cluster.oracle
         if kind not in (_ANSWER, _REQUEST_VOTE, _VOTE, _STALE) or self.machine.is_copy:
             return
@@ -457,7 +457,7 @@ class Server:
         question.answered(self, outcome)
 
     async def read(self, mode: str, key: str) -> tuple[int, int, bytes | None]:
-        """(the state's index, the answer's index, the value)."""
+        """Return (the state's index, the response's index, the value)."""
         if not self.is_up:
             raise NoLeader
         await self.node.barrier(mode)
@@ -471,7 +471,7 @@ class Server:
 
 
 class ObservedRole(Role):
-    """Tells the oracle of leaderships as they begin."""
+    """A `Role` that reports each new leadership to the oracle."""
 
     def __init__(self, *parts: Any) -> None:
         super().__init__(*parts)
@@ -485,7 +485,7 @@ class ObservedRole(Role):
 
 
 class ObservedLinks(Links):
-    """Lets the oracle see what leaves."""
+    """`Links` that report outgoing messages to the oracle."""
 
     def _attach(self, link: Link, connection: FrameConnection) -> None:
         connection.__class__ = _ObservedConnection

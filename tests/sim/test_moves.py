@@ -1,4 +1,4 @@
-"""Servers that come back under other addresses while they cannot reach each other: told in order, on virtual time."""
+"""Scripted scenarios in virtual time: servers restart at new addresses while they cannot reach each other."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SEEDS = range(5)
 
 
 class Story:
-    """A quiet cluster whose machines do what the test says."""
+    """A cluster without random faults, whose machines the test controls."""
 
     def __init__(self, seed: int, voters: int) -> None:
         self.world = World(seed)
@@ -47,7 +47,7 @@ class Story:
         self.until(self.cluster.has_converged, "all servers are equal and know where each of them is")
 
     def cut(self, machine: Machine) -> Callable[[], None]:
-        """Cut off from all others. Ends the cut."""
+        """Partition a machine from all others. Return a function that heals the partition."""
         network = self.cluster.network
         others = [m.name for m in self.machines if m is not machine]
         pairs = [(machine.name, o) for o in others] + [(o, machine.name) for o in others]
@@ -79,7 +79,7 @@ def story(request: pytest.FixtureRequest) -> Iterator[Callable[[int], Story]]:
 
 
 @pytest.mark.parametrize("story", SEEDS, indirect=True)
-def test_a_server_that_knows_only_old_addresses_is_looked_for_by_those_that_have_a_leader(
+def test_server_with_stale_addresses_is_found_by_the_majority(
     story: Callable[[int], Story],
 ) -> None:
     told = story(3)
@@ -88,7 +88,7 @@ def test_a_server_that_knows_only_old_addresses_is_looked_for_by_those_that_have
     told.write()
     for machine in told.machines:
         machine.move()
-    told.start(away)  # it is told where the others are: there is nobody
+    told.start(away)  # none of its join addresses is reachable
     for machine in rest:
         machine.move()
     end = told.cut(away)

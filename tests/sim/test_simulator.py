@@ -1,4 +1,4 @@
-"""The simulator in small, and that it sees what it is there to see. `make sim` runs it at length."""
+"""Short simulator runs, and tests that the simulator detects injected bugs. `make sim` does the long runs."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ def outcomes() -> list[Outcome]:
     return [run_seed(seed) for seed in SEEDS]
 
 
-def test_clusters_keep_their_promises_whatever_happens_to_them(outcomes: list[Outcome]) -> None:
+def test_invariants_hold_under_random_faults(outcomes: list[Outcome]) -> None:
     failed = [outcome.report() for outcome in outcomes if outcome.invariant]
     assert not failed, "\n\n".join(failed)
 
 
-def test_seeds_have_enough_in_them_to_count(outcomes: list[Outcome]) -> None:
+def test_seeds_contain_enough_faults_and_operations(outcomes: list[Outcome]) -> None:
     assert sum(outcome.counts_as_seed for outcome in outcomes) >= 0.9 * len(outcomes)
     for has in ("has_snapshots", "has_members", "has_reads"):
         assert sum(getattr(outcome, has) for outcome in outcomes) >= 0.3 * len(outcomes), has
 
 
 @pytest.mark.parametrize("seed", [3, 8])
-def test_a_seed_is_the_same_run_each_time_with_and_without_a_trace(outcomes: list[Outcome], seed: int) -> None:
+def test_seed_is_deterministic_with_and_without_a_trace(outcomes: list[Outcome], seed: int) -> None:
     assert run_seed(seed).digest == run_seed(seed, trace=10).digest == outcomes[seed].digest
     assert outcomes[seed].digest != outcomes[seed + 1].digest
 
@@ -48,12 +48,12 @@ def _first_failure(seeds: range, profile: Any = Profile.of) -> Outcome:
     pytest.fail(f"none of {len(seeds)} seeds has failed")
 
 
-def test_a_write_that_is_applied_twice_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_duplicate_apply_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Clients, "remember", lambda *_: None)
     assert _first_failure(range(5)).invariant in ("applied exactly once", "results follow the order")
 
 
-def test_a_promise_before_the_disk_has_it_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_acknowledgement_before_sync_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     def post(self: Links, peer_id: str, message: dict[str, Any]) -> None:
         link = self.links.get(peer_id)
         if link is not None and link.is_up:
@@ -69,7 +69,7 @@ def test_a_promise_before_the_disk_has_it_is_seen(monkeypatch: pytest.MonkeyPatc
     )
 
 
-def test_a_failure_names_its_seed_and_how_to_see_it_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failure_report_names_the_seed_and_the_rerun_command(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Clients, "remember", lambda *_: None)
     outcome = run_seed(_first_failure(range(5)).seed)
     assert f"--seed {outcome.seed}" in outcome.report()
@@ -92,7 +92,7 @@ class _Machine:
         self.open = OpenDisk(self.disk, self.loop)
 
     def do(self, *steps: Any) -> list[Any]:
-        """In a lane, to the end."""
+        """Run work in a lane until it finishes."""
         outcomes: list[Any] = []
         for step in steps:
             self.open.submit("lane", step, lambda result, error: outcomes.append(error or result))
@@ -134,7 +134,7 @@ def test_the_disk_keeps_what_was_synced_and_may_lose_the_rest(seed: int) -> None
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_file_is_created_whole_or_not_at_all_when_the_power_goes(seed: int) -> None:
+def test_file_creation_is_atomic_under_power_failure(seed: int) -> None:
     machine = _Machine(seed)
     machine.disk.when_syncing = machine.disk.power_cut
     machine.do(lambda: machine.open.create("f", b"whole"))
@@ -143,7 +143,7 @@ def test_a_file_is_created_whole_or_not_at_all_when_the_power_goes(seed: int) ->
         assert machine.content("f") == b"whole"
 
 
-def test_a_killed_process_leaves_what_it_wrote_to_the_system_until_the_power_goes() -> None:
+def test_writes_of_a_killed_process_last_until_a_power_failure() -> None:
     lost = 0
     for seed in range(20):
         machine = _Machine(seed)

@@ -18,16 +18,16 @@ from typing import Any
 
 from rostra.wire import scheduler
 
-#: A loop that is never out of work lets time pass after so many rounds of it.
+#: After this many rounds, a loop that is never idle lets time advance.
 ITERATIONS_MAX = 100
 
 
 class ProcessExit(BaseException):
-    """Ends the callback in which a process has ended itself (`fail_stop`)."""
+    """Raised to abort the callback in which a process exits (`fail_stop`)."""
 
 
 class Handle:
-    """A callback that is due, as asyncio's handles are: it can be cancelled."""
+    """A scheduled callback that can be cancelled, like asyncio's handles."""
 
     __slots__ = ("args", "callback", "due")
 
@@ -60,23 +60,23 @@ class Clock:
 
 
 class World:
-    """The scheduler. `chance` is the only source of chance in a run."""
+    """The scheduler. `chance` is the only source of randomness in a run."""
 
     def __init__(self, seed: int) -> None:
         self.chance = random.Random(seed)
         self.now = 0.0
-        self.events = 0  # that happened: the witness that two runs were the same
+        self.events = 0  # the number of events, compared to check determinism
         self._heap: list[tuple[float, int, Loop | None, Handle]] = []
         self._sequence = 0
         #: asyncio's running loop: that of the process which did something last.
         self.running: Loop | None = None
-        #: Lines of what happened, the newest last; only where somebody wants to read them.
+        #: The trace lines, newest last. Recorded only on request.
         self.trace: deque[str] | None = None
         #: (what, detail) of the first broken invariant.
         self.violation: tuple[str, str] | None = None
 
     def at(self, when: float, callback: Callable[..., Any], *args: Any) -> Handle:
-        """Something that happens outside of all processes."""
+        """Schedule an event outside all processes."""
         handle = Handle(callback, args)
         self._sequence += 1
         heapq.heappush(self._heap, (when, self._sequence, None, handle))
@@ -86,12 +86,14 @@ class World:
         return self.at(self.now + seconds, callback, *args)
 
     def post(self, when: float, loop: Loop, handle: Handle) -> None:
-        """`handle` is due in the process of `loop`."""
+        """Schedule `handle` in the process of `loop`."""
         self._sequence += 1
         heapq.heappush(self._heap, (when, self._sequence, loop, handle))
 
     def run(self, until: Callable[[], bool], deadline: float) -> None:
-        """Let things happen until `until()` (asked after each event of the world), a violation or the deadline."""
+        """Run until `until()` is true (checked after each world event), an invariant is violated, or the deadline
+        passes.
+        """
         heap, pop = self._heap, heapq.heappop
         while heap and self.violation is None:
             if heap[0][0] > deadline:  # it stays for the next run
@@ -110,7 +112,7 @@ class World:
                     return
 
     def leave(self) -> None:
-        """No process is running."""
+        """Unset the running loop."""
         self.running = None
         _set_running_loop(None)
 
@@ -119,14 +121,14 @@ class World:
             self.trace.append(f"{self.now:10.6f} {who:<4} {what}")
 
     def violated(self, invariant: str, detail: str) -> None:
-        """The run has failed; only the first failure counts."""
+        """Fail the run. Only the first violation is kept."""
         if self.violation is None:
             self.violation = (invariant, detail)
             self.note("", f"VIOLATION {invariant}: {detail}")
 
 
 class Unhurried(scheduler.Scheduler):
-    """No time passes within a turn, so there is always room in it."""
+    """A scheduler whose budget never runs out, because no time passes within a turn."""
 
     def begin(self) -> bool:
         return True
@@ -142,19 +144,19 @@ class Unhurried(scheduler.Scheduler):
 
 
 class Loop(asyncio.AbstractEventLoop):
-    """The event loop of one process. Dead, it runs nothing, and nothing that it scheduled happens."""
+    """The event loop of one process. Once it is dead, none of its callbacks run."""
 
     def __init__(self, world: World, name: str, clock: Clock, *, unhandled: Callable[[dict[str, Any]], None]) -> None:
         self.world, self.name, self.clock = world, name, clock
-        #: whose loop this is
+        #: the process that owns this loop
         self.process: Any = None
         self.is_dead = False
-        #: So many callbacks on, `burnt` is called in the middle of its work and kills or pauses it; below zero: never.
+        #: After this many callbacks, `burnt` is called to kill or pause the process in mid-work. Negative means never.
         self.fuse = -1
         self.burnt: Callable[[], None] = lambda: None
-        #: How likely a turn is interrupted between two callbacks, so that others get in between.
+        #: Probability that other processes run between two callbacks of a turn.
         self.interrupted = 0.0
-        #: How much longer each look at the fine clock says that work has taken.
+        #: How far each `perf` reading advances that clock.
         self.perf_step = 0.0
         self._perf = 0.0
         scheduler._of_loop[self] = {
@@ -174,7 +176,7 @@ class Loop(asyncio.AbstractEventLoop):
     # -- what the world does
 
     def fire(self, handle: Handle) -> None:
-        """A timer or something from outside is due."""
+        """Run a timer or an external event that is due."""
         if self.is_dead:
             return
         if self._paused_until > self.world.now:
@@ -184,7 +186,7 @@ class Loop(asyncio.AbstractEventLoop):
         self._run()
 
     def pause(self, seconds: float) -> None:
-        """The process stands still: its clock runs, its sockets fill."""
+        """Pause the process. Its clock keeps running, and its sockets fill."""
         until = self.world.now + seconds
         if until > self._paused_until:
             self._paused_until = until
@@ -242,7 +244,7 @@ class Loop(asyncio.AbstractEventLoop):
         world.post(world.now + world.chance.random() * 0.001, self, Handle(_nothing, ()))
 
     def run_now(self, callback: Callable[..., Any], *args: Any) -> None:
-        """As if the process had called it; for what the simulator starts."""
+        """Call a function inside the process, on behalf of the simulator."""
         self.fire(Handle(callback, args))
 
     def kill(self) -> None:
@@ -251,7 +253,7 @@ class Loop(asyncio.AbstractEventLoop):
         self._missed.clear()
 
     def clear(self) -> None:
-        """After the run: end what it has begun, in an order, so that no finalizer does it at some other time."""
+        """Close the process's tasks in a fixed order after the run, so that no finalizer does it later."""
         self.is_dead = True
         for task in self._tasks:
             if not task.done():
@@ -294,7 +296,7 @@ class Loop(asyncio.AbstractEventLoop):
     def call_at(self, when: float, callback: Callable[..., Any], *args: Any, context: Any = None) -> Handle:  # type: ignore[override]
         handle = Handle(callback, args, when or 1e-9)
         if not self.is_dead:
-            # Time passes, if only a nanosecond: who waits for what is left of a moment would wait for ever.
+            # Advance by at least a nanosecond, or a wait for a tiny remainder of time would never end.
             soonest = self.world.now + (1e-9 if when > self._now else 0.0)
             self.world.post(max(self.clock.true(when), soonest), self, handle)
         return handle

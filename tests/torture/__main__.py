@@ -38,9 +38,9 @@ from tests.torture.hosts import Cluster, Host
 INSIDE = "ROSTRA_TORTURE_INSIDE"
 UNSHARE = ["unshare", "--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
 SHOWN = 40
-#: How long start, last faults, healing and checks may take beside the asked time.
+#: Extra time for startup, the last faults, healing and checks.
 BEYOND_S = 400.0
-#: Fewer acknowledged writes a minute than this are no proof of anything.
+#: A run with fewer acknowledged writes a minute proves nothing.
 LEAST_WRITES = 60
 COUNTERS = {
     "leaderships": "leaderships",
@@ -54,7 +54,7 @@ COUNTERS = {
 
 
 def enter_namespaces() -> bool:
-    """Run this program again in namespaces of its own (then it does not return). False where there are none."""
+    """Re-execute this program in new namespaces, without returning. Return False if namespaces are unavailable."""
     unshare = UNSHARE if os.geteuid() == 0 else [*UNSHARE, "--user", "--map-root-user"]
     for tool in ("unshare", "ip", "nft", "mount"):
         if shutil.which(tool) is None:
@@ -71,7 +71,7 @@ def enter_namespaces() -> bool:
 
 
 def prepare_namespace() -> None:
-    """`ip netns` keeps its names in /run: a place of our own, so that nothing of ours is left outside."""
+    """Give `ip netns` a private /run, so that the run leaves nothing on the host."""
     subprocess.run(["mount", "-t", "tmpfs", "tmpfs", "/run"], check=True)
     os.mkdir("/run/netns")
 
@@ -87,11 +87,11 @@ class Run:
         self.load: Load
         self.faults: Faults
         self.violations: list[str] = []
-        self.bad: list[tuple[Op, list[Op]]] = []  # what cannot be explained, and the history of its key
+        self.bad: list[tuple[Op, list[Op]]] = []  # operations that cannot be linearized, each with its key's history
         self.stale: Counter[str] = Counter()
         self.facts: dict[str, Any] = {}
-        self.sums: Counter[str] = Counter()  # of the servers' counters, over all their lives
-        self.log_bytes = (0.0, 0.0)  # memory of a log: the largest seen, the bound
+        self.sums: Counter[str] = Counter()  # totals of the servers' counters, across restarts
+        self.log_bytes = (0.0, 0.0)  # Raft log memory: (the peak, the limit)
 
     def note(self, text: str) -> None:
         print(f"  {self.servers} servers, {time.monotonic() - self._began:6.1f} s: {text}", flush=True)
@@ -163,7 +163,7 @@ class Run:
             self.violations.append(f"{when}: {e}")
 
     def _compare_servers(self) -> None:
-        """Each server's own state, row by row, once all have applied the same."""
+        """Compare the servers' states row by row, once all have applied the same index."""
 
         def state(host: Host, what: str) -> tuple[int, bytes]:
             answer = host.ask("GET", f"/v1/{what}?stale&recurse", timeout_s=30)
@@ -270,7 +270,7 @@ def summary(runs: list[Run], options: argparse.Namespace, took_s: float) -> str:
 
 
 def keep(run: Run, directory: Path) -> None:
-    """Histories and logs of what went wrong."""
+    """Save the histories and logs of a failed run."""
     directory.mkdir(parents=True, exist_ok=True)
     for op, ops in run.bad:
         (directory / (op.key.replace("/", "-") + ".history")).write_text("".join(f"{o}\n" for o in ops))

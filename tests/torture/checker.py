@@ -25,7 +25,7 @@ Past = tuple[str | None, int]
 
 
 class GaveUp(Exception):
-    """More pasts than the bound: nothing can be said."""
+    """The search exceeded `PASTS_MAX`, so the result is unknown."""
 
 
 @dataclass(slots=True)
@@ -37,7 +37,7 @@ class Violation:
 
 
 def check(ops: Iterable[Op], *, pasts_max: int = PASTS_MAX) -> Violation | None:
-    """None when the operations on one key, absent at first, are linearizable. Raises GaveUp."""
+    """Return None if the operations on one key, absent at first, are linearizable. Raises GaveUp."""
     ops = [op for op in ops if op.outcome != NOT_DONE and not (op.kind == READ and op.outcome == UNKNOWN)]
     writers = {op.value: op for op in ops if op.kind in (PUT, CAS) and op.outcome != REFUSED}
     search = _Search(pasts_max)
@@ -58,7 +58,7 @@ def check(ops: Iterable[Op], *, pasts_max: int = PASTS_MAX) -> Violation | None:
 
 
 def _events(ops: Sequence[Op]) -> list[tuple[int, bool, int, Op]]:
-    """Calls and answers in time; at the same time calls come first, which permits more and forbids nothing rightly."""
+    """Return calls and responses in time order. Calls win ties, which avoids false violations."""
     events = [(op.call, False, i, op) for i, op in enumerate(ops) if op.mode != STALE]
     events += [(op.end, True, i, op) for i, op in enumerate(ops) if op.outcome != UNKNOWN and op.end != NEVER]
     return sorted(events, key=lambda event: event[:3])
@@ -90,7 +90,7 @@ class _Search:
             self.pasts = {(value, done | bit) if _after(op, value) else (value, done) for value, done in self.pasts}
 
     def close(self, op: Op) -> None:
-        """All pasts have it: its bit may be another's."""
+        """Release the bit of an operation that has taken effect in all pasts."""
         bit = self._bits.pop(id(op))
         del self._open[bit]
         self._free.append(bit)
@@ -119,7 +119,7 @@ class _Search:
         self.pasts = found
 
     def _settled(self, value: str | None, done: int) -> Past:
-        """With the operations that change nothing and are possible here."""
+        """Extend a past with the read-only operations that are possible in it."""
         for bit, op in self._open.items():
             if not done & bit and _is_idle(op) and _after(op, value):
                 done |= bit
@@ -127,12 +127,12 @@ class _Search:
 
 
 def _is_idle(op: Op) -> bool:
-    """Whether it changes nothing, whenever it takes effect."""
+    """Return whether the operation never changes the value."""
     return op.kind == READ or op.outcome == REFUSED
 
 
 def _after(op: Op, value: str | None) -> tuple[str | None] | None:
-    """(The value after `op` took effect on `value`,), or None where its outcome would have been another one."""
+    """Return the value after `op` as a 1-tuple, or None if its outcome is impossible on `value`."""
     if op.kind == READ:
         return (value,) if value == op.value else None
     if op.kind == DELETE:
@@ -149,7 +149,7 @@ def _after(op: Op, value: str | None) -> tuple[str | None] | None:
 
 
 def stale_reads(ops: Iterable[Op]) -> list[Op]:
-    """Reads, not of mode stale, that saw an older version than was known to be there when they were called."""
+    """Find non-stale reads that returned an older version than was known when they began."""
     ops = sorted((op for op in ops if op.outcome == DONE), key=lambda op: op.end)
     version = {op.value: op.version for op in ops if op.kind == READ and op.value is not None}
     known: list[tuple[int, int]] = []  # (since, version)
@@ -170,7 +170,7 @@ def stale_reads(ops: Iterable[Op]) -> list[Op]:
 
 
 def versions(ops: Iterable[Op]) -> Violation | None:
-    """A value that was seen at two versions was written twice."""
+    """Find values that were seen at two versions, and so were written twice."""
     seen: dict[str, int] = {}
     for op in ops:
         if op.kind == READ and op.outcome == DONE and op.value is not None:

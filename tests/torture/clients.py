@@ -45,11 +45,11 @@ MODE_QUERY = {DEFAULT: "", CONSISTENT: "?consistent", STALE: "?stale"}
 
 
 class Lost(Exception):
-    """No answer to what was sent."""
+    """A request was sent, and got no response."""
 
 
 class NeverSent(Exception):
-    """There was nobody to send it to."""
+    """The request was not sent, because the connection failed."""
 
 
 class Connection:
@@ -60,7 +60,7 @@ class Connection:
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
     async def ask(self, method: str, path: str, body: bytes = b"", *, timeout_s: float) -> Answer:
-        """Raises Lost, NeverSent."""
+        """Send a request and return the response. Raises Lost or NeverSent."""
         try:
             async with asyncio.timeout(3.0):
                 streams = self._streams or await self._open()
@@ -112,7 +112,7 @@ class Load:
         self._hosts, self._rng, self._name, self._note_pause = hosts, rng, name, note
         self.history = History()
         self.ledger: dict[str, str] = {}  # key → outcome of its only write
-        self.texts: Counter[str] = Counter()  # what errors said
+        self.texts: Counter[str] = Counter()  # error messages
         self.ending = False
         self.last_done_ns = time.monotonic_ns()
         self.longest_pause_s = 0.0
@@ -126,7 +126,7 @@ class Load:
         return time.monotonic_ns() - self._began_ns
 
     async def run(self, per_host: int) -> None:
-        """Until `ending` is set."""
+        """Run the clients until `ending` is set."""
         async with asyncio.TaskGroup() as tasks:
             for host in self._hosts:
                 for i in range(per_host):
@@ -167,7 +167,7 @@ class Load:
         connection.close()
 
     async def read(self, connection: Connection, key: str, mode: str, name: str, rng: random.Random) -> Op | None:
-        """A read that is noted; None when it was not answered."""
+        """Read a key and record the operation. Return None if there was no response."""
         op = Op(READ, key, 0, mode=mode, client=name)
         return op if await self._read(connection, op, rng) else None
 
@@ -208,7 +208,7 @@ class Load:
             self._done()
             return True
         self.texts[f"write: {answer.status} {answer.text[:100]}"] += 1
-        if answer.text.startswith(NO_LEADER):  # the product's word that it was not done, and never will be
+        if answer.text.startswith(NO_LEADER):  # this error guarantees that the write is never applied
             self.history.end(op, NOT_DONE, self.now())
         else:
             self._unanswered(op)

@@ -1,8 +1,8 @@
-"""Everything that is done to the cluster, one method for each kind: hurt, hold, heal, and see that the victim is back.
+"""Fault injection, with one method for each kind: inject, wait, heal, and check that the victim recovers.
 
-`Faults.run` deals the kinds from a shuffled bag at the asked rate, at most two at a time, never two on one server. The
-order of kinds, victims and durations comes from the seed; when they meet the clients' requests does not. A victim that
-does not come back in time is a violation, like any that the checks find.
+`Faults.run` draws the kinds from a shuffled list at the requested rate, at most two at a time and never two on one
+server. The seed decides the order of kinds, victims and durations, but not how they interleave with client requests. A
+victim that does not recover in time is a violation.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ Kind = Callable[[], Awaitable[str]]
 
 
 class Busy(Exception):
-    """The servers that it needs are all in other faults."""
+    """The servers that a fault needs are all victims of other faults."""
 
 
 class Faults:
@@ -77,11 +77,11 @@ class Faults:
             self.kinds.update(kinds)
 
     def keep_only(self, kinds: Sequence[str]) -> None:
-        """Those whose names contain one of these words."""
+        """Keep only the kinds whose names contain one of these words."""
         self.kinds = {kind: run for kind, run in self.kinds.items() if any(word in kind for word in kinds)}
 
     async def run(self, until: float, per_minute: float) -> None:
-        """Until that monotonic time. All victims are back when it returns."""
+        """Inject faults until the given monotonic time. All victims have recovered on return."""
         bag: list[str] = []
         running: set[asyncio.Task[None]] = set()
         due = time.monotonic()
@@ -118,7 +118,7 @@ class Faults:
 
     @contextlib.asynccontextmanager
     async def _victims(self, n: int, *, leader: float = 0.5) -> AsyncIterator[list[Host]]:
-        """`n` servers for this fault alone, the leader first with that probability. Raises Busy."""
+        """Reserve `n` servers for one fault, with the leader first at the given probability. Raises Busy."""
         free = [s for s in self.cluster.servers if not s.busy]
         if len(free) < n:
             raise Busy
@@ -184,7 +184,7 @@ class Faults:
             send(tree[0], signal.SIGKILL)
             await asyncio.to_thread(host.process.wait, 5.0)
             await self._hold(0.5, 2.0)
-            await asyncio.to_thread(host.kill)  # a proxy's or a core's last second
+            await asyncio.to_thread(host.kill)  # a proxy or the server process may take a second to exit
             await self._restart([host])
         return host.name
 
@@ -199,7 +199,7 @@ class Faults:
     # -- the network
 
     def _sides(self) -> tuple[list[str], list[str]]:
-        """A minority of the servers and some clients on one side, the rest on the other."""
+        """Split the hosts into a minority of the servers with some clients, and the rest."""
         servers, clients = self.cluster.servers, self.cluster.clients
         leader = self.cluster.some_leader(random.Random(self._rng.random())) if self._rng.random() < 0.6 else None
         few = self._rng.sample(servers, self._rng.randint(1, (len(servers) - 1) // 2))
@@ -256,7 +256,7 @@ class Faults:
 
     def _spoil(self, kind: str) -> Kind:
         async def spoil() -> str:
-            """A power cut of one, or of all at once."""
+            """Simulate a power failure of one server, or of all at once."""
             n = len(self.cluster.servers) if self._rng.random() < 0.3 else 1
             async with self._victims(n) as hosts:
                 await asyncio.gather(*(asyncio.to_thread(host.kill) for host in hosts))
@@ -334,7 +334,7 @@ class Faults:
     # -- the members
 
     def _prepare_operator(self) -> bool:
-        """Whether there is an operator API; then servers are promoted as soon as they have caught up."""
+        """Return whether the operator API exists. If so, have servers promoted as soon as they catch up."""
         server = self.cluster.servers[0]
         if server.ask("GET", RAFT + "configuration").status != 200:
             return False
@@ -353,7 +353,7 @@ class Faults:
             self._list_changes = False
 
     async def _transfer(self) -> str:
-        """It counts where it was done: others that are under way may leave nobody to lead."""
+        """Transfer leadership. Only a success is counted, because concurrent faults may leave no eligible server."""
         host = self._rng.choice(self.cluster.servers)
         try:
             answer = await asyncio.to_thread(host.ask, "POST", RAFT + "transfer-leader", b"", timeout_s=10.0)
@@ -364,7 +364,7 @@ class Faults:
         return f"to {json.loads(answer.body)['Leader']['Node']}, asked at {host.name}"
 
     async def _replace(self) -> str:
-        """A server's disk is lost: remove it, start it with an empty one, let it in, wait until it votes."""
+        """Replace a server that lost its disk: remove it, start it empty, admit it, and wait until it votes."""
         async with self._alone(), self._victims(1, leader=0.3) as (host,):
             await asyncio.to_thread(host.kill)
             node_id = (host.data_dir / "node-id").read_text().strip()
@@ -373,7 +373,7 @@ class Faults:
             host.start()
             added = await asyncio.to_thread(self._operate, host, "POST", f"peer?name={host.name}")
             voted = await asyncio.to_thread(self._wait_voter, host)
-        return f"{host.name}: removed in {removed:.1f} s, let in in {added:.1f} s, votes in {voted:.1f} s"
+        return f"{host.name}: removed in {removed:.1f} s, admitted in {added:.1f} s, votes in {voted:.1f} s"
 
     async def _remove_and_add(self) -> str:
         async with self._alone(), self._victims(1, leader=0.3) as (host,):
@@ -382,10 +382,10 @@ class Faults:
             await self._hold(0.0, 2.0)
             added = await asyncio.to_thread(self._operate, host, "POST", f"peer?name={host.name}")
             voted = await asyncio.to_thread(self._wait_voter, host)
-        return f"{host.name}: removed in {removed:.1f} s, let in again in {added:.1f} s, votes in {voted:.1f} s"
+        return f"{host.name}: removed in {removed:.1f} s, admitted again in {added:.1f} s, votes in {voted:.1f} s"
 
     def _operate(self, but: Host, method: str, what: str, also_done: str = "\0") -> float:
-        """Ask other servers until it is done: those that are in other faults may not be able to. Seconds it took."""
+        """Retry a request on other servers, which may have faults too, until it succeeds. Return the seconds taken."""
         others = itertools.cycle([host for host in self.cluster.servers if host is not but])
         began = time.monotonic()
 

@@ -1,7 +1,7 @@
-"""What clients saw: operations on keys with the times of call and answer, and what became of them.
+"""The history of client operations on keys, with their call times, response times and outcomes.
 
-All clients of a run live in one process, so one monotonic clock orders calls and answers. A written value names its
-write: no two writes of a run have the same one. `None` stands for "there is no such key".
+All clients of a run are in one process, so one monotonic clock orders calls and responses. Each write of a run has a
+unique value. `None` means that the key does not exist.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 
 PUT, CAS, DELETE, READ = "put", "cas", "delete", "read"
-#: How fresh a read must be. A stale one may be of any past.
+#: Consistency modes. A stale read may return any earlier state.
 DEFAULT, CONSISTENT, STALE = "default", "consistent", "stale"
 
 #: The outcomes of an operation. REFUSED: a compare-and-set that did not match. NOT_DONE: certainly without effect.
@@ -59,10 +59,10 @@ class History:
         self.outcomes: Counter[tuple[str, str]] = Counter()
 
     def begin(self, op: Op) -> None:
-        """It is about to be sent: whatever happens from now on, it may have been done."""
+        """Record an operation just before it is sent. From now on, it may take effect."""
         self.keys[op.key].append(op)
 
     def end(self, op: Op, outcome: str, at: int = NEVER) -> None:
-        """It was answered; or nobody waits for the answer any more."""
+        """Record the response, or that the client stopped waiting for it."""
         op.outcome, op.end = outcome, at
         self.outcomes[f"{op.kind} {op.mode}".strip(), outcome] += 1

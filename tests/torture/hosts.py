@@ -1,8 +1,8 @@
-"""The cluster that is tortured: real `rostra agent` processes, each on a host of its own, and how to hurt one of them.
+"""The cluster under test: real `rostra agent` processes, each on its own host, and the faults of a single host.
 
-With a network (`network.py`) a host is a namespace, and its clients sit on it: what cuts the host off does not cut off
-its clients. Without one, hosts are loopback addresses. The last server's data lies on a small filesystem of its own
-where one can be mounted. Methods block; `Host.busy` says that a fault has it.
+With a network (`network.py`), a host is a namespace that also holds its clients, so a partition does not separate them
+from it. Without one, hosts are loopback addresses. If mounting is possible, the last server's data is on its own small
+filesystem. Methods block. `Host.busy` is set while a fault uses the host.
 """
 
 from __future__ import annotations
@@ -111,13 +111,13 @@ class Host:
     # -- asking it
 
     def socket(self) -> socket.socket:
-        """Not connected yet, for its HTTP port."""
+        """Return an unconnected socket for the host's HTTP port."""
         if self._cluster.network is not None:
             return self._cluster.network.socket_of(self.name)
         return socket.socket(socket.AF_INET, socket.SOCK_STREAM)
 
     def ask(self, method: str, path: str, body: bytes | None = None, *, timeout_s: float = 10.0) -> Answer:
-        """Over a connection of its own. Raises OSError, HTTPException."""
+        """Send a request over a new connection. Raises OSError or HTTPException."""
         connection = http.client.HTTPConnection(self.address, HTTP, timeout=timeout_s)
         connection.sock = self.socket()
         connection.sock.settimeout(timeout_s)
@@ -143,14 +143,14 @@ class Host:
     # -- its disk
 
     def fill_disk(self) -> None:
-        """Not one page more than what is used."""
+        """Leave no free page on the host's filesystem."""
         assert self.has_small_disk
         at = os.statvfs(self.data_dir)
         used_kb = (at.f_blocks - at.f_bfree) * at.f_frsize // 1024
         _mount("-o", f"remount,size={used_kb}k", str(self.data_dir))
 
     def wipe(self) -> None:
-        """As if it got a new disk."""
+        """Delete the host's data, as if its disk was replaced."""
         for path in self.data_dir.iterdir():
             if path.is_dir():
                 shutil.rmtree(path)
@@ -209,7 +209,7 @@ class Cluster:
         self.wait_settled(30)
 
     def wait_settled(self, within_s: float) -> None:
-        """All know the same leader, and a write through every agent succeeds."""
+        """Wait until all agree on the leader, and a write through every agent succeeds."""
 
         def settled() -> bool:
             assert self.leader() is not None
@@ -235,7 +235,7 @@ class Cluster:
         return next((host for host in self.servers if host.address == address), None)
 
     def some_leader(self, rng: random.Random) -> Host | None:
-        """The leader as a server chosen at random has it: it may know better, or no longer."""
+        """Return the leader according to a random server, whose view may be newer or older than the others'."""
         servers = [host for host in self.servers if not host.busy]
         return self.leader([rng.choice(servers)]) if servers else None
 

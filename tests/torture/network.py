@@ -1,8 +1,8 @@
-"""Hosts on a switch: one network namespace each, and what the switch does not let through.
+"""Hosts on a bridge, with one network namespace each, and partitions between them.
 
-To be used inside namespaces of one's own (`__main__.py` makes them): the bridge lies in the caller's network, all of it
-is gone with the last process. Who is cut off from whom is a set of pairs of ports at the bridge, so faults that overlap
-add up. Only IP is dropped: who cannot be reached is silent, nothing is refused and no connection closed.
+Use this only inside private namespaces (`__main__.py` creates them): the bridge is in the caller's network, and
+disappears with the last process. A partition is a set of pairs of bridge ports, so overlapping faults add up. Only IP
+packets are dropped: an unreachable host is silent, and no connection is refused or closed.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def _run(*argv: str, stdin: str = "") -> None:
 
 
 def enter(namespace_fd: int) -> None:
-    """The calling thread's sockets belong to that namespace from now on."""
+    """Move the calling thread into a network namespace."""
     if _libc.setns(namespace_fd, CLONE_NEWNET):
         raise OSError(ctypes.get_errno(), "setns")
 
@@ -74,7 +74,7 @@ class Network:
         return self._fds[host]
 
     def socket_of(self, host: str) -> socket.socket:
-        """A TCP socket of that host. A socket belongs to where its thread was when it was made."""
+        """Create a TCP socket in a host's namespace. A socket stays in the namespace in which it was created."""
         made: list[socket.socket | BaseException] = []
 
         def make() -> None:
@@ -126,7 +126,7 @@ def _element(pair: tuple[str, str]) -> str:
 
 
 def between(some: Iterable[str], others: Iterable[str]) -> Pairs:
-    """Both directions."""
+    """Return the pairs for both directions."""
     return one_way(some, others) | one_way(others, some)
 
 

@@ -1,8 +1,7 @@
-"""What a power cut may leave behind the end of a journal: a torn, a zeroed or a garbage tail, in the last segment.
+"""The damage that a power failure may leave: a torn, zeroed or garbage tail in the last segment, and unfinished files.
 
-And beside it, files that were not finished. Only bytes after the last whole frame are touched: all that was synced, and
-so all that was promised, lies before. The layout is read here without the product's code (frame: length, CRC seeded
-with the place, body), so that a journal which misreads itself is not believed.
+Only bytes after the last whole frame are touched, so all synced and acknowledged data stays. The format (length, CRC
+seeded with the position, body) is parsed without the product's code, so that a bug in its reader cannot hide.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ def end_of(data: bytes, number: int) -> int:
 
 
 def spoil(directory: Path, kind: str, rng: random.Random) -> str:
-    """Write such a tail behind the journal in `directory`, whose server is dead. What was done, in words."""
+    """Append a damaged tail to the journal of a stopped server. Return a description of the damage."""
     path = last_segment(directory)
     data = path.read_bytes()
     end = end_of(data, int(path.name.rpartition("-")[2]))
@@ -53,7 +52,7 @@ def spoil(directory: Path, kind: str, rng: random.Random) -> str:
 
 
 def leave_behind(directory: Path, rng: random.Random) -> None:
-    """Files that were never finished or, while a snapshot came in, not synced to their end: nobody was told of them."""
+    """Create unfinished files and unsynced parts of a received snapshot. None of them was acknowledged."""
     following = int(last_segment(directory).name.rpartition("-")[2]) + 1
     for name in (f"journal-{following:08d}.new", "snapshot-taking.new"):
         if rng.random() < 0.5:
@@ -80,7 +79,7 @@ def _tail(kind: str, before: bytes, others: Sequence[bytes], rng: random.Random)
         return b"".join(sectors)
     if kind == GARBAGE:
         return rng.randbytes(rng.choice([1, 7, 100, 4096, 100_000]))
-    # What lay on these blocks before: frames of elsewhere, or of the same place in another segment.
+    # Stale content of these blocks: frames from another offset, or from the same offset of another segment.
     if others and rng.random() < 0.5 and len(other := rng.choice(others)) > len(before):
         return other[len(before) : len(before) + 8192]
     start = rng.randrange(max(1, len(before) - 4096))

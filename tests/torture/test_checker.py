@@ -136,12 +136,12 @@ BAD: dict[str, list[Op]] = {
 
 
 @pytest.mark.parametrize("name", GOOD)
-def test_a_good_history_is_linearizable(name: str) -> None:
+def test_good_history_is_accepted(name: str) -> None:
     assert check(GOOD[name]) is None
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_a_bad_history_is_not(name: str) -> None:
+def test_bad_history_is_rejected(name: str) -> None:
     assert check(BAD[name]) is not None
 
 
@@ -149,7 +149,7 @@ def test_a_bad_history_is_not(name: str) -> None:
 
 
 def explained(order: Sequence[Op]) -> bool:
-    """Whether the outcomes fit when the operations are done in this order, and each later than what it follows."""
+    """Return whether this order of operations explains their outcomes, and respects real time."""
     value: str | None = None
     past: set[str | None] = {None}
     for i, op in enumerate(order):
@@ -171,7 +171,7 @@ def explained(order: Sequence[Op]) -> bool:
 
 
 def by_brute_force(ops: Sequence[Op]) -> bool:
-    """All orders of the answered operations with each subset of the others. A stale read has no earliest time."""
+    """Try all orders of the completed operations with each subset of the others. A stale read has no earliest time."""
     ops = [Op(op.kind, op.key, -1, *_rest(op)) if op.mode == STALE else op for op in ops]
     must = [op for op in ops if op.outcome != UNKNOWN]
     may = [op for op in ops if op.outcome == UNKNOWN]
@@ -187,7 +187,7 @@ def _rest(op: Op) -> tuple[int, str, str | None, str | None, str]:
 
 
 def invented(rng: random.Random, size: int) -> list[Op]:
-    """A small history with outcomes at random: about half of them can be explained."""
+    """Return a small history with random outcomes. About half of them are linearizable."""
     ops: list[Op] = []
     for i in range(size):
         call = rng.randrange(20)
@@ -205,7 +205,7 @@ def invented(rng: random.Random, size: int) -> list[Op]:
     return ops
 
 
-def test_the_search_agrees_with_all_orders() -> None:
+def test_search_agrees_with_brute_force() -> None:
     rng = random.Random(7)
     verdicts = set()
     for _ in range(1500):
@@ -216,7 +216,7 @@ def test_the_search_agrees_with_all_orders() -> None:
     assert verdicts == {True, False}
 
 
-def test_many_open_writes_are_given_up_on_and_not_called_good() -> None:
+def test_search_gives_up_on_too_many_open_writes() -> None:
     ops = [put(f"v{i}", i) for i in range(30)]
     ops += [cas("x", f"w{i}", 100 + i, 300, REFUSED) for i in range(30)]
     ops.append(cas("v29", "z", 200, 201))

@@ -1,4 +1,4 @@
-"""The table of hazards in docs/internals/raft.md is true: what it names is there, and what is there is named."""
+"""The table of hazards in docs/internals/raft.md matches the code, the tests and the mutants."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ import pytest
 from tests.mutants.catalogue import MUTANTS
 
 ROOT = Path(__file__).parents[4]
-#: Of the research that this layer stands on.
+#: The known hazards of pysyncobj.
 HAZARDS = {f"H{number}" for number in range(1, 25)}
-#: Rules that the issue names beside them.
+#: Further rules that the table must have.
 RULES = {"ACK", "LEASE", "DEDUP", "CRC", "BOOTSTRAP"}
 
 
@@ -40,7 +40,7 @@ ROWS = {row.id: row for row in rows()}
 
 
 def named(cell: str, directory: str) -> Iterator[tuple[str, str]]:
-    """(path, name in it) of each `file.py` and the `names` that follow it; the file alone with an empty name."""
+    """Return (path, name) for each `file.py` and the `names` after it. The file itself has an empty name."""
     path = ""
     for word in re.findall(r"`([^`]+)`", cell):
         if word.endswith(".py"):

@@ -1,4 +1,4 @@
-"""Pre-votes of servers that lose their leader at the same moment: one of them asks on, the other lets it."""
+"""Pre-votes of servers that lose their leader at the same moment: one continues, and the other yields."""
 
 from __future__ import annotations
 

@@ -60,7 +60,7 @@ def flip(disk: RecordedDisk, name: str, at: int) -> None:
 
 
 def log_of(journal: Journal) -> list[tuple[int, int]]:
-    """(index, term)"""
+    """Return the (index, term) of each entry."""
     return [(index, term) for _, index, term in journal[:]]
 
 
@@ -368,7 +368,7 @@ def test_the_memory_of_the_entries_is_counted_as_they_come_and_go(disk: Recorded
 
 
 def filled(disk: RecordedDisk, *, last: int = 25) -> Journal:
-    """Entries 1 to `last` in segments of 1 KiB, one sync each."""
+    """Return a journal with entries 1 to `last` in segments of 1 KiB, with one sync each."""
     journal = open_journal(disk, segment_bytes=1024)
     journal.setCurrentTerm(3, "n2")
     for index in range(1, last + 1):
@@ -580,7 +580,7 @@ def test_a_segment_that_was_being_made_is_made_again(disk: RecordedDisk) -> None
 
 
 def test_open_syncs_the_writes_of_a_killed_process(disk: RecordedDisk) -> None:
-    """Only then may the next process promise it again."""
+    """The next process may acknowledge those writes only after a sync."""
     journal = open_journal(disk)
     add(journal, 1)
     disk.fails = lambda step: OSError(errno.EIO, "Input/output error") if step[0] == "sync" else None
@@ -713,7 +713,7 @@ def test_a_failed_disk_is_reported_once_and_never_tried_again(
 
 
 class SlowDisk(DirectoryDisk):
-    """A real directory on which a sync lasts until it is let go."""
+    """A real directory in which a sync blocks until the test releases it."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
@@ -831,7 +831,7 @@ def test_without_a_disk_all_is_durable_at_once() -> None:
 
 
 def write_golden_story(disk: RecordedDisk) -> Journal:
-    """Ends in the second segment, the only one left, with each kind of record in it."""
+    """Write a journal that ends with only its second segment, which holds every record type."""
     journal = Journal.open(disk, cluster_id="5e1f", node_id="node-a", segment_bytes=700, allocate_bytes=1024)
     journal.add(b"\x01", 1, 0)
     journal.setCurrentTerm(1, "node-a")

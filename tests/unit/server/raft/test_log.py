@@ -1,4 +1,4 @@
-"""RaftLog alone, and among peers whose every word the test decides."""
+"""RaftLog alone, and with scripted peers."""
 
 from __future__ import annotations
 
@@ -304,7 +304,7 @@ async def test_announce_commit_sends_the_commit_index_at_once(
     peer.heard.clear()
     peer.answers(entries)
     assert await write == 1
-    raft.announce_commit()  # unless a heartbeat was due in the turn of the commit, and has told it
+    raft.announce_commit()  # a no-op if a heartbeat in the turn of the commit has already announced it
     assert [message["commit_index"] for message in peer.heard] == [raft.commit_index]
 
 
@@ -361,7 +361,7 @@ async def test_a_leader_whose_disk_hangs_lets_another_one_lead(
         assert not [message for message in peer.heard if message["type"] in ("pre_vote", "request_vote")]
     finally:
         release.set()
-    await peer.votes()  # with its disk back it stands again, as nobody else has
+    await peer.votes()  # with its disk back it campaigns again, since no other server has
     await peer.hears_entries()
     assert (raft.is_leader, raft.term) == (True, 2)
 
@@ -400,7 +400,7 @@ async def test_process_pause_is_not_a_disk_stall(machine: Machine, tmp_path: Pat
 
 
 def hang(raft: RaftLog, release: asyncio.Event) -> None:
-    """Its disk ends no write until `release`."""
+    """Block the server's disk writes until `release`."""
     writer: Any = raft._journal._writer
     loop, write = asyncio.get_running_loop(), writer.write
 

@@ -29,7 +29,7 @@ TIMING = Timing(heartbeat_s=0.05, election_min_s=0.3, election_max_s=0.6)
 
 
 class PatientDisk(DirectoryDisk):
-    """A real directory; what is handed to a lane is done when the test says so."""
+    """A real directory whose lanes run jobs only when the test says so."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
@@ -46,7 +46,7 @@ class PatientDisk(DirectoryDisk):
 
 @pytest.fixture(autouse=True)
 def _core_clock_stands(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Or a stall of 50 ms between two lines would bring a heartbeat, and one of 0.3 s the end of a leadership."""
+    """Freeze pysyncobj's clock. Otherwise a stall of 50 ms would cause a heartbeat, and one of 0.3 s a step-down."""
     now = library.monotonicTime()
     monkeypatch.setattr(library, "monotonicTime", lambda: now)
 
@@ -136,7 +136,7 @@ class Server(Transport):  # type: ignore[misc]
         self.now_ns += int(seconds * 1e9)
 
     def hear(self, peer_id: str, **message: Any) -> list[Message]:
-        """The message, then a tick; what was said in answer to that peer."""
+        """Deliver a message and tick. Return the responses to that peer."""
         before = len(self.sent)
         self.guard.inbound(peer_id, message)
         self.core.doTick(0)
@@ -207,7 +207,7 @@ def test_h2_entries_sent_twice_in_other_batches_truncate_nothing() -> None:
 
 
 def test_h2_a_known_prefix_proves_no_more_than_itself() -> None:
-    """Entries behind it may be another leader's: they are neither acknowledged nor committed."""
+    """Later entries may be another leader's, so they are neither acknowledged nor committed."""
     server = Server()
     server.append("b", 1, 1, 0, entries(2, 6, 1))
     answer = server.append("c", 2, 1, 0, entries(2, 3, 1), commit_index=6)
@@ -359,7 +359,9 @@ def test_h19_an_answer_counts_when_the_leaders_own_disk_has_the_entry(tmp_path: 
 
 
 def test_h19_sole_voter_sends_nothing_until_its_term_is_durable(tmp_path: Path) -> None:
-    """No vote was asked for, so nothing waited for the disk; after a power cut it could lead the same term again."""
+    """A sole voter requests no votes, so nothing waited for the disk. After a power failure it could lead the same term
+    again.
+    """
     disk = PatientDisk(tmp_path)
     server = Server(others=(), journal=Journal.open(disk, cluster_id="c1", node_id="a"))
     server.wait(1.0)
@@ -379,7 +381,7 @@ def test_h19_sole_voter_sends_nothing_until_its_term_is_durable(tmp_path: Path) 
 
 
 def to_b(server: Server) -> list[tuple[int, int]]:
-    """(first, last) of the entries in each append to b since the last time; (0, 0) for an empty one."""
+    """Return (first, last) of each append to b since the previous call, or (0, 0) for an empty append."""
     said = [message for to, message in server.sent if to == "b" and message["type"] == "append_entries"]
     server.sent.clear()
     return [(m["entries"][0][1], m["entries"][-1][1]) if m["entries"] else (0, 0) for m in said]
@@ -617,7 +619,7 @@ def test_transfer_offer_of_another_term_is_ignored() -> None:
 
 
 def test_an_offer_of_leadership_is_taken_at_once_or_never() -> None:
-    """The leader takes an answer of this term, to what it said after the offer, for a refusal."""
+    """The leader takes a same-term response to any later message as declining the offer."""
     server = Server()
     server.append("b", 3, 1, 0)
     server.guard.inbound("b", {"type": "timeout_now", "term": 3})
@@ -647,7 +649,7 @@ def test_lost_leader_link_shortens_the_election_timeout() -> None:
 
 
 def with_learners() -> Server:
-    """a and b vote, and c and d are only told."""
+    """Make a and b voters, and c and d learners."""
     server = Server(others=("b", "c", "d"))
     server.core.set_peers(["b"], ["c", "d"])
     server.replication.set_members((("b", True), ("c", False), ("d", False)))
@@ -688,7 +690,7 @@ def test_h21_learner_vote_is_ignored() -> None:
 
 
 def test_h21_a_server_that_is_not_in_our_list_is_answered_and_may_win_the_votes_of_its_own() -> None:
-    """Ours may be old."""
+    """This server's member list may be outdated."""
     server = Server()
     server.wait(1.0)
     server.core.campaign_in(-1.0)
@@ -737,7 +739,7 @@ def test_h3_h4_h22_pysyncobj_never_compacts_the_log() -> None:
 
 
 def test_h9_pysyncobj_never_loads_a_snapshot() -> None:
-    """It would swallow a failure and go on with an empty state."""
+    """pysyncobj would swallow a failure and continue with an empty state."""
     server = Server()
     with pytest.raises(Internal, match="snapshot of its own"):
         server.core._SyncObj__loadDumpFile(clearJournal=True)

@@ -20,7 +20,7 @@ MEMBERS = [Member(node, "127.0.0.1", 0, f"key-{node}", node) for node in ("a", "
 
 
 def lived(lineage: str, last_index: int = 10, starts: int = 0) -> dict[str, Any]:
-    """Of a server whose processes have had these names; a letter each."""
+    """Build a "lived" message. Each letter is the name of one of the server's processes."""
     return {"starts": starts or len(lineage), "lineage": tuple(lineage), "last_index": last_index}
 
 

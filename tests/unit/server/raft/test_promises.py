@@ -18,7 +18,7 @@ from tests.support.raft_peers import STEADY, Machine, Peer, propose
 
 
 class Clock:
-    """The clock of leases, put forward by hand."""
+    """A lease clock that the test advances."""
 
     def __init__(self) -> None:
         self._ahead_ns = 0
@@ -47,18 +47,18 @@ async def until(condition: Callable[[], object]) -> None:
 #: Nobody steps down or campaigns meanwhile, however busy the machine is.
 PATIENT = Timing(heartbeat_s=0.02, election_min_s=3.0, election_max_s=6.0)
 
-#: For what has to wait for an election timeout.
+#: For tests that must wait for an election timeout.
 BRISK = Timing(heartbeat_s=0.02, election_min_s=0.3, election_max_s=0.35)
 
 
 async def leading(
     machine: Machine, directory: Path | None, *, timing: Timing = PATIENT, clock: Clock | None = None, **more: Any
 ) -> tuple[RaftLog, Peer]:
-    """A leader of a, b and c whose no-op is committed, and b, which answers only when the test says so."""
+    """Return a leader of a, b and c whose no-op is committed, and the scripted peer b."""
     clock = clock or Clock()
     raft = await machine.start(directory, ["b", "c"], timing=timing, clock=clock, **more)
     peer = Peer(raft, "b")
-    clock.put_forward(timing.election_min_s)  # it has been loyal for long enough
+    clock.put_forward(timing.election_min_s)  # leader stickiness has expired
     raft._syncobj.campaign_in(-1.0)
     raft._turns.schedule()
     await peer.votes()

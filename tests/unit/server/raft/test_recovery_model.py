@@ -1,7 +1,7 @@
-"""The plan against random histories of Raft itself: what it calls safe, committed or never acknowledged is true.
+"""Check recovery plans against random Raft histories: their claims of safe, committed and never acknowledged are true.
 
-The model knows what the survivors do not: which entries were committed, and who helped. Elections, replication,
-commits and snapshots follow Raft's rules in any order; then some servers survive and a plan is made of them.
+The model knows what the survivors do not: which entries were committed, and by which servers. Elections, replication,
+commits and snapshots follow Raft's rules in any order. Then a plan is made from a subset of the servers.
 """
 
 from __future__ import annotations
@@ -125,7 +125,7 @@ class History:
         server.first = max(server.first, self.chance.choice([server.commit, self.chance.randint(1, server.commit)]))
 
     def found(self, server: Server) -> Found:
-        """As its directory would be read; the index of the last commit may be behind the truth."""
+        """Return the server's state as read from its directory. The recorded commit index may lag."""
         commit = self.chance.randint(max(1, server.commit - 2), server.commit)
         snapshot = None
         if server.snapshot:
@@ -141,12 +141,12 @@ def has(server: Server, entry: Entry) -> bool:
 
 
 def check(history: History, survivors: Sequence[Server]) -> str:
-    """Asserts that the plan is true; what it was about."""
+    """Assert that the plan is correct, and return which cases it covered."""
     by_path = {f"/{s.name}": s for s in survivors}
     (plan,) = plan_recovery([history.found(s) for s in survivors])
     assert plan.contradictions == ()
     if plan.startable:
-        # Whoever they elect has all that was ever acknowledged.
+        # Any leader that they can elect has every acknowledged entry.
         assert len(survivors) >= history.majority
         return "startable"
     assert len(survivors) < history.majority

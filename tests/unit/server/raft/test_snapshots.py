@@ -1,4 +1,4 @@
-"""Snapshots on disk: there whole or not at all, believed only when every byte is what was written."""
+"""Snapshot files are written atomically, and accepted only if every byte is intact."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def write(disk: Any, index: int = 40, term: int = 3, parts: list[bytes] = CHUNKS
 
 
 def receive(disk: Any, snapshot: Snapshot, image: bytes, *, step: int = 300, stop: int | None = None) -> Incoming:
-    """All pieces up to `stop`, from where an earlier attempt ended."""
+    """Receive the chunks up to `stop`, resuming an earlier attempt."""
     incoming = Incoming(disk, "c1", snapshot.id, snapshot.index, snapshot.term, snapshot.size)
     end = len(image) if stop is None else stop
     while incoming.offset < end:
@@ -239,7 +239,7 @@ def test_damaged_snapshot_is_reported_and_the_previous_one_used(disk: RecordedDi
 
 
 def test_foreign_frames_are_detected(disk: RecordedDisk) -> None:
-    """Of another file, at the same offsets: only the end knows."""
+    """Frames of another file at the same offsets are detected only by the final frame."""
     one = write(disk, parts=[b"aaaa", b"bbbb"])
     image = disk.image(one.name)
     other = write(disk, parts=[b"aaaa", b"cccc"])

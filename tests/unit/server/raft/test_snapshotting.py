@@ -1,4 +1,6 @@
-"""Snapshots at work: taken while writes go on, sent piece by piece, installed whole or not at all, and started from."""
+"""Snapshots in a running RaftLog: taken during writes, sent in chunks, installed atomically, and restored at
+startup.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +48,7 @@ async def verdict(raft: RaftLog) -> None:
 
 
 def written(directory: Path, index: int, term: int, applied: list[bytes]) -> Snapshot:
-    """A snapshot of `applied` in `directory`, in chunks of a hundred."""
+    """Write a snapshot of `applied` to `directory`, in chunks of a hundred."""
     disk = DirectoryDisk(directory, lock=False, inline=True)
     writer = SnapshotWriter(
         disk, cluster_id="c1", node_id="b", index=index, term=term, members=MEMBERS, members_index=0
@@ -77,12 +79,12 @@ class Leader:
         self.peer.say(type="snapshot", term=3, r=1, size=len(self.data), offset=offset, data=data, **about)
 
     async def says(self, offset: int, data: bytes) -> Message:
-        """A piece; the answer to it."""
+        """Send a chunk, and return the response."""
         self.piece(offset, data)
         return await self.peer.hears("snapshot_answer")
 
     async def sends_all(self, piece_bytes: int = 700) -> Message:
-        """The last answer."""
+        """Send all chunks, and return the last response."""
         answer = await self.says(0, b"")
         while not answer["done"]:
             answer = await self.says(answer["offset"], self.data[answer["offset"] :][:piece_bytes])
@@ -108,7 +110,7 @@ async def test_h3_restart_keeps_the_entries_after_the_snapshot(machine: Machine,
 
 
 async def test_h3_restart_reconciles_snapshot_and_log_after_a_crash(machine: Machine, tmp_path: Path) -> None:
-    """The snapshot was received and is on the disk; the log is still what it was before: another leader's."""
+    """The received snapshot is on disk, but the log still has another leader's entries."""
     raft = await machine.start(tmp_path, ["b", "c"])
     peer = Peer(raft, "b")
     entries = [(b"\0\x91\xc4\x01x", index, 1) for index in range(2, 6)]
@@ -166,7 +168,7 @@ async def test_h9_a_snapshot_from_before_the_log_does_not_stand_in_for_a_lost_on
 
 
 class SlowCapture(AppliedEntries):
-    """Takes many steps to copy its table, and would notice if it changed meanwhile."""
+    """A state that takes many steps to copy its table, and detects changes during the copy."""
 
     def capture(self) -> Iterator[bytes | None]:
         for _ in range(200):
@@ -289,14 +291,14 @@ async def test_restart_completes_an_interrupted_compaction(
 
 
 async def until_taken(raft: RaftLog) -> None:
-    """A snapshot; one that was begun when there was no room may still fail."""
+    """Retry until a snapshot succeeds. One that began while the disk was full may still fail."""
     async with asyncio.timeout(30):
         while await raft._snapshots.take() is None:
             await asyncio.sleep(0)
 
 
 def full_for_snapshots(raft: RaftLog) -> Callable[[], None]:
-    """Its disk has no room for a new snapshot; what is returned makes some."""
+    """Make new snapshots fail with a full disk. Return a function that frees space."""
     disk: Any = raft._storage.disk
     start = disk.start
 
@@ -313,7 +315,7 @@ def full_for_snapshots(raft: RaftLog) -> Callable[[], None]:
 
 
 async def fill(raft: RaftLog) -> asyncio.Future[Any]:
-    """Write until a write has to wait; that one."""
+    """Write until a write blocks, and return that write."""
     for _ in range(200):
         has_room, write = raft._snapshots.has_room, propose(raft, b"x" * 500)
         if not has_room:
@@ -557,7 +559,7 @@ async def test_outdated_snapshot_rolls_nothing_back(machine: Machine, tmp_path: 
 
 
 async def test_round_of_a_previous_leader_is_not_echoed(machine: Machine, tmp_path: Path) -> None:
-    """It would take the number for its own, and have a lease that nobody gave."""
+    """The new leader would take the round for its own, and assume a lease that no follower granted."""
 
     class Slow(Loading):
         def feed(self, chunk: bytes) -> None:
@@ -588,7 +590,7 @@ async def test_a_snapshot_of_what_this_server_has_already_changes_nothing(machin
 
 
 async def sending(machine: Machine, directory: Path) -> tuple[RaftLog, Peer, Snapshot]:
-    """A leader whose log begins behind what b lacks, and b, which has said that it has nothing."""
+    """Return a leader that has compacted the entries that b lacks, and b, which has reported an empty log."""
     raft = await machine.start(directory, limits=SMALL)
     for number in range(40):
         await propose(raft, b"%02d" % number * 500)
