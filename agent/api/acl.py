@@ -53,6 +53,7 @@ from rostra.server.state.acl import (
     TokenRow,
     Tokens,
 )
+from rostra.server.state.protocols import Query
 from rostra.server.state.rows import read_row
 from rostra.wire.caller import Caller
 from rostra.wire.durations import MILLISECOND, SECOND, format_duration
@@ -107,6 +108,7 @@ _TOKEN = Table(
 _QUESTION = Table(fields(types.TEXT, "resource access segment"), is_strict=False)
 
 Json = dict[str, Any]
+_Linkable = type[Policies] | type[Roles]
 Handler = Callable[[Request, Agent], Awaitable[Response]]
 
 
@@ -196,7 +198,7 @@ def _role_json(row: RoleRow, policies: Mapping[Key, Row]) -> Json:
     }
 
 
-def _token_json(row: TokenRow, policies: Mapping[Any, Any], roles: Mapping[Any, Any], secret: str = "") -> Json:
+def _token_json(row: TokenRow, policies: Mapping[Key, Row], roles: Mapping[Key, Row], secret: str = "") -> Json:
     """Return a token's JSON. If `secret` is "", SecretID is omitted."""
     links = _links(row, policies, roles)
     return {
@@ -222,27 +224,29 @@ def _time(ms: int) -> str:
 # -- lookups and request parsing ---------------------------------------------------------------------------------------
 
 
-async def rows_of(request: Request, agent: Agent, query: Any) -> Mapping[Key, Row]:
+async def rows_of(request: Request, agent: Agent, query: Query[object]) -> Mapping[Key, Row]:
     return (await agent.results.fetch(query, mode=read_options(request, agent).mode, token=request.token)).rows
 
 
-async def row_of(request: Request, agent: Agent, of: Any, key: str) -> Any:
+async def row_of(request: Request, agent: Agent, of: Callable[..., Query[object]], key: str) -> Row | None:
     """Return the row with this key, or None. `of` is the type of query, such as `Policies`."""
     return (await rows_of(request, agent, of(only=(key,)))).get(key)
 
 
-async def _among(request: Request, agent: Agent, of: Any, wanted: Iterable[str]) -> Mapping[Key, Row]:
+async def _among(request: Request, agent: Agent, of: _Linkable, wanted: Iterable[str]) -> Mapping[Key, Row]:
     """Return the policies or roles with these IDs or names, by ID. An older server sends all others, too."""
     only = tuple(sorted(set(wanted)))
     return await rows_of(request, agent, of(only=only)) if only else {}
 
 
-async def _named(request: Request, agent: Agent, of: Any, name: str) -> Any:
+async def _named(request: Request, agent: Agent, of: _Linkable, name: str) -> Row | None:
     """Return the row of the policy or role with this name, or None."""
     return next((row for row in (await _among(request, agent, of, [name])).values() if row[1] == name), None)
 
 
-async def _ids(request: Request, agent: Agent, given: Iterable[Json] | None, of: Any, what: str) -> tuple[str, ...]:
+async def _ids(
+    request: Request, agent: Agent, given: Iterable[Json] | None, of: _Linkable, what: str
+) -> tuple[str, ...]:
     """Return the IDs of the linked policies or roles, deduplicated. Raises HttpError for an unknown name."""
     given = list(given or ())
     rows = await _among(request, agent, of, (link["name"] for link in given if not link["id"]))
@@ -344,7 +348,7 @@ async def policy_by_name(request: Request, agent: Agent) -> Response:
     )
 
 
-def _policy_shown(row: Row) -> Response:
+def _policy_shown(row: Row | None) -> Response:
     if row is None:
         raise HttpError(403, _NOT_FOUND)
     return json_response(_policy_json(read_row(PolicyRow, row)))
@@ -403,7 +407,7 @@ async def roles(request: Request, agent: Agent) -> Response:
     return json_response([_role_json(row, known) for row in rows if not wanted or wanted in row.policies])
 
 
-async def _for_list(request: Request, agent: Agent, of: Any, linked: set[str]) -> Mapping[Key, Row]:
+async def _for_list(request: Request, agent: Agent, of: _Linkable, linked: set[str]) -> Mapping[Key, Row]:
     """Return the policies or roles with the `linked` IDs. Above LINKS_MAX IDs, fetch and return all of them."""
     return await (rows_of(request, agent, of()) if len(linked) > LINKS_MAX else _among(request, agent, of, linked))
 
@@ -420,7 +424,7 @@ async def role_by_name(request: Request, agent: Agent) -> Response:
     )
 
 
-async def _role_shown(request: Request, agent: Agent, row: Row) -> Response:
+async def _role_shown(request: Request, agent: Agent, row: Row | None) -> Response:
     if row is None:
         raise HttpError(404, "")
     role = read_row(RoleRow, row)
@@ -543,7 +547,7 @@ async def own_token(request: Request, agent: Agent) -> Response:
         if row.modify_index > options.index or left_s <= 0:
             break
         await asyncio.sleep(min(LOOK_EVERY_S, left_s))
-    names = {i: (i, name) for i, name in found["names"].items()}
+    names: dict[Key, Row] = {i: (i, name) for i, name in found["names"].items()}
     headers = consistency_headers(options.mode, row.modify_index, barrier)
     return json_response(_token_json(row, names, names, request.token or ANONYMOUS_SECRET), headers=headers)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import uuid
-from typing import Any
 
 from rostra.agent.api.acl import Json, as_declared, deleted, routes, row_of, rows_of, token_shown, uuid_in
 from rostra.agent.context import Agent
@@ -187,7 +186,7 @@ async def set_binding(request: Request, agent: Agent) -> Response:
             compiled(body["selector"], _SELECTED)
         except BadRequest as e:
             raise HttpError(500, f"invalid Binding Rule: Selector is invalid: {e.message}") from None
-    given: dict[str, Any] = {name: body[name] for name in ("description", "selector", "bind_type", "bind_name")}
+    given: dict[str, object] = {name: body[name] for name in ("description", "selector", "bind_type", "bind_name")}
     given |= {"method": body["auth_method"], "variables": dict(body["bind_vars"] or {})}
     command = SetBinding(wanted.lower() or str(uuid.uuid4()), given, exists=bool(wanted))
     await write(agent.servers, command, request.caller)

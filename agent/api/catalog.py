@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import lru_cache, partial
 from typing import Any
@@ -294,7 +295,7 @@ async def deregister(request: Request, agent: Agent) -> Response:
     return json_response(True)
 
 
-def _node_of(body: dict[str, Any], agent: Agent) -> str:
+def _node_of(body: Mapping[str, object], agent: Agent) -> str:
     if body["datacenter"] not in ("", agent.datacenter):
         raise HttpError(500, "No path to datacenter")
     if not body["node"]:
@@ -302,7 +303,7 @@ def _node_of(body: dict[str, Any], agent: Agent) -> str:
     return str(body["node"])
 
 
-def service_map(given: dict[str, Any]) -> dict[str, Any]:
+def service_map(given: dict[str, Any]) -> dict[str, object]:
     """Convert a catalog registration's Service to fields of ServiceRow. Raises HttpError, BadRequest.
 
     Empty fields are omitted, as for checks, because every server validates, logs and decodes all that is sent.

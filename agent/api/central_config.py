@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
 
 from rostra.agent.api.ui import in_turns, read_lists
 from rostra.agent.cluster.cache import Rendering
@@ -21,11 +20,14 @@ from rostra.mesh.fields import Json
 from rostra.mesh.merge import merged
 from rostra.server.state.catalog import NodeServices
 from rostra.server.state.config_entry import ChainEntries, ConfigEntries
+from rostra.server.state.protocols import Query
 from rostra.server.state.rows import ServiceRow, read_row
 from rostra.wire.errors import Denied
 
 
-async def answer_services(request: Request, agent: Agent, query: Any, view: Rendering, *, cacheable: bool) -> Response:
+async def answer_services(
+    request: Request, agent: Agent, query: Query[object], view: Rendering, *, cacheable: bool
+) -> Response:
     """Respond like `reads.answer` to a query of instances, merging central defaults into proxies if requested.
 
     With `?merge-central-config`, a blocking query also ends when an entry changes. Entries that the token may not read
@@ -57,11 +59,11 @@ async def answer_services(request: Request, agent: Agent, query: Any, view: Rend
 
 
 async def _entries_for(
-    request: Request, agent: Agent, query: Any, mode: Mode
-) -> tuple[dict[EntryKey, Json], dict[Any, int]]:
+    request: Request, agent: Agent, query: Query[object], mode: Mode
+) -> tuple[dict[EntryKey, Json], dict[Query[object], int]]:
     """Return the entries that apply to the proxies among the query's rows, and the index of each query read."""
     found = await agent.results.fetch(query, mode=mode, token=request.token)
-    wanted: set[Any] = set()
+    wanted: set[Query[object]] = set()
     async for key, row in in_turns(found.rows):
         if (service := _proxy_in(query, key, row)) is not None:
             proxy = settings_of(service)
@@ -77,7 +79,7 @@ async def _entries_for(
     return entries, indexes
 
 
-def _proxy_in(query: Any, key: Key, row: Row) -> ServiceRow | None:
+def _proxy_in(query: Query[object], key: Key, row: Row) -> ServiceRow | None:
     if key == WHOLE_KEY:
         return None
     service = read_row(ServiceRow, row if isinstance(query, NodeServices) else row[1])

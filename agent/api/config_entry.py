@@ -58,6 +58,7 @@ from rostra.runtime.filter import Fields, Kind
 from rostra.server.state.ca import Roots
 from rostra.server.state.config_entry import ChainEntries, ChangeEntries, ConfigEntries
 from rostra.server.state.health import ConnectInstances
+from rostra.server.state.protocols import Query
 from rostra.server.state.rows import ConfigEntryRow, read_row
 from rostra.wire.bounds import check_arguments
 from rostra.wire.codec import encode_value
@@ -198,7 +199,7 @@ def _body(request: Request) -> Json:
         raise BadRequest(f"Bad request: Request decoding failed: {problem}") from None
 
 
-async def entry_in(request: Request, given: Any) -> Decoded:
+async def entry_in(request: Request, given: object) -> Decoded:
     """Decode an entry of this request. Empty unknown fields are named in the warning header."""
     ignored: list[Path] = []
     decoded = await read_entry_in_turns(given, ignored)
@@ -266,7 +267,7 @@ def _idle(entry: Json) -> list[str]:
 
 
 async def _about(request: Request, agent: Agent, entry: Json) -> AsyncIterator[str]:
-    async def rows(query: Any) -> Mapping[Key, Row]:
+    async def rows(query: Query[object]) -> Mapping[Key, Row]:
         return (await agent.results.fetch(query, token=request.token)).rows
 
     asks_http = "JWT" in entry or any("Permissions" in source for source in entry.get("Sources", ()))

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import lru_cache, partial
-from typing import Any
 
 from rostra.agent.api.central_config import answer_services
 from rostra.agent.checks.check import aggregate
@@ -30,6 +29,7 @@ from rostra.agent.views.row_filters import Among, InState, NodeWith, guarded, pa
 from rostra.server.state.catalog import Nodes
 from rostra.server.state.gateway import GatewayInstances
 from rostra.server.state.health import Checks, ConnectInstances, NodeChecks, ServiceInstances
+from rostra.server.state.protocols import Query
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow, read_row
 
 _SERVICE_ID = CheckRow._fields.index("service_id")
@@ -71,7 +71,7 @@ async def connect(request: Request, agent: Agent) -> Response:
     return await _answer_instances(ConnectInstances, request, agent)
 
 
-async def _answer_instances(of: Callable[[str], Any], request: Request, agent: Agent) -> Response:
+async def _answer_instances(of: Callable[[str], Query[object]], request: Request, agent: Agent) -> Response:
     name, query = request.require("service", "Missing service name"), request.query
     view = _instances(query.flag("passing"), tuple(query.all("tag")), tuple(query.all("node-meta")))
     response = await answer_services(request, agent, of(name), view, cacheable=True)
@@ -135,7 +135,7 @@ async def _checks_of(request: Request, agent: Agent, wanted: str, metas: list[st
     return response
 
 
-def names_with(metas: list[str], nodes: Mapping[Any, Row]) -> frozenset[str]:
+def names_with(metas: list[str], nodes: Mapping[Key, Row]) -> frozenset[Key]:
     """Return the names of the nodes that have every `name:value` in their Meta."""
     wanted = NodeWith(pairs(metas))
     return frozenset(name for name, row in nodes.items() if not wanted.against(name, row))

@@ -38,6 +38,7 @@ from rostra.runtime.flags import BOOLEANS
 from rostra.server.state.catalog import Nodes
 from rostra.server.state.health import ConnectInstances, ServiceInstances
 from rostra.server.state.prepared_query import DeleteQuery, Queries, QueriesToRun, QueryRow, SetQuery
+from rostra.server.state.protocols import Query
 from rostra.server.state.rows import NodeRow, read_row
 from rostra.wire.errors import BadRequest
 
@@ -112,7 +113,7 @@ def _id(request: Request, during: str) -> str:
     return query_id.lower()
 
 
-def _given(table: Table, raw: Any, *, unread: list[str]) -> dict[str, object]:
+def _given(table: Table, raw: object, *, unread: list[str]) -> dict[str, object]:
     """Return the fields present in the body. Unlike `read`, this preserves the difference between null and []."""
     body = given(table, raw, unread=unread)
     unread += drop_empty_unknown(_SERVICE, body.get("service"))
@@ -249,7 +250,7 @@ def _find(request: Request, definitions: RowSet[object]) -> QueryRow:
 
 
 async def _rows(
-    request: Request, agent: Agent, query: Any, options: ReadOptions
+    request: Request, agent: Agent, query: Query[object], options: ReadOptions
 ) -> tuple[RowSet[object], Barrier, bool]:
     """Return the rows, their barrier, and whether `?cached` was served from a watch, without asking a server."""
     if options.cached:

@@ -13,6 +13,7 @@ from typing import Any
 
 from rostra.agent.api.catalog import CHECK_IN_CATALOG, SERVICE_IN_CATALOG, TENANCY, check_map, service_map
 from rostra.agent.api.kv import given_session, locking_session
+from rostra.agent.cluster.interface import Row
 from rostra.agent.context import Agent
 from rostra.agent.definitions import types
 from rostra.agent.definitions.fields import drop_empty_unknown, quoted, read
@@ -30,7 +31,7 @@ from rostra.server.state.kv import DeleteKey, DeleteTree, SetKey
 from rostra.server.state.txn import LOOKS, PARTS_MAX, LookAtCatalog, LookAtKey, LookAtTree, transact
 from rostra.wire.codec import encode_value
 from rostra.wire.errors import BadRequest, Conflict, Denied, RostraError, TooLarge
-from rostra.wire.methods.sessions import TXN_DENIED, TXN_READ, TxnRead
+from rostra.wire.methods.sessions import TXN_DENIED, TXN_READ, TxnErrors, TxnOutcome, TxnRead
 
 Given = dict[str, Any]  # the fields of an operation or of its object
 
@@ -95,7 +96,7 @@ async def transaction(request: Request, agent: Agent) -> Response:
     return response
 
 
-async def _write(request: Request, agent: Agent, parts: list[Any], *, is_aborted: bool) -> Any:
+async def _write(request: Request, agent: Agent, parts: list[object], *, is_aborted: bool) -> TxnOutcome:
     """Send the parts to the Raft log and return the outcome. A missing permission is an error of its operation."""
     try:
         return await write(agent.servers, transact(parts, is_aborted=is_aborted), request.caller)
@@ -109,7 +110,7 @@ async def _write(request: Request, agent: Agent, parts: list[Any], *, is_aborted
         return (), ()  # until all servers are upgraded, only the invalid operations are reported
 
 
-async def _denied(request: Request, agent: Agent, parts: list[object]) -> Any:
+async def _denied(request: Request, agent: Agent, parts: list[object]) -> TxnErrors:
     """Return (position, message) for each part that the caller lacks a permission for."""
     try:
         return await agent.servers.call(TXN_DENIED, {"parts": transact(parts).parts}, caller=request.caller)
@@ -124,7 +125,7 @@ def _is_unconditional(part: object) -> bool:
     return isinstance(part, DeleteTree) or (isinstance(part, DeleteKey) and part.cas is None)
 
 
-def _with_errors(outcome: Any, positions: list[int], invalid: list[tuple[int, str]]) -> Any:
+def _with_errors(outcome: TxnOutcome, positions: list[int], invalid: list[tuple[int, str]]) -> TxnOutcome:
     """Add the validation errors in `invalid` to an outcome. `positions` maps each part to its operation's index."""
     if not invalid:
         return outcome
@@ -235,7 +236,7 @@ def _of_check(given: Given) -> object:
 
 def _of_catalog(
     what: str, verb: str, node: str, version: int, registration: Callable[[], dict[str, Any]], **named: tuple[str, str]
-) -> Any:
+) -> LookAtCatalog | Register | Deregister:
     """Build the part for a catalog operation. `named` has the (ID, name) of a service or check; none for a node."""
     if verb == "get":
         return LookAtCatalog(node, **{field: given_id for field, (given_id, _) in named.items()})
@@ -263,7 +264,7 @@ def _registration(node: Given) -> dict[str, object]:
 # -- from rows to the response -----------------------------------------------------------------------------------------
 
 
-def _answer(names: Sequence[str], outcome: Any, **more: object) -> Response:
+def _answer(names: Sequence[str], outcome: TxnOutcome, **more: object) -> Response:
     errors, rows = outcome
     shown = b"null" if errors else as_array([b'{"%s":%s}' % _SHOWN[names[at]](row) for at, row in rows])
     told = dump_json([{"OpIndex": at, "What": why} for at, why in errors] or None)
@@ -278,7 +279,7 @@ def _bare(shown: Given, *lists: str) -> bytes:
 
 
 _PART_OF = {"kv": _of_key, "node": _of_node, "service": _of_service, "check": _of_check}
-_SHOWN: dict[str, Callable[[Any], tuple[bytes, bytes]]] = {
+_SHOWN: dict[str, Callable[[Row], tuple[bytes, bytes]]] = {
     "kv": lambda row: (b"KV", dump_kv("", row)),
     "node": lambda row: (b"Node", dump_json(node_json(row))),
     "service": lambda row: (b"Service", _bare(service_json(row), "Tags")),

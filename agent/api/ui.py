@@ -36,6 +36,7 @@ from rostra.server.state.catalog import Nodes, NodeServices, Services, mesh_dest
 from rostra.server.state.gateway import GatewayServices
 from rostra.server.state.health import Checks, NodeChecks
 from rostra.server.state.intention import Intentions
+from rostra.server.state.protocols import Query
 from rostra.server.state.rows import CheckRow, ServiceRow, read_row
 from rostra.wire.scheduler import get_scheduler
 
@@ -46,7 +47,7 @@ EXTERNAL_SOURCE = "external-source"  # in a service's Meta: who registered it
 _PARTS = frozenset(("ID", "Node", "Address", "TaggedAddresses", "Meta"))
 _NODE_FIELDS = NODE_FIELDS | Fields(Services=Each(SERVICE_FIELDS), Checks=Each(CHECK_FIELDS))
 
-Json = dict[str, Any]
+Json = dict[str, object]
 V = TypeVar("V")
 
 
@@ -154,7 +155,7 @@ async def metrics_proxy(request: Request, agent: Agent) -> Response:
     raise HttpError(404, "Metrics proxy is not enabled")
 
 
-async def read_lists(request: Request, agent: Agent, *queries: Any, watch: bool = False) -> Lists:
+async def read_lists(request: Request, agent: Agent, *queries: Query[object], watch: bool = False) -> Lists:
     """Read the rows of all queries. With `?index=`, block until one of them has changed since that index.
 
     With `watch`, a changed row ends the wait at once. Without it, the lists are read once a second, which also notices

@@ -6,7 +6,6 @@ The UI watches the short list of failing checks, and requests the services again
 from __future__ import annotations
 
 from contextlib import aclosing
-from typing import Any
 
 import msgpack
 
@@ -36,7 +35,7 @@ def _problem(key: Key, row: Row) -> dict[str, object]:
     return shown | {"Name": check.name or check.id, "Status": check.status, "Output": check.output[:_OUTPUT_CHARS_MAX]}
 
 
-def _member(key: Key, row: Row) -> dict[str, Any]:
+def _member(key: Key, row: Row) -> dict[str, str]:
     member = read_row(MemberRow, row)
     shown = {"Node": member.name, "Role": member.role, "Status": member.status, "Version": member.version}
     return shown | {"Key": member.key_hash, "Issuer": member.issuer}

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Generic, Literal, Protocol, TypeVar
 
@@ -66,7 +66,7 @@ class Servers(Protocol):
     async def write(self, command: Command[Result], *, caller: Caller = ANONYMOUS, timeout_s: float = 10.0) -> Result:
         """Apply `command` exactly once, even across leader changes, and return its result. Raises RostraError."""
 
-    def begin_write(self, kind: str, args: dict[str, Any], caller: Caller, outcome: Outcome) -> bool:
+    def begin_write(self, kind: str, args: Mapping[str, object], caller: Caller, outcome: Outcome) -> bool:
         """Start a write without a task, and deliver its result to `outcome`. If this returns False, use `write`.
 
         `kind` and `args` are the command as `encode_value` returns it.

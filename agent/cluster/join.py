@@ -294,7 +294,7 @@ async def probe(
 
 async def fetch_proof(
     host: str, port: int, key_hash: str, nonce: bytes, identity: NodeIdentity, timeout_s: float
-) -> Any:
+) -> object:
     """Return a liveness proof from the holder of `key_hash`, or None from an older version. Raises like `probe`."""
     reply, _ = await _ask(host, port, identity, {"kind": "ping", "nonce": nonce}, timeout_s, key_hash)
     return reply.get("proof")
@@ -307,7 +307,7 @@ async def _ask(
     request: dict[str, object],
     timeout_s: float,
     expected_key_hash: str = "",
-) -> tuple[dict[str, Any], str]:
+) -> tuple[dict[str, object], str]:
     """Send one request on a new connection. Return the response and the hash of the peer's key."""
     asking = _Asking()
     try:
@@ -395,19 +395,19 @@ def parse_address(address: str, port: int = PORT) -> tuple[str, int]:
     return host, port
 
 
-def _parse_info(data: Any) -> AgentInfo:
+def _parse_info(data: object) -> AgentInfo:
     if not isinstance(data, Mapping):
         raise BadRequest("the response does not identify its sender")
     return AgentInfo(**_values(AgentInfo, data))
 
 
-def _parse_server(data: Any) -> ServerHint:
+def _parse_server(data: object) -> ServerHint:
     if not isinstance(data, Mapping) or not data.get("host"):
         raise BadRequest("the response names a server without an address")
     return ServerHint(**_values(ServerHint, data))
 
 
-def _values(kind: type[AgentInfo] | type[ServerHint], data: Mapping[str, Any]) -> dict[str, Any]:
+def _values(kind: type[AgentInfo] | type[ServerHint], data: Mapping[str, object]) -> dict[str, Any]:
     """Return the validated fields of `kind` from `data`. Integer fields are ports."""
     return {f.name: (_port if f.type == "int" else _text)(data, f.name) for f in fields(kind)}
 

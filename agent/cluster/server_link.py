@@ -11,18 +11,19 @@ import random
 import ssl
 import time
 import uuid
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar, cast
 
-from rostra.agent.cluster.interface import Barrier, Delta, Mode, R, ReadAnswer, Result
+from rostra.agent.cluster.interface import Barrier, Delta, Key, Mode, R, ReadAnswer, Result
 from rostra.runtime.log import RateLimited, get
 from rostra.runtime.metrics import Metrics
 from rostra.runtime.tls.contexts import explain
 from rostra.server.state.protocols import Command, Query
 from rostra.server.state.required_level import NEEDS
+from rostra.server.state.rows import WireRow
 from rostra.wire.address import host_port
 from rostra.wire.caller import ANONYMOUS, Caller
 from rostra.wire.codec import encode_value
@@ -90,7 +91,7 @@ class ServerLink:
         *,
         addresses: Callable[[bool], Awaitable[list[ServerAddress]]],
         context: Callable[[], ssl.SSLContext],
-        about: Callable[[], dict[str, Any]],
+        about: Callable[[], dict[str, object]],
         key_of: Callable[[ssl.SSLObject], str],
         spawn: Callable[..., asyncio.Task[object]],
         jitter: Callable[[float, float], float] = random.uniform,
@@ -117,10 +118,10 @@ class ServerLink:
         self.trace_write: Callable[[str, Caller], tuple[Caller, Callable[[Exception | None], None]]] | None = None
         #: Returns the cluster's number of nodes. Larger clusters spread their reconnects further.
         self.fleet = fleet
-        self.server_hello: dict[str, Any] = {}
+        self.server_hello: dict[str, object] = {}
         self._address: ServerAddress | None = None  # of the current server
         self._left: ServerAddress | None = None  # the previous server, which is tried last
-        self._next: tuple[FrameConnection, dict[str, Any], ServerAddress] | None = None  # see `move_to`
+        self._next: tuple[FrameConnection, dict[str, object], ServerAddress] | None = None  # see `move_to`
         self._once_until = 0.0  # until then, a call that cannot be retried may be in flight
         self._for_people: list[ByteStream] = []
         self.last_error = ""
@@ -160,7 +161,7 @@ class ServerLink:
         end(None)
         return result
 
-    def begin_write(self, kind: str, args: dict[str, Any], caller: Caller, outcome: Outcome) -> bool:
+    def begin_write(self, kind: str, args: Mapping[str, object], caller: Caller, outcome: Outcome) -> bool:
         client = self._client
         if client is None or not client.open or kind in NEEDS:
             return False
@@ -178,7 +179,7 @@ class ServerLink:
         self,
         sequence: int,
         kind: str,
-        args: dict[str, Any],
+        args: Mapping[str, object],
         caller: Caller,
         deadline: float,
         is_unknown: bool = False,
@@ -224,10 +225,10 @@ class ServerLink:
                 if time.monotonic() >= deadline:
                     raise
 
-    async def _read(self, client: RpcClient, kind: str, args: Any, min_index: int, caller: Caller) -> ReadAnswer[Any]:
+    async def _read(self, client: RpcClient, kind: str, args: object, min_index: int, caller: Caller) -> ReadAnswer[R]:
         stream = client.stream("read", kind, args, min_index, caller.packed())
         try:
-            rows: list[Any] = []
+            rows: list[tuple[Key, WireRow[R]]] = []
             while (chunk := await stream.next()) is not None:
                 rows += chunk.rows
                 if chunk.flags & END:
@@ -455,7 +456,7 @@ class ServerLink:
         """Return the extra jitter for a reconnect. A local socket needs none, because it has no handshake."""
         return 0.0 if self._left is not None and self._left.path else spread_s(self.fleet(), is_first=is_first)
 
-    async def _hold(self, connection: FrameConnection, server: dict[str, Any], address: ServerAddress) -> None:
+    async def _hold(self, connection: FrameConnection, server: dict[str, object], address: ServerAddress) -> None:
         client = RpcClient(connection, server)
         lost = asyncio.Event()
 
@@ -525,7 +526,7 @@ class ServerLink:
         for begun in [b for b in self._outstanding.values() if b is not None and b.deadline <= now]:
             begun.set_exception(Timeout(NOT_IN_TIME))
 
-    async def _dial(self, address: ServerAddress) -> tuple[FrameConnection, dict[str, Any]]:
+    async def _dial(self, address: ServerAddress) -> tuple[FrameConnection, dict[str, object]]:
         connection = FrameConnection(frame_bytes_max=ANSWER_FRAME_BYTES_MAX)
         connection.is_of_the_cluster()
         first = connection.first_frame()
@@ -608,7 +609,7 @@ class _Begun:
         link: ServerLink,
         sequence: int,
         kind: str,
-        args: dict[str, object],
+        args: Mapping[str, object],
         caller: Caller,
         outcome: Outcome,
         deadline: float,
@@ -659,7 +660,7 @@ async def _by(call: asyncio.Future[Any], deadline: float) -> Any:
     return answer
 
 
-def _give_up(call: asyncio.Future[Any]) -> None:
+def _give_up(call: asyncio.Future[object]) -> None:
     """Time out `call` with a marker. An exception would keep the waiter's frames alive until the server responds."""
     if not call.done():
         call.set_result(_GIVEN_UP)

@@ -60,7 +60,7 @@ async def join(
     raise NoLeader(f"no server accepted the join request: {told}")
 
 
-async def _ask(server: str, key: str, identity: NodeIdentity, about: dict[str, Any]) -> dict[str, Any]:
+async def _ask(server: str, key: str, identity: NodeIdentity, about: dict[str, str]) -> dict[str, Any]:
     host, _, port = server.rpartition(":")
     connection = FrameConnection()
     first = connection.first_frame()

@@ -10,7 +10,7 @@ from __future__ import annotations
 import base64
 import hashlib
 from binascii import b2a_base64
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Mapping
 from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Any
@@ -292,14 +292,14 @@ def _has_guarded(body: bytes) -> bool:
     return b'"Guarded":true' in body
 
 
-def tagged_json(addresses: dict[str, dict[str, Any]]) -> Json:
+def tagged_json(addresses: Mapping[str, Mapping[str, object]]) -> Json:
     return {
         name: {"Address": a.get("address", a.get("Address", "")), "Port": a.get("port", a.get("Port", 0))}
         for name, a in addresses.items()
     }
 
 
-def proxy_json(proxy: dict[str, Any] | None) -> Json:
+def proxy_json(proxy: dict[str, object] | None) -> Json:
     """Convert a stored snake_case proxy map to the API's names. Consul always shows MeshGateway and Expose."""
     out: Json = api_names(proxy) if proxy else {}
     for upstream in out.get("Upstreams") or ():
@@ -462,7 +462,7 @@ class Shape:
 
     def __init__(
         self,
-        show: Callable[[Key, Row], Any],
+        show: Callable[[Key, Row], object],
         *,
         dump: Callable[[Key, Any], bytes] | None = None,
         join: Callable[[list[bytes]], bytes] | None = None,
@@ -495,7 +495,7 @@ def filtered(view: Rendering, expression: str, is_meant: Test) -> Rendering:
     """Return `view` restricted to the objects that match the filter expression, which `is_meant` evaluates."""
     shape = view.shape
     show = shape.show
-    dump: Callable[[Key, Any], bytes] = shape.dump
+    dump: Callable[[Key, object], bytes] = shape.dump
 
     def encode(key: Key, row: Row) -> bytes:
         shown = show(key, row)

@@ -12,8 +12,8 @@ import ipaddress
 import random
 import socket
 from bisect import bisect_left
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING
 
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.definitions.definition import SIDECAR_SUFFIX
@@ -28,6 +28,7 @@ from rostra.server.state.coordinate import Coordinates
 from rostra.server.state.gateway import GatewayInstances
 from rostra.server.state.health import ConnectInstances, ServiceInstances
 from rostra.server.state.prepared_query import QueriesToRun, QueryRow
+from rostra.server.state.protocols import Query
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow, read_row
 from rostra.wire.address import pack_address
 from rostra.wire.durations import SECOND, parse_duration
@@ -144,7 +145,7 @@ class CatalogSource:
     def virtual(self, name: str) -> bytes:
         return pack_address(virtual_address(name)) if self._is_listed(name) else b""
 
-    def _of_mesh(self, name: str, query: Any) -> _Service | None:
+    def _of_mesh(self, name: str, query: Query[object]) -> _Service | None:
         return (
             _Service(self._results.live(query, token=self._token), self._datacenter) if self._is_listed(name) else None
         )
@@ -176,7 +177,7 @@ class _Spelling:
     def __init__(self, live: Live[object]) -> None:
         self._live = live
         self._version = -1
-        self._known: set[Any] = set()
+        self._known: set[Key] = set()
         self._others: dict[str, list[str]] = {}
 
     def all_of(self, lower: str) -> list[str]:
@@ -196,8 +197,8 @@ class _Spelling:
         self._version = self._live.version
 
 
-def _is_other(key: Any) -> bool:
-    return bool(key != key.lower())
+def _is_other(key: Key) -> bool:
+    return isinstance(key, str) and key != key.lower()
 
 
 class _Watched:
@@ -358,7 +359,7 @@ class _Service(_Watched):
         super().__init__(live)
         self._datacenter = datacenter
         self._prepare = prepare
-        self._made: dict[Any, tuple[Any, Instance]] = {}
+        self._made: dict[Key, tuple[Row, Instance]] = {}
         self._instances: list[Instance] = []
         self._is_sliced = False
 
@@ -401,7 +402,7 @@ class _Service(_Watched):
 def make_instance(row: Row, datacenter: str) -> Instance:
     """Build an instance from a row of `health.service`: (node, service, checks of both)."""
     node, service = read_row(NodeRow, row[0]), read_row(ServiceRow, row[1])
-    tagged: dict[str, Any] = node.tagged_addresses
+    tagged: Mapping[str, str | None] = node.tagged_addresses
     if service.address:
         tagged = {name: one.get("address") for name, one in service.tagged_addresses.items() if type(one) is dict}
     return Instance(

@@ -37,7 +37,7 @@ class Reason(NamedTuple):
 
 
 class Rule(Protocol):
-    def against(self, key: Key, row: Row) -> Collection[Any]:
+    def against(self, key: Key, row: Row) -> Collection[object]:
         """Return the findings that exclude the row; none if it passes."""
 
     def objection(self, found: Any) -> Reason:
@@ -209,7 +209,7 @@ class Matching(NamedTuple):
 class Among(NamedTuple):
     """Selects checks or services by node Meta. Their rows lack it, so `names` lists the matching nodes or services."""
 
-    names: frozenset[str]
+    names: frozenset[Key]
     metas: tuple[str, ...]
 
     def against(self, key: Key, row: Row) -> Collection[str]:

@@ -28,6 +28,7 @@ from rostra.dns.source import Instance
 from rostra.dns.text import read_reply, type_of
 from rostra.server.state.catalog import BARE_SERVICE_NAMES
 from rostra.server.state.health import ConnectInstances, ServiceInstances
+from rostra.server.state.protocols import Query
 from rostra.wire.errors import BadRequest, NoLeader
 
 READY_S = 2.0
@@ -111,7 +112,7 @@ async def _explained(agent: Agent, text: str, kind: str, token: str) -> dict[str
     return shown
 
 
-async def _ask(resolver: Resolver, packet: bytes) -> tuple[str, list[dict[str, Any]]]:
+async def _ask(resolver: Resolver, packet: bytes) -> tuple[str, list[dict[str, object]]]:
     """Resolve the name. Return the rcode ("" if it would go to the recursors) and the records."""
     reply = resolver.resolve(packet, tcp=True, may_ask=False)
     while isinstance(reply, Wait):
@@ -134,7 +135,7 @@ class _Asked(NamedTuple):
 
 
 def _behind(
-    lookup: Lookup, qtype: int, config: DnsConfig, source: CatalogSource, rows_of: Callable[[Any], list[Row]]
+    lookup: Lookup, qtype: int, config: DnsConfig, source: CatalogSource, rows_of: Callable[[Query[object]], list[Row]]
 ) -> _Asked | None:
     """Return the instances behind a name, or None if it has none. `rows_of(query)` reads the resolver's watch."""
     name, is_connect, query = lookup.name, lookup.kind is Kind.CONNECT, None
@@ -161,7 +162,7 @@ def _behind(
     )
 
 
-async def _candidates(asked: _Asked, datacenter: str) -> list[dict[str, Any]]:
+async def _candidates(asked: _Asked, datacenter: str) -> list[dict[str, object]]:
     def records(instances: Sequence[Instance]) -> set[bytes]:
         return {record.wire for record in asked.plan(instances).records}
 

@@ -28,6 +28,7 @@ from rostra.agent.xds.program import VERSIONS
 from rostra.runtime.consul_version import ANNOUNCED, node_meta
 from rostra.server.state.cluster import Members
 from rostra.server.state.coordinate import Coordinates
+from rostra.server.state.protocols import Query
 from rostra.server.state.rows import MemberRow, read_row
 from rostra.wire.address import host_port
 from rostra.wire.durations import SECOND, format_duration
@@ -94,7 +95,7 @@ async def host(request: Request, agent: Agent) -> Response:
     return json_response(await asyncio.to_thread(describe, agent.config.data_dir or "/"))
 
 
-async def _rows(agent: Agent, query: Any) -> Mapping[Key, Row]:
+async def _rows(agent: Agent, query: Query[object]) -> Mapping[Key, Row]:
     """Return the rows of a query, or none if no server responds."""
     live = agent.results.live(query, token=agent.tokens.agent)
     with suppress(RostraError):

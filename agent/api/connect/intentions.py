@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import time
 import uuid
-from collections.abc import Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -294,8 +294,8 @@ def _matched(names: list[str], by: str) -> Rendering:
     def join(parts: list[bytes]) -> bytes:
         groups: list[bytes] = []
         ranked = [(f[1 + side].decode().lower(), f[3]) for f in _ranked(parts)]
-        for name, compile_filter in folded.items():
-            found = [shown for named, shown in ranked if named in (compile_filter, ANY)]
+        for name, lower in folded.items():
+            found = [shown for named, shown in ranked if named in (lower, ANY)]
             groups.append(dump_json(name) + b":" + (as_array(found) if found else b"null"))
         return as_object(groups)
 
@@ -331,7 +331,7 @@ def _name(label: str, value: str) -> str:
     return value.removeprefix("default/")
 
 
-def _folded(pair: Sequence[Any]) -> tuple[str, str]:
+def _folded(pair: IntentionRow | tuple[str, str]) -> tuple[str, str]:
     """Return an intention's identity: its source and destination (the first fields of a row) in lower case."""
     return pair[0].lower(), pair[1].lower()
 
@@ -386,7 +386,7 @@ async def _parse(request: Request) -> tuple[SetIntention, str]:
     return command, body["id"]
 
 
-async def _of_requests(request: Request, command: SetIntention, body: dict[str, Any]) -> SetIntention:
+async def _of_requests(request: Request, command: SetIntention, body: Mapping[str, object]) -> SetIntention:
     """Add the body's L7 fields, those of a service-intentions entry, to the intention. Raises HttpError."""
     given = {"Name": command.source or ANY} | {
         name: body[name] for name in ("action", "permissions", "open_connections")

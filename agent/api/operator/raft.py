@@ -8,9 +8,9 @@ Consul's, with some additions (suffrage, waiting servers, AutoAdmitServers).
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVar
 
 from rostra.agent.context import Agent
 from rostra.agent.definitions import types
@@ -49,6 +49,7 @@ from rostra.wire.methods.status import STATUS_LEADER, STATUS_PEERS
 #: The Raft protocol version that Consul reports. Its clients decode it as a string.
 RAFT_PROTOCOL = "3"
 VOTER, REPLICA = "voter", "replica"
+T = TypeVar("T")
 Members = Sequence[RaftMember]
 #: Timeouts for a change and for reading the list before and after it. All three fit into a request's deadline.
 CHANGE_S, LOOK_S = 14.0, 7.5
@@ -163,7 +164,7 @@ async def transfer_leader(request: Request, agent: Agent) -> Response:
     """Transfers leadership to another server, or to the server with the given ID."""
     wanted = request.query.get("id")
 
-    def done(members: Members) -> object:
+    def done(members: Members) -> RaftMember | None:
         return next((m for m in members if wanted in (m["id"], m["name"]) and m["leader"]), None)
 
     try:
@@ -181,8 +182,8 @@ async def _change(
     agent: Agent,
     method: Method[ServerSelector, RaftServer],
     args: ServerSelector,
-    done: Callable[[Members], Any],
-) -> Any:
+    done: Callable[[Members], T | None],
+) -> RaftServer | T:
     """Request a membership change. If the response is lost, let `done` derive the result from the list of servers."""
     try:
         return await agent.servers.call(method, args, caller=request.caller, timeout_s=CHANGE_S, once=True)
@@ -364,8 +365,8 @@ def _ms(body: dict[str, Any], name: str) -> int | None:
     return ms
 
 
-def _count(body: dict[str, Any], name: str) -> int | None:
-    value: int | None = body.get(name)
+def _count(body: Mapping[str, int | None], name: str) -> int | None:
+    value = body.get(name)
     if value is not None and not 0 <= value <= COUNT_MAX:
         raise BadRequest(f"Request decode failed: {api_name(name)} must be a number from 0 to {COUNT_MAX}")
     return value
