@@ -40,7 +40,7 @@ def page() -> Iterator[HealthPage]:
 
 @pytest.fixture(scope="module")
 def seen(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """What the handler was told: an index and a line of JSON, again and again."""
+    """Return the handler's recorded input: an index and a line of JSON for each call."""
     return tmp_path_factory.mktemp("watch") / "seen"
 
 

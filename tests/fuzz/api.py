@@ -1,10 +1,10 @@
-"""Requests of every kind to every route, most of them wrong: each is answered in time, and never by a defect.
+"""Fuzz every route with mostly invalid requests: each must get a timely response that is not an internal error.
 
-    make fuzz-api N=1000000 [SEED=…]        to a development agent that it starts
+    make fuzz-api N=1000000 [SEED=…]      against a development agent that it starts
 
-Routes and parameters come from the route table; bodies are those of `tests/e2e/http_beside_consul`, changed by chance.
-Nothing may crash, hang or grow: now and then all that was registered is removed, and the memory in use is compared.
-`http.py` beside this looks after framing: who gets which answer.
+Routes and parameters come from the route table; bodies are random mutations of those in `tests/e2e/http_beside_consul`.
+The agent must not crash, hang or leak: periodically, all registrations are removed and memory use is compared.
+`http.py` in this directory fuzzes framing: which client gets which response.
 """
 
 from __future__ import annotations
@@ -112,7 +112,7 @@ class Requests:
         return Made(data, route, method, is_whole, may_wait or bool(route.streams))
 
     def _place(self) -> str:
-        """What stands for a placeholder of a path; some of it is no proper escape."""
+        """Return a value for a path placeholder; some values have invalid escapes."""
         text = self._text()
         return text if text.isascii() and text.isprintable() and " " not in text else quote(text, safe="")
 
@@ -154,7 +154,7 @@ class Requests:
         return gzip.compress(data) if chance.random() < 0.01 else data
 
     def _changed(self, value: Any) -> Any:
-        """With one change somewhere inside."""
+        """Return the value with one random change inside it."""
         chance = self._chance
         if isinstance(value, dict) and value and chance.random() < 0.85:
             name = chance.choice(list(value))
@@ -263,7 +263,7 @@ async def _read(reader: asyncio.StreamReader, method: str) -> tuple[int, bytes, 
 
 
 def _reason(body: bytes) -> str:
-    """What a refusal says, without what it was said of."""
+    """Return the reason of a refusal, without the request-specific part."""
     return re.sub(r"""(["'`(]).*|[0-9a-f-]{36}|\d+""", "…", body.decode(errors="replace").partition("\n")[0])[:80]
 
 
@@ -276,7 +276,7 @@ GROWTH_MIB = 24
 
 
 def fuzz(agent: Agent, seed: int, count: int, *, clients: int = 8, tell: Any = None) -> Counter[str]:
-    """Send `count` requests; how often each status and reason was told. Raises Wrong."""
+    """Send `count` requests, and return how often each status and reason occurred. Raises Wrong."""
     told: Counter[str] = Counter()
     chance = random.Random(seed)
     core, sizes, sent = agent.server_pid(), [], 0
@@ -321,7 +321,7 @@ async def _round(agent: Agent, chance: random.Random, count: int, clients: int, 
 
 
 def tidy(agent: Agent) -> None:
-    """Remove what was registered, so that what is left in memory is nobody's."""
+    """Remove all registrations, so that any remaining memory growth is a leak."""
     api = agent.api
 
     def ids(path: str, name: str = "ID") -> Iterator[str]:

@@ -1,10 +1,10 @@
-"""Mutated DNS packets over UDP and TCP: none crashes or hangs the agent, and none gets a stranger ten times its size.
+"""Fuzz DNS over UDP and TCP: no packet crashes or hangs the agent, or is amplified tenfold for an untrusted client.
 
-    make fuzz-dns N=1000000 [SEED=…]        to a development agent that it starts
+    make fuzz-dns N=1000000 [SEED=…]      against a development agent that it starts
 
-The agent has a large service, an alias, a prepared query, and a recursor that refuses all. Of each three batches one
-comes from a trusted address, one from a stranger's, one over TCP. Each packet of a batch has an id of its own, so every
-reply is compared with its question. A batch ends when all that deserve a reply have one.
+The agent has a large service, an alias, a prepared query, and a recursor that refuses everything. Of every three
+batches, one comes from a trusted address, one from an untrusted address, and one over TCP. Each packet of a batch has
+its own id, so every reply is compared with its query. A batch ends when every packet that deserves a reply has one.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Seen:
     packets: int = 0
     replies: int = 0
     answers: int = 0  # replies with records
-    amplification: float = 0.0  # the greatest, of a stranger's datagrams
+    amplification: float = 0.0  # the maximum for an untrusted client's datagrams
     trusted_amplification: float = 0.0
 
 
@@ -105,7 +105,9 @@ def assert_whole(reply: bytes) -> None:
 
 
 def target(started: Processes) -> Agent:
-    """Without a rate for strangers: beyond it they would get no answers whose size could be judged."""
+    """Run the agent without a rate limit for untrusted clients, since the limit would suppress the replies to
+    measure.
+    """
     host = new_host()
     limits = f'-hcl=dns_config {{ trusted_networks = ["{TRUSTED}/32"] rate_limit = 0 }}'
     agent = started.dev("packets", limits, f"-recursor={host}:{free_port(host)}")
@@ -164,7 +166,7 @@ def _over_udp(where: tuple[str, int], source: str, packets: list[bytes]) -> Iter
 
 
 def _over_tcp(where: tuple[str, int], packets: list[bytes]) -> Iterator[bytes]:
-    """What is too short for a question ends a connection, so it goes over one of its own."""
+    """Send the packets over TCP. One that is too short for a query closes its connection, so it gets its own."""
     due = {packet[:2] for packet in packets if _is_question(packet)}
     with socket.create_connection(where, SILENT_S) as tcp, tcp.makefile("rb") as stream:
         tcp.sendall(b"".join(map(framed, filter(_is_question, packets))))

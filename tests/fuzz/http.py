@@ -30,11 +30,11 @@ BIG = 150_000
 
 
 class Wrong(AssertionError):
-    """A client was told what it must not be told."""
+    """A client received a response that it must not get."""
 
 
 class Ledger:
-    """What was sent and what was acknowledged, by key; the version is a number that only grows."""
+    """The sent and the acknowledged version of each key. Versions only increase."""
 
     def __init__(self) -> None:
         self.sent: Counter[str] = Counter()
@@ -200,7 +200,8 @@ class Client:
 
     def any_key(self) -> str:
         if self.chance.random() < 0.7:
-            return f"k{self.chance.randrange(min(3, self.clients))}-0"  # asked often and written rarely, so hot
+            # read often and written rarely, so on the fast path
+            return f"k{self.chance.randrange(min(3, self.clients))}-0"
         return f"k{self.chance.randrange(self.clients)}-{self.chance.randrange(KEYS_PER_CLIENT)}"
 
     def own_key(self) -> str:

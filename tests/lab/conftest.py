@@ -27,7 +27,7 @@ TREES = Path(os.environ.get("ROSTRA_LAB", REPO / "build" / "lab"))
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[hosts.Lab]:
-    """Skips with a reason where there can be none, but not where ROSTRA_REQUIRE_LAB is set."""
+    """Provide the lab. Skip with a reason if this machine cannot run one, unless ROSTRA_REQUIRE_LAB is set."""
     lacking = hosts.why_not() or ("" if (ANSIBLE / "ansible-playbook").exists() else "needs ansible-core")
     if lacking:
         assert not os.environ.get("ROSTRA_REQUIRE_LAB"), lacking
@@ -58,7 +58,7 @@ class Ansible:
         return subprocess.CompletedProcess(playing.args, playing.returncode, out, err)
 
     def break_off(self, name: str, task: str) -> None:
-        """A playbook that is killed as soon as one host is through with that task."""
+        """Run a playbook and kill it as soon as one host has finished the given task."""
         with self._begin(name) as playing:
             assert playing.stdout is not None
             said = ""

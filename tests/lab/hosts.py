@@ -29,7 +29,7 @@ CGROUPS = [root for root in _ROOTS if (root / "cgroup.procs").exists()][:2]
 
 
 def why_not() -> str:
-    """What this machine lacks for such hosts, or ""."""
+    """Return the prerequisite for such hosts that this machine lacks, or ""."""
     if os.geteuid():
         return "needs root"
     lacking = [
@@ -39,7 +39,7 @@ def why_not() -> str:
 
 
 def run(*words: str, stdin: str = "", timeout_s: float = 300.0) -> str:
-    """What it says. Raises AssertionError with its output where it fails."""
+    """Run a command and return its output. Raises AssertionError with the output if it fails."""
     done = subprocess.run(words, input=stdin, capture_output=True, text=True, timeout=timeout_s * PATIENCE, check=False)
     assert done.returncode == 0, f"{' '.join(words)}: exit status {done.returncode}\n{done.stdout}{done.stderr}"
     return done.stdout

@@ -1,8 +1,8 @@
-"""What the applications of one host do while its cluster is upgraded: run there, by its own Python, until SIGTERM.
+"""Application load on one host during a cluster upgrade. It runs there, with the host's Python, until SIGTERM.
 
     python3 load.py WRITES_PER_S QUESTIONS_PER_S CALLS_PER_S NAME TOKEN_FILE RESULT
 
-They write keys and ask DNS for NAME at the host's agent, and call a service through its proxy. The result is JSON:
+It writes keys and queries DNS for NAME at the host's agent, and calls a service through its proxy. The result is JSON:
 {"acknowledged": {key: when}, "failed": {what: [reasons]}, "done": {what: count}, "took_s": seconds}.
 """
 

@@ -25,7 +25,7 @@ def sections() -> dict[str, list[str]]:
 
 
 def follow(ansible: Ansible, section: str) -> Iterator[str]:
-    """What each of its commands says. Raises AssertionError with that for one that fails."""
+    """Run a section's commands and return their output. Raises AssertionError with the output of one that fails."""
     for line in sections()[section]:
         if not line.startswith(PREPARING):
             yield _run(ansible, shlex.split(line, comments=True))

@@ -1,6 +1,6 @@
-"""The consul modules of Ansible's `community.general`, as they are, against our agent: what people's playbooks use.
+"""The unmodified consul modules of Ansible's `community.general`, which existing playbooks use, against our agent.
 
-The same tasks run against the real Consul where there is one, and must say the same there.
+If a real Consul is installed, the same tasks run against it and must give the same results.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ pytestmark = [
 
 @pytest.fixture(scope="module", params=["rostra", pytest.param("consul", marks=[needs_consul, pytest.mark.long])])
 def api(request: pytest.FixtureRequest, module_processes: Processes) -> Iterator[Api]:
-    """Of a closed agent whose ACLs nobody has bootstrapped."""
+    """Provide the API of an agent whose ACLs are enabled but not yet bootstrapped."""
     if request.param == "rostra":
         agent = module_processes.agent("o", "-dev", ACLS % "deny")
         eventually("it leads", agent.answers, 15)
@@ -109,9 +109,7 @@ MODULES: dict[str, tuple[dict[str, Any], dict[str, Any], list[bool]]] = {
 
 
 @pytest.mark.parametrize("module", MODULES)
-def test_a_consul_module_does_here_what_it_does_with_consul(
-    ansible: Ansible, api: Api, token: str, module: str
-) -> None:
+def test_consul_module_behaves_as_with_consul(ansible: Ansible, api: Api, token: str, module: str) -> None:
     wanted, name, changes = MODULES[module]
     make = task(api, module, {**wanted, "token": token})
     remove = task(api, module, {**name, "state": "absent", "token": token})

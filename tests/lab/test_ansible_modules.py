@@ -1,4 +1,4 @@
-"""The modules and plugins of our collection, run by Ansible against a real closed agent."""
+"""The modules and plugins of our collection, run by Ansible against a real agent with ACLs."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ MODULES: dict[str, tuple[dict[str, Any], dict[str, Any], dict[str, Any], str]] =
 
 
 @pytest.mark.parametrize("module", MODULES)
-def test_a_module_makes_tells_the_truth_before_changes_nothing_twice_and_removes(
+def test_module_creates_supports_check_mode_is_idempotent_and_removes(
     ansible: Ansible, closed: Agent, module: str
 ) -> None:
     wanted, name, refused, why = MODULES[module]
@@ -101,7 +101,7 @@ def test_a_module_makes_tells_the_truth_before_changes_nothing_twice_and_removes
     assert closed.api.address in unknown["msg"]
 
 
-def test_what_an_owner_no_longer_names_is_removed_and_nothing_of_others(ansible: Ansible, closed: Agent) -> None:
+def test_pruning_removes_only_the_owners_unlisted_objects(ansible: Ansible, closed: Agent) -> None:
     def role(**variables: Any) -> dict[str, Any]:
         include = {"name": "rostra.rostra.rostra", "tasks_from": "content.yml"}
         given = {"rostra_api": closed.api.address, "rostra_operator_host": "localhost", **variables}
@@ -140,7 +140,7 @@ def test_what_an_owner_no_longer_names_is_removed_and_nothing_of_others(ansible:
     assert _content(closed) == {name: ["theirs"] for name in ("keys", "policies", "intentions")}
 
 
-def test_entries_are_written_in_any_order_and_go_with_their_owner(ansible: Ansible, closed: Agent) -> None:
+def test_entries_are_written_in_any_order_and_removed_with_their_owner(ansible: Ansible, closed: Agent) -> None:
     def entries(owner: str, *wanted: dict[str, Any], **keywords: Any) -> Task:
         return task(closed, "config_entry", {"owner": owner, "entries": wanted}, diff=True, **keywords)
 
@@ -196,9 +196,7 @@ def test_the_secret_of_a_token_stays_in_its_file_on_the_host(ansible: Ansible, c
     assert "does not hold its secret" in lost["msg"]
 
 
-def test_a_snapshot_is_saved_where_something_changed_and_a_restore_is_shown_first(
-    ansible: Ansible, closed: Agent
-) -> None:
+def test_snapshot_is_saved_only_after_a_change_and_restore_is_previewed(ansible: Ansible, closed: Agent) -> None:
     file = ansible.directory / "state.snap"
     options = {"path": str(file), "program": ROSTRA[0]}
     save = task(closed, "snapshot", options)
@@ -216,7 +214,7 @@ def test_a_snapshot_is_saved_where_something_changed_and_a_restore_is_shown_firs
     assert "nothing was restored" in damaged["msg"]
 
 
-def test_the_lookup_reads_keys_and_says_which_one_is_not_there(ansible: Ansible, closed: Agent) -> None:
+def test_lookup_reads_keys_and_names_a_missing_one(ansible: Ansible, closed: Agent) -> None:
     def look(key: str, more: str = "") -> Task:
         words = f"'{key}', address='{closed.api.address}', token='{MANAGEMENT}'{more}"
         return {"ansible.builtin.debug": {"msg": f"{{{{ lookup('rostra.rostra.rostra_kv', {words}) }}}}"}}
@@ -232,7 +230,7 @@ def test_the_lookup_reads_keys_and_says_which_one_is_not_there(ansible: Ansible,
     assert "key look/c does not exist" in lacking["msg"]
 
 
-def test_plugins_take_options_before_variables_and_a_variable_of_a_file_before_a_value(
+def test_plugins_prefer_options_to_variables_and_file_variables_to_values(
     ansible: Ansible, closed: Agent, tmp_path: Path
 ) -> None:
     token, source = tmp_path / "token", tmp_path / "nodes.rostra.yml"

@@ -80,7 +80,7 @@ def _finds(host: hosts.Host, name: str) -> str:
 
 
 @pytest.mark.parametrize("resolver", BEFORE)
-def test_a_host_finds_services_by_name_and_all_else_where_it_did_before(ansible: Ansible, resolver: str) -> None:
+def test_host_resolves_services_and_keeps_its_resolver_for_other_names(ansible: Ansible, resolver: str) -> None:
     host = ansible.lab.hosts["s1"]
 
     def files() -> str:

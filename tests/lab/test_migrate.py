@@ -84,7 +84,7 @@ def ansible(lab: hosts.Lab, wheelhouse: Path) -> Ansible:
     return Ansible(lab, {"all": {"vars": common, "children": children}})
 
 
-def test_a_play_takes_over_from_consul_and_stops_it_where_it_is_told(ansible: Ansible) -> None:
+def test_play_takes_over_from_consul_and_stops_it_on_request(ansible: Ansible) -> None:
     server, client = ansible.lab.hosts.values()
     here = ("-token-file=/etc/consul-token",)
 

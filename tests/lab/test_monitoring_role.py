@@ -35,7 +35,7 @@ except u.HTTPError as e:
 """
 
 
-def test_prometheus_may_read_the_numbers_of_every_agent_and_write_nothing(lab: hosts.Lab, wheelhouse: Path) -> None:
+def test_prometheus_may_read_every_agents_metrics_and_write_nothing(lab: hosts.Lab, wheelhouse: Path) -> None:
     installed(lab)
     host = lab.add("s1")
     host.said("sh", "-ec", PROMETHEUS)

@@ -1,4 +1,4 @@
-"""docs/operate/ansible.md, command by command, on one cluster: each test goes on with what the one before has left."""
+"""Every command of docs/operate/ansible.md on one cluster. Each test continues from the previous test's state."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(1800)]
 
 TOKEN = "-token-file=/etc/rostra/management-token"
 WEB: dict[str, Any] = {"name": "web", "port": 8080, "check": {"tcp": "127.0.0.1:8080", "interval": "1s"}}
-#: Where a run breaks off: while it installs, founds the cluster, lets hosts join, and gives them what they need.
+#: Tasks at which a run is interrupted: during installation, bootstrap, joining, and provisioning of the hosts.
 BREAKS = (
     "Install from the wheels",
     "Start the first server",
@@ -107,7 +107,7 @@ def voters(host: hosts.Host) -> list[str]:
 
 
 def test_bare_hosts_get_a_cluster_a_service_and_an_intention(ansible: Ansible, bare: object) -> None:
-    for task in BREAKS:  # whatever a run leaves that broke off, the next one goes on with
+    for task in BREAKS:  # each run resumes from the state that the interrupted one left
         ansible.break_off("site", task)
     *_, members = follow(ansible, "Install")
     assert members.count(" alive ") == 4
@@ -148,7 +148,7 @@ def test_a_restore_brings_back_what_was_backed_up(ansible: Ansible) -> None:
     assert s2.said("rostra", "kv", "get", TOKEN, "kept") == "as it was\n"
 
 
-def test_a_cluster_goes_on_from_one_server_of_three(ansible: Ansible) -> None:
+def test_cluster_recovers_from_one_server_of_three(ansible: Ansible) -> None:
     host = ansible.lab.hosts
     host["s1"].said("rostra", "kv", "put", TOKEN, "last", "word")
     for name in ("s1", "s2", "s3"):
@@ -190,7 +190,7 @@ def test_the_first_server_is_replaced_while_it_is_off(ansible: Ansible) -> None:
     assert ansible.play("destroy", "-e", "rostra_destroy=s3").returncode == 0
 
 
-def test_a_timer_saves_snapshots_and_proxies_can_be_exchanged(ansible: Ansible) -> None:
+def test_timer_saves_snapshots_and_proxies_can_be_replaced(ansible: Ansible) -> None:
     play = ansible.lab.directory / "roles.yml"
     roles = ["rostra.rostra.rostra_backup", "rostra.rostra.rostra_proxy"]
     play.write_text(json.dumps([{"hosts": "rostra_servers", "gather_facts": False, "roles": roles}]))
@@ -208,7 +208,7 @@ def test_a_timer_saves_snapshots_and_proxies_can_be_exchanged(ansible: Ansible) 
     assert saved() > before
 
 
-def test_all_tokens_and_certificates_are_exchanged(ansible: Ansible) -> None:
+def test_all_tokens_and_certificates_are_rotated(ansible: Ansible) -> None:
     host = ansible.lab.hosts
 
     def secrets(name: str) -> list[str]:
@@ -227,7 +227,7 @@ def test_all_tokens_and_certificates_are_exchanged(ansible: Ansible) -> None:
     assert host["s4"].said("rostra", "kv", "get", TOKEN, "last") == "word\n"
 
 
-def test_it_is_said_what_dns_answers_and_why(ansible: Ansible) -> None:
+def test_dns_answers_are_explained(ansible: Ansible) -> None:
     web = ansible.lab.hosts["web-1"]
     web.call("systemctl", "stop", "web")
     asked = ("dig", "+short", "@127.0.0.1", "-p", "8600", "web.service.consul")
@@ -237,7 +237,7 @@ def test_it_is_said_what_dns_answers_and_why(ansible: Ansible) -> None:
     assert "critical" in service, service
 
 
-def test_nothing_is_left_of_what_is_destroyed(ansible: Ansible, bare: dict[str, dict[str, set[str]]]) -> None:
+def test_destroy_leaves_nothing_behind(ansible: Ansible, bare: dict[str, dict[str, set[str]]]) -> None:
     host = ansible.lab.hosts
     refused = ansible.play("destroy")
     assert refused.returncode != 0

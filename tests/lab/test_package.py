@@ -59,7 +59,7 @@ def is_running(host: hosts.Host) -> bool:
     return host.call("systemctl", "is-active", *UNITS).stdout.split() == ["active", "active"]
 
 
-def test_a_package_starts_nothing_by_itself_keeps_all_when_it_is_upgraded_and_leaves_nothing_when_it_is_purged(
+def test_package_starts_nothing_keeps_data_on_upgrade_and_purges_cleanly(
     lab: hosts.Lab, host: hosts.Host, package: Path
 ) -> None:
     before = there(host)
@@ -84,7 +84,7 @@ def test_a_package_starts_nothing_by_itself_keeps_all_when_it_is_upgraded_and_le
     assert there(host) == before
 
 
-def test_the_role_installs_by_the_package_and_goes_back_where_a_newer_one_does_not_start(
+def test_role_installs_the_package_and_rolls_back_if_a_newer_one_does_not_start(
     lab: hosts.Lab, host: hosts.Host, package: Path
 ) -> None:
     before = there(host)

@@ -1,4 +1,4 @@
-"""A closed cluster with meshed services, from bare hosts and one inventory."""
+"""A cluster with ACLs and mesh services, built from bare hosts and one inventory."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def ansible(bare: Ansible) -> Ansible:
     return bare
 
 
-def test_what_cannot_work_is_named_all_at_once_before_anything_is_changed(bare: Ansible) -> None:
+def test_preflight_reports_all_problems_before_any_change(bare: Ansible) -> None:
     wrong = {"rostra_wheelhouse": "gone-1.2.3-py3.9.tar.gz", "rostra_least_free_mb": 10**9, "rostra_node_name": "same"}
     wrong |= {"rostra_bind_address": "10.0.0.1", "rostra_token_file": "/etc/token"}
     wrong |= {"rostra_config_entries": [{"Kind": "service-intentions", "Name": "API"}]}
@@ -101,7 +101,7 @@ def test_what_cannot_work_is_named_all_at_once_before_anything_is_changed(bare: 
     assert "'rostra_services'" in mistyped.stdout, mistyped.stdout
 
 
-def test_bare_hosts_become_a_closed_cluster_with_a_mesh(ansible: Ansible) -> None:
+def test_bare_hosts_become_a_cluster_with_acls_and_a_mesh(ansible: Ansible) -> None:
     host = ansible.lab.hosts
     eventually("it is closed", lambda: "Permission denied" in host["web-1"].call("rostra", "kv", "put", "a").stderr)
     eventually("it has the entry", lambda: "service-resolver/api" in host["s3"].said("rostra", "config", "list", TOKEN))
@@ -117,7 +117,7 @@ def test_bare_hosts_become_a_closed_cluster_with_a_mesh(ansible: Ansible) -> Non
 
 
 @pytest.mark.long
-def test_a_data_directory_of_another_cluster_and_a_faulty_file_beside_ours_are_named(ansible: Ansible) -> None:
+def test_foreign_data_directory_and_invalid_extra_file_are_reported(ansible: Ansible) -> None:
     job = ansible.lab.hosts["job-1"]
     trust, faulty = job.directory / "root/var/lib/rostra/tls/trust.json", job.directory / "root/etc/rostra.d/own.hcl"
     ours = trust.read_text()
@@ -144,7 +144,9 @@ LOAD = {"s1": (50, 125, 0), "s2": (50, 125, 0), "s3": (50, 125, 0), "web-1": (50
 def under_load(
     host: dict[str, hosts.Host], load: dict[str, tuple[int, int, int]], asked: str
 ) -> Iterator[dict[str, Any]]:
-    """What `load.py` says of each host, once the block has ended. `asked`: the name that DNS is asked for."""
+    """Run `load.py` on the hosts during the block, then collect each host's result. `asked` is the DNS name to
+    query.
+    """
     found: dict[str, Any] = {}
     token = host["s1"].said("cat", "/etc/rostra/management-token")
     for name, rates in load.items():
@@ -174,7 +176,7 @@ def _is_whole(host: dict[str, hosts.Host]) -> bool:
 
 
 @pytest.mark.long
-def test_all_is_back_by_itself_after_a_power_cut(ansible: Ansible) -> None:
+def test_cluster_recovers_from_a_power_cut(ansible: Ansible) -> None:
     host = ansible.lab.hosts
     for names in ([*SERVERS], *([name] for name in host), [*host]):
         host["s1"].said("rostra", "kv", "put", TOKEN, "last", f"before {names}")
@@ -196,7 +198,7 @@ def _half_a_minute_passes() -> None:
 
 
 @pytest.mark.long
-def test_a_host_that_stood_still_for_half_a_minute_goes_on(ansible: Ansible) -> None:
+def test_host_recovers_from_a_30_second_pause(ansible: Ansible) -> None:
     host = ansible.lab.hosts
     for name in ("s2", "web-1"):
         host[name].stand_still(True)
@@ -232,7 +234,7 @@ def test_a_service_stays_while_its_agent_is_restarted(ansible: Ansible) -> None:
 
 
 @pytest.mark.long
-def test_calls_of_a_host_that_is_cut_off_from_the_servers_go_on_through_a_rotation(ansible: Ansible) -> None:
+def test_partitioned_host_keeps_calling_through_a_rotation(ansible: Ansible) -> None:
     host = ansible.lab.hosts
 
     def status() -> Any:
@@ -260,7 +262,7 @@ def test_calls_of_a_host_that_is_cut_off_from_the_servers_go_on_through_a_rotati
 
 
 @pytest.mark.long
-def test_another_version_is_taken_into_use_host_by_host(ansible: Ansible) -> None:
+def test_upgrade_rolls_host_by_host(ansible: Ansible) -> None:
     host = ansible.lab.hosts
     (former,) = _versions(ansible)
     newer = ansible.lab.directory / "rostra-9.9.9.tar.gz"
@@ -291,7 +293,7 @@ def test_another_version_is_taken_into_use_host_by_host(ansible: Ansible) -> Non
 
 
 @pytest.mark.long
-def test_a_version_that_does_not_start_goes_back_at_the_first_host(ansible: Ansible) -> None:
+def test_version_that_does_not_start_is_rolled_back_at_the_first_host(ansible: Ansible) -> None:
     host, (version,) = ansible.lab.hosts, _versions(ansible)
     for each in host.values():  # a version that is installed, and cannot start
         each.said("sh", "-c", "mkdir -p /opt/rostra/0.0.1/bin && touch /opt/rostra/0.0.1/complete")
@@ -307,7 +309,7 @@ def test_a_version_that_does_not_start_goes_back_at_the_first_host(ansible: Ansi
 
 
 @pytest.mark.long
-def test_a_version_with_which_a_check_fails_goes_back_with_its_configuration(ansible: Ansible) -> None:
+def test_version_that_fails_a_check_is_rolled_back_with_its_configuration(ansible: Ansible) -> None:
     api = ansible.lab.hosts["api-1"]
     before, (version,) = api.said("cat", "/etc/rostra.d/rostra.json"), _versions(ansible)
     broken = SERVICES["api-1"] | {"check": {"http": "http://127.0.0.1:1/", "interval": "1s"}}

@@ -1,4 +1,4 @@
-"""Ansible on this machine, with our collection as it lies in the tree: tasks run, and what each of them answered."""
+"""Run Ansible tasks on this machine with the collection from the source tree, and return each task's result."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class Ansible:
         )
 
     def play(self, *tasks: Task, check: bool = False, **variables: Any) -> list[dict[str, Any]]:
-        """What each task answered, also where it failed. `check` is for all of them."""
+        """Run the tasks and return each result, including failed ones. `check` applies to all tasks."""
         playbook, answers = self.directory / "play.json", self.directory / "answers.json"
         answers.unlink(missing_ok=True)
         registered = [{**task, "register": f"r{i}", "ignore_errors": True} for i, task in enumerate(tasks)]

@@ -27,7 +27,7 @@ _TOLD_APART = EVERYWHERE | MODES | BLOCKING | {"cached", "hash", "ns"}
 
 
 def told(of: Callable[..., Any]) -> tuple[str, str]:
-    """What a handler does, and what is better than Consul's, as its docstring says."""
+    """Return a handler's description and its advantage over Consul, from its docstring."""
     function = of.func if isinstance(of, partial) else of
     text, _, better = " ".join((inspect.getdoc(function) or "").split()).partition("Better: ")
     return text.strip(), better[:1].upper() + better[1:]

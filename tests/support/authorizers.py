@@ -8,7 +8,7 @@ from typing import Any
 
 @dataclass(frozen=True)
 class Nothing:
-    """May do nothing."""
+    """An authorizer that denies everything."""
 
     def __getattr__(self, name: str) -> Any:
         return lambda *_: False
@@ -16,7 +16,7 @@ class Nothing:
 
 @dataclass(frozen=True)
 class Only:
-    """May do everything with what is called so, in its first letters, and nothing else."""
+    """An authorizer that allows everything on names with the given prefix, and nothing else."""
 
     prefix: str
 

@@ -1,4 +1,4 @@
-"""The page in the headless Chromium of this machine, by Playwright."""
+"""Drive the web UI in this machine's headless Chromium with Playwright."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ class Visit:
         self.page.locator("[aria-busy=true]").first.wait_for(state="detached")
 
     def sees(self, *texts: str, within: str = "main") -> None:
-        """Waits until one such element has them all."""
+        """Wait until one matching element contains all the texts."""
         found = self.page.locator(within)
         for text in texts:
             found = found.filter(has_text=text)
@@ -81,13 +81,15 @@ class Visit:
         self.page.get_by_role("button", name=name, exact=True, disabled=False).last.press("Enter")
 
     def command(self, action: str) -> str:
-        """What `Copy as CLI` gives for it."""
+        """Return the command that `Copy as CLI` gives."""
         group = self.page.get_by_role("group", name=action, exact=True).first
         group.get_by_role("button", name="as CLI", disabled=False).press("Enter")
         return str(group.locator("pre").text_content())
 
     def violations(self) -> list[str]:
-        """Of axe-core. It takes many steps, so a finding counts only where the page has not changed meanwhile."""
+        """Return axe-core's violations. A scan takes many steps, so it is valid only if the page did not change
+        meanwhile.
+        """
         if not AXE.exists():
             pytest.skip("axe-core is not installed: npm ci --prefix tests/e2e/node_client")
         if not self.page.evaluate("'axe' in window"):

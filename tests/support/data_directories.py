@@ -16,7 +16,7 @@ from rostra.server.state.kv import SetKey
 from tests.support.entries import encode_entry
 
 CLUSTER = "6b1e1c5e-0000-4000-8000-000000000000"
-#: The founders, unless said otherwise.
+#: The default bootstrap servers.
 NAMES = ("s1", "s2", "s3")
 
 
@@ -38,9 +38,9 @@ def write_log(
     cluster_id: str = CLUSTER,
     **options: Any,
 ) -> None:
-    """What a server leaves whose log goes on with entries of these terms: entry i writes key k<i>; in term 0 nothing.
+    """Write a server's Raft log with further entries of these terms. Entry i writes key k<i>, or nothing in term 0.
 
-    `options` are the journal's.
+    `options` are passed to the journal.
     """
     disk = DirectoryDisk(directory, inline=True)
     journal = Journal.open(disk, cluster_id=cluster_id, node_id=node_id(name), **options)

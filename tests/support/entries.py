@@ -1,4 +1,4 @@
-"""Entries of the log made of commands, and what applying one of them did."""
+"""Build Raft log entries from commands, apply them, and report their effects."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def encode_entry(
 
 @dataclass(slots=True)
 class Applied:
-    """What one entry did. `result` is ("ok", value) or ("err", code, message), as it goes to the client."""
+    """The effect of one entry. `result` is ("ok", value) or ("err", code, message), as sent to the client."""
 
     index: int  # of the store afterwards: a read at this index sees the effect
     result: Result
@@ -51,7 +51,7 @@ def apply(store: Store, data: bytes) -> Applied:
 
 
 def every_touch(touches: Sequence[Invalidations]) -> tuple[tuple[str, Key | None], ...]:
-    """(granule, row key) of everything that was touched, those of keys and of the directories around them included."""
+    """Return (watch key, row key) for everything that changed, including KV keys and their parent directories."""
     found: dict[tuple[str, Key | None], None] = {}
     for _, touched, keys in touches:
         found.update(dict.fromkeys(touched))

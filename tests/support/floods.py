@@ -1,4 +1,4 @@
-"""Floods in processes of their own, and what an agent says of itself meanwhile."""
+"""Run floods in separate processes, and read the agent's own metrics meanwhile."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Flood:
         return any(process.poll() is None for process in self._running)
 
     def done(self) -> list[int]:
-        """What each of them did."""
+        """Wait for the processes and return how much each one did."""
         return [int(process.communicate(timeout=60)[0]) for process in self._running]
 
 
@@ -49,7 +49,7 @@ def until_no_step_is_long(agent: Agent) -> Iterator[None]:
 
 
 def long_steps(agent: Agent, above_ms: float) -> int:
-    """How many steps of the agent's loop took longer."""
+    """Return how many steps of the agent's event loop exceeded the limit."""
     text = agent.api.get("/v1/agent/metrics?format=prometheus").text
     counts = dict(re.findall(r'consul_loop_step_bucket\{le="([^"]+)"\} (\S+)', text))
     return int(float(counts["+Inf"]) - float(counts[str(above_ms)]))

@@ -1,7 +1,7 @@
-"""Clients that write keys and ask DNS at a steady rate while something happens to a cluster, and what they were told.
+"""Clients that write keys and query DNS at a steady rate during a cluster change, and record the responses.
 
-A client that gets no answer, or is refused, goes on: an agent may be down for a while. What counts is that nothing that
-was acknowledged is lost, and that no answer is wrong.
+A client continues after a timeout or a refusal, since an agent may be down for a while. The requirements are that no
+acknowledged write is lost and no response is wrong.
 """
 
 from __future__ import annotations
@@ -141,6 +141,6 @@ class Load:
         )
 
     def lost(self, api: Api) -> list[str]:
-        """What was acknowledged and is not there."""
+        """Return the acknowledged writes that are missing."""
         found = api.keys("load/")
         return [key for key, value in self.acknowledged.items() if found.get(key) != value]

@@ -48,11 +48,11 @@ _hosts = itertools.count(1)
 
 
 class NotYet(AssertionError):
-    """What was waited for did not happen in time."""
+    """An awaited condition did not become true in time."""
 
 
 def eventually(what: str, look: Callable[[], T], within_s: float = 10.0, every_s: float = POLL_S) -> T:
-    """The first true value of `look`. What it raises (also by `assert`) counts as not yet; see `waiting.py`."""
+    """Poll `look` and return its first true value. An exception or failed `assert` means not yet; see `waiting.py`."""
     began = time.monotonic()
     while True:
         last: object
@@ -197,7 +197,7 @@ class Api:
 
 @dataclass(frozen=True)
 class Done:
-    """What a command that ended left behind."""
+    """The exit status and output of a finished command."""
 
     status: int
     out: str
@@ -205,7 +205,7 @@ class Done:
 
     @property
     def first_line(self) -> str:
-        """The first line of what it had to say on stderr."""
+        """Return the first line of stderr."""
         return self.err.splitlines()[0] if self.err else ""
 
 
@@ -225,7 +225,7 @@ def run(
 
 
 def dig(host: str, port: int, *question: str, tcp: bool = False) -> str:
-    """What dig prints: the whole answer, or only its records with "+short"."""
+    """Run dig and return its output: the whole response, or only the records with "+short"."""
     argv = ["dig", f"@{host}", "-p", str(port), "+time=10", "+tries=1", "+tcp" if tcp else "+notcp", *question]
     return run(argv).out
 
@@ -366,19 +366,19 @@ class Agent:
         return Api(self.host, self.ports.http)
 
     def server_pid(self) -> int:
-        """The core that is this agent's child."""
+        """Return the pid of this agent's child server process."""
         return next(p for p in descendants(self.process.pid) if "rostra.server" in command_line(p))
 
     def proxy_pids(self) -> list[int]:
         return [p for p in descendants(self.process.pid) if "rostra.connect_proxy" in command_line(p)]
 
     def rostra(self, *words: str, stdin: bytes = b"") -> Done:
-        """The CLI, told by the environment whom to ask."""
+        """Run the CLI against this agent, which is selected through the environment."""
         env = {**self.env, "CONSUL_HTTP_ADDR": self.api.address}
         return run([*ROSTRA, *words], env=env, stdin=stdin)
 
     def said(self, *words: str, stdin: bytes = b"") -> str:
-        """What a command of the CLI that must succeed printed."""
+        """Run a CLI command that must succeed, and return its output."""
         done = self.rostra(*words, stdin=stdin)
         assert done.status == 0, f"rostra {' '.join(words)}: {done.status} {done.err}"
         return done.out
@@ -387,7 +387,7 @@ class Agent:
         return dig_short(self.host, self.ports.dns, *question, tcp=tcp)
 
     def answers(self) -> bool:
-        """Whether it knows a leader. Raises AssertionError when the process has ended."""
+        """Return whether the agent knows a leader. Raises AssertionError if the process has exited."""
         assert self.process.popen.poll() is None, f"{self.name} ended: {self.process.log}"
         return self.api.get("/v1/status/leader", timeout_s=2).body.strip() not in (b'""', b"")
 
@@ -396,7 +396,7 @@ class Agent:
 
 
 class Processes:
-    """Starts processes, adopts what they leave behind, and at the end stops all and tells what stayed."""
+    """A process manager that adopts orphans, stops everything at the end, and reports what survived."""
 
     def __init__(self) -> None:
         # Short, because a unix socket's path is: pytest's own directories are not.
@@ -488,7 +488,7 @@ class Processes:
     # -- ending
 
     def left(self) -> list[int]:
-        """Live descendants of this process that were not there before, the adopted ones too. Buries the dead."""
+        """Return new live descendants of this process, including adopted ones, and reap the dead ones."""
         mine = {p.pid for p in self._started}
         me = os.getpid()
         for pid, (parent, state) in live_processes().items():
@@ -519,7 +519,7 @@ class Processes:
         return stayed
 
     def logs(self) -> str:
-        """What everything printed, for the report of a failed test."""
+        """Return the output of all processes, for the report of a failed test."""
         parts = []
         for process in self._started:
             argv = " ".join(str(a) for a in process.popen.args) if isinstance(process.popen.args, list) else ""
@@ -585,7 +585,7 @@ class Cluster:
         eventually("the cluster is healthy", healthy, within_s)
 
     def leader(self) -> Agent:
-        """Whom the servers that run agree upon. Raises AssertionError while they do not."""
+        """Return the leader that the running servers agree on. Raises AssertionError while they disagree."""
         said = set()
         for name in self.server_names:
             if self.agents[name].process.popen.poll() is None:
@@ -596,11 +596,11 @@ class Cluster:
         return self.agents[next(name for name, h in self.hosts.items() if h == host)]
 
     def leading(self) -> Agent:
-        """As `leader`, once they do."""
+        """Wait until the running servers agree on a leader, and return it."""
         return eventually("the servers agree upon a leader", self.leader, 30)
 
     def lead(self, name: str) -> None:
-        """Has that server lead. On a busy machine an offer may lapse, or another server may win."""
+        """Transfer leadership to that server. On a busy machine a transfer may time out, or another server may win."""
 
         def leads() -> bool:
             self.agents[name].said("operator", "raft", "transfer-leader", f"-id={name}")

@@ -1,4 +1,4 @@
-"""RaftLog among peers whose every word the test decides."""
+"""A RaftLog among scripted peers, whose every message the test decides."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ def propose(raft: RaftLog, entry: bytes) -> asyncio.Future[object]:
 
 
 class Machine(AppliedEntries):
-    """What is applied, and how the process would end."""
+    """A state machine that records applied entries and how the process would exit."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -54,7 +54,10 @@ class Asked:
 def running_consul(
     *flags: str, host: str = "127.0.0.1", ports: Sequence[int] = (), token: str = ""
 ) -> Iterator[tuple[str, int]]:
-    """Where a fresh one listens, once it has a leader and knows itself. `ports`: for HTTP, servers, and members."""
+    """Start a fresh Consul and yield its address once it has a leader and has registered itself.
+
+    `ports` are its HTTP, server and member ports.
+    """
     http_port, server, lan = ports or free_ports(3)
     where = f"-bind={host} -client={host} -http-port={http_port} -server-port={server} -serf-lan-port={lan}"
     where += " -serf-wan-port=-1 -dns-port=-1 -grpc-port=-1"

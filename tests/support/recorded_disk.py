@@ -155,7 +155,7 @@ class RecordedDisk:
         self.names_now[name] = self.names_durable[name] = Inode(bytearray(data), bytearray(data))
 
     def copy(self) -> RecordedDisk:
-        """What is there now, synced; for a test to damage."""
+        """Return a fully synced copy of the current contents, for a test to damage."""
         disk = RecordedDisk(self.path)
         for name in self.names():
             disk.put(name, self.image(name))

@@ -1,6 +1,6 @@
-"""Which rights a route may ask its caller for, as its code says: followed from the handler to commands, queries, acts.
+"""Find the permissions that a route may require, by following its handler to commands, queries and RPC methods.
 
-It follows names, and runs nothing: each right that is found is asked for in some case.
+The analysis follows names and runs nothing. Each permission that it finds is required in at least one case.
 """
 
 from __future__ import annotations

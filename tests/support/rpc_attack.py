@@ -1,6 +1,6 @@
-"""What strangers and enrolled attackers send to a port that speaks TLS and frames, on plain sockets.
+"""Attacks by untrusted clients and enrolled nodes on a port that speaks TLS and frames, over plain sockets.
 
-Each attack opens a connection, misbehaves, and says how long the other side put up with it.
+Each attack opens a connection, misbehaves, and reports how long the other side kept the connection open.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ class Bomb:
 
 
 def expired_certificate(path: Path, secret: str) -> Path:
-    """What a holder of the secret may issue to himself, with dates that have passed."""
+    """Issue an expired certificate, as any holder of the cluster secret could."""
     authority, authority_key = enrolment_authority(parse_secrets(secret)[0])
     key, node = ec.generate_private_key(ec.SECP256R1()), x509.UniformResourceIdentifier(NODE_URI + str(uuid.uuid4()))
     now = datetime.datetime.now(datetime.UTC)
@@ -199,7 +199,7 @@ def bombs(bytes_max: int) -> dict[str, bytes]:
 
 
 def strangers(mark: Path) -> dict[str, Callable[[Target], Outcome]]:
-    """Attacks of those who do not have the secret, for every port that speaks TLS. `mark`: must never come to be."""
+    """Return attacks without the cluster secret, for every TLS port. The file `mark` must never be created."""
     noise = random.Random(1).randbytes
     tls_like = b"\x16\x03\x01\x40\x00" + noise(1 << 20)
     return {

@@ -28,7 +28,7 @@ class Cluster:
     def __init__(self, directory: Path, size: int = 3) -> None:
         self.secret = base64.b64encode(os.urandom(32)).decode()
         self.directory = directory
-        self.names = [f"s{i + 1}" for i in range(size)]  # of those that found it
+        self.names = [f"s{i + 1}" for i in range(size)]  # the bootstrap servers
         self.servers: dict[str, Server] = {}
         self._ports: dict[str, int] = {}
         self._sessions: dict[Server, ServerLink] = {}
@@ -85,14 +85,16 @@ class Cluster:
         return server
 
     async def grow(self, name: str, **changed: Any) -> Server:
-        """As `add`, and an operator lets it in; it is a learner then, or what it asked to be."""
+        """Start a server like `add` and admit it as an operator would. It becomes a learner, or takes the role it asked
+        for.
+        """
         server = await self.add(name, **changed)
         await eventually(lambda: name in [w["name"] for w in self.waiting()], what=f"{name} waits")
         await self.call("raft.add-peer", {"name": name})
         return server
 
     async def call(self, kind: str, args: dict[str, Any], *, at: str = "") -> Any:
-        """What the agent of a server's host asks: of server `at`, or of the leader."""
+        """Make an RPC call as the agent on a server's host does: to server `at`, or to the leader."""
         is_change, is_repeated = kind in ("raft.add-peer", "raft.remove-peer"), False
         while True:
             server = self.servers[at] if at else await eventually(self.leader)
@@ -119,7 +121,7 @@ class Cluster:
             await asyncio.sleep(POLL_S)  # autopilot is faster than a test on a busy machine: as an operator, try again
 
     def waiting(self) -> list[dict[str, Any]]:
-        """Who waits to be let in, as the leader knows it."""
+        """Return the servers that await admission, as the leader knows them."""
         leader = self.leader()
         return leader._roster.describe_waiting() if leader is not None else []
 
@@ -140,7 +142,7 @@ class Cluster:
         return next(filter(leads, self.servers.values()), None)
 
     async def leading(self) -> Server:
-        """Who leads, once somebody does."""
+        """Wait for a leader and return it."""
         leader: Server = await eventually(self.leader)
         return leader
 
@@ -148,7 +150,7 @@ class Cluster:
         return [c for c in self.servers.values() if not c.node.is_leader]
 
     def session(self, server: Server, name: str = "") -> ServerLink:
-        """What the agent on `server`'s own host holds; with a name, a client agent's over mTLS."""
+        """Connect as the agent on `server`'s own host or, given a name, as a client agent over mTLS."""
         path = str(self.directory / server.settings.node_name / "server" / "core.sock")
 
         async def addresses(has_failed: bool) -> list[ServerAddress]:

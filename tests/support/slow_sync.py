@@ -13,7 +13,7 @@ SOURCE = Path(__file__).with_suffix(".c")
 
 
 class SlowSync:
-    """What a process and its children are told about their disk; they need `env` from their start."""
+    """The simulated disk behaviour of a process and its children, which must be started with `env`."""
 
     def __init__(self, library: Path, control: Path) -> None:
         self._control = control

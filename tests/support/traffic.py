@@ -209,14 +209,14 @@ def mesh_client(agent: Agent, service: str) -> ssl.SSLContext:
 
 
 def heard(at: At) -> bytes:
-    """What the other end says first."""
+    """Return the first data that the other end sends."""
     with socket.create_connection(at, 60) as connection, suppress(ConnectionError):
         return connection.recv(64)
     return b""
 
 
 def flow(agent: Agent, query: str, **wanted: Any) -> Any:
-    """Waits for a row of the flow ledger that has these values."""
+    """Wait for a row of the flow log that has these values."""
 
     def look() -> Any:
         answer = agent.api.get(f"/v1/connect/flows?since=1h&{query}", timeout_s=60)

@@ -1,6 +1,6 @@
-"""Waiting for what must come, in tests that run on a loop: one function for all of them.
+"""Wait for a condition in tests that run on an event loop.
 
-A deadline here is patience and no figure of speed: what an idle machine needs many times over, and a busy one gets
+A deadline here is not a performance requirement: it is many times what an idle machine needs, and a busy machine gets
 PATIENCE times as long.
 """
 

@@ -1,4 +1,4 @@
-"""What today's Go client sends: repeated headers, and empty fields that Rostra does not know."""
+"""Requests as the current Go client sends them: repeated headers, and empty fields that Rostra does not know."""
 
 from __future__ import annotations
 
