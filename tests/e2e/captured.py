@@ -110,7 +110,7 @@ class Host:
         return sorted({int(port) for host, _, port in found if not host.startswith(("127.", "[::1"))})
 
 
-def _said_to_strangers(network: Network, hosts: dict[str, Host]) -> Iterator[str]:
+def _ports_that_answer_unauthenticated(network: Network, hosts: dict[str, Host]) -> Iterator[str]:
     """Return the ports that send an unauthenticated client more than a TLS alert."""
     for host in hosts.values():
         for port in host.listening():
@@ -170,7 +170,7 @@ def run(root: Path) -> dict[str, Any]:
         secrets = {value for tokens in own for value in tokens.values() if isinstance(value, str) and len(value) > 30}
         capture.wanted = {text.encode() for text in (management, *invitations.values(), VALUE, NOTE, META, *secrets)}
         assert secrets
-        talkative = sorted(_said_to_strangers(network, hosts))
+        talkative = sorted(_ports_that_answer_unauthenticated(network, hosts))
         ports = {name: host.listening() for name, host in hosts.items()}
         clear = capture.stop()
         return {

@@ -167,14 +167,14 @@ def test_wrong_secret_is_reported_and_does_not_join(processes: Processes, role: 
     if role == "server":
         flags += ["-server", "-bootstrap-expect=3"]
     # Servers of one cluster have the same ports.
-    stranger = processes.agent(
+    outsider = processes.agent(
         "x", f"-encrypt={keys[1]}", *flags, ports=first.ports, data_dir=processes.directory / "x"
     )
-    [line, *_] = eventually("it is told", lambda: _warnings(stranger, "is `encrypt` the same on both nodes?"), 10)
+    [line, *_] = eventually("it is told", lambda: _warnings(outsider, "is `encrypt` the same on both nodes?"), 10)
     assert f"address={first.host}" in line
     eventually("the other side says so too", lambda: "[WARN]" in first.process.log, 10)
-    assert all(key not in stranger.process.log + first.process.log for key in keys)
-    assert "Traceback" not in stranger.process.log + first.process.log
+    assert all(key not in outsider.process.log + first.process.log for key in keys)
+    assert "Traceback" not in outsider.process.log + first.process.log
     assert [m["Name"] for m in first.api.get("/v1/agent/members").json()] == ["s1"]
 
 

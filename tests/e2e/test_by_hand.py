@@ -88,7 +88,7 @@ def test_a_client_that_leaves_is_out_of_the_catalog_until_it_comes_back(cluster:
     eventually("it is back", lambda: statuses(server)["c1"] == "alive" and server.api.passing("web") == ["web"])
 
 
-def test_leaving_leader_is_removed_and_last_servers_cannot_leave(cluster: Cluster) -> None:
+def test_leaving_leader_is_removed_and_leave_without_quorum_is_refused(cluster: Cluster) -> None:
     leader = cluster.leading()
     first, second = cluster.others(leader)
     assert leader.said("leave") == "Graceful leave complete\n"

@@ -256,7 +256,7 @@ def test_the_denied_callers_of_a_subset_are_named_only_to_a_token_that_may_read_
     api.done("/v1/config/apply", {"Delete": ["service-splitter/api"]})
 
 
-def test_bad_queries_are_refused_and_silence_is_reported(mesh: Mesh) -> None:
+def test_bad_queries_are_refused_and_no_traffic_is_not_an_error(mesh: Mesh) -> None:
     for query, said in (("since=soon", "such as 90s"), ("since=15d", "to 14d"), ("by=colour", "source, destination")):
         answer = mesh.front.api.get(f"/v1/connect/flows?{query}")
         assert (answer.status, said in answer.text) == (400, True)

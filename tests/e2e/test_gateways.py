@@ -232,13 +232,13 @@ def test_an_api_gateway_relays_tcp_and_weighs_services(site: Site) -> None:
         serve(agent, "db", SimpleNamespace(name="db", host=db.host, port=db.port))
         eventually("db greets", lambda: heard(tcp) == b"db", 20)
     reaches(http, "old", "spare")
-    stranger = H2Connection()
-    stranger.initiate_connection()
+    h2_client = H2Connection()
+    h2_client.initiate_connection()
     with socket.create_connection(http, 60) as connection:
-        connection.sendall(stranger.data_to_send())
-        while not any(isinstance(one, RemoteSettingsChanged) for one in stranger.receive_data(connection.recv(9999))):
+        connection.sendall(h2_client.data_to_send())
+        while not any(isinstance(one, RemoteSettingsChanged) for one in h2_client.receive_data(connection.recv(9999))):
             pass
-    assert stranger.remote_settings.max_concurrent_streams * stranger.remote_settings.initial_window_size < 32 << 20
+    assert h2_client.remote_settings.max_concurrent_streams * h2_client.remote_settings.initial_window_size < 32 << 20
     assert "RouteConflict" in agent.api.get("/v1/config/tcp-route/b").text
     behind = agent.api.get("/v1/catalog/gateway-services/edge").json()
     assert [one["Service"]["Name"] for one in behind] == ["api", "db", "spare"]

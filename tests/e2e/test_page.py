@@ -205,7 +205,7 @@ def tab(kept_tab: Visit, shop: Shop) -> Iterator[Visit]:
 
 
 @pytest.fixture
-def stranger(browser: Any, shop: Shop) -> Iterator[Visit]:
+def visitor(browser: Any, shop: Shop) -> Iterator[Visit]:
     visit = Visit(browser, shop.api.address)
     with visit.context:
         yield visit
@@ -410,7 +410,7 @@ def test_a_copied_command_writes_the_same_bytes(tab: Visit, shop: Shop) -> None:
     assert base64.b64decode(tab.field("Value (base64)").input_value()) == b"\xff\r\n"
 
 
-def test_restricted_token_sees_only_what_it_may_read(tab: Visit, stranger: Visit, shop: Shop) -> None:
+def test_restricted_token_sees_only_what_it_may_read(tab: Visit, visitor: Visit, shop: Shop) -> None:
     tab.open("acl?tab=policies&id=new")
     tab.field("Name").fill("post")
     tab.field("Rules").fill('service "mail" { policy = "read" }\nnode "legacy" { policy = "read" }')
@@ -420,45 +420,45 @@ def test_restricted_token_sees_only_what_it_may_read(tab: Visit, stranger: Visit
     tab.press("Save token")
     secret = tab.page.inner_text("dialog pre")
     addresses: list[str] = []
-    stranger.page.on("request", lambda request: addresses.append(request.url))
-    stranger.open("services", "This cluster has ACLs enabled")
+    visitor.page.on("request", lambda request: addresses.append(request.url))
+    visitor.open("services", "This cluster has ACLs enabled")
     for given, shown in ((36 * "0", "Invalid token"), (secret, "relay")):
-        stranger.field("SecretID").fill(given)
-        stranger.press("Log in")
-        stranger.sees(shown)
+        visitor.field("SecretID").fill(given)
+        visitor.press("Log in")
+        visitor.sees(shown)
     hidden = ("billing", "mobile", "orders", "scheduler", "shop/", "global-management", shop.cluster.hosts["c1"])
     for view in VIEWS:
-        stranger.open(view)
-        shown = stranger.page.inner_text("body")
+        visitor.open(view)
+        shown = visitor.page.inner_text("body")
         assert [word for word in hidden if word in shown and word not in view] == [], view
-    stranger.open("overview", "Results are filtered by ACLs", "cannot read all services, nodes, and intentions")
-    assert stranger.page.locator(".tile .good").count() == 0
-    stranger.open("intentions?source=*&destination=mail")
-    stranger.sees("every service may call mail", "Flows are filtered by ACLs", within="dialog")
+    visitor.open("overview", "Results are filtered by ACLs", "cannot read all services, nodes, and intentions")
+    assert visitor.page.locator(".tile .good").count() == 0
+    visitor.open("intentions?source=*&destination=mail")
+    visitor.sees("every service may call mail", "Flows are filtered by ACLs", within="dialog")
     assert ApiWithToken(shop.api, secret).get("/v1/internal/page/totals").json() == [1, 1, 1, 0]
-    assert "Audit" not in stranger.page.inner_text("header")
-    assert [one for one in addresses if secret in one or not one.startswith(stranger.origin)] == []
+    assert "Audit" not in visitor.page.inner_text("header")
+    assert [one for one in addresses if secret in one or not one.startswith(visitor.origin)] == []
 
 
-def test_without_a_token_the_login_form_comes_first_and_nothing_is_green(stranger: Visit) -> None:
-    stranger.open("", "This cluster has ACLs enabled")
-    assert stranger.page.locator(".tile").count() == 0
-    stranger.press("Continue without logging in")
-    stranger.sees("Results are filtered by ACLs", "No failing checks are visible")
-    stranger.sees("Nodes0filtered by ACLs", within=".tiles[aria-busy=false]")
-    assert stranger.page.locator("main .good").count() == 0
+def test_without_a_token_the_login_form_comes_first_and_nothing_is_green(visitor: Visit) -> None:
+    visitor.open("", "This cluster has ACLs enabled")
+    assert visitor.page.locator(".tile").count() == 0
+    visitor.press("Continue without logging in")
+    visitor.sees("Results are filtered by ACLs", "No failing checks are visible")
+    visitor.sees("Nodes0filtered by ACLs", within=".tiles[aria-busy=false]")
+    assert visitor.page.locator("main .good").count() == 0
 
 
-def test_a_link_survives_the_login_and_new_tabs_share_the_login_until_logout(stranger: Visit) -> None:
-    stranger.open("dc1/services/mail/instances", "ACL token")
-    stranger.field("SecretID").fill(MANAGEMENT)
-    stranger.press("Log in")
-    stranger.sees("team=post")
-    assert "filtered" not in stranger.page.inner_text("main")
-    other = stranger.context.new_page()
-    other.goto(f"{stranger.origin}/ui/kv?key=shop/leader")
+def test_a_link_survives_the_login_and_new_tabs_share_the_login_until_logout(visitor: Visit) -> None:
+    visitor.open("dc1/services/mail/instances", "ACL token")
+    visitor.field("SecretID").fill(MANAGEMENT)
+    visitor.press("Log in")
+    visitor.sees("team=post")
+    assert "filtered" not in visitor.page.inner_text("main")
+    other = visitor.context.new_page()
+    other.goto(f"{visitor.origin}/ui/kv?key=shop/leader")
     other.get_by_text("Locked by").wait_for()
-    stranger.press("Log out")
+    visitor.press("Log out")
     other.wait_for_url("**/ui/login")
 
 
@@ -607,27 +607,27 @@ def test_a_refused_registration_shows_its_reason(browser: Any, module_processes:
 
 
 @pytest.mark.filterwarnings("ignore")  # of the provider's own libraries
-def test_oidc_login_and_logout_deletes_the_token(stranger: Visit, shop: Shop) -> None:
+def test_oidc_login_and_logout_deletes_the_token(visitor: Visit, shop: Shop) -> None:
     provider = pytest.importorskip("oidc_provider_mock", reason="no OpenID provider: pip install -e .[lab]")
-    stranger.context.route("https://**/*", lambda route: route.abort())  # the provider's page has a foreign style sheet
+    visitor.context.route("https://**/*", lambda route: route.abort())  # the provider's page has a foreign style sheet
     with provider.run_server_in_thread(user_claims=[provider.User(sub="ann")]) as server:
         config = {
             "OIDCDiscoveryURL": f"http://localhost:{server.server_port}",
             "OIDCClientID": "rostra",
             "OIDCClientSecret": "of-the-client",
-            "AllowedRedirectURIs": [f"{stranger.origin}/ui/oidc/callback"],
+            "AllowedRedirectURIs": [f"{visitor.origin}/ui/oidc/callback"],
         }
         shop.api.done("/v1/acl/auth-method", {"Name": "people", "Type": "oidc", "Config": config})
         shop.api.done("/v1/acl/binding-rule", {"AuthMethod": "people", "BindType": "service", "BindName": "web"})
-        stranger.open("oidc/callback?state=x&code=y", "did not begin in this tab")
-        stranger.open("login?back=/ui/services")
-        stranger.field("Auth method").fill("people")
-        stranger.press("Log in with SSO")
-        stranger.press("ann")
-        stranger.sees("billing", "sidecar")
+        visitor.open("oidc/callback?state=x&code=y", "did not begin in this tab")
+        visitor.open("login?back=/ui/services")
+        visitor.field("Auth method").fill("people")
+        visitor.press("Log in with SSO")
+        visitor.press("ann")
+        visitor.sees("billing", "sidecar")
     assert len(shop.api.get("/v1/acl/tokens?authmethod=people").json()) == 1
-    stranger.press("Log out")
-    stranger.sees("ACL token")
+    visitor.press("Log out")
+    visitor.sees("ACL token")
     assert shop.api.get("/v1/acl/tokens?authmethod=people").json() == []
 
 

@@ -121,8 +121,8 @@ def running(module_processes: Processes) -> Iterator[Shop]:
     logs = module_processes.directory / "access"
     agent = module_processes.agent("shop", "-dev", f'-hcl=access_log_dir="{logs}"', preexec_fn=as_systemd_does)
     eventually("the agent is ready", agent.is_registered, 20)
-    host, door = agent.host, free_port(agent.host)
-    listener = {"Port": door, "Protocol": "http", "Services": [{"Name": "stock", "Hosts": ["*"]}]}
+    host, gateway_port = agent.host, free_port(agent.host)
+    listener = {"Port": gateway_port, "Protocol": "http", "Services": [{"Name": "stock", "Hosts": ["*"]}]}
     write(
         agent,
         all_http(),
@@ -138,7 +138,7 @@ def running(module_processes: Processes) -> Iterator[Shop]:
     for name, app in apps.items():
         serve(agent, name, app)
     agent.api.done("/v1/agent/service/register", {"Name": "door", "Kind": "ingress-gateway", "Address": host})
-    to = dict(zip(("cart", *apps), caller(agent, "web", "cart", *apps))) | {"door": (host, door)}
+    to = dict(zip(("cart", *apps), caller(agent, "web", "cart", *apps))) | {"door": (host, gateway_port)}
     for name, who in (("cart", "cart"), ("db", "db"), ("door", "stock")):
         reaches(to[name], who)
     with closing(Collector(host)) as collector:

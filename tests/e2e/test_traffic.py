@@ -389,7 +389,7 @@ def test_a_shift_is_shown_and_rolled_back(shop: Shop) -> None:
     assert said("traffic", "shift", "api", "v2", "50%") == "api: 50% v1, 50% v2\n"
     assert "already" in said("traffic", "shift", "api", "v2", "50%")
 
-    def figures() -> bool:
+    def both_are_counted() -> bool:
         legs = json.loads(said("traffic", "status", "api", "-for=1500ms", "-format=json"))["Legs"]
         return [leg["Subset"] for leg in legs if leg["Requests"] and leg["P99Ms"] and not leg["Failures"]] == [
             "v1",
@@ -397,7 +397,7 @@ def test_a_shift_is_shown_and_rolled_back(shop: Shop) -> None:
         ]
 
     with calling(shop.web):
-        eventually("both are counted", figures)
+        eventually("both are counted", both_are_counted)
     assert said("traffic", "rollback", "api") == "api: 100% v1, 0% v2\n"
     reaches(shop.web, "a", "b")
     assert "no shift of api" in shop.agent.rostra("traffic", "rollback", "api").err

@@ -20,7 +20,7 @@ from tests.support.traffic import example, needs_envoy
 
 pytestmark = [pytest.mark.e2e, pytest.mark.netns, needs_envoy]
 
-HOST, STRANGER, WEB_USER = "10.77.0.1", "10.77.0.2", "4242"
+HOST, OUTSIDER, WEB_USER = "10.77.0.1", "10.77.0.2", "4242"
 
 
 @dataclass
@@ -50,7 +50,7 @@ class Pair:
 
 @pytest.fixture(scope="module")
 def pair(module_processes: Processes) -> Iterator[Pair]:
-    names = {HOST: f"rostra-t{os.getpid()}", STRANGER: f"rostra-s{os.getpid()}"}
+    names = {HOST: f"rostra-t{os.getpid()}", OUTSIDER: f"rostra-s{os.getpid()}"}
     if (
         os.geteuid()
         or not all(map(shutil.which, ("ip", "nft", "curl", "dig")))
@@ -62,8 +62,8 @@ def pair(module_processes: Processes) -> Iterator[Pair]:
     try:
         for name in names.values():
             run(["ip", "netns", "add", name])
-        pair.on(HOST, *f"ip link add eth0 type veth peer name eth0 netns {names[STRANGER]}".split())
-        for own, other in ((HOST, STRANGER), (STRANGER, HOST)):
+        pair.on(HOST, *f"ip link add eth0 type veth peer name eth0 netns {names[OUTSIDER]}".split())
+        for own, other in ((HOST, OUTSIDER), (OUTSIDER, HOST)):
             lines = f"link set lo up\nlink set eth0 up\naddr add {own}/24 dev eth0\nroute add default via {other}\n"
             pair.on(own, "ip", "-batch", "-", stdin=f"{lines}addr add fd77::{own[-1]}/64 dev eth0 nodad\n".encode())
         inside = {address: ["ip", "netns", "exec", name] for address, name in names.items()}
@@ -71,7 +71,7 @@ def pair(module_processes: Processes) -> Iterator[Pair]:
             [*inside[HOST], *ROSTRA, "agent", "-server", "-bootstrap", f"-bind={HOST}", "-data-dir=data"],
             cwd=module_processes.directory,
         )
-        for address, name, port in ((HOST, "web", 80), (HOST, "api", 81), (STRANGER, "out", 80), (STRANGER, "ssh", 22)):
+        for address, name, port in ((HOST, "web", 80), (HOST, "api", 81), (OUTSIDER, "out", 80), (OUTSIDER, "ssh", 22)):
             (page := module_processes.directory / name).mkdir()
             (page / "name").write_text(name)
             module_processes.start([*inside[address], sys.executable, "-c", _PAGE, str(port)], cwd=page)
@@ -79,7 +79,7 @@ def pair(module_processes: Processes) -> Iterator[Pair]:
         for name, port, mode in (("web", 80, "transparent"), ("api", 81, "")):
             sidecar = {"SidecarService": {"Checks": [], "Proxy": {"Mode": mode}}}
             pair.put("agent/service/register", {"Name": name, "Port": port, "Connect": sidecar})
-        eventually("the stranger reaches web", lambda: pair.get(HOST, STRANGER) == "web")
+        eventually("the stranger reaches web", lambda: pair.get(HOST, OUTSIDER) == "web")
         yield pair
     finally:
         for name in names.values():
@@ -96,13 +96,13 @@ socketserver.ThreadingTCPServer(("", int(sys.argv[1])), http.server.SimpleHTTPRe
 def test_unconfirmed_rules_expire(pair: Pair) -> None:
     assert "redirect to :15001" in pair.redirect("-dry-run")
     assert pair.on(HOST, "nft", "list", "ruleset").out == ""
-    eventually("the stranger is out", lambda: pair.redirect("-undo-after=2s") and pair.get(HOST, STRANGER) != "web")
-    eventually("the stranger is in again", lambda: pair.get(HOST, STRANGER) == "web", every_s=0.2)
+    eventually("the stranger is out", lambda: pair.redirect("-undo-after=2s") and pair.get(HOST, OUTSIDER) != "web")
+    eventually("the stranger is in again", lambda: pair.get(HOST, OUTSIDER) == "web", every_s=0.2)
     assert ("not confirmed" in pair.redirect("-status"), list(pair.units.iterdir())) == (True, [])
 
 
 def test_application_reaches_services_by_name_and_external_hosts_while_allowed(pair: Pair) -> None:
-    world = [STRANGER, *["[fd77::2]"] * (pair.get("[fd77::2]") == "out")]
+    world = [OUTSIDER, *["[fd77::2]"] * (pair.get("[fd77::2]") == "out")]
     pair.redirect("-confirm")
     virtual = pair.on(HOST, "dig", "@127.0.0.1", "-p8600", "+short", "api.virtual.consul").out.strip()
     eventually("web reaches api", lambda: pair.get(f"{virtual}:22") == "api", 20, 0.2)
@@ -110,7 +110,7 @@ def test_application_reaches_services_by_name_and_external_hosts_while_allowed(p
     assert {*map(pair.get, world)} == {"out"}
     pair.put("config", entry("mesh", "mesh", TransparentProxy={"MeshDestinationsOnly": True}))
     eventually("the world is closed", lambda: {*map(pair.get, world)} == {""})
-    assert (pair.get(f"{STRANGER}:22"), pair.get(virtual)) == ("ssh", "api")
+    assert (pair.get(f"{OUTSIDER}:22"), pair.get(virtual)) == ("ssh", "api")
     calls = ["curl", "-s", "127.0.0.1:8500/v1/connect/flows?source=web&destination=api"]
     eventually("both ends have counted", lambda: '"both"' in pair.on(HOST, *calls).out, every_s=0.2)
 
@@ -118,9 +118,9 @@ def test_application_reaches_services_by_name_and_external_hosts_while_allowed(p
 def test_expired_trial_restores_the_confirmed_rules(pair: Pair) -> None:
     pair.redirect("-confirm")
     trial = "-undo-after=2s", "-exclude-inbound-port=80"
-    eventually("the trial lets the stranger in", lambda: pair.redirect(*trial) and pair.get(HOST, STRANGER) == "web")
+    eventually("the trial lets the stranger in", lambda: pair.redirect(*trial) and pair.get(HOST, OUTSIDER) == "web")
     eventually("it is over", lambda: pair.redirect("-status").startswith("Redirected\n"), every_s=0.5)
-    assert pair.get(HOST, STRANGER) == ""
+    assert pair.get(HOST, OUTSIDER) == ""
 
 
 def test_permissive_mode_admits_and_reports_outsiders_and_undo_cleans_up(pair: Pair) -> None:
@@ -128,11 +128,15 @@ def test_permissive_mode_admits_and_reports_outsiders_and_undo_cleans_up(pair: P
     pair.on(HOST, "nft", "flush", "ruleset")  # as a boot does
     (unit,) = pair.units.glob("*.wants/*")
     assert pair.on(HOST, *unit.read_text().partition("ExecStart=")[2].partition("\n")[0].split()).status == 0
-    assert pair.get(HOST, STRANGER) == ""
+    assert pair.get(HOST, OUTSIDER) == ""
     pair.put("config/apply", {"Write": example("Permissive mutual TLS")})
-    eventually("the stranger is let in", lambda: pair.get(HOST, STRANGER) == "web")
-    assert f"{STRANGER} connected without the mesh" in pair.redirect("-status")
-    strangers = ["curl", "-s", "127.0.0.1:8500/v1/connect/flows?source=(unknown)"]
-    eventually("it is a flow", lambda: '"Secured":false' in pair.on(HOST, *strangers).out.replace(" ", ""), every_s=0.2)
+    eventually("the stranger is let in", lambda: pair.get(HOST, OUTSIDER) == "web")
+    assert f"{OUTSIDER} connected without the mesh" in pair.redirect("-status")
+    list_unknown_flows = ["curl", "-s", "127.0.0.1:8500/v1/connect/flows?source=(unknown)"]
+    eventually(
+        "it is a flow",
+        lambda: '"Secured":false' in pair.on(HOST, *list_unknown_flows).out.replace(" ", ""),
+        every_s=0.2,
+    )
     pair.redirect("-undo")
     assert (pair.on(HOST, "nft", "list", "ruleset").out, list(pair.units.rglob("rostra*"))) == ("", [])

@@ -25,7 +25,7 @@ from tests.support.processes import Agent, Processes, eventually, free_port, new
 BATCH = 50
 #: No reply for so long is a hang.
 SILENT_S = 60.0
-TRUSTED, STRANGER = "127.0.0.1", "127.0.1.1"
+TRUSTED, UNTRUSTED = "127.0.0.1", "127.0.1.1"
 NAMES = [
     "web.service.consul",
     "_web._tcp.service.consul",
@@ -105,9 +105,7 @@ def assert_whole(reply: bytes) -> None:
 
 
 def target(started: Processes) -> Agent:
-    """Run the agent without a rate limit for untrusted clients, since the limit would suppress the replies to
-    measure.
-    """
+    """Run the agent without a rate limit for untrusted clients, which would suppress the replies to measure."""
     host = new_host()
     limits = f'-hcl=dns_config {{ trusted_networks = ["{TRUSTED}/32"] rate_limit = 0 }}'
     agent = started.dev("packets", limits, f"-recursor={host}:{free_port(host)}")
@@ -127,7 +125,7 @@ def fuzz(agent: Agent, seed: int, count: int) -> Seen:
         way = seen.packets // BATCH % 3
         packets = [mutated(chance) for _ in range(min(BATCH, count - seen.packets))]
         packets = [(n.to_bytes(2, "big") + packet[2:])[: len(packet)] for n, packet in enumerate(packets)]
-        replies = _over_tcp(where, packets) if way == 2 else _over_udp(where, (TRUSTED, STRANGER)[way], packets)
+        replies = _over_tcp(where, packets) if way == 2 else _over_udp(where, (TRUSTED, UNTRUSTED)[way], packets)
         for reply in replies:
             packet = packets[int.from_bytes(reply[:2], "big")]
             assert _is_question(packet) and reply[2] & 0x80, packet.hex()  # noqa: PT018

@@ -111,8 +111,8 @@ def test_bare_hosts_get_a_cluster_a_service_and_an_intention(ansible: Ansible, b
         ansible.break_off("site", task)
     *_, members = follow(ansible, "Install")
     assert members.count(" alive ") == 4
-    stranger = [sys.executable, "-c", REACHED, ansible.lab.hosts["s1"].address]
-    assert hosts.run(*hosts.in_namespace(ansible.lab.controller, stranger)) == "[22]\n"
+    port_scan = [sys.executable, "-c", REACHED, ansible.lab.hosts["s1"].address]
+    assert hosts.run(*hosts.in_namespace(ansible.lab.controller, port_scan)) == "[22]\n"
 
     web = ansible.lab.hosts["web-1"]
     web.said("systemd-run", "--unit=web", "python3", "-m", "http.server", "8080", "--bind", "127.0.0.1")

@@ -41,7 +41,7 @@ class Target:
     host: str
     port: int
     friend: NodeIdentity  # has the secret of the cluster: an agent, no server
-    stranger: NodeIdentity  # has another secret
+    outsider: NodeIdentity  # has another secret
     member: NodeIdentity  # a server's, stolen
     impostor: NodeIdentity  # as `friend`, with a certificate for its own key that bears the member's name and id
     expired: Path  # key and certificate, issued as `friend`'s is, but for two months ago
@@ -211,7 +211,7 @@ def strangers(mark: Path) -> dict[str, Callable[[Target], Outcome]]:
         "HTTP": lambda t: raw(t, b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"),
         "TLS without a certificate": lambda t: over_tls(t, one_way_context(), greeting(t, "rpc")),
         "an expired certificate": lambda t: over_tls(t, with_expired(t), greeting(t, "rpc")),
-        "a certificate of another CA": lambda t: over_tls(t, with_certificate_of(t.stranger), greeting(t, "rpc")),
+        "a certificate of another CA": lambda t: over_tls(t, with_certificate_of(t.outsider), greeting(t, "rpc")),
         "no bytes": lambda t: raw(t, b""),
         "half a TLS hello": lambda t: raw(t, client_hello()[:100]),
         "a TLS hello and silence": lambda t: raw(t, client_hello()),

@@ -283,7 +283,7 @@ async def test_filtered_out_change_wakes_no_blocking_query(api):
     assert [row["Service"]["ID"] for row in (await waiting).json] == ["web1", "web3"]
 
 
-async def test_unsupported_filter_is_ignored_with_a_warning(api):
+async def test_filter_on_a_route_without_filtering_is_ignored_with_a_warning(api):
     reply = await api.get("/v1/session/list?filter=ID==x")
     assert (reply.status, reply.headers["X-Rostra-Warning"]) == (200, 'parameter "filter" was ignored')
 

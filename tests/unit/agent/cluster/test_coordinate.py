@@ -38,7 +38,7 @@ def test_coordinate_is_stable_until_the_node_moves() -> None:
     assert located([ms / 1000 for ms in SITES["b"]], before) != before
 
 
-async def test_server_distance_is_one_way_latency() -> None:
+async def test_latency_is_measured_by_connecting_and_is_infinite_if_unreachable() -> None:
     port = kept_port()
     server = await asyncio.start_server(lambda reader, writer: writer.close(), "127.0.0.1", port)
     async with server:

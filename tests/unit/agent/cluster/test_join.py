@@ -137,9 +137,9 @@ async def test_conflicting_reported_keys_are_all_tried(tmp_path):
 
 
 async def test_unreachable_addresses_are_reported_and_do_not_affect_others(tmp_path):
-    a, b, stranger = node(tmp_path, "a"), node(tmp_path, "b"), node(tmp_path, "x", Secret(os.urandom(32)))
+    a, b, outsider = node(tmp_path, "a"), node(tmp_path, "b"), node(tmp_path, "x", Secret(os.urandom(32)))
     failures: dict[str, str] = {}
-    async with listening(a, servers=[ServerHint("h", 1)]) as (_, good), listening(stranger) as (_, foreign):
+    async with listening(a, servers=[ServerHint("h", 1)]) as (_, good), listening(outsider) as (_, foreign):
         silent = await asyncio.start_server(lambda r, w: None, "127.0.0.1", 0)
         mute = f"127.0.0.1:{silent.sockets[0].getsockname()[1]}"
         found = await discover(
@@ -154,13 +154,13 @@ async def test_unreachable_addresses_are_reported_and_do_not_affect_others(tmp_p
 
 
 async def test_node_with_an_unknown_secret_gets_an_error(tmp_path):
-    a, stranger = node(tmp_path, "a"), node(tmp_path, "x", Secret(os.urandom(32)))
-    context = stranger.client_context()
+    a, outsider = node(tmp_path, "a"), node(tmp_path, "x", Secret(os.urandom(32)))
+    context = outsider.client_context()
     assert isinstance(context, contexts.Reloading)
     context._newest().load_verify_locations(cadata=a.anchors_pem)
     failures: dict[str, str] = {}
     async with listening(a) as (_, address):
-        assert await discover([address], stranger, on_failure=failures.__setitem__) == []
+        assert await discover([address], outsider, on_failure=failures.__setitem__) == []
     assert "encrypt" in failures[address]
 
 

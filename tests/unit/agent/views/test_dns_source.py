@@ -182,7 +182,7 @@ def test_a_row_of_an_older_server_makes_an_instance() -> None:
     assert (instance.node, instance.datacenter, instance.port, instance.tags) == ("n1", "dc9", 80, frozenset({"a"}))
 
 
-async def test_service_address_resolves_and_follows_changes(dns: Dns) -> None:
+async def test_ptr_of_a_service_address_names_the_service_and_follows_changes(dns: Dns) -> None:
     dns.register("n1", "Web", address="10.9.9.9")
     dns.register("n2", "api", address="10.9.9.9")
     dns.register("n2", "six", address="FD00::0099")
