@@ -310,7 +310,7 @@ class RunningAgent:
         await self._listen_grpc(ports, reload)
         self._tasks.start("try Envoy", envoys.try_program())
         self._tasks.supervise("problems of Envoy", partial(report_problems, envoys))
-        self._tasks.supervise("figures of Envoy", partial(report_canary_stats, envoys, agent.servers))
+        self._tasks.supervise("canary stats of Envoy", partial(report_canary_stats, envoys, agent.servers))
         self._tasks.supervise("pages of the proxies", partial(serve_proxy_metrics, envoys))
         self._tasks.supervise("bundles of the mesh", lambda: report_trust_bundles(agent))
         self._tasks.supervise("orders about connections", partial(serve_connection_commands, agent))

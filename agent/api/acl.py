@@ -295,7 +295,7 @@ def _check_rules(text: str) -> tuple[str, bool]:
     return "; ".join(warnings), rules.has_loose_spelling or not is_same
 
 
-def as_declared(request: Request, table: Table, what: str) -> Json:
+def decode_body(request: Request, table: Table, what: str) -> Json:
     try:
         return read_body(request, table)
     except BadRequest as e:
@@ -356,7 +356,7 @@ def _policy_shown(row: Row | None) -> Response:
 
 async def set_policy(request: Request, agent: Agent) -> Response:
     """Creates or replaces a policy. A warning names any rules that have no effect."""
-    body = as_declared(request, _POLICY, "Policy")
+    body = decode_body(request, _POLICY, "Policy")
     policy_id = _id(request, body["id"], "Policy")
     remarks, needs_new_parser = _check_rules(body["rules"])
     given = {name: body[name] for name in ("name", "description", "rules")} | {
@@ -433,7 +433,7 @@ async def _role_shown(request: Request, agent: Agent, row: Row | None) -> Respon
 
 async def set_role(request: Request, agent: Agent) -> Response:
     """Creates or replaces a role."""
-    body = as_declared(request, _ROLE, "Role")
+    body = decode_body(request, _ROLE, "Role")
     role_id = _id(request, body["id"], "Role")
     given = {
         "name": body["name"],
@@ -580,7 +580,7 @@ async def token_shown(request: Request, agent: Agent, row: Row, secret: str, **m
 
 async def set_token(request: Request, agent: Agent) -> Response:
     """Creates or updates a token. By default, only the response that creates it contains its secret."""
-    body = as_declared(request, _TOKEN, "Token")
+    body = decode_body(request, _TOKEN, "Token")
     accessor = request.params.get("id", "").lower()
     if accessor and body["accessor_id"].lower() not in ("", accessor):
         raise BadRequest("Bad request: Token Accessor ID in URL and payload do not match")
@@ -802,7 +802,7 @@ async def replication(request: Request, agent: Agent) -> Response:
     return json_response({**shown, "LastSuccess": never, "LastError": never, "LastErrorMessage": ""})
 
 
-async def former(request: Request, agent: Agent) -> Response:
+async def legacy_token(request: Request, agent: Agent) -> Response:
     """Always 410: legacy tokens from before Consul 1.4 are not supported."""
     raise HttpError(410, "ACL tokens of Consul before 1.4 are not supported: use /v1/acl/token and /v1/acl/policy")
 
@@ -849,12 +849,12 @@ ROUTES = routes(
     ("GET", "/v1/acl/explain", explain, at_servers, "accessor resource verb name"),
     ("GET", "/v1/acl/who-can", who_can, at_servers, "resource verb name"),
     ("POST", "/v1/internal/acl/authorize", authorize, once_read, ""),
-    ("POST", "/v1/acl/rules/translate", former, anybody, ""),
-    ("GET", "/v1/acl/rules/translate/{id}", former, anybody, ""),
-    ("PUT", "/v1/acl/create", former, anybody, ""),
-    ("PUT", "/v1/acl/update", former, anybody, ""),
-    ("PUT", "/v1/acl/destroy/{id}", former, anybody, ""),
-    ("GET", "/v1/acl/info/{id}", former, anybody, ""),
-    ("PUT", "/v1/acl/clone/{id}", former, anybody, ""),
-    ("GET", "/v1/acl/list", former, anybody, ""),
+    ("POST", "/v1/acl/rules/translate", legacy_token, anybody, ""),
+    ("GET", "/v1/acl/rules/translate/{id}", legacy_token, anybody, ""),
+    ("PUT", "/v1/acl/create", legacy_token, anybody, ""),
+    ("PUT", "/v1/acl/update", legacy_token, anybody, ""),
+    ("PUT", "/v1/acl/destroy/{id}", legacy_token, anybody, ""),
+    ("GET", "/v1/acl/info/{id}", legacy_token, anybody, ""),
+    ("PUT", "/v1/acl/clone/{id}", legacy_token, anybody, ""),
+    ("GET", "/v1/acl/list", legacy_token, anybody, ""),
 )

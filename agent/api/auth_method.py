@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import uuid
 
-from rostra.agent.api.acl import Json, as_declared, deleted, routes, row_of, rows_of, token_shown, uuid_in
+from rostra.agent.api.acl import Json, decode_body, deleted, routes, row_of, rows_of, token_shown, uuid_in
 from rostra.agent.context import Agent
 from rostra.agent.definitions import types
 from rostra.agent.definitions.schema import fields
@@ -98,7 +98,7 @@ async def _show_method(request: Request, agent: Agent, name: str) -> Response:
 
 async def set_method(request: Request, agent: Agent) -> Response:
     """Creates or replaces an auth method, after checking that its keys can be fetched."""
-    body = as_declared(request, _METHOD, "AuthMethod")
+    body = decode_body(request, _METHOD, "AuthMethod")
     name = request.params.get("name") or body["name"]
     if body["name"] not in ("", name):
         raise BadRequest("Bad request: AuthMethod Name in URL and payload do not match")
@@ -172,7 +172,7 @@ async def _show_binding(request: Request, agent: Agent, binding_id: str) -> Resp
 
 async def set_binding(request: Request, agent: Agent) -> Response:
     """Creates or replaces a binding rule, which grants permissions to logins that match its `Selector`."""
-    body = as_declared(request, _BINDING, "BindingRule")
+    body = decode_body(request, _BINDING, "BindingRule")
     wanted = request.params.get("id", "")
     if body["id"] not in ("", wanted):
         what = (

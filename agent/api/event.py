@@ -96,11 +96,11 @@ def _json(event: EventRow) -> dict[str, object]:
 
 
 def _is_meant(event: EventRow, node: str, services: Services) -> bool:
-    if not _fits(event.node_filter, node):
+    if not _matches(event.node_filter, node):
         return False
     for service_id, tags in services:
-        has_tag = not event.tag_filter or any(_fits(event.tag_filter, tag) for tag in tags)
-        if has_tag and _fits(event.service_filter, service_id):
+        has_tag = not event.tag_filter or any(_matches(event.tag_filter, tag) for tag in tags)
+        if has_tag and _matches(event.service_filter, service_id):
             return True
     return not event.service_filter
 
@@ -115,7 +115,7 @@ def _filter(request: Request, which: str) -> str:
 
 
 @functools.lru_cache(maxsize=16_384)
-def _fits(filter_: str, text: str) -> bool:
+def _matches(filter_: str, text: str) -> bool:
     """Return whether a filter matches `text`. An empty filter matches everything, and an invalid one nothing."""
     try:
         return not filter_ or pattern(filter_)(text)

@@ -112,7 +112,7 @@ class CatalogSource:
 
     @property
     def is_ready(self) -> bool:
-        return _counts(self._names)
+        return _is_usable(self._names)
 
     def on_refusal(self, tell: Callable[[Denied], object]) -> None:
         """Register `tell` to be called, possibly repeatedly, when the servers refuse the token."""
@@ -162,7 +162,7 @@ class CatalogSource:
         return _Service(live, self._datacenter, lambda instances: self.prepare(name, instances))
 
 
-def _counts(live: Live[object]) -> bool:
+def _is_usable(live: Live[object]) -> bool:
     """Return whether a watch may be used. If its token is now refused, its rows would never be updated again."""
     return live.is_ready and live.refusal is None
 
@@ -210,14 +210,14 @@ class _Watched:
 
     @property
     def is_ready(self) -> bool:
-        return _counts(self._live)
+        return _is_usable(self._live)
 
     async def ready(self, timeout_s: float) -> bool:
         """Wait for the first result, and return whether it arrived in time. Return False if the token is refused."""
         try:
-            return await self._live.ready(timeout_s) and _counts(self._live)
+            return await self._live.ready(timeout_s) and _is_usable(self._live)
         except RostraError:
-            return _counts(self._live)
+            return _is_usable(self._live)
 
     def on_change(self, callback: Callable[[], None]) -> Callable[[], None]:
         return self._live.on_change(callback)
@@ -365,7 +365,7 @@ class _Service(_Watched):
 
     @property
     def is_ready(self) -> bool:
-        return _counts(self._live) and (self._is_sliced or len(self._live.rows) <= SLICE_ROWS)
+        return _is_usable(self._live) and (self._is_sliced or len(self._live.rows) <= SLICE_ROWS)
 
     async def ready(self, timeout_s: float) -> bool:
         if not await super().ready(timeout_s):

@@ -38,7 +38,7 @@ from rostra.wire.methods.status import STATUS_LEADER
 Json = dict[str, Any]
 
 #: The coordinate of a node before its first measurement.
-_NOWHERE = {"Vec": [0, 0, 0, 0, 0, 0, 0, 0], "Error": 1.5, "Adjustment": 0, "Height": 1e-05}
+_INITIAL_COORDINATE = {"Vec": [0, 0, 0, 0, 0, 0, 0, 0], "Error": 1.5, "Adjustment": 0, "Height": 1e-05}
 #: Go's zero time.
 _NO_DATE = "0001-01-01T00:00:00Z"
 
@@ -71,7 +71,7 @@ async def self_(request: Request, agent: Agent) -> Response:
                 "SessionTTLMin": int(config.session_ttl_min_s * SECOND),
             },
             "DebugConfig": _debug_config(agent, is_server),
-            "Coord": coordinate_json(place)["Coord"] if place is not None else _NOWHERE,
+            "Coord": coordinate_json(place)["Coord"] if place is not None else _INITIAL_COORDINATE,
             "Member": member_json(row, agent),
             "Stats": _stats(agent, is_server, members.values(), leader, server_process.get("raft") or {}),
             "Meta": node_meta(config.consul_api, config.node_meta),

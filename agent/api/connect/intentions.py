@@ -180,7 +180,7 @@ async def update_by_id(request: Request, agent: Agent) -> Response:
     if not await _with_id(request, agent, wanted):
         raise HttpError(500, f"Cannot modify non-existent intention: '{wanted}'")
     await _set(request, agent, replace(given, id=wanted))
-    await _drop_former(request, agent, given, await _with_id(request, agent, wanted))
+    await _delete_replaced(request, agent, given, await _with_id(request, agent, wanted))
     return json_response({"ID": wanted}, headers=await _warnings(request, agent, given))
 
 
@@ -220,7 +220,7 @@ async def put_exact(request: Request, agent: Agent) -> Response:
     if (given.source, given.destination) != pair:
         raise BadRequest("SourceName and DestinationName must be those of ?source= and ?destination=")
     await _set(request, agent, given)
-    await _drop_former(request, agent, given, await _of_pair(request, agent, pair))
+    await _delete_replaced(request, agent, given, await _of_pair(request, agent, pair))
     return json_response(True, headers=await _warnings(request, agent, given))
 
 
@@ -240,7 +240,7 @@ async def delete_exact(request: Request, agent: Agent) -> Response:
     return await _delete(request, agent, [(row.source, row.destination) for row in there] or [pair])
 
 
-async def _drop_former(request: Request, agent: Agent, given: SetIntention, found: list[IntentionRow]) -> None:
+async def _delete_replaced(request: Request, agent: Agent, given: SetIntention, found: list[IntentionRow]) -> None:
     """Delete intentions that `given` has replaced. Older servers keep other spellings, and do not move IDs.
 
     The new intention is written first, so that a failure in between never leaves the connection without a rule.

@@ -125,7 +125,7 @@ export default function Topology({ query }) {
         flow=${flows.rows?.find((flow) => flow.Source === source && flow.Destination === destination)} />`}`;
 }
 
-const figures = (flow) => ({
+const flowMetrics = (flow) => ({
   [flow.Protocol === "tcp" ? "Connections" : "Requests"]:
     `${number(flow.Requests)} (${number(flow.Failed)} failed, ${number(flow.Denied)} denied)`,
   Rate: `${rate(flow.Rate)} (${rate(flow.ActualRate)} with retries)`,
@@ -158,7 +158,7 @@ function Call({ source, destination, since, flow }) {
       ${isEditing ? html`
         <${IntentionEditor} source=${source} destination=${destination} request=${request} allows=${isDenied}
           done=${() => setEditing(false)} />` : html`
-        ${flow ? html`<${Facts} of=${figures(flow)} />` : html`<p class="empty">No traffic in this time range.</p>`}
+        ${flow ? html`<${Facts} of=${flowMetrics(flow)} />` : html`<p class="empty">No traffic in this time range.</p>`}
         ${source === "(unknown)" ? html`<p class="note">This caller presented no mesh identity.</p>` : decision}
         <${History} source=${source} destination=${destination} />`}
     <//>`;
