@@ -74,8 +74,8 @@ from rostra.server.node.authorizers import AclSettings, TokenAuthorizers
 from rostra.server.node.server_node import Effects, ServerNode
 from rostra.server.node.server_pool import Peers, dial
 from rostra.server.raft.configuration import LEARNER, REPLICA, Members, voters
-from rostra.server.raft.journal_format import Position, has_journal
 from rostra.server.raft.log import RaftLog, Timing
+from rostra.server.raft.persistence.journal_format import Position, has_journal
 from rostra.server.recovery.disk import peers_files
 from rostra.server.rpc.agent_sessions import Agents
 from rostra.server.rpc.arguments import Peer

@@ -25,7 +25,7 @@ import msgpack
 
 from rostra.runtime.wall_clock import show_time
 from rostra.server.audit.trail import digest, next_link, read_chain, segments_in
-from rostra.server.raft.journal_format import COMMIT, ENTRY, RESET, TRUNC_FROM, DamagedJournal, logged
+from rostra.server.raft.persistence.journal_format import COMMIT, ENTRY, RESET, TRUNC_FROM, DamagedJournal, logged
 from rostra.server.state.entry import Entry, UnknownEntry, decode_entry
 
 BATCH = b"\x00"

@@ -26,8 +26,8 @@ from rostra.server.ca.seal_keys import first_sealer
 from rostra.server.ca.sealing import seal
 from rostra.server.members import bootstrap_file
 from rostra.server.node.authorizers import secret_hash
-from rostra.server.raft.disk import DirectoryDisk
-from rostra.server.raft.snapshots import SnapshotWriter
+from rostra.server.raft.persistence.disk import DirectoryDisk
+from rostra.server.raft.persistence.snapshots import SnapshotWriter
 from rostra.server.state.acl import MANAGEMENT, TOKEN_KEY, SetToken
 from rostra.server.state.catalog import Deregister
 from rostra.server.state.cluster import CLUSTER_CA_KEY, BindNode, ForgetNode, SetVoter

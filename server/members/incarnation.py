@@ -24,8 +24,8 @@ from rostra.runtime.log import get
 from rostra.runtime.tls.identity import read_key_hash, read_node_id
 from rostra.server.members.bootstrap_file import FILE_NAME as BOOTSTRAP
 from rostra.server.members.bootstrap_file import Membership, Stored
-from rostra.server.raft.journal_format import START_POSITION, Position
 from rostra.server.raft.messages import LINEAGE_MAX
+from rostra.server.raft.persistence.journal_format import START_POSITION, Position
 from rostra.wire.errors import BadRequest, RostraError
 
 log = get("server")

@@ -15,7 +15,7 @@ from rostra.runtime.log import get
 from rostra.server.audit.read import signer
 from rostra.server.audit.trail import Trail
 from rostra.server.node.server_node import ServerNode
-from rostra.server.raft.disk import delete
+from rostra.server.raft.persistence.disk import delete
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import Arguments, handle_stream, method_table
 from rostra.server.state.tables import Tables

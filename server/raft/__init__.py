@@ -13,18 +13,17 @@ leadership_transfer.py   transfers leadership to another server
 configuration.py         the member list; `active_configuration.py` says which one applies
 configuration_change.py  how the leader changes that list
 transport.py             connections to the other servers; `messages.py` has the wire format
-journal.py               the log on disk, with `journal_format.py`, `journal_replay.py` and `journal_writer.py`
-snapshots.py             snapshot files; `snapshotting.py` takes, sends and installs them
-disk.py                  file access; `storage.py` opens and closes the files, `stalls.py` detects a stalled disk
+snapshotting.py          takes, sends and installs snapshots
+persistence/             the journal and snapshot files; `stalls.py` detects a stalled disk
 amnesia.py               detects servers that lost acknowledged entries; `peer_history.py` stores the evidence
 
 H1 to H24 in comments are the hazards of pysyncobj that docs/internals/raft.md lists.
 """
 
 from rostra.server.raft.configuration import Member
-from rostra.server.raft.disk import DirectoryInUse
-from rostra.server.raft.journal_format import DamagedJournal, NewerFormat, WrongJournal, has_journal
 from rostra.server.raft.log import RaftLog
+from rostra.server.raft.persistence.disk import DirectoryInUse
+from rostra.server.raft.persistence.journal_format import DamagedJournal, NewerFormat, WrongJournal, has_journal
 from rostra.server.raft.pysyncobj_adapter import Timing
 from rostra.server.raft.snapshotting import Limits, StateMachine
 

@@ -12,7 +12,7 @@ import itertools
 from collections.abc import Callable, Sequence
 
 from rostra.server.raft.configuration import MEMBERSHIP
-from rostra.server.raft.journal import Journal
+from rostra.server.raft.persistence.journal import Journal
 from rostra.server.raft.proposals import Proposals
 from rostra.server.raft.pysyncobj_adapter import BATCH, NO_OP, SyncObjAdapter
 from rostra.server.raft.snapshotting import Snapshots

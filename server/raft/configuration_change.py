@@ -10,7 +10,7 @@ from functools import partial
 
 from rostra.server.raft.active_configuration import Membership
 from rostra.server.raft.configuration import Members, check_change, encode_members, voters
-from rostra.server.raft.journal import Journal
+from rostra.server.raft.persistence.journal import Journal
 from rostra.server.raft.proposals import fail_all
 from rostra.server.raft.pysyncobj_adapter import SyncObjAdapter
 from rostra.wire.errors import Conflict, NoLeader, Timeout

@@ -12,8 +12,9 @@ from dataclasses import dataclass, field
 from rostra.runtime.metrics import Histogram, durations
 from rostra.server.raft.elections import Elections
 from rostra.server.raft.fail_stop import RunState, or_stop
-from rostra.server.raft.journal import Journal
 from rostra.server.raft.leadership_transfer import LeadershipTransfer
+from rostra.server.raft.persistence.journal import Journal
+from rostra.server.raft.persistence.storage import Storage
 from rostra.server.raft.proposals import Proposals
 from rostra.server.raft.pysyncobj_adapter import SyncObjAdapter, Timing
 from rostra.server.raft.read_index import ReadIndex
@@ -21,7 +22,6 @@ from rostra.server.raft.replication import Replication
 from rostra.server.raft.role import Role
 from rostra.server.raft.snapshotting import Snapshots
 from rostra.server.raft.stalls import StallDetector
-from rostra.server.raft.storage import Storage
 from rostra.server.raft.transport import Links
 from rostra.server.raft.turns import Turns
 

@@ -12,8 +12,8 @@ import random
 import time
 from collections.abc import Callable, Iterable
 
-from rostra.server.raft.journal import Journal
 from rostra.server.raft.messages import Message
+from rostra.server.raft.persistence.journal import Journal
 from rostra.server.raft.pysyncobj_adapter import SyncObjAdapter, Timing
 
 STICKINESS, LEASE = 0.9, 0.8

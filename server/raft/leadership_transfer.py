@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from rostra.server.raft.journal import Journal
+from rostra.server.raft.persistence.journal import Journal
 from rostra.server.raft.pysyncobj_adapter import SyncObjAdapter, Timing
 from rostra.server.raft.replication import PeerStatus, Replication
 from rostra.server.raft.transport import Links

@@ -20,16 +20,17 @@ from rostra.server.raft.amnesia import AmnesiaDetector
 from rostra.server.raft.applying import Applier
 from rostra.server.raft.configuration import Member, Members, voters
 from rostra.server.raft.configuration_change import ConfigurationChanges
-from rostra.server.raft.disk import Disk, delete
 from rostra.server.raft.driver import Driver
 from rostra.server.raft.elections import LEASE, Elections, boottime_ns
 from rostra.server.raft.fail_stop import RunState, or_stop
-from rostra.server.raft.journal_format import START_POSITION, Position
 from rostra.server.raft.leadership_transfer import LeadershipTransfer, choose_transferee
 from rostra.server.raft.lease import Lease
 from rostra.server.raft.message_filter import MessageFilter
 from rostra.server.raft.peer_events import PeerEvents
 from rostra.server.raft.peer_history import PeerHistory
+from rostra.server.raft.persistence.disk import Disk, delete
+from rostra.server.raft.persistence.journal_format import START_POSITION, Position
+from rostra.server.raft.persistence.storage import Storage
 from rostra.server.raft.proposals import Proposals
 from rostra.server.raft.pysyncobj_adapter import SyncObjAdapter, Timing, check_library
 from rostra.server.raft.read_index import ReadIndex
@@ -37,7 +38,6 @@ from rostra.server.raft.replication import PeerStatus, Replication
 from rostra.server.raft.role import Role
 from rostra.server.raft.snapshotting import Limits, Snapshots, StateMachine
 from rostra.server.raft.stalls import StallDetector
-from rostra.server.raft.storage import Storage
 from rostra.server.raft.transport import Dial, Links
 from rostra.server.raft.turns import Turns
 from rostra.wire.connection import FrameConnection

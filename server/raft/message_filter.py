@@ -14,8 +14,8 @@ from pysyncobj.node import Node
 
 from rostra.server.raft.active_configuration import Membership
 from rostra.server.raft.elections import Elections
-from rostra.server.raft.journal import Journal
 from rostra.server.raft.messages import BadMessage, Message
+from rostra.server.raft.persistence.journal import Journal
 from rostra.server.raft.pysyncobj_adapter import BATCH, SyncObjAdapter, server
 from rostra.server.raft.replication import Replication
 

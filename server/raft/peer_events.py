@@ -10,10 +10,10 @@ from rostra.server.raft.amnesia import AmnesiaDetector
 from rostra.server.raft.configuration import Members
 from rostra.server.raft.elections import Elections
 from rostra.server.raft.fail_stop import RunState, or_stop
-from rostra.server.raft.journal import Journal
 from rostra.server.raft.message_filter import MessageFilter
 from rostra.server.raft.messages import Message
 from rostra.server.raft.peer_history import PeerHistory
+from rostra.server.raft.persistence.journal import Journal
 from rostra.server.raft.pysyncobj_adapter import SyncObjAdapter
 from rostra.server.raft.read_index import ReadIndex
 from rostra.server.raft.replication import Replication

@@ -12,8 +12,8 @@ import json
 from collections.abc import Collection
 
 from rostra.runtime import log as logging
-from rostra.server.raft.disk import SNAPSHOT, Disk
 from rostra.server.raft.messages import Message
+from rostra.server.raft.persistence.disk import SNAPSHOT, Disk
 
 log = logging.get("raft")
 

@@ -15,7 +15,7 @@ import msgpack
 
 from rostra.runtime import log as logging
 from rostra.runtime.metrics import Histogram, counters_to_map, durations
-from rostra.server.raft.journal import Journal
+from rostra.server.raft.persistence.journal import Journal
 from rostra.server.raft.pysyncobj_adapter import BATCH
 from rostra.wire.errors import Internal, NoLeader, RostraError, Timeout, TooLarge
 from rostra.wire.outcome import Outcome

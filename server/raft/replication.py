@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 from pysyncobj.node import Node
 
 from rostra.server.raft.configuration import Member
-from rostra.server.raft.journal import Journal
 from rostra.server.raft.messages import Message
+from rostra.server.raft.persistence.journal import Journal
 from rostra.server.raft.pysyncobj_adapter import SyncObjAdapter, server
 
 #: Size limits for one append (which has at least one entry), and for unacknowledged data per follower.

@@ -17,14 +17,12 @@ from typing import Any, Protocol, TypeVar
 
 from rostra.runtime import log as logging
 from rostra.server.raft.active_configuration import Membership
-from rostra.server.raft.disk import SNAPSHOT, Disk, Done, File
-from rostra.server.raft.journal import Journal
-from rostra.server.raft.journal_format import DamagedJournal
 from rostra.server.raft.message_filter import BrokenInvariant
 from rostra.server.raft.messages import Message
-from rostra.server.raft.pysyncobj_adapter import SyncObjAdapter
-from rostra.server.raft.replication import Replication
-from rostra.server.raft.snapshots import (
+from rostra.server.raft.persistence.disk import SNAPSHOT, Disk, Done, File
+from rostra.server.raft.persistence.journal import Journal
+from rostra.server.raft.persistence.journal_format import DamagedJournal
+from rostra.server.raft.persistence.snapshots import (
     Incoming,
     Snapshot,
     SnapshotWriter,
@@ -33,6 +31,8 @@ from rostra.server.raft.snapshots import (
     open_snapshot,
     remove_older,
 )
+from rostra.server.raft.pysyncobj_adapter import SyncObjAdapter
+from rostra.server.raft.replication import Replication
 from rostra.wire.errors import Conflict
 
 log = logging.get("raft")

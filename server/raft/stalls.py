@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable
 
 from rostra.runtime import log as logging
-from rostra.server.raft.journal import Journal
+from rostra.server.raft.persistence.journal import Journal
 
 log = logging.get("raft")
 

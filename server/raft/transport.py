@@ -19,8 +19,8 @@ from pysyncobj.transport import Transport
 from rostra.runtime import log as logging
 from rostra.runtime.tasks import Tasks
 from rostra.server.raft.configuration import Member, Members
-from rostra.server.raft.journal import Journal
 from rostra.server.raft.messages import BadMessage, Message, decode, encode
+from rostra.server.raft.persistence.journal import Journal
 from rostra.server.raft.pysyncobj_adapter import Server, Timing, server
 from rostra.wire.connection import FrameConnection
 from rostra.wire.frames import RAFT_FRAME_BYTES_MAX

@@ -22,10 +22,10 @@ from rostra.runtime.tls.identity import read_node_id
 from rostra.server.members.bootstrap_file import FILE_NAME, Membership, load
 from rostra.server.members.incarnation import accept, noted_places
 from rostra.server.raft.configuration import Member, Members, encode_members
-from rostra.server.raft.disk import DirectoryDisk
-from rostra.server.raft.journal import Journal
-from rostra.server.raft.journal_replay import inspect_journal
-from rostra.server.raft.snapshots import newest
+from rostra.server.raft.persistence.disk import DirectoryDisk
+from rostra.server.raft.persistence.journal import Journal
+from rostra.server.raft.persistence.journal_replay import inspect_journal
+from rostra.server.raft.persistence.snapshots import newest
 from rostra.server.recovery.plan import Change, Found, SnapshotFound, effective
 from rostra.wire.errors import BadRequest, Conflict, Internal, RostraError
 

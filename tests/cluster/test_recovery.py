@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from rostra.cli.main import main
-from rostra.server.raft.disk import DirectoryDisk
-from rostra.server.raft.journal import Journal
+from rostra.server.raft.persistence.disk import DirectoryDisk
+from rostra.server.raft.persistence.journal import Journal
 from rostra.server.recovery.disk import look
 from rostra.server.run import UnusableData
 from rostra.server.state.kv import GetKey, SetKey

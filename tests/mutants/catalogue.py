@@ -66,17 +66,28 @@ def _mutant(id: str, what: str, file: str, *changes: tuple[str, str], by: str, s
 FILTER, ADAPTER, LOG = "server/raft/message_filter.py", "server/raft/pysyncobj_adapter.py", "server/raft/log.py"
 REPLICATION, ELECTIONS = "server/raft/replication.py", "server/raft/elections.py"
 TRANSPORT, MESSAGES = "server/raft/transport.py", "server/raft/messages.py"
-JOURNAL, SNAPSHOTS, SNAPSHOTTING = "server/raft/journal.py", "server/raft/snapshots.py", "server/raft/snapshotting.py"
-DISK, MEMBERS, MEMBERSHIP = "server/raft/disk.py", "server/raft/configuration.py", "server/raft/active_configuration.py"
+JOURNAL, SNAPSHOTS, SNAPSHOTTING = (
+    "server/raft/persistence/journal.py",
+    "server/raft/persistence/snapshots.py",
+    "server/raft/snapshotting.py",
+)
+DISK, MEMBERS, MEMBERSHIP = (
+    "server/raft/persistence/disk.py",
+    "server/raft/configuration.py",
+    "server/raft/active_configuration.py",
+)
 PROPOSALS, APPLYING, READS = "server/raft/proposals.py", "server/raft/applying.py", "server/raft/read_index.py"
 CHANGES, TRANSFER, AMNESIA = (
     "server/raft/configuration_change.py",
     "server/raft/leadership_transfer.py",
     "server/raft/amnesia.py",
 )
-STALLS, STORAGE = "server/raft/stalls.py", "server/raft/storage.py"
-JOURNAL_FORMAT, JOURNAL_REPLAY = "server/raft/journal_format.py", "server/raft/journal_replay.py"
-JOURNAL_WRITER = "server/raft/journal_writer.py"
+STALLS, STORAGE = "server/raft/stalls.py", "server/raft/persistence/storage.py"
+JOURNAL_FORMAT, JOURNAL_REPLAY = (
+    "server/raft/persistence/journal_format.py",
+    "server/raft/persistence/journal_replay.py",
+)
+JOURNAL_WRITER = "server/raft/persistence/journal_writer.py"
 DRIVER, PEER_EVENTS = "server/raft/driver.py", "server/raft/peer_events.py"
 
 MUTANTS: tuple[Mutant, ...] = (
@@ -162,15 +173,15 @@ MUTANTS: tuple[Mutant, ...] = (
         "old segments are deleted before the disk has the record that replaces them",
         JOURNAL,
         (" or self.durable_lsn < self._forget_lsn:", ":"),
-        by="test_journal.py test_a_segment_stays_until_the_record_that_makes_it_superfluous_is_on_the_disk",
+        by="persistence/test_journal.py test_a_segment_stays_until_the_record_that_makes_it_superfluous_is_on_the_disk",
     ),
     _mutant(
         "H4.2",
         "dropping the log's beginning deletes segments that are still needed",
         JOURNAL,
         (" and segments[count + 1].first <= base:", ":"),
-        by="""test_journal.py test_obsolete_segments_are_deleted_and_term_and_vote_survive
-        test_journal.py test_power_failure_at_any_point_keeps_synced_records_and_invents_none""",
+        by="""persistence/test_journal.py test_obsolete_segments_are_deleted_and_term_and_vote_survive
+        persistence/test_journal.py test_power_failure_at_any_point_keeps_synced_records_and_invents_none""",
         seeds=SEEDS,
     ),
     _mutant(
@@ -178,14 +189,14 @@ MUTANTS: tuple[Mutant, ...] = (
         "a sync of a file does not reach the disk",
         DISK,
         ("os.fdatasync(self._fd)", "pass"),
-        by="test_disk.py test_h5_a_sync_reaches_the_disk",
+        by="persistence/test_disk.py test_h5_a_sync_reaches_the_disk",
     ),
     _mutant(
         "H5.2",
         "the name of a new file is not made durable",
         DISK,
         ("os.fsync(fd)", "pass"),
-        by="test_disk.py test_h5_a_created_file_and_its_name_are_durable_in_this_order",
+        by="persistence/test_disk.py test_h5_a_created_file_and_its_name_are_durable_in_this_order",
     ),
     _mutant(
         "H5.3",
@@ -195,7 +206,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "            self._allocated = start + step\n        file.sync()",
             "            self._allocated = start + step",
         ),
-        by="test_journal.py test_power_failure_at_any_point_keeps_synced_records_and_invents_none",
+        by="persistence/test_journal.py test_power_failure_at_any_point_keeps_synced_records_and_invents_none",
         seeds=SEEDS,
     ),
     _mutant(
@@ -203,7 +214,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "term and vote are not written down",
         JOURNAL,
         ('self._record(META_STRUCT.pack(META, term) + (votedForNodeId or "").encode())', "pass"),
-        by="test_journal.py test_a_reopened_journal_has_its_entries_term_vote_and_commit_index",
+        by="persistence/test_journal.py test_a_reopened_journal_has_its_entries_term_vote_and_commit_index",
         seeds=SEEDS,
     ),
     _mutant(
@@ -214,43 +225,43 @@ MUTANTS: tuple[Mutant, ...] = (
             "opening_records(header, self._term, self._vote, self._commit, base)",
             "opening_records(header, self._term, None, self._commit, base)",
         ),
-        by="test_journal.py test_obsolete_segments_are_deleted_and_term_and_vote_survive",
+        by="persistence/test_journal.py test_obsolete_segments_are_deleted_and_term_and_vote_survive",
     ),
     _mutant(
         "H5.6",
         "what a killed process had written counts before it is synced",
         JOURNAL,
         ("            if found.unconfirmed:\n", "            if False:\n"),
-        by="test_journal.py test_open_syncs_the_writes_of_a_killed_process",
+        by="persistence/test_journal.py test_open_syncs_the_writes_of_a_killed_process",
     ),
     _mutant(
         "H6.1",
         "a torn tail stays on the disk, behind what is written next",
         JOURNAL,
         ("            if found.torn_bytes:\n", "            if False:\n"),
-        by="""test_journal.py test_garbage_after_the_tail_is_wiped
-        test_journal.py test_a_torn_tail_is_wiped_and_what_was_synced_stays""",
+        by="""persistence/test_journal.py test_garbage_after_the_tail_is_wiped
+        persistence/test_journal.py test_a_torn_tail_is_wiped_and_what_was_synced_stays""",
     ),
     _mutant(
         "H6.2",
         "checksums do not depend on the place",
         JOURNAL_FORMAT,
         ("return salt ^ (offset & 0xFFFFFFFF)", "return 0"),
-        by="test_journal.py test_checksum_is_valid_only_at_its_offset",
+        by="persistence/test_journal.py test_checksum_is_valid_only_at_its_offset",
     ),
     _mutant(
         "H6.3",
         "damage in the middle is taken for a torn tail",
         JOURNAL_REPLAY,
         ("if witness is not None or (header.format > 1 and frame_count < len(OPENING_RECORDS)):", "if False:"),
-        by="test_journal.py test_a_flipped_bit_in_the_middle_is_refused_and_nothing_is_touched",
+        by="persistence/test_journal.py test_a_flipped_bit_in_the_middle_is_refused_and_nothing_is_touched",
     ),
     _mutant(
         "H7.1",
         "no zeros are written ahead of the journal",
         JOURNAL_WRITER,
         ("            file.write(start, bytes(step))\n", "            file.truncate(start + step)\n"),
-        by="test_journal.py test_nothing_is_written_on_the_loop_and_space_is_zeroed_before_it_is_used",
+        by="persistence/test_journal.py test_nothing_is_written_on_the_loop_and_space_is_zeroed_before_it_is_used",
     ),
     _mutant(
         "H7.2",
@@ -271,7 +282,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "                self._failed = True\n                self.on_failed(",
             "                self._is_syncing = False\n                self.on_failed(",
         ),
-        by="test_journal.py test_a_failed_disk_is_reported_once_and_never_tried_again",
+        by="persistence/test_journal.py test_a_failed_disk_is_reported_once_and_never_tried_again",
     ),
     _mutant(
         "H8.1",
@@ -1162,7 +1173,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a snapshot gets its name before it is on the disk",
         SNAPSHOTS,
         ("        file.sync()\n        name", "        name"),
-        by="test_snapshots.py test_power_failure_leaves_the_old_or_the_new_snapshot_intact",
+        by="persistence/test_snapshots.py test_power_failure_leaves_the_old_or_the_new_snapshot_intact",
         seeds=SEEDS,
     ),
     _mutant(
@@ -1170,7 +1181,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a received snapshot gets its name before it is on the disk",
         SNAPSHOTS,
         ("                file.sync()\n                self._disk.rename(", "                self._disk.rename("),
-        by="test_snapshots.py test_transfer_succeeds_after_a_power_failure_at_any_point",
+        by="persistence/test_snapshots.py test_transfer_succeeds_after_a_power_failure_at_any_point",
     ),
     _mutant(
         "SNAP.6",
@@ -1194,8 +1205,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "checksums of the journal are not looked at",
         JOURNAL_FORMAT,
         ("return body if zlib.crc32(body, crc_seed(salt, at)) == crc else None", "return body"),
-        by="""test_journal.py test_a_flipped_bit_in_the_middle_is_refused_and_nothing_is_touched
-        test_journal.py test_power_failure_at_any_point_keeps_synced_records_and_invents_none""",
+        by="""persistence/test_journal.py test_a_flipped_bit_in_the_middle_is_refused_and_nothing_is_touched
+        persistence/test_journal.py test_power_failure_at_any_point_keeps_synced_records_and_invents_none""",
         seeds=SEEDS,
     ),
     _mutant(
@@ -1203,7 +1214,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "the checksum of a journal's header is not looked at",
         JOURNAL_FORMAT,
         ("if zlib.crc32(head) != _U32.unpack_from(data, HEADER_BYTES - _U32.size)[0]:", "if False:"),
-        by="test_journal.py test_a_flipped_bit_in_the_beginning_is_refused_since_it_was_made_whole",
+        by="persistence/test_journal.py test_a_flipped_bit_in_the_beginning_is_refused_since_it_was_made_whole",
     ),
     _mutant(
         "CRC.3",

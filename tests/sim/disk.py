@@ -293,7 +293,7 @@ def _settle(inode: _Inode) -> None:
 
 
 class OpenDisk:
-    """The disk as one process has it open: `rostra.server.raft.disk.Disk`."""
+    """The disk as one process has it open: `rostra.server.raft.persistence.disk.Disk`."""
 
     def __init__(self, disk: VirtualDisk, loop: Loop) -> None:
         self._disk, self._loop = disk, loop
@@ -345,7 +345,7 @@ class OpenDisk:
 
 
 class OpenFile:
-    """`rostra.server.raft.disk.File`."""
+    """`rostra.server.raft.persistence.disk.File`."""
 
     def __init__(self, disk: OpenDisk, inode: _Inode, read_only: bool) -> None:
         self._open_disk, self._disk, self._inode, self._read_only = disk, disk._disk, inode, read_only

@@ -12,9 +12,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from rostra.server.raft.journal_format import Position
-from rostra.server.raft.journal_replay import inspect_journal
 from rostra.server.raft.peer_history import FILE_NAME as WITNESS
+from rostra.server.raft.persistence.journal_format import Position
+from rostra.server.raft.persistence.journal_replay import inspect_journal
 from rostra.wire.errors import RostraError
 from tests.sim.disk import OpenDisk
 from tests.sim.server import Machine, Server

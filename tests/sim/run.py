@@ -25,16 +25,9 @@ import pysyncobj.syncobj as library
 
 from rostra.runtime import log as logging
 from rostra.server.node import server_pool as peers
-from rostra.server.raft import (
-    journal_writer,
-    proposals,
-    pysyncobj_adapter,
-    replication,
-    snapshots,
-    snapshotting,
-    storage,
-)
 from rostra.server.raft import log as raft_log
+from rostra.server.raft import proposals, pysyncobj_adapter, replication, snapshotting
+from rostra.server.raft.persistence import journal_writer, snapshots, storage
 from tests.sim.cluster import (
     CONVERGED_WITHIN_S,
     FAULTS_MIN,

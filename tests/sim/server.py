@@ -19,9 +19,9 @@ from rostra.server.members.roster import Roster
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.server_pool import Peers, dial
 from rostra.server.raft.configuration import Member, Members
-from rostra.server.raft.journal_format import START_POSITION, Position
 from rostra.server.raft.log import RaftLog
 from rostra.server.raft.messages import LINEAGE_MAX
+from rostra.server.raft.persistence.journal_format import START_POSITION, Position
 from rostra.server.raft.pysyncobj_adapter import LEADER
 from rostra.server.raft.role import Role
 from rostra.server.raft.transport import Link, Links

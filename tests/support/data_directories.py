@@ -9,9 +9,9 @@ import msgpack
 
 from rostra.server.members.bootstrap_file import Membership, ServerInfo, Stored, dump
 from rostra.server.raft.configuration import Member
-from rostra.server.raft.disk import DirectoryDisk
-from rostra.server.raft.journal import Journal
-from rostra.server.raft.snapshots import SnapshotWriter
+from rostra.server.raft.persistence.disk import DirectoryDisk
+from rostra.server.raft.persistence.journal import Journal
+from rostra.server.raft.persistence.snapshots import SnapshotWriter
 from rostra.server.state.kv import SetKey
 from tests.support.entries import encode_entry
 

@@ -48,7 +48,7 @@ Step = tuple[Any, ...]
 
 
 class RecordedDisk:
-    """`rostra.server.raft.disk.Disk`. Work in lanes is done at once, or with `is_held` when `run` is called."""
+    """A fake `Disk`. Background work is done at once, or with `is_held` when `run` is called."""
 
     def __init__(self, path: str = "/disk") -> None:
         self.path = path
@@ -230,7 +230,7 @@ def _rename(names: dict[str, Inode], move: dict[str, Inode | None]) -> None:
 
 
 class RecordedFile:
-    """`rostra.server.raft.disk.File`."""
+    """`rostra.server.raft.persistence.disk.File`."""
 
     def __init__(self, disk: RecordedDisk, inode: Inode, read_only: bool) -> None:
         self._disk, self._inode, self._read_only = disk, inode, read_only

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from rostra.server.raft.disk import DirectoryDisk
-from rostra.server.raft.journal import Journal
+from rostra.server.raft.persistence.disk import DirectoryDisk
+from rostra.server.raft.persistence.journal import Journal
 from tests.torture import tails
 
 

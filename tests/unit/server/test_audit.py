@@ -14,8 +14,8 @@ from rostra.runtime.tls.secret import generate_secret
 from rostra.server.audit import trail as trail_module
 from rostra.server.audit.read import Query, chained, check_lines, found, is_signed_by, signer, verified
 from rostra.server.audit.trail import Trail
-from rostra.server.raft.disk import DirectoryDisk
-from rostra.server.raft.journal import Journal
+from rostra.server.raft.persistence.disk import DirectoryDisk
+from rostra.server.raft.persistence.journal import Journal
 from rostra.server.state.kv import SetKey
 from tests.support.entries import encode_entry
 

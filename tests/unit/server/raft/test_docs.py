@@ -108,6 +108,6 @@ def test_each_mutant_still_fits_its_file() -> None:
 
 
 def test_the_rules_of_the_code_name_hazards_of_the_table() -> None:
-    for path in sorted((ROOT / "server" / "raft").glob("*.py")):
+    for path in sorted((ROOT / "server" / "raft").rglob("*.py")):
         for named_there in re.findall(r"\bH\d+\b", path.read_text(encoding="utf-8")):
             assert named_there in ROWS, f"{named_there} in {path.name}"

@@ -15,11 +15,11 @@ from pysyncobj.transport import Transport
 
 from rostra.server.raft.active_configuration import Membership
 from rostra.server.raft.configuration import Member, encode_members
-from rostra.server.raft.disk import DirectoryDisk, Done
 from rostra.server.raft.elections import LEASE, Elections
-from rostra.server.raft.journal import Journal
 from rostra.server.raft.message_filter import BrokenInvariant, MessageFilter
 from rostra.server.raft.messages import BadMessage, Message
+from rostra.server.raft.persistence.disk import DirectoryDisk, Done
+from rostra.server.raft.persistence.journal import Journal
 from rostra.server.raft.pysyncobj_adapter import CANDIDATE, FOLLOWER, LEADER, SyncObjAdapter, Timing
 from rostra.server.raft.replication import Replication
 from rostra.wire.errors import Internal

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from rostra.server.raft import Member
-from rostra.server.raft.disk import DirectoryDisk
-from rostra.server.raft.journal_format import DamagedJournal
 from rostra.server.raft.log import RaftLog
 from rostra.server.raft.peer_history import FILE_NAME, PeerHistory
+from rostra.server.raft.persistence.disk import DirectoryDisk
+from rostra.server.raft.persistence.journal_format import DamagedJournal
 from tests.support.raft_peers import Machine, Peer, propose
 from tests.support.waiting import eventually
 
@@ -149,7 +149,7 @@ async def test_journal_shorter_than_its_recorded_position_is_refused(machine: Ma
 async def test_journal_position_is_reported_periodically(
     machine: Machine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rostra.server.raft.storage.POSITION_EVERY_S", 0.01)
+    monkeypatch.setattr("rostra.server.raft.persistence.storage.POSITION_EVERY_S", 0.01)
     reached: list[tuple[int, int]] = []
     raft = await machine.start(tmp_path, on_position=reached.append)
     await propose(raft, b"write")

@@ -16,11 +16,11 @@ import msgpack
 import pytest
 
 from rostra.server.raft import DamagedJournal, Limits, Member, RaftLog, snapshotting
-from rostra.server.raft.disk import JOURNAL, DirectoryDisk
 from rostra.server.raft.message_filter import FULL_ASKS_EVERY
 from rostra.server.raft.messages import Message
+from rostra.server.raft.persistence.disk import JOURNAL, DirectoryDisk
+from rostra.server.raft.persistence.snapshots import Snapshot, SnapshotWriter
 from rostra.server.raft.pysyncobj_adapter import BATCH, NO_OP, Timing
-from rostra.server.raft.snapshots import Snapshot, SnapshotWriter
 from tests.support.raft_peers import Machine, Peer, propose
 from tests.support.raft_state import AppliedEntries, Applying, Loading
 from tests.support.waiting import eventually

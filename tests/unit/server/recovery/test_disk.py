@@ -9,10 +9,10 @@ import pytest
 
 from rostra.runtime.data_directory import DataDirectory
 from rostra.server.raft.configuration import encode_members
-from rostra.server.raft.disk import DirectoryDisk
-from rostra.server.raft.journal import Journal
-from rostra.server.raft.journal_replay import inspect_journal
-from rostra.server.raft.snapshots import newest
+from rostra.server.raft.persistence.disk import DirectoryDisk
+from rostra.server.raft.persistence.journal import Journal
+from rostra.server.raft.persistence.journal_replay import inspect_journal
+from rostra.server.raft.persistence.snapshots import newest
 from rostra.server.recovery.disk import look, write
 from rostra.server.recovery.plan import Change, Found, choose, members_by_name, plan_recovery
 from rostra.wire.errors import BadRequest, Conflict, Internal

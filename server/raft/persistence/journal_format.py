@@ -19,7 +19,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from rostra.server.raft.disk import Disk
+from rostra.server.raft.persistence.disk import Disk
 from rostra.wire.errors import Conflict, Internal
 
 #: A log entry: (command, index, term). Always a tuple, because pysyncobj compares entries with `!=`.

@@ -16,8 +16,8 @@ from typing import overload
 
 from pysyncobj.journal import Journal as SyncObjJournal
 
-from rostra.server.raft.disk import JOURNAL, Disk
-from rostra.server.raft.journal_format import (
+from rostra.server.raft.persistence.disk import JOURNAL, Disk
+from rostra.server.raft.persistence.journal_format import (
     ADVICE,
     BASE,
     COMMIT,
@@ -44,8 +44,8 @@ from rostra.server.raft.journal_format import (
     opening_records,
     segment_name,
 )
-from rostra.server.raft.journal_replay import Replay, Segment
-from rostra.server.raft.journal_writer import DiskJob, SegmentWriter
+from rostra.server.raft.persistence.journal_replay import Replay, Segment
+from rostra.server.raft.persistence.journal_writer import DiskJob, SegmentWriter
 from rostra.server.raft.pysyncobj_adapter import NO_OP
 from rostra.wire.errors import Internal
 

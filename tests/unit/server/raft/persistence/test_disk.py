@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from rostra.server.raft.disk import JOURNAL, SNAPSHOT, DirectoryDisk, DirectoryInUse
+from rostra.server.raft.persistence.disk import JOURNAL, SNAPSHOT, DirectoryDisk, DirectoryInUse
 
 
 class Calls:

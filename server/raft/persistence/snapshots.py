@@ -20,8 +20,8 @@ from typing import Any
 import msgpack
 
 from rostra.server.raft.configuration import Members, decode_members, encode_members
-from rostra.server.raft.disk import SNAPSHOT, Disk, Done, File
-from rostra.server.raft.journal_format import NewerFormat
+from rostra.server.raft.persistence.disk import SNAPSHOT, Disk, Done, File
+from rostra.server.raft.persistence.journal_format import NewerFormat
 from rostra.wire.errors import Internal
 
 FORMAT = 1

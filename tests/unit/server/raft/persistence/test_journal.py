@@ -16,9 +16,9 @@ from typing import Any
 import pytest
 
 from rostra.server.raft.configuration import Member, encode_members
-from rostra.server.raft.disk import DirectoryDisk, DirectoryInUse
-from rostra.server.raft.journal import ENTRY_OVERHEAD_BYTES, Journal
-from rostra.server.raft.journal_format import (
+from rostra.server.raft.persistence.disk import DirectoryDisk, DirectoryInUse
+from rostra.server.raft.persistence.journal import ENTRY_OVERHEAD_BYTES, Journal
+from rostra.server.raft.persistence.journal_format import (
     HEADER_BYTES,
     DamagedJournal,
     Entry,
@@ -27,11 +27,11 @@ from rostra.server.raft.journal_format import (
     has_journal,
     segment_salt,
 )
-from rostra.server.raft.journal_replay import inspect_journal
+from rostra.server.raft.persistence.journal_replay import inspect_journal
 from rostra.wire.errors import Internal
 from tests.support.recorded_disk import RecordedDisk
 
-GOLDEN = Path(__file__).parents[3] / "golden"
+GOLDEN = Path(__file__).parents[4] / "golden"
 FIRST, SECOND, THIRD, FOURTH = "journal-00000001", "journal-00000002", "journal-00000003", "journal-00000004"
 
 #: META without a vote, COMMIT, BASE, each with the head of its frame.

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from rostra.server.raft.configuration import MEMBERSHIP, Members, decode_members
-from rostra.server.raft.disk import Disk
-from rostra.server.raft.journal_format import (
+from rostra.server.raft.persistence.disk import Disk
+from rostra.server.raft.persistence.journal_format import (
     ADVICE,
     BASE,
     COMMIT,

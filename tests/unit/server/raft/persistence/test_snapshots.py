@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from rostra.server.raft.configuration import LEARNER, Member
-from rostra.server.raft.disk import DirectoryDisk
-from rostra.server.raft.journal_format import NewerFormat
-from rostra.server.raft.snapshots import (
+from rostra.server.raft.persistence.disk import DirectoryDisk
+from rostra.server.raft.persistence.journal_format import NewerFormat
+from rostra.server.raft.persistence.snapshots import (
     BLOCK_BYTES,
     CHUNK,
     CHUNK_BYTES_MAX,
@@ -35,7 +35,7 @@ from rostra.server.raft.snapshots import (
 from rostra.wire.errors import Internal
 from tests.support.recorded_disk import RecordedDisk
 
-GOLDEN = Path(__file__).parents[3] / "golden" / "snapshot-1.bin"
+GOLDEN = Path(__file__).parents[4] / "golden" / "snapshot-1.bin"
 MEMBERS = (Member("n1", "10.0.0.1", 8300, "k1", "one"), Member("n2", "10.0.0.2", 8300, "k2", "two", LEARNER))
 CHUNKS = [b"first", b"", bytes(range(256)) * 3, b"last"]
 

@@ -9,8 +9,8 @@ import threading
 import time
 from collections.abc import Callable
 
-from rostra.server.raft.disk import Disk, File
-from rostra.server.raft.journal_format import Header, segment_name
+from rostra.server.raft.persistence.disk import Disk, File
+from rostra.server.raft.persistence.journal_format import Header, segment_name
 
 
 class SegmentWriter:

@@ -8,9 +8,9 @@ from functools import partial
 from pathlib import Path
 
 from rostra.runtime import log as logging
-from rostra.server.raft.disk import DirectoryDisk, Disk, delete
-from rostra.server.raft.journal import Journal
-from rostra.server.raft.journal_format import Position
+from rostra.server.raft.persistence.disk import DirectoryDisk, Disk, delete
+from rostra.server.raft.persistence.journal import Journal
+from rostra.server.raft.persistence.journal_format import Position
 
 log = logging.get("raft")
 
