@@ -27,7 +27,7 @@ OUT = Path(__file__).resolve().with_name("out")
 SIDES = ("before", "after")
 NAMES = ("measure", "via", "mode", "qtype", "edns", "instances", "watchers", "conns")
 #: A row's result is the first of these keys that it has. The value is True if higher is faster.
-FIGURES = {"rps": True, "qps": True, "p50_ms": False}
+UNITS = {"rps": True, "qps": True, "p50_ms": False}
 SLOWEST = 0.97
 RESTARTS_MAX = 20
 
@@ -69,7 +69,7 @@ def be_one_side(shared: str, fd: int) -> None:
 def rows(side: str) -> Iterator[tuple[str, str, float]]:
     """Yield the name, unit and value of each result of one side."""
     for row in map(json.loads, (OUT / f"{side}.jsonl").read_text().splitlines()):
-        if unit := next((unit for unit in FIGURES if unit in row), ""):
+        if unit := next((unit for unit in UNITS if unit in row), ""):
             yield " ".join("edns" if row[n] is True else str(row[n]) for n in NAMES if row.get(n)), unit, row[unit]
 
 
@@ -86,7 +86,7 @@ def main() -> int:
     ends, running = socket.socketpair(), []
     ends[1].send(b"!")  # `before` begins
     for side, program, end in zip(SIDES, sys.argv[1:3], ends):
-        (figures := OUT / f"{side}.jsonl").write_text("")
+        (results := OUT / f"{side}.jsonl").write_text("")
         command = [
             "unshare",
             "--net",
@@ -96,7 +96,7 @@ def main() -> int:
             "--side",
             str(end.fileno()),
             "--out",
-            str(figures),
+            str(results),
         ]
         command += ["--target", f"{shared}/bench/targets/rostra.sh", *sys.argv[3:]]
         environment = ENVIRONMENT | {"ROSTRA_BIN": program, "BENCH_STATE": str(OUT / side)}
@@ -106,7 +106,7 @@ def main() -> int:
             )
     has_failed = any([process.wait() for process in running])
     for (name, unit, before), (_, _, after) in zip(*map(rows, SIDES)):
-        speed = after / before if FIGURES[unit] else before / after
+        speed = after / before if UNITS[unit] else before / after
         has_failed |= speed < SLOWEST
         print(f"{name:<48}{before:>10.1f}{after:>10.1f} {unit:<7} x {speed:.2f}{'  SLOWER' * (speed < SLOWEST)}")
     return int(has_failed)

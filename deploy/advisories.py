@@ -1,10 +1,9 @@
-"""Which installed packages have known weaknesses, from a copy of the advisories on this machine: no network is needed.
+"""List pinned packages with known vulnerabilities, from a local copy of the advisories. Needs no network.
 
     python deploy/advisories.py ADVISORIES [CONSTRAINTS]
 
-ADVISORIES is a directory, or the zip, of advisories in the OSV format (https://ossf.github.io/osv-schema/), such as
-PyPI/all.zip of osv.dev. CONSTRAINTS is constraints.txt by default: what is delivered with Rostra. Exit status 1 where
-one of them is affected.
+ADVISORIES is a directory or zip file of advisories in the OSV format (https://ossf.github.io/osv-schema/), such as
+PyPI/all.zip of osv.dev. CONSTRAINTS defaults to constraints.txt. Exits with 1 if a package is affected.
 """
 
 from __future__ import annotations
@@ -24,12 +23,12 @@ _PINNED = re.compile(r"^([A-Za-z0-9._-]+)==([^\s;]+)", re.MULTILINE)
 
 
 def pinned(text: str) -> dict[str, Version]:
-    """{package: its version} of a file of constraints."""
+    """Return the version of each package in a constraints file."""
     return {canonicalize_name(name): Version(version) for name, version in _PINNED.findall(text)}
 
 
 def advisories(source: Path) -> Iterator[dict[str, Any]]:
-    """Raises OSError, ValueError."""
+    """Read the advisories in a directory or zip file. Raises OSError or ValueError."""
     if source.is_dir():
         yield from (json.loads(file.read_bytes()) for file in sorted(source.rglob("*.json")))
         return
@@ -38,7 +37,7 @@ def advisories(source: Path) -> Iterator[dict[str, Any]]:
 
 
 def found(packages: dict[str, Version], known: Iterable[dict[str, Any]]) -> Iterator[str]:
-    """A line for each advisory that is about one of these versions."""
+    """Return a line for each advisory that affects one of these versions."""
     for advisory in known:
         for affected in () if advisory.get("withdrawn") else advisory.get("affected", ()):
             package = affected.get("package", {})
@@ -57,7 +56,7 @@ def _is_affected(version: Version, affected: dict[str, Any]) -> bool:
 
 
 def _is_within(version: Version, events: Iterable[dict[str, str]]) -> bool:
-    """Whether the last event at or before that version leaves it affected."""
+    """Return whether the last event at or before this version leaves it affected."""
     is_affected = False
     for event in events:
         ((kind, at),) = event.items()

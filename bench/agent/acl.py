@@ -174,8 +174,8 @@ def throughput(fleets: dict[str, Fleet], load: Load, tokens: dict[str, Path], se
     with _on_one_processor(fleets.values()), ThreadPoolExecutor(len(fleets)) as threads:
         for where, what, turn in product(("leader", "client's agent"), (*WORK, "DNS"), range(turns + 1)):
             names = sorted(fleets, reverse=bool(turn % 2))
-            figures = list(threads.map(partial(measure, where=where, what=what), names))
-            for name, one in zip(names, figures) if turn else ():  # the first turn fills the caches
+            results = list(threads.map(partial(measure, where=where, what=what), names))
+            for name, one in zip(names, results) if turn else ():  # the first turn fills the caches
                 found.setdefault(f"{what}, {where}", {}).setdefault(name, []).append(one)
     return found
 
@@ -257,8 +257,8 @@ def flood(fleet: Fleet, load: Load, tokens: Path, seconds: float, verdicts: Verd
             answered.append(sum(load.rate(one)[0] for one in refused))
         share = median(beside) / median(calm)
         where = "server's agent" if name.startswith("s") else "client's agent"
-        figures = f"{median(calm):,.0f} -> {median(beside):,.0f} a second ({share:.2f})"
-        verdicts.add(f"writes beside a flood, {where}", figures, "≥ 0.8", share >= 0.8)
+        results = f"{median(calm):,.0f} -> {median(beside):,.0f} a second ({share:.2f})"
+        verdicts.add(f"writes beside a flood, {where}", results, "≥ 0.8", share >= 0.8)
         verdicts.add("  refusals a second; reads that it can answer", f"{median(answered):,.0f}; {able:,.0f}")
         verdicts.add("  elections", str(_terms(fleet) - terms), "0", _terms(fleet) == terms)
         verdicts.add("  memory", f"{memory:.0f} -> {sum(map(rss_mb, pids)):.0f} MB")
@@ -320,7 +320,7 @@ def main() -> int:
     for tool in ("wrk", "dnsperf"):
         if shutil.which(tool) is None:
             raise Failure(f"no {tool} on this machine")
-    verdicts = Verdicts("A closed cluster")
+    verdicts = Verdicts("A cluster with ACLs")
     first_steps(verdicts)
     with (
         tempfile.TemporaryDirectory() as name,
@@ -339,9 +339,9 @@ def main() -> int:
         for what, by_fleet in rates.items():
             shares = sorted(after[0] / before[0] for before, after in zip(by_fleet["open"], by_fleet["closed"]))
             rate, cost = ([median([one[i] for one in by_fleet[name]]) for name in ("open", "closed")] for i in (0, 1))
-            figures = f"{rate[0]:,.0f} -> {rate[1]:,.0f} a second, {cost[0]:.0f} -> {cost[1]:.0f} µs; by turn"
-            figures += f" {median(shares):.2f} ({shares[0]:.2f} to {shares[-1]:.2f})"
-            verdicts.add(f"{what}, open -> closed", figures, "≥ 0.9", median(shares) >= 0.9)
+            results = f"{rate[0]:,.0f} -> {rate[1]:,.0f} a second, {cost[0]:.0f} -> {cost[1]:.0f} µs; by turn"
+            results += f" {median(shares):.2f} ({shares[0]:.2f} to {shares[-1]:.2f})"
+            verdicts.add(f"{what}, open -> closed", results, "≥ 0.9", median(shares) >= 0.9)
     return verdicts.finish()
 
 

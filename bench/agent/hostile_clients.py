@@ -95,7 +95,7 @@ def attack(kind: str, host: str, directory: str) -> None:
     if kind in CHECK_KINDS:
         be_target(host, *CHECK_KINDS[kind])
     elif kind == "xds":
-        be_strangers(host)
+        flood_unauthenticated(host)
     elif kind == "dns-udp":
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
             udp.connect((host, DNS))
@@ -151,7 +151,7 @@ def be_target(host: str, port: int, head: bytes, one: bytes) -> None:
                 connection.sendall(blob)
 
 
-def be_strangers(host: str) -> None:
+def flood_unauthenticated(host: str) -> None:
     """Send on many unauthenticated connections at once, staying below the limit at which the agent closes one."""
     while True:
         with contextlib.suppress(OSError), contextlib.ExitStack() as stack:

@@ -38,11 +38,11 @@ WORDS = ("billing", "search", "orders", "stock", "mail", "login", "ledger", "ima
 missed: list[str] = []
 
 
-def judge(what: str, figures: list[float], unit: str, bar: float, *, at_least: bool = False) -> None:
-    worst = min(figures) if at_least else max(figures)
+def judge(what: str, results: list[float], unit: str, bar: float, *, at_least: bool = False) -> None:
+    worst = min(results) if at_least else max(results)
     holds = worst >= bar if at_least else worst <= bar
     print(
-        f"{what}: median {median(figures):.2f}, worst {worst:.2f} {unit}; bar {bar}: {'holds' if holds else 'MISSED'}"
+        f"{what}: median {median(results):.2f}, worst {worst:.2f} {unit}; bar {bar}: {'holds' if holds else 'MISSED'}"
     )
     missed.extend([] if holds else [what])
 

@@ -95,10 +95,10 @@ def _play_of(scenario: str) -> Any:
 def launch(argv: list[str], options: argparse.Namespace) -> tuple[int, dict[str, float]]:
     """Run a scenario in new namespaces. Return its exit status and results."""
     directory = Path(tempfile.mkdtemp(prefix="fleet-"))
-    figures = directory / "figures.json"
+    results = directory / "results.json"
     apart = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child", *(["--map-root-user"] if os.getuid() else [])]
     child = subprocess.Popen(
-        [*apart, sys.executable, "-m", "bench.fleet", *argv, f"--inside={figures}"],
+        [*apart, sys.executable, "-m", "bench.fleet", *argv, f"--inside={results}"],
         env={**os.environ, "TMPDIR": str(directory)},
         preexec_fn=die_with_parent,
         start_new_session=True,
@@ -106,7 +106,7 @@ def launch(argv: list[str], options: argparse.Namespace) -> tuple[int, dict[str,
     try:
         # a fallback: the child's own alarm may be swallowed by an exception handler
         status = child.wait(options.within + 10)
-        return (status, json.loads(figures.read_text())) if figures.exists() else (2, {})
+        return (status, json.loads(results.read_text())) if results.exists() else (2, {})
     except subprocess.TimeoutExpired:
         print(f"failed: not done within {options.within:g} s; see --within", file=sys.stderr)
         return 2, {}
@@ -170,9 +170,9 @@ def play(options: argparse.Namespace) -> int:
     how = "on the virtual clock" if options.virtual else "on real sockets"
     verdicts = Verdicts(f"{options.scenario}: {options.agents} agents {how}, {'with' if layout.has_dns else 'no'} DNS")
     with made as stage, verdicts.kept():
-        figures = _play_of(options.scenario)(stage, options, verdicts)
+        results = _play_of(options.scenario)(stage, options, verdicts)
         status = verdicts.finish()
-        Path(options.inside).write_text(json.dumps(figures or {}))
+        Path(options.inside).write_text(json.dumps(results or {}))
         sys.stdout.flush()
         os._exit(status)  # the namespace ends with this process, and all that runs in it
 

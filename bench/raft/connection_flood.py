@@ -89,12 +89,12 @@ def main() -> int:
             pid = leader.server_pid()
             tries.run(WARM_UP, options.at_once)
             time.sleep(1.0)
-            before, rss, began = figures(fleet), rss_mb(pid), time.monotonic()
+            before, rss, began = results(fleet), rss_mb(pid), time.monotonic()
             lines = len(rejections(leader.log))
             tries.run(options.tries, options.at_once)
             took_s = time.monotonic() - began
             time.sleep(2.0)
-            after, rss_after = figures(fleet), rss_mb(pid)
+            after, rss_after = results(fleet), rss_mb(pid)
             new_lines = len(rejections(leader.log)) - lines
             log = leader.log.read_text(errors="replace")
             if fleet.leader() is not leader or leader.server_pid() != pid:
@@ -135,7 +135,7 @@ def has_certificates(fleet: Fleet) -> bool:
     return all((node.data_dir / "tls" / "issued.pem").exists() for node in fleet.servers)
 
 
-def figures(fleet: Fleet) -> dict[str, int]:
+def results(fleet: Fleet) -> dict[str, int]:
     found: Counter[str] = Counter()
     for node in fleet.servers:
         samples = node.samples()

@@ -160,7 +160,7 @@ def judge_new_disk(fleet: Fleet, leader: Node, keys: int, verdicts: Verdicts) ->
     wanted = int(leader.samples()["consul_server_index", ""])
     began = time.monotonic()
     follower.start()
-    eventually("it is let in", 30, lambda: done(leader, "POST", f"peer?name={follower.name}"), every_s=0.05)
+    eventually("it is admitted", 30, lambda: done(leader, "POST", f"peer?name={follower.name}"), every_s=0.05)
     admitted = time.monotonic()
     eventually(
         "it has caught up", 120, lambda: follower.samples().get(("consul_server_index", ""), 0) >= wanted, every_s=0.05
@@ -172,7 +172,7 @@ def judge_new_disk(fleet: Fleet, leader: Node, keys: int, verdicts: Verdicts) ->
         verdicts.most(what, took_s, CAUGHT_UP_S)
     else:
         verdicts.add(what, f"{took_s:.2f} s")
-    verdicts.add("  of which after it was let in", f"{caught_up - admitted:.2f} s")
+    verdicts.add("  of which after it was admitted", f"{caught_up - admitted:.2f} s")
     verdicts.add("  snapshots that it installed", str(number(follower, "snapshots_installed")))
 
 

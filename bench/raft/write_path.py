@@ -85,7 +85,7 @@ def run(options: argparse.Namespace) -> int:
         leader = eventually("a leader", 20, fleet.leader)
         assert leader is not None
         follower = next(server for server in fleet.servers if server is not leader)
-        print("           writes/s  p50 ms  p99 ms   µs of: agent    core  leader    disk  followers")
+        print("           writes/s  p50 ms  p99 ms   µs of: agent  server  leader    disk  followers")
         for node, where in ((leader, "leader"), (follower, "follower"), (fleet["c1"], "client")):
             for connections in options.connections:
                 print(f"{where:>9}", measure(fleet, node, leader, connections, options.seconds), flush=True)

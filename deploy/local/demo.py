@@ -93,7 +93,7 @@ class Processes:
         process.wait(10)
 
     def kill_tree(self, name: str) -> int:
-        """kill -9 of a process and all its descendants at once; their number."""
+        """Kill a process and all its descendants with SIGKILL. Return how many were killed."""
         process = self._running.pop(name)
         victims = [process.pid, *descendants(process.pid)]
         for pid in victims:
@@ -102,7 +102,7 @@ class Processes:
         return len(victims)
 
     def stop_all(self) -> tuple[float, int]:
-        """Ends everything: (seconds that it took, how many had to be killed). Nothing is left afterwards."""
+        """Stop all processes. Return the seconds that it took and how many had to be killed."""
         began = time.monotonic()
         for process in self._running.values():
             send(process.pid, signal.SIGTERM)
@@ -118,7 +118,7 @@ class Processes:
 
 
 def descendants(root: int) -> list[int]:
-    """All live processes below `root`."""
+    """Return the PIDs of all live descendants of `root`."""
     children: dict[int, list[int]] = {}
     for entry in os.listdir("/proc"):
         if entry.isdigit():
@@ -138,7 +138,7 @@ def descendants(root: int) -> list[int]:
 
 
 def reap() -> int:
-    """Buries the dead that we adopted; the number of those still alive."""
+    """Reap adopted processes that have exited. Return the number still alive."""
     while True:
         try:
             pid, _ = os.waitpid(-1, os.WNOHANG)
@@ -372,7 +372,7 @@ class Demo:
         eventually(f"{name} answers", 10, lambda: get(url) == (200, name))
 
     def leader(self) -> str:
-        """The leader's address if all servers that run agree on one, else nothing."""
+        """Return the leader's address if all running servers agree on it."""
         self.processes.check_alive()
         running = [name for name in SERVERS if name in self.processes._running]
         said = {api(name, "/status/leader") for name in running}
@@ -387,7 +387,7 @@ class Demo:
         return {m["Name"] for m in api(at, "/agent/members") if m["Status"] == 1}
 
     def call(self) -> str:
-        """Which api instance answered web; raises Failure if none."""
+        """Call api from web and return the name of the instance that responded. Raises Failure."""
         status, text = get(f"http://{HOSTS['c1']}:9090/call")
         check(status == 200, f"{status} {text}")
         return text.rpartition(" ")[2]
@@ -430,8 +430,10 @@ class Demo:
 
 
 def definitions(node: str) -> dict[str, str]:
-    """The service definition files of one client. Its address is named because all hosts here are one machine;
-    on real ones 127.0.0.1, the default, is right for both local addresses."""
+    """Build the service definition files of one client.
+
+    They name its address because all hosts share one machine here. On real hosts, the default 127.0.0.1 is right.
+    """
     found = {}
     for name, (at, port) in APPLICATIONS.items():
         if at != node:
@@ -497,7 +499,7 @@ class Stream:
         self._ended.set()
 
     def ended_at(self, *, within_s: float) -> float | None:
-        """When it ended, by the monotonic clock; None if it lives on after `within_s` from now."""
+        """Return the monotonic time at which the connection closed, or None if it is still open after `within_s`."""
         return self._ended_at if self._ended.wait(within_s) else None
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""The hosts of the demo, how a step asks them, and how it tells what they answered."""
+"""The demo's hosts, and the functions with which a step calls them and prints the responses."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def run(command: Sequence[str | Path], shown: str, *, expect: int | None = 0, qu
 
 
 def rostra(*arguments: str, at: str, expect: int | None = 0, quiet: bool = False) -> str:
-    """The CLI, speaking to the agent of host `at`; flags stand behind the command's words, as with Consul."""
+    """Run the CLI against the agent of host `at`. Flags follow the command's words, as in Consul."""
     words = list(arguments)
     flags_at = next((i for i, word in enumerate(words) if word.startswith("-")), min(2, len(words)))
     words.insert(flags_at, f"-http-addr={HOSTS[at]}:8500")
@@ -107,7 +107,7 @@ def http_request(
 
 
 def get(url: str) -> tuple[int, str]:
-    """What a web address answers; (0, the reason) where nothing does."""
+    """Fetch a URL. Return the status and body, or (0, the reason) if there is no response."""
     host, _, rest = url.removeprefix("http://").partition(":")
     port, _, path = rest.partition("/")
     try:
@@ -125,7 +125,7 @@ def api(at: str, path: str) -> Any:
 
 
 def eventually(what: str, within_s: float, look: Callable[[], T]) -> tuple[T, float]:
-    """The first true value of `look` and the seconds that it took. What it raises counts as not yet."""
+    """Poll `look`. Return its first true value and the elapsed seconds. Exceptions count as false."""
     began = time.monotonic()
     last: object = None
     while True:

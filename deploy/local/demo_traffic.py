@@ -1,4 +1,4 @@
-"""The steps of the demo about traffic: a canary, a fault, a breaker, a token, and what the ledger has seen."""
+"""The demo's traffic steps: a canary, fault injection, a circuit breaker, a token and the flow log."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from demo_stage import (
 
 
 class Requests:
-    """The part of the story that takes Envoy."""
+    """The demo's steps that need Envoy."""
 
     def __init__(self, directory: Path) -> None:
         self._file = directory / "entry.json"

@@ -1,7 +1,7 @@
-"""Writes agent/ui/static/vendor/ anew from npm's packages: `python deploy/packages/vendor.py`.
+"""Regenerate agent/ui/static/vendor/ from npm packages: `python deploy/packages/vendor.py`.
 
-A package is taken only with the hash that stands here. To upgrade one, change its version and its hash, which the
-refusal prints. `SHA256SUMS` has the hash of each file that was written, and a test compares them.
+A package is accepted only if it has the hash listed here. To upgrade one, change its version, and then its hash, which
+the error prints. `SHA256SUMS` lists the hash of each written file, and a test compares them.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def main() -> None:
 
 
 def _for_browsers(content: bytes) -> bytes:
-    """A bare name would need an import map, which is an inline script. Source maps are not shipped."""
+    """Rewrite bare imports, which would need an inline import map, and remove references to source maps."""
     return re.sub(rb"//# sourceMappingURL=\S+\n?", b"", content.replace(b'from"preact"', b'from"./preact.js"'))
 
 

@@ -1,4 +1,4 @@
-"""What all modules that ask an agent have in common."""
+"""Documentation of the options shared by all modules that call an agent."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What all plugins that ask an agent from the controller have in common."""
+"""Documentation of the options shared by all plugins that call an agent from the controller."""
 
 from __future__ import annotations
 

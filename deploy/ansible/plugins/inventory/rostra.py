@@ -68,7 +68,7 @@ class InventoryModule(BaseInventoryPlugin, Constructable):
         for name, node in nodes.items():
             if all(re.fullmatch(r"[\w:][\w.:-]*", text) for text in (name, node["Address"])):
                 self._add(name, node)
-            else:  # a node chooses both, and they become arguments of ssh
+            else:  # a node chooses both values, and they become arguments of ssh
                 self.display.warning(f"node {name!r} is skipped: its name or address is not valid for a host")
 
     def _add(self, name, node):

@@ -1,4 +1,4 @@
-"""Reads keys."""
+"""Look up keys in the KV store."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The HTTP API of an agent, for modules and plugins."""
+"""A client of the agent's HTTP API, for modules and plugins."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from urllib.parse import quote, urlencode
 from ansible.module_utils.urls import Request, make_context
 
 ANSWER_S = 30
-#: So long a module waits for an agent that starts, or for a cluster that elects a leader.
+#: How long a module waits for a starting agent or for a leader election.
 READY_S = 30
 #: The first that is set wins.
 TOKEN_VARIABLES = ("ROSTRA_HTTP_TOKEN_FILE", "ROSTRA_HTTP_TOKEN", "CONSUL_HTTP_TOKEN_FILE", "CONSUL_HTTP_TOKEN")
@@ -38,7 +38,7 @@ ARGUMENTS = {
     "token_file": {"type": "path", "no_log": False},
     "ca_file": {"type": "path"},
 }
-#: What roles and tokens are made of, by names: our option -> the field of the API, and that of the name in it.
+#: Links of roles and tokens: module option -> the API's field, and the field of the name inside it.
 LINKS = {
     "policies": ("Policies", "Name"),
     "roles": ("Roles", "Name"),
@@ -47,7 +47,7 @@ LINKS = {
 }
 PRESENT_OR_ABSENT = {"type": "str", "choices": ["present", "absent"], "default": "present"}
 
-#: What an agent or a server says -> what to do about it.
+#: Error text of an agent or server -> advice for the user.
 _ADVICE = {
     "ACL support disabled": "set acl.enabled in the configuration of servers and agents",
     "ACL not found": "the cluster does not know this token: see token and token_file",
@@ -59,7 +59,7 @@ _ADVICE = {
 
 
 class Refused(Exception):
-    """`status` is that of HTTP, 0 where nobody answers."""
+    """A failed API request. `status` is the HTTP status, or 0 if there was no response."""
 
     def __init__(self, status, message):
         super().__init__(message)
@@ -67,7 +67,7 @@ class Refused(Exception):
 
 
 class Api:
-    """`token` wins over the file. Raises OSError for a file that cannot be read."""
+    """A client of one agent. `token` overrides the token file. Raises OSError if the file cannot be read."""
 
     def __init__(self, address, token=None, token_file=None, ca_file=None, ready_s=READY_S):
         self.address = (address if "://" in address else "http://" + address).rstrip("/")
@@ -78,10 +78,10 @@ class Api:
             self.token = read_secret(token_file)
 
     def ask(self, method, path, body=None, query=None, as_who=None):
-        """What the agent says, None where a GET finds nothing. Bytes are sent as they are, all else as JSON.
+        """Send a request and return the response, or None if a GET finds nothing. Raises Refused.
 
-        `as_who` is another token; "" asks as nobody.
-        Raises Refused; waits where no server leads, or none listens yet.
+        Bytes are sent unchanged, and other bodies as JSON. `as_who` overrides the token; "" sends none. Retries while
+        there is no leader or the agent does not listen yet.
         """
         headers = {"X-Consul-Token": self.token if as_who is None else as_who}
         socket = self.address.removeprefix("unix://") if self.address.startswith("unix://") else None
@@ -124,7 +124,7 @@ def _tls_context(ca_file):
 
 
 def _refusal(error):
-    """(whether a later attempt may do better, what it says)"""
+    """Return whether the failed request is worth retrying, and its error message."""
     if isinstance(error, urllib.error.HTTPError):
         said = error.read().decode(errors="replace").strip()
         return "No cluster leader" in said, Refused(error.code, said or str(error))
@@ -134,14 +134,14 @@ def _refusal(error):
 
 
 def explained(error):
-    """What was refused, and what to do about it."""
+    """Return the error's message with advice on how to fix it."""
     said = " ".join(str(error).split())
     return "; ".join([said, *(advice for known, advice in _ADVICE.items() if known in said)][:2])
 
 
 @contextmanager
 def asking_with(option, about, error, ready_s=0, environ=None):
-    """An Api with what `option(name)` gives. What is refused raises `error`: about what, where, why, what to do.
+    """Provide an Api configured by `option(name)`. A failed request raises `error` with the cause and advice.
 
     If no option names a token, it comes from `environ`, by default the process's environment.
     """
@@ -161,7 +161,7 @@ class _Told(Exception):
 
 @contextmanager
 def asking(module, about):
-    """An Api with the module's arguments. What is refused ends the module."""
+    """Provide an Api configured by the module's arguments. A failed request fails the module."""
     try:
         with asking_with(module.params.get, about, _Told, READY_S, environ={}) as api:
             yield api
@@ -170,9 +170,9 @@ def asking(module, about):
 
 
 def settle(module, before, after, write, result=None):
-    """Ends the module, once `write(name, wanted)` has made `after` of `before`: each thing by its name.
+    """Call `write(name, wanted)` for each object that differs between `before` and `after`, and exit the module.
 
-    `wanted` is None for what is to go. In check mode nothing is written. `write` may add to `result`.
+    `wanted` is None for an object to delete. `write` may add to `result`. In check mode nothing is written.
     """
     names = [name for name in {**before, **after} if before.get(name) != after.get(name)]
     if not module.check_mode:
@@ -186,13 +186,13 @@ def settle(module, before, after, write, result=None):
 
 
 def shown(found):
-    """A role or a token as `settle` compares it: its description and the names of its links."""
+    """Return a role or token in the form that `settle` compares: its description and the names of its links."""
     links = {option: sorted(one[name] for one in found.get(field) or ()) for option, (field, name) in LINKS.items()}
     return {"description": found["Description"], **{option: names for option, names in links.items() if names}}
 
 
 def asked(now, given):
-    """A role or a token as it is asked for. What is not given stays as it is `now`."""
+    """Return the requested role or token. Options that are not set keep their value from `now`."""
     new = {name: given[name] for name in ("description", *LINKS) if given.get(name) is not None}
     new.update({option: sorted(set(names)) for option, names in new.items() if option in LINKS})
     both = {"description": "", **(now or {}), **new}
@@ -200,7 +200,7 @@ def asked(now, given):
 
 
 def written_links(found, wanted):
-    """As the API takes them. What was there stays as it is, with its datacenters."""
+    """Return links in the API's format. Existing links are kept unchanged, with their datacenters."""
     body = {}
     for option, (field, name) in LINKS.items():
         there = {one[name]: one for one in found.get(field) or ()}
@@ -210,7 +210,7 @@ def written_links(found, wanted):
 
 
 def text_of(value):
-    """As a key or a policy has it: text as it is, all else as JSON."""
+    """Return a value as text for a key or policy: strings unchanged, and anything else as JSON."""
     return value if isinstance(value, str) else json.dumps(value, sort_keys=True)
 
 
@@ -261,7 +261,7 @@ def cli_environment(token):
 
 
 def new_secret(path):
-    """Of a token, in a file for its owner alone. Write it before it is used: then no interruption can lose it."""
+    """Create a token secret in a file that only its owner can read, before it is used, so that it cannot be lost."""
     os.makedirs(os.path.dirname(path) or ".", mode=0o700, exist_ok=True)
     secret = str(uuid.uuid4())
     partial = path + ".new"

@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Makes the first token of a closed cluster."""
+"""Bootstrap ACLs by creating the first management token."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ from ansible_collections.rostra.rostra.plugins.module_utils.api import Api, Refu
 
 
 def own_token(api, node, datacenter):
-    """Of this host's agent, where it has none."""
+    """Give this host's agent its own token if it has none."""
     description = f"agent of {node}, the founder"
     if any(token["Description"].startswith(f"agent of {node},") for token in api.ask("GET", ["acl", "tokens"]) or ()):
         return False

@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Makes, changes and deletes ACL policies."""
+"""Create, update and delete ACL policies."""
 
 from __future__ import annotations
 

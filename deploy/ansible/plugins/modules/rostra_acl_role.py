@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Makes, changes and deletes ACL roles."""
+"""Create, update and delete ACL roles."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Makes, changes and deletes ACL tokens."""
+"""Create, update and delete ACL tokens."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ from ansible_collections.rostra.rostra.plugins.module_utils.api import (
 
 
 def accessor_of(api, secret):
-    """None where the cluster knows no token with it."""
+    """Return the AccessorID of the token with this secret, or None if there is none."""
     try:
         return api.ask("GET", ["acl", "token", "self"], as_who=secret)["AccessorID"]
     except Refused as e:

@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Writes the configuration entries of the mesh."""
+"""Write the configuration entries of the mesh."""
 
 from __future__ import annotations
 

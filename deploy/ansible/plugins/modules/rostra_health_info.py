@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Says which checks of a node pass, and waits until some do."""
+"""Report a node's health checks, and optionally wait until they pass."""
 
 from __future__ import annotations
 

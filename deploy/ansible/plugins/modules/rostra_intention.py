@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Says which services may connect to which."""
+"""Manage intentions, which allow or deny connections between services."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Writes and deletes keys."""
+"""Write and delete keys in the KV store."""
 
 from __future__ import annotations
 
@@ -89,19 +89,19 @@ from ansible_collections.rostra.rostra.plugins.module_utils.api import (
 
 
 def read(api, key):
-    """Its value. Bytes that are no text come back as no text that anybody could ask for."""
+    """Return a key's value as text. Invalid UTF-8 is decoded so that it equals no value that a task could set."""
     rows = api.ask("GET", ["kv", *key.split("/")])
     return base64.b64decode(rows[0]["Value"] or "").decode(errors="surrogateescape") if rows else None
 
 
 def is_marked(api, key, mark):
-    """Whoever may write the list of an owner must not get other keys deleted by naming them there."""
+    """Return whether a key carries the owner's mark, so that adding a name to an owner's list cannot delete it."""
     rows = api.ask("GET", ["kv", *key.split("/")])
     return bool(rows) and rows[0]["Flags"] == mark
 
 
 def owned(text):
-    """The keys of an owner's list."""
+    """Return the keys in an owner's list."""
     try:
         found = json.loads(text or "[]")
     except ValueError:

@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Takes a node out of the cluster for good."""
+"""Remove a node from the cluster permanently."""
 
 from __future__ import annotations
 
@@ -59,23 +59,23 @@ from ansible.module_utils.basic import AnsibleModule
 from ansible_collections.rostra.rostra.plugins.module_utils.api import ARGUMENTS, Refused, asking
 
 ALIVE = 1
-#: So long a dead node may still count as alive, and another change of the servers may be on its way.
+#: How long to wait while a dead node still appears alive, or another membership change is in progress.
 PATIENCE_S = 30
 
 
 def member(api, name):
-    """Of all nodes, or None."""
+    """Return the node's entry in the member list, or None."""
     return next((one for one in api.ask("GET", ["agent", "members"]) or () if one["Name"] == name), None)
 
 
 def server(api, name):
-    """Of the list of servers, or None."""
+    """Return the node's entry in the Raft configuration, or None."""
     found = api.ask("GET", ["operator", "raft", "configuration"])["Servers"] or ()
     return next((one for one in found if one["Node"] == name), None)
 
 
 def take_out(api, name, until):
-    """Repeating it is harmless. Raises Refused."""
+    """Remove the node. This is idempotent. Raises Refused."""
     while listed := server(api, name):
         try:
             api.ask("DELETE", ["operator", "raft", "peer"], query={"id": listed["ID"]})

@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Registers services with the agent of a host."""
+"""Register services with a host's agent."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ names:
 from ansible.module_utils.basic import AnsibleModule
 from ansible_collections.rostra.rostra.plugins.module_utils.api import ARGUMENTS, PRESENT_OR_ABSENT, asking
 
-#: What the agent shows: our option -> its field.
+#: Module option -> field in the agent's response.
 SHOWN = {"name": "Service", "service_address": "Address", "port": "Port", "tags": "Tags", "meta": "Meta"}
 
 

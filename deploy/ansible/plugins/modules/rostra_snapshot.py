@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Saves the state of the servers in a file, and restores it."""
+"""Save a snapshot of the servers' state to a file, or restore one."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def main():
     module.run_command_environ_update["CONSUL_CACERT"] = given["ca_file"] or ""
 
     def run(*words):
-        """What it says of a file that it took, or None and why not."""
+        """Run `rostra snapshot`. Return its description of the file, or None and the error."""
         status, out, err = module.run_command([program, "snapshot", *words, path])
         return (None, " ".join(err.split())) if status else (out, "")
 
