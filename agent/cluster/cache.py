@@ -21,7 +21,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from rostra.agent.cluster.interface import Barrier, Delta, Key, Mode, ReadAnswer, Row, Servers
 from rostra.runtime.log import get
@@ -32,9 +32,6 @@ from rostra.server.state.protocols import Query
 from rostra.server.state.rows import WireRow
 from rostra.server.state.watch_keys import watch_key_hash
 from rostra.wire.errors import Denied, NoLeader, RostraError
-
-if TYPE_CHECKING:
-    from rostra.agent.views.row_filters import Rule
 
 log = get("agent.results")
 
@@ -75,7 +72,7 @@ class Rendering:
     encode: Callable[[Key, Row], bytes]
     join: Callable[[list[bytes]], bytes]
     keep: Callable[[Key, Row], bool] | None = None
-    rules: tuple[Rule, ...] = ()
+    rules: tuple[Any, ...] = ()
 
 
 @dataclass(slots=True, eq=False, repr=False)
