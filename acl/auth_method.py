@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields
-from typing import Any, Final
+from typing import Any, Final, TypedDict
 
 from rostra.acl import templates
 
@@ -37,7 +37,7 @@ class LoginRejected(Exception):
     """The credentials of a login were rejected. The message says why."""
 
 
-def _named(key: str, default: Any = "") -> Any:
+def _named(key: str, default: object = "") -> Any:
     """Declare a settings field with its name in Consul."""
     made = {"default_factory": type(default)} if isinstance(default, dict) else {"default": default}
     return field(**made, metadata={"key": key})
@@ -75,7 +75,7 @@ _FOR_OIDC: Final = {"client_id", "client_secret", "redirects", "scopes", "acr_va
 SECRETS: Final = ("oidcclientsecret",)
 
 
-def read_settings(type_: str, config: Mapping[str, Any]) -> Settings:
+def read_settings(type_: str, config: Mapping[str, object]) -> Settings:
     """Parse and validate an auth method's `Config`. Raises BadMethod."""
     values: dict[str, Any] = {}
     unknown = []
@@ -173,14 +173,21 @@ def _time(claims: Mapping[str, object], name: str) -> float:
     return float(value)
 
 
-def attributes(settings: Settings, claims: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
+class MappedClaims(TypedDict):
+    """A login's claims under the names that the auth method maps them to."""
+
+    value: dict[str, str]
+    list: dict[str, list[str]]
+
+
+def attributes(settings: Settings, claims: Mapping[str, object]) -> MappedClaims:
     """Return the mapped claims as selectors see them: {value: {name: text}, list: {name: [text]}}.
 
     A claim that is absent or null has no entry, so that a selector can tell it from an empty one. As in Consul, a list
     omits empty strings. Raises LoginRejected for a claim that is of another type than its mapping says.
     """
-    values: dict[str, Any] = {}
-    lists: dict[str, Any] = {}
+    values: dict[str, str] = {}
+    lists: dict[str, list[str]] = {}
     for claim, name in settings.claims.items():
         found = _claim(claims, claim)
         if found is not None:
@@ -193,19 +200,20 @@ def attributes(settings: Settings, claims: Mapping[str, Any]) -> dict[str, dict[
     return {"value": values, "list": lists}
 
 
-def _claim(claims: Any, name: str) -> Any:
+def _claim(claims: Mapping[str, object], name: str) -> object:
     """Look up a claim by its name or by a JSON pointer (RFC 6901)."""
     if not name.startswith("/"):
         return claims.get(name)
+    found: object = claims
     for part in name[1:].split("/"):
         part = part.replace("~1", "/").replace("~0", "~")
-        if isinstance(claims, list) and part.isdecimal() and int(part) < len(claims):
-            claims = claims[int(part)]
-        elif isinstance(claims, dict):
-            claims = claims.get(part)
+        if isinstance(found, list) and part.isdecimal() and int(part) < len(found):
+            found = found[int(part)]
+        elif isinstance(found, dict):
+            found = found.get(part)
         else:
             return None
-    return claims
+    return found
 
 
 def _text(claim: str, value: object) -> str:

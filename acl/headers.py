@@ -49,9 +49,9 @@ def separator(name: str) -> str:
     return "; " if name == "cookie" else ","
 
 
-def compares_values(test: Mapping[str, Any]) -> bool:
+def compares_values(test: Mapping[str, object]) -> bool:
     """Return True if repeating the header can change this test's result. Pseudo-headers have only one value."""
-    return "Present" not in test and not canonical_name(test["Name"]).startswith(":")
+    return "Present" not in test and not canonical_name(str(test["Name"])).startswith(":")
 
 
 def compared_names(permissions: Iterable[Mapping[str, Any]]) -> list[str]:
@@ -74,11 +74,11 @@ def values_of(name: str, lines: Sequence[str]) -> tuple[str, set[str]]:
     return joined, set(re.split(r",(?![ \t])", joined))
 
 
-def header_matches(test: Mapping[str, Any], lines: Sequence[str], is_deny: bool) -> bool:
+def header_matches(test: Mapping[str, object], lines: Sequence[str], is_deny: bool) -> bool:
     """Return True if a deny's or an allow's test matches these header lines. Raises BadRequest for a slow Regex."""
     if not lines or "Present" in test:
         return bool(lines) != ("Invert" in test)
-    joined, values = values_of(canonical_name(test["Name"]), lines)
+    joined, values = values_of(canonical_name(str(test["Name"])), lines)
     results = (_value_matches(test, value) for value in {joined, *values})
     if needs_every_value(test, is_deny):
         matches = ("Regex" not in test or len(values) <= REGEX_VALUES_MAX) and all(results)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
 from rostra.acl.authorizer import DENIED, Authorizer
 from rostra.acl.rules import SINGLE, Grant
@@ -16,7 +15,7 @@ class _RecordingAuthorizer:
         self._can = can
         self.refused: tuple[str, str] | None = None  # the check's method, and the name it was called with
 
-    def __getattr__(self, question: str) -> Any:
+    def __getattr__(self, question: str) -> Callable[..., bool]:
         ask = getattr(self._can, question)
 
         def listen(*name: str) -> bool:

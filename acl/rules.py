@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 #: Resources with names. Each also has a prefix form, such as `key_prefix`.
 NAMED = ("agent", "event", "identity", "key", "node", "query", "service", "session")
@@ -72,7 +72,7 @@ class BadRule(ValueError):
 class _Entry(NamedTuple):
     container: object
     key: str
-    value: Any
+    value: object
 
 
 def read_rules(rules: Block, *, is_stored: bool = False) -> Rules:
@@ -161,7 +161,7 @@ class _Reader:
         valid = [entry for entry in entries if entry.value in (None, "") or _is_level(entry.value, what)]
         if entries and (not valid or valid[-1] is not entries[-1]):
             self._refuse(entries[-1], _invalid_level(what, f"{_shown(entries[-1].value)}{of}"))
-        levels: list[str] = [entry.value or "" for entry in valid]
+        levels = [str(entry.value or "") for entry in valid]
         if not levels:
             return ""
         level = next((one for one in levels if one.lower() == "deny"), levels[-1])

@@ -13,7 +13,7 @@ from __future__ import annotations
 import difflib
 import functools
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -87,7 +87,7 @@ class _Clock:
     until = 0.0
 
     def starts_with(self, first: Test) -> Test:
-        def test(row: Any) -> bool:
+        def test(row: object) -> bool:
             self.until = time.thread_time() + OBJECT_S
             return first(row)
 
@@ -242,14 +242,17 @@ def _loop(tree: Any, fields: Fields, depth: int, clock: _Clock, unknown: Paths, 
     key, value = names if len(names) == 2 else (names[0], "_") if is_map else ("_", names[0])
     if key == value != "_":
         raise BadRequest(f'"{key}" cannot name both the index and the value')
-    bound = {key: Kind.TEXT if is_map else Kind.WHOLE, value: place.value if is_map else _item_of(place)}
+    bound = {
+        key: Kind.TEXT if is_map else Kind.WHOLE,
+        value: place.value if isinstance(place, ByName) else _item_of(place),
+    }
     scope = Fields()
     scope.of = fields.of | {name: kind for name, kind in bound.items() if name != "_"}
     inner = _test(body, scope, depth + 1, clock, unknown, is_negated)
     if any(one[: len(path)] == path for one in unknown):
         return lambda row: is_negated
 
-    def results(row: Any) -> Iterator[bool]:
+    def results(row: Mapping[str, object]) -> Iterator[bool]:
         items = collection(row) or {}
         for at, item in items.items() if is_map else enumerate(items):
             clock.check()
@@ -259,9 +262,11 @@ def _loop(tree: Any, fields: Fields, depth: int, clock: _Clock, unknown: Paths, 
     return lambda row: combine(results(row))
 
 
-def _collection(path: tuple[str, ...], fields: Fields) -> tuple[Callable[[Any], Any], Any]:
+def _collection(
+    path: tuple[str, ...], fields: Fields
+) -> tuple[Callable[[Mapping[str, object]], Any], Kind | Each | ByName]:
     """Return a function that finds the list or map at `path` in an object, and the description of that field."""
-    place: Any = fields
+    place: Kind | Fields | Each | ByName = fields
     for at, name in enumerate(path):
         if isinstance(place, ByName):
             place = place.value
@@ -278,7 +283,9 @@ def _item_of(place: object) -> Kind | Fields:
     return place.fields if isinstance(place, Each) else Kind.TEXT
 
 
-def _match(match: _Match, operands: list[Any], fields: Fields, clock: _Clock) -> tuple[tuple[str, ...], Test]:
+def _match(
+    match: _Match, operands: list[lark.Token | lark.ParseTree], fields: Fields, clock: _Clock
+) -> tuple[tuple[str, ...], Test]:
     """Return the path of the field that is compared, and the comparison."""
     selector, value = operands[0], operands[-1]
     if not match.selector_first:
@@ -289,9 +296,9 @@ def _match(match: _Match, operands: list[Any], fields: Fields, clock: _Clock) ->
     return path, _reach(path, fields, leaf)
 
 
-def _names(operand: Any) -> Iterator[str]:
+def _names(operand: lark.Token | lark.ParseTree) -> Iterator[str]:
     """Yield the steps of a selector: `Service.Port`, or the JSON pointer `"/Service/Port"` (RFC 6901)."""
-    if getattr(operand, "data", "") == "selector":
+    if not isinstance(operand, str):  # a selector: tokens are strings
         yield from map(_text, operand.children)
     elif operand.type == "TEXT" and (pointer := _text(operand)).startswith("/"):
         yield from (step.replace("~1", "/").replace("~0", "~") for step in pointer[1:].split("/"))
@@ -299,9 +306,9 @@ def _names(operand: Any) -> Iterator[str]:
         raise BadRequest(f"{_text(operand)!r} is a value, but a selector is expected on this side")
 
 
-def _text(operand: Any) -> str:
+def _text(operand: lark.Token | lark.ParseTree) -> str:
     """Return the value of an operand. A bare name counts as a string."""
-    if getattr(operand, "data", "") == "selector":
+    if not isinstance(operand, str):  # a selector: tokens are strings
         return ".".join(_names(operand))
     if operand.type == "RAW":
         return str(operand[1:-1])
@@ -365,7 +372,7 @@ class _Leaf:
             raise BadRequest(f'Failed to compile regular expression "{self.wanted}": {e.message}') from None
         clock = self.clock
 
-        def test(value: Any) -> bool:
+        def test(value: str | None) -> bool:
             clock.check()
             return fits(value or "")
 
@@ -391,7 +398,7 @@ def _equals(wanted: object, value: object) -> bool:
     return bool(value == wanted) if value is not None else not wanted
 
 
-def _has(wanted: str, value: Any) -> bool:
+def _has(wanted: str, value: Container[str] | None) -> bool:
     return value is not None and wanted in value
 
 

@@ -16,7 +16,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, TextIO
+from typing import Protocol, TextIO
 
 from rostra.runtime.escape import escape_block, escape_json
 
@@ -38,7 +38,7 @@ _threshold = LEVELS["info"]  # the lowest level of our own stream and all follow
 _own_threshold = LEVELS["info"]
 _followers: tuple[_Follower, ...] = ()
 _copies: tuple[Callable[[str, str], None], ...] = ()
-_bound: Any = None  # structlog's logger once the first line was written
+_bound: _Emitter | None = None  # structlog's logger once the first line was written
 _json = False
 _stream: TextIO | None = None  # None: whatever sys.stderr is when the line is written
 
@@ -191,7 +191,7 @@ class RateLimited:
     def err(self, event: str, *, key: str = "", **fields: object) -> bool:
         return self.write("err", event, key, fields)
 
-    def write(self, level: str, event: str, key: str, fields: dict[str, Any]) -> bool:
+    def write(self, level: str, event: str, key: str, fields: dict[str, object]) -> bool:
         name = f"{event}\0{key}"
         now = self._now()
         last = self._last.get(name)
@@ -233,12 +233,16 @@ def _is_secret(name: str) -> bool:
 # -- structlog, from the first line on -------------------------------------------------------------------------------
 
 
-def _structlog() -> Any:
+class _Emitter(Protocol):
+    def emit(self, level: str, name: str, event: str, fields: Mapping[str, object]) -> None: ...
+
+
+def _structlog() -> _Emitter:
     from structlog import BoundLoggerBase, DropEvent
     from structlog.processors import TimeStamper, format_exc_info
 
     class Bound(BoundLoggerBase):
-        def emit(self, level: str, name: str, event: str, fields: dict[str, object]) -> None:
+        def emit(self, level: str, name: str, event: str, fields: Mapping[str, object]) -> None:
             self._proxy_to_logger("msg", event, **{**fields, "level": level, "logger": name})
 
     class Stream:
@@ -247,9 +251,10 @@ def _structlog() -> Any:
             stream.write(line + "\n")  # one write, so that lines of several processes do not mix
             stream.flush()
 
-    def tell(_logger: object, _method: str, fields: MutableMapping[str, Any]) -> str:
+    def tell(_logger: object, _method: str, fields: MutableMapping[str, object]) -> str:
         """Pass the line to the followers in their formats, and return it for our own stream."""
-        level, lines = LEVELS[fields["level"]], dict[bool, str]()
+        level_name = str(fields["level"])
+        level, lines = LEVELS[level_name], dict[bool, str]()
         for follower in _followers:
             if level >= follower.threshold:
                 if follower.as_json not in lines:
@@ -257,7 +262,7 @@ def _structlog() -> Any:
                 follower.take(lines[follower.as_json])
         if level < _own_threshold:
             raise DropEvent
-        level_name, line = fields["level"], _render(fields, _json)
+        line = _render(fields, _json)
         for copy in _copies:
             copy(level_name, line)
         return line
@@ -295,21 +300,21 @@ def _cut(value: object, chars_max: int) -> object:
     return f"{text[:half]} [… {len(text) - 2 * half} characters …] {text[-half:]}"
 
 
-def _render(fields: MutableMapping[str, Any], as_json: bool) -> str:
+def _render(fields: MutableMapping[str, object], as_json: bool) -> str:
     return _render_json(fields) if as_json else _render_text(fields)
 
 
-def _render_text(fields: MutableMapping[str, Any]) -> str:
-    level, name, at = fields.pop("level"), fields.pop("logger"), fields.pop("timestamp")
+def _render_text(fields: MutableMapping[str, object]) -> str:
+    level, name, at = str(fields.pop("level")), fields.pop("logger"), str(fields.pop("timestamp"))
     event, trace = fields.pop("event"), fields.pop("exception", None)
     line = f"{at[:23]}Z {_TAGS[level]} {name}: {_one_line(str(event))}"
     if fields:
         line += ": " + " ".join(f"{k}={_text(v)}" for k, v in fields.items())
-    return f"{line}\n{escape_block(trace)}" if trace else line
+    return f"{line}\n{escape_block(str(trace))}" if trace else line
 
 
-def _render_json(fields: MutableMapping[str, Any]) -> str:
-    level, name, at = fields.pop("level"), fields.pop("logger"), fields.pop("timestamp")
+def _render_json(fields: MutableMapping[str, object]) -> str:
+    level, name, at = str(fields.pop("level")), fields.pop("logger"), str(fields.pop("timestamp"))
     head = {
         "@level": _JSON_NAMES.get(level, level),
         "@message": str(fields.pop("event")),

@@ -14,7 +14,10 @@ from bisect import bisect_left
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from dataclasses import fields
 from datetime import UTC, datetime
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
+
+if TYPE_CHECKING:
+    from _typeshed import DataclassInstance
 
 #: Upper bounds in milliseconds. A loop step has its limit at 2, hence the fine grain around it.
 BUCKETS_MS = (0.25, 0.5, 1.0, 2.0, 3.0, 5.0, 10.0, 25.0, 50.0, 100.0, 250.0, 500.0, 1000.0, 2500.0, 5000.0, 10000.0)
@@ -110,7 +113,7 @@ def durations() -> Histogram:
     return Histogram(BUCKETS_S)
 
 
-def counters_to_map(counted: Any) -> dict[str, Any]:
+def counters_to_map(counted: DataclassInstance) -> dict[str, Any]:
     """Return the fields of a dataclass of counters as plain values and maps."""
     return {field.name: plain(getattr(counted, field.name)) for field in fields(counted)}
 

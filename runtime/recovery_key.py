@@ -12,7 +12,6 @@ import os
 import re
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives import hpke
@@ -82,5 +81,5 @@ def encrypt(public_key: bytes, data: bytes) -> bytes:
         raise BadRequest("the public key is not a valid X25519 key of 32 bytes") from None
 
 
-def _suite() -> Any:
+def _suite() -> hpke.Suite:
     return hpke.Suite(hpke.KEM.X25519, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)

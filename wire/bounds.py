@@ -31,7 +31,7 @@ def is_node_name(name: str) -> bool:
     return _NODE_NAME.fullmatch(name) is not None
 
 
-def check_arguments(args: Any, items_max: int = ITEMS_MAX) -> None:
+def check_arguments(args: object, items_max: int = ITEMS_MAX) -> None:
     """Check the size and nesting of a command's or query's fields. Raises BadRequest or TooLarge.
 
     Nesting matters most: a logged map that exceeds the recursion limit would stop every server, on every restart.

@@ -37,7 +37,7 @@ class _WrongInside(Exception):
     """A value inside a list or map has a wrong type."""
 
 
-def encode_value(value: object) -> tuple[str, dict[str, Any]]:
+def encode_value(value: object) -> tuple[str, dict[str, object]]:
     """Return the kind of a command or query, and its fields without those that hold their default."""
     cls: Any = type(value)
     required, optional = _encoding(cls)
@@ -96,8 +96,8 @@ def decode_fields(row_type: type[tuple[object, ...]], fields: object, what: str)
 
 
 def _read_fields(
-    shapes: dict[str, Shape], fields: dict[Any, Any], what: str, unknown: Callable[[object], BadRequest | None]
-) -> dict[str, Any]:
+    shapes: dict[str, Shape], fields: dict[str, object], what: str, unknown: Callable[[object], BadRequest | None]
+) -> dict[str, object]:
     """Return the validated fields. `unknown(name)` returns the error for an unknown field, or None to skip it."""
     values = {}
     for name, value in fields.items():
@@ -144,7 +144,7 @@ class _Spec:
         self.shapes: dict[str, Shape] = {f.name: _shape(hints[f.name]) for f in fields}
         self.required = frozenset(f.name for f in fields if _default(f) is dataclasses.MISSING)
 
-    def decode(self, fields: object) -> Any:
+    def decode(self, fields: object) -> object:
         """Build the value from a map of its fields. Raises BadRequest naming the invalid field, or Unknown."""
         if type(fields) is not dict:
             raise BadRequest(f"{self.kind}: the fields must be a map, not {type(fields).__name__}")
@@ -229,7 +229,7 @@ def _checked(shape: Shape, value: object) -> object:
     return inside(value) if inside is not None else value
 
 
-def _list_of(shape: Shape) -> Callable[[Any], object]:
+def _list_of(shape: Shape) -> Callable[[Sequence[object]], object]:
     accepted, inside = shape
     if accepted is None:
         return tuple
@@ -245,7 +245,7 @@ def _list_of(shape: Shape) -> Callable[[Any], object]:
     return check
 
 
-def _record_of(shapes: list[Shape]) -> Callable[[Any], object]:
+def _record_of(shapes: list[Shape]) -> Callable[[Sequence[object]], object]:
     def check(values: Sequence[object]) -> object:
         if len(values) != len(shapes):
             raise _WrongInside(f"expected {len(shapes)} items, not {len(values)}")
@@ -254,7 +254,7 @@ def _record_of(shapes: list[Shape]) -> Callable[[Any], object]:
     return check
 
 
-def _map_of(key: Shape, value: Shape) -> Callable[[Any], object]:
+def _map_of(key: Shape, value: Shape) -> Callable[[dict[object, object]], object]:
     def check(values: dict[object, object]) -> object:
         if not values:
             return values

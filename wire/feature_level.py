@@ -116,8 +116,9 @@ def level_in(hello: Mapping[str, object]) -> int:
     return level if type(level) is int else 1
 
 
-def version_in(hello: Mapping[str, Any]) -> str:
+def version_in(hello: Mapping[str, object]) -> str:
     """Return the version in a peer's hello, or "" if it is not a displayable string."""
     version = hello.get("version", "")
-    is_shown = type(version) is str and len(version) <= VERSION_CHARS_MAX and version.isprintable()
-    return version if is_shown else ""
+    if type(version) is str and len(version) <= VERSION_CHARS_MAX and version.isprintable():
+        return version
+    return ""

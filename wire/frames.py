@@ -9,6 +9,7 @@ make this process ask for 4 GiB. A peer that announces more is disconnected (`Fr
 from __future__ import annotations
 
 import struct
+from collections.abc import Callable, Sized
 from typing import Any
 
 import msgpack
@@ -105,8 +106,9 @@ def frame(payload: bytes) -> bytes:
     return len(payload).to_bytes(HEADER_BYTES, "big") + payload
 
 
-def _new_pack() -> Any:
-    return msgpack.Packer(use_bin_type=True).pack
+def _new_pack() -> Callable[[object], bytes]:
+    packer: Callable[[object], bytes] = msgpack.Packer(use_bin_type=True).pack
+    return packer
 
 
 #: One packer for all messages: to make one costs more than to pack a short message.
@@ -133,7 +135,7 @@ def unpack_request(payload: bytes) -> Any:
         return msgpack.unpackb(payload, use_list=False, strict_map_key=True)
     containers, items = CONTAINERS_MAX, ITEMS_MAX
 
-    def count(container: Any) -> Any:
+    def count(container: Sized) -> Sized:
         nonlocal containers, items
         containers -= 1
         items -= len(container)

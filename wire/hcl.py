@@ -349,7 +349,7 @@ class _Hcl(_Scanner):
         """Store an entry. Repeated blocks are collected in a list; of repeated scalars, the last one wins."""
         old = found.get(name)
         if name in found and _is_blocks(old) and _is_blocks(value):
-            blocks: list[Any] = old if isinstance(old, list) else [old]
+            blocks: list[object] = old if isinstance(old, list) else [old]
             if blocks is not old:
                 self.offsets[id(blocks), 0] = self.offsets[id(found), name]
                 found[name] = blocks
@@ -421,7 +421,7 @@ class _Hcl(_Scanner):
 class _KeepsEntries(_Scanner):
     """Stores each entry of a block under its position, so that no entry replaces or joins another."""
 
-    def put(self, found: dict[Any, Any], name: str, value: object, at: int) -> None:
+    def put(self, found: dict[Any, object], name: str, value: object, at: int) -> None:
         entry = found[len(found)] = {name: value}
         self.offsets[id(entry), name] = at
 

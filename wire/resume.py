@@ -40,8 +40,8 @@ class Held:
     __slots__ = ("_came", "_offer", "_rows", "is_resumed")
 
     def __init__(self) -> None:
-        self._rows: dict[Any, Any] | None = None
-        self._came: list[Any] | None = None  # of an answer that resumes and is not done
+        self._rows: dict[Any, object] | None = None
+        self._came: list[tuple[object, object]] | None = None  # of an answer that resumes and is not done
         self._offer: bytes | None = None  # until the next chunk: a server that starts is asked many times
         self.is_resumed = False  # of the last first answer
 

@@ -54,7 +54,7 @@ def hello(protocol: str, **about: object) -> bytes:
     return pack({"rostra": PROTOCOL_VERSION, "level": LEVEL, "protocol": protocol, **about})
 
 
-def check_hello(payload: bytes) -> dict[str, Any]:
+def check_hello(payload: bytes) -> dict[str, object]:
     """Validate and return the peer's hello. Raises BadRequest if it is not Rostra's, or has an unknown version."""
     try:
         message = unpack_first(payload)
@@ -82,7 +82,7 @@ class Chunk:
 
     __slots__ = ("flags", "watch_keys", "index", "removed", "rows")
 
-    def __init__(self, flags: int, index: int, watch_keys: Any, rows: Any, removed: Any) -> None:
+    def __init__(self, flags: int, index: int, watch_keys: tuple[int, ...], rows: Any, removed: Any) -> None:
         self.flags, self.index, self.watch_keys, self.rows, self.removed = flags, index, watch_keys, rows, removed
 
 
@@ -203,7 +203,7 @@ class ByteStream(Stream):
     def __init__(self, client: RpcClient, request_id: int) -> None:
         super().__init__(client, request_id)
         self._sending = Sending(0)  # the server gives credit once it takes something
-        self.value: Any = None
+        self.value: object = None
 
     async def send(self, data: bytes) -> bool:
         """Send at most CHUNK_BYTES once there is credit; b"" ends the upload.
@@ -262,7 +262,7 @@ class RpcClient:
 
     def call(self, verb: str, *arguments: object) -> asyncio.Future[Any]:
         """Send a request and return a future of its response, which raises the server's error, or Lost."""
-        future: asyncio.Future[Any] = self._loop.create_future()
+        future: asyncio.Future[object] = self._loop.create_future()
         self.call_for(future, verb, *arguments)
         return future
 

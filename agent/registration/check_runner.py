@@ -236,7 +236,12 @@ class CheckRunner:
         """Log a status change, rate limited. The output is left out because it may contain secrets."""
         row = check.row
         level, service = "info" if row.status == PASSING else "warn", {"service": row.service_id}
-        fields = {"check": row.id, **(service if row.service_id else {}), "status": row.status, "was": was}
+        fields: dict[str, object] = {
+            "check": row.id,
+            **(service if row.service_id else {}),
+            "status": row.status,
+            "was": was,
+        }
         event = "check is flapping; its status is held until it is stable" if row.definition else "check changed"
         self._statuses.write(level, event, f"{row.id} {row.status} {event}", fields)
 

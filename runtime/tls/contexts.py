@@ -103,8 +103,15 @@ class _Handing(ssl.SSLContext):
     def _newest(self) -> ssl.SSLContext:
         return self._current
 
-    def wrap_bio(self, *args: Any, **kwargs: Any) -> ssl.SSLObject:
-        return self._newest().wrap_bio(*args, **kwargs)
+    def wrap_bio(
+        self,
+        incoming: ssl.MemoryBIO,
+        outgoing: ssl.MemoryBIO,
+        server_side: bool = False,
+        server_hostname: str | bytes | None = None,
+        session: ssl.SSLSession | None = None,
+    ) -> ssl.SSLObject:
+        return self._newest().wrap_bio(incoming, outgoing, server_side, server_hostname, session)
 
     def wrap_socket(self, *args: Any, **kwargs: Any) -> ssl.SSLSocket:
         return self._newest().wrap_socket(*args, **kwargs)

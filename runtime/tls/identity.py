@@ -21,7 +21,7 @@ import os
 import uuid
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, TypedDict
 
 from rostra.runtime import log as _log
 from rostra.runtime.data_directory import UnusableData
@@ -443,7 +443,12 @@ def _load_key(path: Path, data: bytes) -> ec.EllipticCurvePrivateKey:
     return key
 
 
-def _read_trust(path: Path) -> dict[str, Any]:
+class _Trust(TypedDict):
+    anchors_pem: list[str]
+    enrolment: bool
+
+
+def _read_trust(path: Path) -> _Trust:
     try:
         trust = json.loads(path.read_bytes())
         if trust["format"] != 1:

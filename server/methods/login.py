@@ -23,6 +23,7 @@ from urllib.parse import urlencode
 from rostra.acl.auth_method import (
     BadMethod,
     LoginRejected,
+    MappedClaims,
     Settings,
     attributes,
     bind_variables,
@@ -272,7 +273,7 @@ class Logins:
         return {"token": made, "secret": secret}
 
     def _links(
-        self, method: MethodRow, settings: Settings, mapped_claims: dict[str, dict[str, Any]], unknown: Paths
+        self, method: MethodRow, settings: Settings, mapped_claims: MappedClaims, unknown: Paths
     ) -> dict[str, tuple[object, ...]]:
         """Return the policies, roles and identities of all matching binding rules. Missing roles and policies are
         skipped.
@@ -305,7 +306,7 @@ class Logins:
 
 
 def _withheld(
-    settings: Settings, claims: Mapping[str, object], mapped: Mapping[str, Mapping[str, object]], userinfo_error: str
+    settings: Settings, claims: Mapping[str, object], mapped: MappedClaims, userinfo_error: str
 ) -> tuple[dict[tuple[str, ...], str], str]:
     """Return the mapped claims that the user may have but that did not arrive, by their selectors, and the reason.
 
@@ -313,9 +314,12 @@ def _withheld(
     """
     missing: dict[tuple[str, ...], str] = {
         (kind, name): claim
-        for kind, mappings in (("value", settings.claims), ("list", settings.lists))
+        for kind, mappings, found in (
+            ("value", settings.claims, mapped["value"]),
+            ("list", settings.lists, mapped["list"]),
+        )
         for claim, name in mappings.items()
-        if name not in mapped[kind]
+        if name not in found
     }
     if userinfo_error:
         return missing, f"userinfo failed: {userinfo_error}"
@@ -332,7 +336,7 @@ def _top_level_name(claim: str) -> str:
     return claim.split("/")[1].replace("~1", "/").replace("~0", "~") if claim.startswith("/") else claim
 
 
-def _fits(row: BindingRow, mapped_claims: dict[str, dict[str, Any]], unknown: Paths) -> bool:
+def _fits(row: BindingRow, mapped_claims: MappedClaims, unknown: Paths) -> bool:
     """Evaluate a rule's selector. One that is invalid, or that depends on an `unknown` claim, does not match."""
     try:
         return not row.selector or compiled(row.selector, SELECTED, unknown)(mapped_claims)

@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from itertools import islice
-from typing import Annotated, Any, ClassVar, NamedTuple
+from typing import Annotated, ClassVar, NamedTuple, TypeVar
 
 from sortedcontainers import SortedList
 
@@ -85,6 +85,8 @@ class TokenRow(NamedTuple):
 
 
 _NO_TOKEN = TokenRow("")
+
+AclObject = TypeVar("AclObject", PolicyRow, RoleRow, TokenRow)
 
 
 class TokenKeyRow(NamedTuple):
@@ -200,7 +202,7 @@ class SetPolicy:
     since: ClassVar[int] = 3
     maps: ClassVar[dict[str, type]] = {"policy": PolicyRow}
     id: str
-    policy: dict[str, Any]
+    policy: dict[str, object]
     exists: bool = False
     cas: int | None = None
     needs_new_parser: Annotated[bool, Since(4)] = False
@@ -261,7 +263,7 @@ class SetRole:
     since: ClassVar[int] = 3
     maps: ClassVar[dict[str, type]] = {"role": RoleRow}
     id: str
-    role: dict[str, Any]
+    role: dict[str, object]
     exists: bool = False
     cas: int | None = None
 
@@ -319,7 +321,7 @@ class SetToken:
     since: ClassVar[int] = 3
     maps: ClassVar[dict[str, type]] = {"token": TokenRow}
     accessor: str
-    token: dict[str, Any]
+    token: Mapping[str, object]
     exists: bool = False
     secret: str = ""
     ttl_ms: int = 0
@@ -349,8 +351,8 @@ class SetToken:
         token = {name: value for name, value in self.token.items() if name not in ("hash", "expires_ms")}
         sealed = ""
         if self.secret:
-            token["hash"] = leader.hash_of(self.secret)
-            if not self.exists or leader.tables.accessors.get(token["hash"]) == self.accessor:
+            token["hash"] = secret_hash = leader.hash_of(self.secret)
+            if not self.exists or leader.tables.accessors.get(secret_hash) == self.accessor:
                 sealed = leader.seal_secret(self.accessor, self.secret)
         if self.ttl_ms:
             token["expires_ms"] = self.token.get("expires_ms") or leader.wall_ms() + self.ttl_ms
@@ -650,7 +652,15 @@ def _as_result(tables: Tables, row: TokenRow) -> WireRow[TokenRow]:
     return wire_row(row._replace(hash=""), tables.tokens.width)
 
 
-def _row(tx: Tx, table: Table[str, Any], of: Any, row_id: str, given: dict[str, Any], exists: bool, what: str) -> Any:
+def _row(
+    tx: Tx,
+    table: Table[str, AclObject],
+    of: type[AclObject],
+    row_id: str,
+    given: Mapping[str, object],
+    exists: bool,
+    what: str,
+) -> tuple[AclObject, AclObject | None]:
     """Return the row that a command describes, and the existing row. Raises BadRequest."""
     begun(tx.tables)
     old = table.get(row_id)
@@ -665,7 +675,7 @@ def _row(tx: Tx, table: Table[str, Any], of: Any, row_id: str, given: dict[str, 
     return decode_row(of, given, what, **fields), old
 
 
-def _check_identities(given: dict[str, object]) -> None:
+def _check_identities(given: Mapping[str, object]) -> None:
     """Validate a token's or role's identities before logging: later versions may know more. Raises BadRequest."""
     identities = decode_row(RoleRow, {"identities": given.get("identities", ())}, "role", id="", name="").identities
     for template, name, _ in identities:

@@ -36,7 +36,7 @@ class MethodRow(NamedTuple):
     display_name: str = ""
     max_ttl_ms: int = 0  # of its logins' tokens; 0: they never expire
     locality: str = ""  # of these tokens: "global", or this datacenter's
-    config: dict[str, Any] | None = None  # by Consul's names
+    config: dict[str, object] | None = None  # by Consul's names
     create_index: int = 0
     modify_index: int = 0
     token_name_format: Annotated[str, Since(4)] = ""  # see `token_name`

@@ -40,7 +40,7 @@ class FormerRow(NamedTuple):
     """A previous root: it no longer signs, but is trusted until its leaf certificates expire."""
 
     id: str
-    config: dict[str, Any]
+    config: dict[str, object]
     cross_pem: str  # the certificate of its successor, signed by it
     since_ms: int
     leaves_end_ms: int
@@ -115,9 +115,9 @@ class SetAuthority(ServerCommand):
     maps: ClassVar[dict[str, type]] = {"roots": RootRow, "rotation": RotationRow, "formers": FormerRow}
     why: str
     cas: int
-    roots: tuple[dict[str, Any], ...]
-    config: dict[str, Any]
-    rotation: dict[str, Any]
+    roots: tuple[dict[str, object], ...]
+    config: dict[str, object]
+    rotation: dict[str, object]
     formers: tuple[dict[str, object], ...]
     secrets: dict[str, str]
 
@@ -159,7 +159,7 @@ class ReportBundles(ServerCommand):
     maps: ClassVar[dict[str, type]] = {"holders": Holder}
     node: str
     edition: int
-    holders: tuple[dict[str, Any], ...]
+    holders: tuple[dict[str, object], ...]
 
     def row(self) -> BundlesRow:
         """Return the validated report as a row. Raises BadRequest."""

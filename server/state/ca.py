@@ -7,7 +7,7 @@ here are those of version 0.1, kept for old logs. Newer versions use the command
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.normalize import canonical
@@ -94,7 +94,7 @@ class SetCaConfig(ServerCommand):
     """Replace the CA's configuration. `cas`: only if its `config_index` is this."""
 
     kind: ClassVar[str] = "ca.config"
-    config: dict[str, Any]
+    config: dict[str, object]
     cas: int | None = None
 
     def apply(self, tx: Tx) -> bool:
@@ -157,7 +157,7 @@ class CaConfig(UnfilteredQuery):
         ca = view.tables.ca.get("")
         return ["config"] if ca is not None and ca.config_index else []
 
-    def row(self, view: View, key: str) -> tuple[dict[str, Any], int] | None:
+    def row(self, view: View, key: str) -> tuple[dict[str, object], int] | None:
         ca = view.tables.ca.get("")
         return (ca.config, ca.config_index) if key == "config" and ca is not None and ca.config_index else None
 

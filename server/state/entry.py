@@ -11,7 +11,7 @@ strings.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgpack
 
@@ -35,10 +35,10 @@ class Entry(NamedTuple):
     actor: str
     source: str
     kind: str
-    args: dict[str, Any]
+    args: dict[str, object]
 
 
-def read_entry(data: bytes) -> tuple[str, tuple[str, int, int], int, str, str, dict[str, Any]]:
+def read_entry(data: bytes) -> tuple[str, tuple[str, int, int], int, str, str, dict[str, object]]:
     """Return (cluster_id, client, at_ms, actor, kind, args): the fast path of `decode_entry`, for applying the log."""
     try:
         format_, cluster_id, client, at_ms, actor, _, kind, args = _unpack(data, use_list=False, strict_map_key=False)

@@ -7,12 +7,12 @@ upgraded.
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple, TypedDict
 
 from sortedcontainers import SortedList
 
 from rostra.server.state.resource import Resource, Table
-from rostra.server.state.rows import SessionRow
+from rostra.server.state.rows import KVRow, SessionRow
 from rostra.server.state.transaction import Tables, Tx
 
 SINCE_LEVEL = 3
@@ -106,8 +106,17 @@ def end_hold(tx: Tx, key: str, session_id: str, ending: Ending) -> None:
         tx.delete(tables.past_holds, tables.past_holds_by_age[0][1])
 
 
-def about_lock(tables: Tables, key: str) -> dict[str, Any]:
-    """Return all rows about the lock on `key`, or None. `checks` has (id, status) of its session's checks."""
+class LockRows(TypedDict):
+    """The rows that describe one lock. Each is None if it does not exist."""
+
+    key: KVRow | None  # without its value
+    hold: HoldRow | None
+    session: SessionRow | None
+    checks: tuple[tuple[str, str], ...]  # (ID, status) of the session's checks
+    past: PastHoldRow | None
+
+
+def about_lock(tables: Tables, key: str) -> LockRows:
     row = tables.kv.get(key)
     session = tables.sessions.get(row.session) if row is not None else None
     checks: list[tuple[str, str]] = []

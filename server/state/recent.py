@@ -5,10 +5,11 @@ They are not replicated. Each server records them while it applies the log, so i
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from rostra.acl.authorizer import Authorizer
 from rostra.mesh.entries import INTENTIONS, KINDS
+from rostra.server.state.rows import CheckRow, ConfigEntryRow, IntentionRow, NodeRow, ServiceRow
 
 KEPT_MAX = 1000
 TABLES = frozenset(("nodes", "services", "checks", "intentions", "config-entries"))
@@ -32,17 +33,19 @@ class Change(NamedTuple):
         return can.node_read(self.node) and (not self.service or can.service_read(self.service))
 
 
-def change_of(at_ms: int, table: str, old: Any, new: Any) -> Change | None:
+def change_of(at_ms: int, old: object, new: object) -> Change | None:
     """Describe a row's change, or return None if it is not worth listing."""
     row, what = new or old, "added" if old is None else "removed" if new is None else "changed"
-    if table == "checks":
-        if what != "changed" or old.status == new.status:
+    if isinstance(row, CheckRow):
+        if new is None or not isinstance(old, CheckRow) or old.status == row.status:
             return None
         return Change(at_ms, row.status, "check", row.name or row.id, row.node, row.service_name)
-    if table == "services":
+    if isinstance(row, ServiceRow):
         return Change(at_ms, what, "instance", row.id, row.node, row.name)
-    if table == "nodes":
+    if isinstance(row, NodeRow):
         return Change(at_ms, what, "node", row.name, row.name)
-    if table == "intentions":
+    if isinstance(row, IntentionRow):
         return Change(at_ms, what, INTENTIONS, f"{row.source} => {row.destination}", service=row.destination)
-    return None if row.entry["Kind"] == INTENTIONS else Change(at_ms, what, row.entry["Kind"], row.entry["Name"])
+    if isinstance(row, ConfigEntryRow) and row.entry["Kind"] != INTENTIONS:
+        return Change(at_ms, what, row.entry["Kind"], row.entry["Name"])
+    return None

@@ -133,7 +133,7 @@ class Table(Generic[K, R]):
 
 
 def _nothing(key: object, old: object, new: object) -> None:
-    """Follows from the rows of most tables."""
+    """Ignore a change: the `changed` callback of a table without derived data."""
 
 
 class Deletions(NamedTuple):
@@ -156,7 +156,7 @@ class Resource:
     queries: ClassVar[tuple[type, ...]] = ()
 
     def __init_subclass__(cls, commands: tuple[type, ...] = (), queries: tuple[type, ...] = ()) -> None:
-        parts: list[Any] = list(cls.__bases__)
+        parts = [base for base in cls.__bases__ if issubclass(base, Resource)]
         cls.commands = sum((part.commands for part in parts), commands)
         cls.queries = sum((part.queries for part in parts), queries)
 
@@ -271,7 +271,7 @@ def regroup(groups: dict[str, dict[K, None]], item: K, before: Iterable[str], af
         groups.setdefault(name, {})[item] = None
 
 
-def discard(items: list[Any], item: Any) -> None:
+def discard(items: list[Any], item: object) -> None:
     at = bisect_left(items, item)
     if at < len(items) and items[at] == item:
         del items[at]

@@ -8,6 +8,7 @@ those of both states, so no result's index decreases.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
@@ -122,7 +123,7 @@ class ReplacementResource(Resource, commands=(StageState, ReplaceState, DropStag
         self.coming: Any = None  # the `Loader` of the staged chunks; not part of snapshots
         self.replaced: Table[str, int] = Table("replaced", stays=True)  # one row
 
-    def _load_staged(self, rows: Any) -> None:
+    def _load_staged(self, rows: Iterable[tuple[tuple[str, int], bytes]]) -> None:
         for (upload, number), chunk in rows:
             self.staged.put((upload, number), chunk)
             if number == 0:

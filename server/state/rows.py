@@ -13,7 +13,7 @@ from typing import Annotated, Any, Generic, NamedTuple, TypeVar
 
 from rostra.wire.feature_level import FIRST_LEVEL, Since
 
-R = TypeVar("R", bound=tuple[Any, ...])
+R = TypeVar("R", bound=tuple[object, ...])
 Row_co = TypeVar("Row_co", covariant=True)
 
 
@@ -100,13 +100,13 @@ NODE_MAINTENANCE, SERVICE_MAINTENANCE = "_node_maintenance", "_service_maintenan
 PROXY_PROBLEM = "_envoy:"
 
 
-def flap_score(definition: dict[str, Any]) -> float | None:
+def flap_score(definition: dict[str, object]) -> float | None:
     """Return the flap score of a flapping check, or None. An agent can store anything there, so only floats count."""
     score = definition.get(FLAP_SCORE)
     return score if type(score) is float else None
 
 
-def guarded_status(definition: dict[str, Any]) -> str | None:
+def guarded_status(definition: dict[str, object]) -> str | None:
     """Return the true status of a check that the health guard shows as passing, or None."""
     status = definition.get(GUARDED)
     return status if status in ("warning", "critical") else None
@@ -240,7 +240,7 @@ class CaRow(NamedTuple):
 
     trust_domain: str = ""
     active_root_id: str = ""
-    config: dict[str, Any] = {}
+    config: dict[str, object] = {}
     config_index: int = 0  # index of the state at which `config` changed
     create_index: int = 0
     modify_index: int = 0

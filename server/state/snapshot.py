@@ -11,7 +11,7 @@ data. A chunk is a msgpack array:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Protocol
@@ -102,13 +102,13 @@ def _own_rows(table: Table[K, R]) -> dict[K, R]:
 
 
 def _copied(
-    store: State, rows_of: Callable[[Table[Any, Any]], dict[Any, Any]]
-) -> Generator[None, None, list[tuple[str, list[Any]]]]:
+    store: State, rows_of: Callable[[Table[object, object]], Mapping[object, Any]]
+) -> Generator[None, None, list[tuple[str, list[object]]]]:
     """Copy each table's rows in steps, as (table name, rows in snapshot form)."""
     index, tables = store.index, store.tables
-    copies: list[tuple[str, list[Any]]] = []
+    copies: list[tuple[str, list[object]]] = []
     for table in tables.all:
-        rows, copied = rows_of(table), list[Any]()
+        rows, copied = rows_of(table), list[object]()
         copies.append((table.name, copied))
         # A table whose rows do not name their key is carried as pairs.
         source = iter(rows.items() if table.make is None else rows.values())
@@ -134,7 +134,7 @@ def _parts(clients: Iterator[tuple[str, int, int, list[object]]]) -> Iterator[tu
             yield client_id, first, used, results[at : at + 2 * CHUNK_ROWS]
 
 
-def _chunks(name: str, rows: Any) -> Iterator[bytes]:
+def _chunks(name: str, rows: Iterable[object]) -> Iterator[bytes]:
     head = b"\x92" + _pack(name)
     packed: list[bytes] = []
     size = 0
@@ -189,7 +189,7 @@ class Loader:
             raise ValueError(f"the cluster is at level {self.tables.level}, this version knows {LEVEL}")
 
 
-def _known(table: Table[Any, Any], rows: Any) -> Any:
+def _known(table: Table[K, R], rows: Sequence[Sequence[object]]) -> Sequence[Sequence[object]]:
     """Drop the row fields of newer versions. This version supports the cluster's level, so they hold defaults."""
     known = len(getattr(table.make, "_fields", ()))
     return [row[:known] for row in rows] if known and rows and len(rows[0]) > known else rows

@@ -253,7 +253,7 @@ class Store:
     def _note_changes(self, changes: list[Any], at_ms: int) -> None:
         done = self._done
         for table, key, old, row in changes:
-            if table.name in recent.TABLES and (change := recent.change_of(at_ms, table.name, old, row)):
+            if table.name in recent.TABLES and (change := recent.change_of(at_ms, old, row)):
                 self.recent.append(change)
             width = table.width  # equal for all versions, whatever fields each of them knows
             done += (table.name, key, row if width is None or row is None else row[:width])
@@ -286,7 +286,7 @@ class Store:
         self._invalidations.append((index, touched, tuple(keys)))
         tx.keys.clear()
 
-    def _real_effects(self, effects: list[tuple[Any, ...]]) -> Iterator[tuple[Any, ...]]:
+    def _real_effects(self, effects: list[tuple[Any, ...]]) -> Iterator[tuple[object, ...]]:
         """Yield a command's effects. A logged history checksum is yielded only if this store's own differs."""
         for effect in effects:
             if effect[0] == "state-hash":

@@ -17,7 +17,7 @@ from rostra.server.state.watch_keys import directory_of
 if TYPE_CHECKING:  # `Tables` is made of the resources, whose commands and queries import this module
     from rostra.server.state.tables import Tables as Tables
 else:
-    Tables = Any
+    Tables = object
 
 K = TypeVar("K")
 R = TypeVar("R")
@@ -109,7 +109,7 @@ class Tx:
         #: The resume state of a partly applied command, which is then applied again at the same index. None: finished.
         self.left: Any = None
         #: (table, key, the row before, the row after) of every change, in order; None: there is none.
-        self.changes: list[tuple[Table[Any, Any], Any, Any, Any]] = []
+        self.changes: list[tuple[Table[Any, Any], object, object, object]] = []
 
     def begin(self, index: int, cluster_id: str, at_ms: int, actor: str) -> None:
         """Start the next command. The previous command's changes must have been committed or rolled back."""

@@ -177,7 +177,9 @@ def transact(parts: Iterable[object], *, is_aborted: bool = False) -> Transact:
     return Transact(encoded, is_aborted, is_large=len(encoded) > SMALL_PARTS_MAX)
 
 
-def denied_parts(parts: object, can: Authorizer, who: str, tables: Tables) -> tuple[tuple[int, str], ...]:
+def denied_parts(
+    parts: Sequence[tuple[str, object]], can: Authorizer, who: str, tables: Tables
+) -> tuple[tuple[int, str], ...]:
     """Return (position, message) for each encoded part that the caller lacks a permission for. Raises BadRequest."""
     return _denied(enumerate(_read(_PARTS, parts)), can, who, tables)
 
@@ -194,7 +196,7 @@ def _denied(
 class Looks:
     """A read-only transaction, decoded from the parts that a peer sent. Raises BadRequest."""
 
-    def __init__(self, parts: Any) -> None:
+    def __init__(self, parts: Sequence[tuple[str, object]]) -> None:
         self._parts = _read(_LOOKS, parts)
         self._skipped = 0
         #: Whether `outcome` has omitted something that the caller may not read.
@@ -235,7 +237,7 @@ class TransactionResource(Resource, commands=(Transact,)):
     """The transaction command. This resource has no tables."""
 
 
-def _read(known: Vocabulary, parts: Any, limit: int = PARTS_MAX) -> list[Any]:
+def _read(known: Vocabulary, parts: Sequence[tuple[str, object]], limit: int = PARTS_MAX) -> list[Any]:
     if len(parts) > limit:
         raise BadRequest(f"Transaction contains too many operations ({len(parts)} > {limit})")
     return [known.decode(kind, fields) for kind, fields in parts]

@@ -26,13 +26,13 @@ LOCK_STATE = Method[LockKey, LockState]("lock.why")
 #: (position, message) of each operation that failed.
 TxnErrors = Sequence[tuple[int, str]]
 TxnOutcome = tuple[TxnErrors, Sequence[tuple[int, RowFields]]]
-TxnRead = TypedDict("TxnRead", {"parts": Sequence[object], "mode": str})
+TxnRead = TypedDict("TxnRead", {"parts": Sequence[tuple[str, object]], "mode": str})
 TxnResult = TypedDict(
     "TxnResult", {"outcome": TxnOutcome, "known_leader": bool, "last_contact_ms": int, "filtered": NotRequired[bool]}
 )
 #: Evaluate a read-only transaction at one index, with the consistency `mode`.
 TXN_READ = Method[TxnRead, TxnResult]("txn.read")
 
-TxnParts = TypedDict("TxnParts", {"parts": Sequence[object]})
+TxnParts = TypedDict("TxnParts", {"parts": Sequence[tuple[str, object]]})
 #: List the operations of a transaction that the caller lacks a permission for.
 TXN_DENIED = Method[TxnParts, TxnErrors]("txn.denied")

@@ -1,7 +1,7 @@
 """RPC methods for a server's status, logs and metrics, and for the summaries of the web UI."""
 
 from collections.abc import Sequence
-from typing import Any, NotRequired, TypedDict
+from typing import NotRequired, TypedDict
 
 from rostra.wire.methods import Done, Method, NoArguments, RowFields, StreamMethod
 from rostra.wire.methods.members import NodeName
@@ -24,7 +24,7 @@ class ListedServer(TypedDict):
 
 LIST_SERVERS = Method[NoArguments, Sequence[ListedServer]]("servers")
 #: Return the nested maps of numbers that `server/methods/metrics.py` builds.
-SERVER_METRICS = Method[NoArguments, dict[str, Any]]("server.metrics")
+SERVER_METRICS = Method[NoArguments, dict[str, object]]("server.metrics")
 
 LogSettings = TypedDict("LogSettings", {"level": str, "as_json": bool})
 LogLevel = TypedDict("LogLevel", {"level": str})
