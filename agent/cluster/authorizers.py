@@ -40,9 +40,9 @@ class AgentAuthorizers:
         self._servers, self._down_policy = servers, down_policy
         self._known: dict[str, Known] = {}  # by token
         self._is_old = False  # the cached permissions may be outdated
-        servers.on_touched(self._touched)
+        servers.on_invalidated(self._on_invalidated)
 
-    def _touched(self, index: int, hashes: frozenset[int] | None) -> None:
+    def _on_invalidated(self, index: int, hashes: frozenset[int] | None) -> None:
         self._is_old |= hashes is None or _PERMISSIONS_HASH in hashes
 
     async def __call__(self, caller: Caller) -> Known:

@@ -538,7 +538,7 @@ class Results:
         self._token_keys: dict[str, bytes] = {"": b""}
         self._janitor: asyncio.Task[None] | None = None
         self.tasks = Tasks("agent.results")
-        servers.on_touched(self._on_touched)
+        servers.on_invalidated(self._on_invalidated)
 
     # -- one answer -----------------------------------------------------------------------------------------------
 
@@ -602,7 +602,7 @@ class Results:
         touched, floor = self._touched, self._floor
         return all(touched.get(watch_key, floor) <= index for watch_key in watch_keys)
 
-    def _on_touched(self, index: int, hashes: frozenset[int] | None) -> None:
+    def _on_invalidated(self, index: int, hashes: frozenset[int] | None) -> None:
         if hashes is None:
             self._forget_everything(index)
             return

@@ -113,7 +113,7 @@ class Servers(Protocol):
     ) -> Reply:
         """Stream `body` to a server and return its reply. After a lost connection, the outcome is unknown."""
 
-    def on_touched(self, callback: Callable[[int, frozenset[int] | None], None]) -> None:
+    def on_invalidated(self, callback: Callable[[int, frozenset[int] | None], None]) -> None:
         """Register `callback(index, hashes)` for invalidated watch keys. None instead of hashes invalidates all.
 
         It is called in order, before the barrier's waiters resume.

@@ -111,7 +111,7 @@ class ServerLink:
         self._barriers = {
             m: SingleFlight(partial(self._barrier, m), self._spawn) for m in ("default", "consistent", "stale")
         }
-        self._touched: list[Callable[[int, frozenset[int] | None], None]] = []
+        self._invalidation_callbacks: list[Callable[[int, frozenset[int] | None], None]] = []
         self.on_connected: list[Callable[[], None]] = []
         self.on_refused: list[Callable[[str], None]] = []
         #: Set while writes are traced: see agent/telemetry/control_spans.py.
@@ -141,8 +141,8 @@ class ServerLink:
         metrics.total("session.writes", lambda: self._sequence)
         metrics.gauge("session.writes_waiting", lambda: len(self._outstanding))
 
-    def on_touched(self, callback: Callable[[int, frozenset[int] | None], None]) -> None:
-        self._touched.append(callback)
+    def on_invalidated(self, callback: Callable[[int, frozenset[int] | None], None]) -> None:
+        self._invalidation_callbacks.append(callback)
 
     async def write(
         self, command: Command[Result], *, caller: Caller = ANONYMOUS, timeout_s: float = WRITE_S
@@ -550,7 +550,7 @@ class ServerLink:
             raise
 
     def _forget(self) -> None:
-        for callback in self._touched:
+        for callback in self._invalidation_callbacks:
             callback(0, None)
 
     async def _barrier(self, mode: str, first_came: float) -> Barrier:
@@ -575,7 +575,7 @@ class ServerLink:
             else:
                 touched = frozenset(int.from_bytes(packed[i : i + 8], "big") for i in range(0, len(packed), 8))
             self._since = max(index, self._since)
-            for callback in self._touched:
+            for callback in self._invalidation_callbacks:
                 callback(index, touched)
             return Barrier(index, known, contact_ms)
 

@@ -205,7 +205,7 @@ class Resource:
             self._things[family] = things, gone
             self.index_of[family] = lambda _: self.floors.rows[floor]
 
-    def touched(self, watch_key: str, index: int) -> None:
+    def record_change(self, watch_key: str, index: int) -> None:
         """Record that the thing named by `watch_key` was created, changed or deleted at `index`."""
         rows = self.watch_keys.rows
         if rows.get(watch_key) == index:
@@ -223,7 +223,7 @@ class Resource:
             family = watch_key.partition(":")[0]
             spelled = spelling[family](watch_key) if family in spelling else watch_key
             if index > known.get(spelled, 0):
-                self.touched(spelled, index)
+                self.record_change(spelled, index)
 
     def _load_floors(self, rows: Iterable[tuple[str, int]]) -> None:
         """Load the floors, skipping those that no resource declares any more."""

@@ -138,10 +138,10 @@ class Store:
             self._invalidations = []
             ring = self._ring
             ring.extend(invalidations)
-            self._ring_size += sum([len(touched) + len(keys) for _, touched, keys in invalidations])
+            self._ring_size += sum([len(invalidated) + len(keys) for _, invalidated, keys in invalidations])
             while len(ring) > _RING_ENTRIES or self._ring_size > _RING_INVALIDATIONS:
-                self._ring_after, touched, keys = ring.popleft()
-                self._ring_size -= len(touched) + len(keys)
+                self._ring_after, invalidated, keys = ring.popleft()
+                self._ring_size -= len(invalidated) + len(keys)
         if effects:
             self._effects = []
         self._fold()
@@ -214,7 +214,7 @@ class Store:
             tx.rollback()
             result = ("err", "internal", self._note(kind, e))
         else:
-            if tx.keys or tx.touched:
+            if tx.keys or tx.invalidated:
                 self._commit_invalidations(tx)
             if tx.effects:
                 self._effects += self._real_effects(tx.effects)
@@ -271,19 +271,19 @@ class Store:
     def _commit_invalidations(self, tx: Tx) -> None:
         """Raise the indexes of the watch keys that the command invalidated, and record the invalidations."""
         index, tables, keys = tx.index, self.tables, tx.keys
-        touched: tuple[tuple[str, Key | None], ...] = ()
-        if tx.touched:
-            touched = tuple(dict.fromkeys(tx.touched))
-            tx.touched.clear()
-            for watch_key, _ in touched:
-                tables.touched(watch_key, index)
+        invalidated: tuple[tuple[str, Key | None], ...] = ()
+        if tx.invalidated:
+            invalidated = tuple(dict.fromkeys(tx.invalidated))
+            tx.invalidated.clear()
+            for watch_key, _ in invalidated:
+                tables.record_change(watch_key, index)
         if len(keys) > 1:
             keys = list(dict.fromkeys(keys))
         highest = tables.kv_directories
         for key in keys:
             for directory in parent_directories(key):
                 highest[directory] = index
-        self._invalidations.append((index, touched, tuple(keys)))
+        self._invalidations.append((index, invalidated, tuple(keys)))
         tx.keys.clear()
 
     def _real_effects(self, effects: list[tuple[Any, ...]]) -> Iterator[tuple[object, ...]]:
@@ -318,10 +318,10 @@ class Store:
             return None
         watch_keys: set[str] = set()
         parents: set[str] = set()
-        for at, touched, keys in reversed(self._ring):
+        for at, invalidated, keys in reversed(self._ring):
             if at <= index:
                 break
-            watch_keys.update([watch_key for watch_key, _ in touched])
+            watch_keys.update([watch_key for watch_key, _ in invalidated])
             watch_keys.update(["kv:" + key for key in keys])
             parents.update([key[: key.rfind("/") + 1] for key in keys])
         for parent in parents:

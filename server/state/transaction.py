@@ -91,17 +91,17 @@ class Tx:
         "cluster_id",
         "effects",
         "index",
+        "invalidated",
         "keys",
         "left",
         "replacement",
         "tables",
-        "touched",
     )
 
     def __init__(self, tables: Tables) -> None:
         self.tables = tables
         self.begin(0, "", 0, "")
-        self.touched: list[tuple[str, Key | None]] = []
+        self.invalidated: list[tuple[str, Key | None]] = []
         #: Changed KV keys. Each invalidates its own watch key and those of its parent directories.
         self.keys: list[str] = []
         self.effects: list[tuple[object, ...]] = []
@@ -139,7 +139,7 @@ class Tx:
 
     def invalidate(self, watch_key: str, key: Key | None = None) -> None:
         """Invalidate the results that depend on `watch_key`: only their row `key`, or all rows if it is None."""
-        self.touched.append((watch_key, key))
+        self.invalidated.append((watch_key, key))
 
     def effect(self, *effect: object) -> None:
         """Record a side effect for each server's timers. Effects are not part of the state."""
@@ -157,7 +157,7 @@ class Tx:
             else:
                 table.put(key, old)
         self.changes.clear()
-        self.touched.clear()
+        self.invalidated.clear()
         self.keys.clear()
         self.effects.clear()
         self.left = None

@@ -34,7 +34,7 @@ class Applied:
 
     index: int  # of the store afterwards: a read at this index sees the effect
     result: Result
-    touched: tuple[tuple[str, Key | None], ...] = ()
+    invalidated: tuple[tuple[str, Key | None], ...] = ()
     effects: tuple[tuple[Any, ...], ...] = ()
 
 
@@ -44,8 +44,8 @@ def apply(store: Store, data: bytes) -> Applied:
     touches: list[Invalidations] = []
     effects: list[tuple[Any, ...]] = []
     while not results:
-        results, touched, followed = store.apply_all((data,))
-        touches += touched
+        results, invalidated, followed = store.apply_all((data,))
+        touches += invalidated
         effects += followed
     return Applied(store.index, results[0], every_touch(touches), tuple(effects))
 
@@ -53,8 +53,8 @@ def apply(store: Store, data: bytes) -> Applied:
 def every_touch(touches: Sequence[Invalidations]) -> tuple[tuple[str, Key | None], ...]:
     """Return (watch key, row key) for everything that changed, including KV keys and their parent directories."""
     found: dict[tuple[str, Key | None], None] = {}
-    for _, touched, keys in touches:
-        found.update(dict.fromkeys(touched))
+    for _, invalidated, keys in touches:
+        found.update(dict.fromkeys(invalidated))
         for key in keys:
             found["kv:" + key, key] = None
             for directory in directories(key):

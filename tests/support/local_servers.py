@@ -39,7 +39,7 @@ class LocalServers:
         self.leaf_ttl_s = leaf_ttl_s
         self._changed = asyncio.Event()
         self._connected = True
-        self._touched: list[Callable[[int, frozenset[int] | None], None]] = []
+        self._invalidation_callbacks: list[Callable[[int, frozenset[int] | None], None]] = []
         self._serial = 100
         self.apply(Bootstrap(CLUSTER, (("id", "s1", "127.0.0.1", "key"),), "dc1", "cert", "key"))
         self.rotate_root()
@@ -48,8 +48,8 @@ class LocalServers:
 
     def apply(self, command: Any) -> Any:
         applied = apply(self.store, encode_entry(command, cluster_id=CLUSTER, at_ms=1))
-        touched = frozenset(watch_key_hash(watch_key) for watch_key, _ in applied.touched)
-        for callback in self._touched:
+        touched = frozenset(watch_key_hash(watch_key) for watch_key, _ in applied.invalidated)
+        for callback in self._invalidation_callbacks:
             callback(applied.index, touched)
         self._wake()
         if applied.result[0] == "err":
@@ -168,8 +168,8 @@ class LocalServers:
     ) -> Any:
         raise AssertionError(kind)
 
-    def on_touched(self, callback: Callable[[int, frozenset[int] | None], None]) -> None:
-        self._touched.append(callback)
+    def on_invalidated(self, callback: Callable[[int, frozenset[int] | None], None]) -> None:
+        self._invalidation_callbacks.append(callback)
 
     @property
     def connected(self) -> bool:

@@ -197,7 +197,7 @@ class StoreServers:
     ) -> Any:
         return await self.call(kind, {**args, "body": b"".join([piece async for piece in body])})
 
-    def on_touched(self, callback: Callable[[int, frozenset[int] | None], None]) -> None:
+    def on_invalidated(self, callback: Callable[[int, frozenset[int] | None], None]) -> None:
         self._callbacks.append(callback)
 
     @property
@@ -210,7 +210,7 @@ class StoreServers:
 
     def _tell_watches(self, applied: Applied) -> None:
         for watch in self._watches:
-            keys = dict.fromkeys(key for watch_key, key in applied.touched if watch_key in watch.watch_keys)
+            keys = dict.fromkeys(key for watch_key, key in applied.invalidated if watch_key in watch.watch_keys)
             if not keys:
                 continue
             view = self.store.view()

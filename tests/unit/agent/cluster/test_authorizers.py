@@ -18,7 +18,7 @@ class Servers:
 
     is_there = True
 
-    def on_touched(self, callback: Any) -> None:
+    def on_invalidated(self, callback: Any) -> None:
         pass
 
     async def barrier(self, mode: str) -> None:

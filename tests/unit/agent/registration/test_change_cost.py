@@ -43,10 +43,10 @@ class Servers(LocalServers):
         if (getattr(command, "service", None) or {}).get("name", "").startswith("refused"):
             raise Denied("no")
         applied = apply(self.store, encode_entry(command, cluster_id=CLUSTER, at_ms=1))
-        for callback in self._touched:
+        for callback in self._invalidation_callbacks:
             callback(applied.index, None)
         for watch_keys, queue in self.queues:
-            if keys := [key for watch_key, key in applied.touched if watch_key in watch_keys]:
+            if keys := [key for watch_key, key in applied.invalidated if watch_key in watch_keys]:
                 queue.put_nowait(keys)
 
     async def watch(self, query, *, token=""):

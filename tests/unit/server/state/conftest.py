@@ -49,8 +49,8 @@ class Log:
         """The effects of the last command that are called `name`."""
         return [effect[1:] for effect in self.last.effects if effect[0] == name]
 
-    def touched(self) -> set[str]:
-        return {watch_key for watch_key, _ in self.last.touched}
+    def invalidated(self) -> set[str]:
+        return {watch_key for watch_key, _ in self.last.invalidated}
 
     def replayed(self) -> Store:
         store = Store()

@@ -143,7 +143,7 @@ def test_revoked_permission_takes_effect_at_once(acls):
     assert of(Caller("a1")).service_write("web")
     for command in (SetPolicy("p1", {"name": "web"}, exists=True), DeletePolicy("p1")):
         acls.do(command)
-        assert PERMISSIONS_KEY in acls.touched()
+        assert PERMISSIONS_KEY in acls.invalidated()
         assert acls.effects("rights-changed")
         assert not of(Caller("a1")).service_write("web")
     acls.do(DeleteToken("a1"))
@@ -155,7 +155,7 @@ def test_creating_acl_objects_invalidates_no_permissions(acls):
     acls.do(SetPolicy("p1", {"name": "web", "rules": WEB}))
     acls.do(SetRole("r1", {"name": "ops"}))
     token(acls, "a1")
-    assert PERMISSIONS_KEY not in acls.touched()
+    assert PERMISSIONS_KEY not in acls.invalidated()
     assert acls.do(DeleteRole("r1")) is True
     assert acls.do(DeleteRole("r1")) is False
 

@@ -68,7 +68,7 @@ def test_registering_the_same_again_moves_no_index_at_all(log):
     log.register(*what, node_meta={"rack": "1"}, node_id=ID1)
     before = [(q, log.ask(q), log.index_of(q)) for q in ALL]
     log.register(*what, node_meta={"rack": "1"}, node_id=ID1.upper())
-    assert log.last.touched == ()
+    assert log.last.invalidated == ()
     assert [(q, log.ask(q), log.index_of(q)) for q in ALL] == before
 
 
@@ -155,7 +155,7 @@ def test_deregistering_what_is_not_there_succeeds(log):
     log.register("n1")
     for command in (Deregister("x"), Deregister("n1", service_id="x"), Deregister("n1", check_id="x")):
         assert log.do(command) is True
-        assert log.last.touched == ()
+        assert log.last.invalidated == ()
 
 
 def test_deregistering_a_service_takes_its_checks_along(log):
@@ -187,7 +187,7 @@ def test_checks_follow_the_name_and_tags_of_their_service(log):
     assert log.ask(ServiceInstances("web")) == {}
     check = log.ask(ServiceInstances("web2"))["n1", "w"][2][0]
     assert (check.status, check.service_name, check.service_tags) == ("passing", "web2", ("t",))
-    assert {"service:web", "service:web2"} <= log.touched()
+    assert {"service:web", "service:web2"} <= log.invalidated()
 
 
 def test_a_check_can_move_from_the_node_to_a_service(log):
@@ -196,7 +196,7 @@ def test_a_check_can_move_from_the_node_to_a_service(log):
     log.register("n1", None, {"id": "c", "service_id": "db"})
     assert log.ask(ServiceInstances("web"))["n1", "web"][2] == ()
     assert [c.id for c in log.ask(ServiceInstances("db"))["n1", "db"][2]] == ["c"]
-    assert {"service:web", "service:db"} <= log.touched()
+    assert {"service:web", "service:db"} <= log.invalidated()
 
 
 def test_service_names_show_the_tags_of_all_instances(log):
@@ -211,13 +211,13 @@ def test_service_names_show_the_tags_of_all_instances(log):
 def test_only_names_and_tags_invalidate_service_names(log):
     log.register("n1", {"name": "web", "tags": ("a",)})
     log.register("n2", {"name": "web", "tags": ("a",)})
-    assert "table:service-names" not in log.touched()
+    assert "table:service-names" not in log.invalidated()
     log.register("n2", {"name": "web", "tags": ("a",), "port": 80}, UP)
-    assert "table:service-names" not in log.touched()
+    assert "table:service-names" not in log.invalidated()
     log.do(Deregister("n2"))
-    assert "table:service-names" not in log.touched()
+    assert "table:service-names" not in log.invalidated()
     log.do(Deregister("n1"))
-    assert "table:service-names" in log.touched()
+    assert "table:service-names" in log.invalidated()
 
 
 def test_only_addresses_and_names_invalidate_service_addresses(log):
@@ -247,30 +247,30 @@ def test_node_change_invalidates_only_its_instances(log):
     log.register("n1", "db")
     log.register("n2", "web")
     log.register("n1", None, DOWN)
-    touched = set(log.last.touched)
-    assert {("service:web", ("n1", "web")), ("service:db", ("n1", "db")), ("node:n1", "serfHealth")} <= touched
-    assert ("service:web", ("n2", "web")) not in touched
-    assert ("table:checks", ("n1", "serfHealth")) in touched
-    assert "table:nodes" not in log.touched()
+    invalidated = set(log.last.invalidated)
+    assert {("service:web", ("n1", "web")), ("service:db", ("n1", "db")), ("node:n1", "serfHealth")} <= invalidated
+    assert ("service:web", ("n2", "web")) not in invalidated
+    assert ("table:checks", ("n1", "serfHealth")) in invalidated
+    assert "table:nodes" not in log.invalidated()
 
 
 def test_service_check_invalidates_only_its_service(log):
     log.register("n1", "web")
     log.register("n1", "db")
     log.register("n1", None, {"id": "c", "service_id": "web"})
-    assert "service:web" in log.touched()
-    assert "service:db" not in log.touched()
+    assert "service:web" in log.invalidated()
+    assert "service:db" not in log.invalidated()
 
 
 def test_connect_answers_with_proxies_and_native_instances(log):
     proxy = {"name": "web-sidecar", "kind": "connect-proxy", "port": 9, "proxy": {"destination_service_name": "web"}}
     log.register("n1", proxy)
-    assert "connect:web" in log.touched()
+    assert "connect:web" in log.invalidated()
     log.register("n2", {"name": "web", "native": True})
     log.register("n3", "web")
     assert list(log.ask(ConnectInstances("web"))) == [("n1", "web-sidecar"), ("n2", "web")]
     log.register("n2", {"name": "web"})
-    assert ("connect:web", ("n2", "web")) in log.last.touched
+    assert ("connect:web", ("n2", "web")) in log.last.invalidated
     assert list(log.ask(ConnectInstances("WEB"))) == [("n1", "web-sidecar")]
     assert ConnectInstances("web").row(log.store.view(), ("n2", "web")) is None
 
@@ -316,7 +316,7 @@ def test_a_new_spelling_of_an_id_takes_the_checks_along_and_keeps_the_sessions(l
     log.register("n1", {"id": "App", "name": "app"}, {"id": "C1", "service_id": "App", "status": "passing"})
     log.do(CreateSession("s", "n1", node_checks=("c1",)))
     log.register("n1", {"id": "app", "name": "app"}, {"id": "c1", "status": "passing", "service_id": "app"})
-    assert log.touched() >= {"service:app", "node:n1"}
+    assert log.invalidated() >= {"service:app", "node:n1"}
     assert [(c.id, c.service_id) for c in log.ask(NodeChecks("n1")).values()] == [("c1", "app")]
     assert list(log.ask(Sessions())) == ["s"]
     log.do(Deregister("n1", check_id="C1"))

@@ -41,7 +41,7 @@ def test_bootstrap_creates_the_cluster_with_voting_servers(log):
 
 def test_a_second_bootstrap_of_the_same_cluster_does_nothing(log, founding):
     assert log.do(founding) is False
-    assert log.last.touched == ()
+    assert log.last.invalidated == ()
 
 
 def test_a_bootstrap_of_another_cluster_is_refused(log, founding):
@@ -61,7 +61,7 @@ def test_a_name_is_bound_to_the_first_key_that_shows_it(log):
 def test_member_change_does_not_affect_trust_watches(log):
     before = log.ask(Trust())
     log.do(BindNode("c1", "k1", "client", "10.0.0.9"))
-    looked_at = {"", *(key for _, key in log.last.touched)}  # as a watch does after that entry
+    looked_at = {"", *(key for _, key in log.last.invalidated)}  # as a watch does after that entry
     assert "c1" in looked_at
     assert {key: row for key in looked_at if (row := Trust().row(log.store.view(), key))} == before
 
@@ -110,7 +110,7 @@ def test_a_report_that_says_nothing_new_moves_no_index(log):
     log.do(NodeReports((("s1", "1.0", ("anchor",)), ("ghost", "1.0", ()))))
     assert (member(log, "s1").version, member(log, "s1").anchors) == ("1.0", ("anchor",))
     log.do(NodeReports((("s1", "1.0", ("anchor",)),)))
-    assert log.last.touched == ()
+    assert log.last.invalidated == ()
 
 
 def test_reaping_the_deletions_of_keys_lets_no_index_fall(log):

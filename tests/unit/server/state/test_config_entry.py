@@ -69,7 +69,7 @@ def test_incremental_validation_equals_full_validation(log: Any, reloaded: Any) 
         is_taken = log.apply(command).result[0] == "ok"
         assert is_taken == (not contradictions_among(wanted)), command
         if log.ask(chain) != rows:
-            assert log.touched() & set(read.watch_keys)
+            assert log.invalidated() & set(read.watch_keys)
             assert log.index_of(chain) > read.index
         entries, refused = wanted if is_taken else entries, refused + (not is_taken)
     assert all_entries(reloaded(log.store).tables) == entries

@@ -56,7 +56,7 @@ def test_a_service_loses_half_of_its_instances_and_at_least_three(log: Log, inst
 def test_long_dead_instances_do_not_raise_the_limit(log: Log) -> None:
     outage(log, 20, 10)
     log.do(AgeLosses(log.store.index))
-    assert not log.last.touched
+    assert not log.last.invalidated
     do(log, map(report, range(10, 20)))
     assert served(log) == set(range(15, 20))
 
@@ -196,7 +196,7 @@ class Watcher:
 
     def after(self, command: Any, now: float, *, is_health: bool) -> None:
         log, checks = self.log, set(self.log.store.tables.checks.rows)
-        for watch_key, key in log.apply(command).touched:
+        for watch_key, key in log.apply(command).invalidated:
             if watch_key == "service:web":
                 self.rows[key] = WEB.row(log.store.view(), key)  # type: ignore[arg-type]
         self.rows = {key: row for key, row in self.rows.items() if row is not None}

@@ -28,7 +28,7 @@ def test_generated_id_is_deterministic(log):
 def test_setting_the_same_again_changes_nothing(log):
     log.do(SetIntention("web", "db", "allow", meta={"b": "1", "a": "2"}), at_ms=5)
     log.do(SetIntention("web", "db", "allow", meta={"a": "2", "b": "1"}), at_ms=9)
-    assert log.last.touched == ()
+    assert log.last.invalidated == ()
     assert log.ask(Intentions())["web", "db"].updated_at_ms == 5
 
 
@@ -62,7 +62,7 @@ def test_a_deletion_leaves_its_index(log):
     assert log.ask(Intentions()) == {}
     assert log.index_of(IntentionsFor("db")) == log.index_of(Intentions()) == log.store.index
     log.do(DeleteIntention("web", "db"))
-    assert log.last.touched == ()
+    assert log.last.invalidated == ()
 
 
 @pytest.mark.parametrize(("source", "destination"), [("web", "DB"), ("Web", "db"), ("WEB", "Db")])

@@ -39,7 +39,7 @@ def test_writing_what_is_there_already_moves_no_index(log):
     log.do(SetKey("a", b"1", flags=3))
     before = log.index_of(GetKey("a"))
     assert log.do(SetKey("a", b"1", flags=3)) is True
-    assert log.last.touched == ()
+    assert log.last.invalidated == ()
     assert log.index_of(GetKey("a")) == before < log.store.index
 
 
@@ -69,7 +69,7 @@ def test_delete_with_cas_deletes_only_the_named_version(log, cas, deleted):
 def test_deleting_what_is_not_there_succeeds(log):
     assert log.do(DeleteKey("a")) is True
     assert log.do(DeleteKey("a", cas=5)) is True
-    assert log.last.touched == ()
+    assert log.last.invalidated == ()
 
 
 def test_delete_tree_deletes_by_prefix_and_nothing_else(log):
@@ -185,16 +185,16 @@ def test_a_prefix_of_very_many_keys_takes_the_index_of_its_directory(log):
 
 def test_write_invalidates_its_key_and_parent_directories(log):
     log.do(SetKey("a/b/c", b""))
-    assert set(log.last.touched) == {(g, "a/b/c") for g in ("kv:a/b/c", "kvdir:", "kvdir:a/", "kvdir:a/b/")}
+    assert set(log.last.invalidated) == {(g, "a/b/c") for g in ("kv:a/b/c", "kvdir:", "kvdir:a/", "kvdir:a/b/")}
 
 
 def test_directory_watch_keys_stop_at_sixteen_levels(log):
     key = "/".join("abcdefghijklmnopqrstuvwxyz")
     log.do(SetKey(key, b""))
-    touched = log.touched()
-    assert len([g for g in touched if g.startswith("kvdir:")]) == 16
+    invalidated = log.invalidated()
+    assert len([g for g in invalidated if g.startswith("kvdir:")]) == 16
     for depth in range(0, len(key), 2):
-        assert set(log.store.evaluate(ListKeys(key[:depth])).watch_keys) <= touched
+        assert set(log.store.evaluate(ListKeys(key[:depth])).watch_keys) <= invalidated
         assert log.index_of(ListKeys(key[:depth])) == log.store.index
 
 

@@ -40,7 +40,7 @@ def test_setting_the_same_again_moves_no_index_and_wakes_nobody(log):
     index = log.index_of(Autopilot())
     log.do(SetAutopilot(min_quorum=3))
     assert log.index_of(Autopilot()) == index
-    assert log.last.touched == ()
+    assert log.last.invalidated == ()
 
 
 @pytest.mark.parametrize("bad", [{"min_quorum": -1}, {"last_contact_threshold_ms": 1 << 40}, {"max_trailing_logs": -5}])

@@ -323,14 +323,14 @@ def test_watch_keys_cover_every_change_of_a_result(make_log, commands):
         start = log.store.index
         applied = log.apply(as_command(command))
         hashes = log.store.invalidated_since(start)
-        assert hashes == {watch_key_hash(watch_key) for watch_key, _ in applied.touched}
+        assert hashes == {watch_key_hash(watch_key) for watch_key, _ in applied.invalidated}
         for query in QUERIES:
             before, evaluation = seen[query], log.store.evaluate(query)
             rows = dict(evaluation.rows())
             assert list(rows) == sorted(rows)
             assert evaluation.index >= before.index, "indexes never fall"
             assert evaluation.watch_keys == before.watch_keys
-            touches = [(watch_key, key) for watch_key, key in applied.touched if watch_key in before.watch_keys]
+            touches = [(watch_key, key) for watch_key, key in applied.invalidated if watch_key in before.watch_keys]
             if rows != answers[query]:
                 assert touches, f"{query} changed without a touch by {command}"
                 assert evaluation.index == log.store.index > before.index, "the index moves when rows change"
@@ -344,7 +344,7 @@ def test_watch_keys_cover_every_change_of_a_result(make_log, commands):
                 patched.pop(key, None)
                 if row is not None:
                     patched[key] = row
-            assert patched == rows, "evaluating the touched rows again is enough"
+            assert patched == rows, "evaluating the invalidated rows again is enough"
             seen[query], answers[query] = evaluation, rows
 
 

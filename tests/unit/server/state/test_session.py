@@ -126,7 +126,7 @@ def test_the_end_of_a_session_frees_its_locks(node, end, behavior):
         assert (row.value, row.lock_index, row.modify_index) == (b"v", 1, node.store.index)
     assert node.effects("lock-released") == [("a", 5000), ("b", 5000)]
     assert node.effects("session-gone") == [("s",)]
-    assert {"kv:a", "kv:b", "kvdir:", "session:s", "table:sessions"} <= node.touched()
+    assert {"kv:a", "kv:b", "kvdir:", "session:s", "table:sessions"} <= node.invalidated()
     assert node.index_of(SessionInfo("s")) == node.store.index
 
 
@@ -168,7 +168,7 @@ def test_a_renewal_changes_nothing_that_a_query_shows(node):
     node.do(CreateSession("s", "n1"))
     before = node.ask(Sessions()), node.index_of(Sessions())
     node.do(RenewSessions(("s",)))
-    assert node.last.touched == ()
+    assert node.last.invalidated == ()
     assert (node.ask(Sessions()), node.index_of(Sessions())) == before
 
 

@@ -88,7 +88,7 @@ def test_a_command_that_fails_leaves_nothing_behind(explosive, reloaded, how):
     with pytest.raises(Conflict if how == "refused" else Internal):
         explosive.do(Explode(how))
     assert explosive.store.index == index + 1
-    assert (explosive.last.touched, explosive.last.effects) == ((), ())
+    assert (explosive.last.invalidated, explosive.last.effects) == ((), ())
     assert [(q, explosive.ask(q), explosive.index_of(q)) for q in QUERIES] == answers
     assert derived(explosive.store) == before
     assert explosive.store.hash() == reloaded(explosive.store).hash()
@@ -160,7 +160,7 @@ def test_duplicate_entry_is_applied_once_with_the_same_result(log):
     index = log.store.index
     again = log.apply(SetKey("a", b"1", cas=0), client=("c", 1, 1))
     assert again.result == first.result == ("ok", True)
-    assert (again.touched, again.effects, again.index, log.store.index) == ((), (), index, index)
+    assert (again.invalidated, again.effects, again.index, log.store.index) == ((), (), index, index)
 
 
 def test_a_refusal_is_repeated_too(log):
@@ -538,4 +538,4 @@ def test_a_step_is_empty_only_at_the_end(log):
 
 def test_invalidation_is_reported_once(log):
     log.register("n1", "web", {"id": "a"}, {"id": "b"})
-    assert len(log.last.touched) == len(set(log.last.touched))
+    assert len(log.last.invalidated) == len(set(log.last.invalidated))

@@ -35,7 +35,7 @@ def errors(log, *parts):
     before = log.store.hash()
     told, shown = log.do(transact(parts))
     assert shown == ()
-    assert log.last.touched == log.last.effects == ()
+    assert log.last.invalidated == log.last.effects == ()
     assert log.store.hash() != before  # the index counts every command
     return dict(told)
 
