@@ -1,4 +1,4 @@
-"""What every test may rely on, however the run was started."""
+"""Fixtures and settings that apply to every test, however the run was started."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ clock.install()
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    sys.dont_write_bytecode = False  # else every worker of every run rewrites the assertions of all files anew
+    sys.dont_write_bytecode = False  # or every worker would rewrite the assertions of all files in every run
     gc.set_threshold(20_000)
     if sys.version_info < (3, 12):
         ast.parse = partial(_without_collections, ast.parse)  # type: ignore[assignment]
-    # How long an example takes, and how long it takes to make one, depends on what else runs here.
-    # Each run tries the same examples, but for one with --hypothesis-seed=N.
+    # Hypothesis has no deadlines, because timing depends on the machine's load. Every run tries the same examples,
+    # unless it has --hypothesis-seed=N.
     is_fixed = config.getoption("hypothesis_seed", None) is None
     settings.register_profile(
         "rostra", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=is_fixed
@@ -38,14 +38,16 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture
 async def steady_clock() -> AsyncIterator[None]:
-    """Stalls of this process do not count as time, see `support/clock.py`."""
+    """Exclude stalls of this process from the clock (see `support/clock.py`)."""
     with clock.steady():
         yield
 
 
 @pytest.fixture(autouse=True)
 def _steady_on_a_loop(request: pytest.FixtureRequest) -> None:
-    """A test on a loop has all parties in its process, but for those of e2e and those that ask for `real_time`."""
+    """Use the steady clock in async tests, except in e2e tests and those marked `real_time`, which involve other
+    processes.
+    """
     is_real = request.path.parent.name in ("e2e", "lab") or request.node.get_closest_marker("real_time")
     if inspect.iscoroutinefunction(request.function) and not is_real:
         request.getfixturevalue("steady_clock")
@@ -53,7 +55,7 @@ def _steady_on_a_loop(request: pytest.FixtureRequest) -> None:
 
 @pytest.fixture
 def caplog(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
-    """Tasks and futures that earlier tests left write their lines when they are collected: not into this test's log."""
+    """Collect earlier tests' tasks and futures first, so that their log lines do not appear in this test's log."""
     gc.collect()
     return caplog
 
@@ -63,7 +65,7 @@ def pytest_collection_finish() -> None:
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
-    """What a test has to tell although it passed: `record_property("told", …)`."""
+    """Print what passing tests recorded with `record_property("told", …)`."""
     for report in terminalreporter.getreports("passed"):
         for name, value in report.user_properties:
             if name == "told":

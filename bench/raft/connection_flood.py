@@ -34,7 +34,7 @@ Attack = Callable[[Target], Outcome]
 
 
 def attacks(mark: Path) -> dict[str, Attack]:
-    every = {**rpc_attack.strangers(mark), **rpc_attack.insiders(), **rpc_attack.impostors()}
+    every = {**rpc_attack.unauthenticated(mark), **rpc_attack.insiders(), **rpc_attack.impostors()}
     every |= rpc_attack.bombers(pause_s=0.02)
     return {name: attack for name, attack in every.items() if not name.startswith(SLOW)}
 

@@ -130,7 +130,7 @@ async def test_own_envoy_does_not_wait_behind_untrusted_clients(monkeypatch: pyt
         before(monkeypatch, H2Connection, "_receive_ping_frame", lambda _: heard_at.append(work.units))
         async with callers(SETTINGS * 200, 64), callers(SETTINGS + frame(6, 0, 0, bytes(8)) * 60, is_own=True):
             await eventually(lambda: len(heard_at) == 60)
-    assert heard_at[-1] - heard_at[0] < 600, "in line with 64 strangers, 60 frames wait for thousands"
+    assert heard_at[-1] - heard_at[0] < 600, "in line with 64 untrusted clients, 60 frames wait for thousands"
 
 
 @pytest.mark.usefixtures("patient")

@@ -131,7 +131,7 @@ def test_a_canary_loses_no_request_to_restarts_of_envoys_and_agent(fleet: Fleet,
     with calling(fleet.web, method="POST") as answers:
         server.said("traffic", "shift", "api", "v2", "50%")
         eventually(
-            "the server has the caller's figures",
+            "the server has the caller's stats",
             lambda: server.api.get("/v1/connect/traffic/api").json()["Counts"][0]["Node"] == "here",
         )
         here.process.stop(signal.SIGKILL)
@@ -401,4 +401,4 @@ def test_escape_hatches_apply_if_enabled_and_keep_intentions(processes: Processe
             with suppress(OSError), closing(over_tls(at, mesh_client(agent, service), "any")) as connection:
                 return ask(connection).headers["x-app"]
 
-        eventually("only web is let in", lambda: [*map(answer_to, ("web", "thief"))] == ["hatched", None], 20, 0.1)
+        eventually("only web is admitted", lambda: [*map(answer_to, ("web", "thief"))] == ["hatched", None], 20, 0.1)

@@ -273,5 +273,5 @@ def test_unreachable_host_is_reported_and_returns_with_its_flows(mesh: Mesh, mod
     eventually("it is named", lambda: "flows of back are missing" in mesh.front.rostra("mesh", "stat").err)
     mesh.cluster.agents["back"] = module_processes.restart(back)
     mesh.row("by=route,node", Route="/kept", Node="back", Requests=5)
-    reaches(mesh.of["web"][0], "a", path="/anew")
-    mesh.row("by=route,node", Route="/anew", Node="back")
+    reaches(mesh.of["web"][0], "a", path="/again")
+    mesh.row("by=route,node", Route="/again", Node="back")

@@ -75,7 +75,7 @@ def test_https_requires_a_client_certificate(made: Path, processes: Processes) -
     with pytest.raises((ssl.SSLError, ConnectionError, http.client.RemoteDisconnected)):
         get(agent, port, context)
     context.load_cert_chain(made / "dc1-cli-consul-0.pem", made / "dc1-cli-consul-0-key.pem")
-    eventually("who shows a certificate is let in", lambda: get(agent, port, context) == b"1")
+    eventually("a client with a certificate is admitted", lambda: get(agent, port, context) == b"1")
     assert certificate(agent, port, context) != serial
 
     get_a = ("kv", "get", f"-http-addr=https://{host}:{port}", f"-ca-file={made}/consul-agent-ca.pem")

@@ -135,7 +135,7 @@ def all_at_once(attacks: dict[str, Callable[[Target], Outcome]], target: Target)
 
 @pytest.mark.parametrize("port", ["rpc", "join"])
 def test_untrusted_clients_are_disconnected_in_time_without_a_response(unmoved: House, port: str) -> None:
-    outcomes = all_at_once(rpc_attack.strangers(unmoved.mark), unmoved.target(port))
+    outcomes = all_at_once(rpc_attack.unauthenticated(unmoved.mark), unmoved.target(port))
     for name, outcome in outcomes.items():
         assert outcome.closed_after_s < BOUND_S, name
         assert not [r for r in outcome.received if isinstance(r, dict)], name

@@ -452,7 +452,7 @@ def test_traffic_commands_refuse_an_unknown_service(running: Shop, command: str)
 
 def test_failures_from_before_a_shift_do_not_count_against_it(shop: Shop) -> None:
     shop.agent.said("traffic", "shift", "api", "v2", "50%")
-    eventually("the leader has figures", lambda: shop.agent.api.get("/v1/connect/traffic/api").json()["Counts"])
+    eventually("the leader has stats", lambda: shop.agent.api.get("/v1/connect/traffic/api").json()["Counts"])
     shop.agent.said("config", "delete", "-kind=service-splitter", "-name=api")
     shop.show("Routes")
     reaches(shop.web, "new", x_user="ada")

@@ -79,7 +79,7 @@ def pair(module_processes: Processes) -> Iterator[Pair]:
         for name, port, mode in (("web", 80, "transparent"), ("api", 81, "")):
             sidecar = {"SidecarService": {"Checks": [], "Proxy": {"Mode": mode}}}
             pair.put("agent/service/register", {"Name": name, "Port": port, "Connect": sidecar})
-        eventually("the stranger reaches web", lambda: pair.get(HOST, OUTSIDER) == "web")
+        eventually("the outsider reaches web", lambda: pair.get(HOST, OUTSIDER) == "web")
         yield pair
     finally:
         for name in names.values():
@@ -96,8 +96,8 @@ socketserver.ThreadingTCPServer(("", int(sys.argv[1])), http.server.SimpleHTTPRe
 def test_unconfirmed_rules_expire(pair: Pair) -> None:
     assert "redirect to :15001" in pair.redirect("-dry-run")
     assert pair.on(HOST, "nft", "list", "ruleset").out == ""
-    eventually("the stranger is out", lambda: pair.redirect("-undo-after=2s") and pair.get(HOST, OUTSIDER) != "web")
-    eventually("the stranger is in again", lambda: pair.get(HOST, OUTSIDER) == "web", every_s=0.2)
+    eventually("the outsider is out", lambda: pair.redirect("-undo-after=2s") and pair.get(HOST, OUTSIDER) != "web")
+    eventually("the outsider is in again", lambda: pair.get(HOST, OUTSIDER) == "web", every_s=0.2)
     assert ("not confirmed" in pair.redirect("-status"), list(pair.units.iterdir())) == (True, [])
 
 
@@ -118,7 +118,7 @@ def test_application_reaches_services_by_name_and_external_hosts_while_allowed(p
 def test_expired_trial_restores_the_confirmed_rules(pair: Pair) -> None:
     pair.redirect("-confirm")
     trial = "-undo-after=2s", "-exclude-inbound-port=80"
-    eventually("the trial lets the stranger in", lambda: pair.redirect(*trial) and pair.get(HOST, OUTSIDER) == "web")
+    eventually("the trial lets the outsider in", lambda: pair.redirect(*trial) and pair.get(HOST, OUTSIDER) == "web")
     eventually("it is over", lambda: pair.redirect("-status").startswith("Redirected\n"), every_s=0.5)
     assert pair.get(HOST, OUTSIDER) == ""
 
@@ -130,7 +130,7 @@ def test_permissive_mode_admits_and_reports_outsiders_and_undo_cleans_up(pair: P
     assert pair.on(HOST, *unit.read_text().partition("ExecStart=")[2].partition("\n")[0].split()).status == 0
     assert pair.get(HOST, OUTSIDER) == ""
     pair.put("config/apply", {"Write": example("Permissive mutual TLS")})
-    eventually("the stranger is let in", lambda: pair.get(HOST, OUTSIDER) == "web")
+    eventually("the outsider is admitted", lambda: pair.get(HOST, OUTSIDER) == "web")
     assert f"{OUTSIDER} connected without the mesh" in pair.redirect("-status")
     list_unknown_flows = ["curl", "-s", "127.0.0.1:8500/v1/connect/flows?source=(unknown)"]
     eventually(

@@ -117,7 +117,7 @@ def test_failing_handler_is_logged_and_the_watch_continues(agent: Agent) -> None
 def test_handler_runner_is_restarted(agent: Agent, seen: Path) -> None:
     (pid,), size = running(agent, "handlers"), seen.stat().st_size
     os.kill(pid, signal.SIGKILL)
-    eventually("its successor tells the handler anew", lambda: seen.stat().st_size > size, 20)
+    eventually("its successor tells the handler again", lambda: seen.stat().st_size > size, 20)
     assert pid not in running(agent, "handlers")
     wait_until_it_takes_jobs(agent)
 

@@ -198,7 +198,7 @@ def bombs(bytes_max: int) -> dict[str, bytes]:
     }
 
 
-def strangers(mark: Path) -> dict[str, Callable[[Target], Outcome]]:
+def unauthenticated(mark: Path) -> dict[str, Callable[[Target], Outcome]]:
     """Return attacks without the cluster secret, for every TLS port. The file `mark` must never be created."""
     noise = random.Random(1).randbytes
     tls_like = b"\x16\x03\x01\x40\x00" + noise(1 << 20)
