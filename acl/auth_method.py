@@ -117,7 +117,7 @@ def _value(key: str, default: object, value: object) -> object:
     if isinstance(default, bool) and isinstance(value, bool):
         return value
     if isinstance(default, float) and isinstance(value, int | float) and not isinstance(value, bool):
-        return value / 1e9  # as Consul's API has durations here
+        return value / 1e9  # Consul's API gives these durations in nanoseconds
     if value is None:
         return default
     raise BadMethod(f"error decoding config: cannot parse '{key}'")

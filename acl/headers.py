@@ -13,9 +13,9 @@ from typing import Any
 
 from rostra.wire.pattern import whole_pattern
 
-#: A request is denied if a tested header has more distinct values.
+#: A request is denied if a tested header has more distinct values than this.
 VALUES_MAX = 32
-#: With more distinct values, a Regex never counts as matching all of them: Envoy needs one copy of it per value.
+#: Above this many distinct values, a Regex never matches all of them: Envoy needs one copy of it per value.
 REGEX_VALUES_MAX = 4
 
 COMPARISONS: dict[str, Callable[[bytes, bytes], bool]] = {

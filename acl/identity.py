@@ -1,11 +1,11 @@
-"""SPIFFE identities: the names that stand in the mesh's certificates, parsed strictly and formatted in one way only.
+"""Parse and format SPIFFE identities, the names in the mesh's certificates.
 
     spiffe://<trust domain>/ns/<namespace>/dc/<datacenter>/svc/<service>
     spiffe://<trust domain>/agent/client/dc/<datacenter>/id/<node>
     spiffe://<trust domain>                                            the CA itself
 
-A certificate is trusted for what `parse` returns, so a URI that could be read in two ways is no identity at all. It has
-no query, fragment, user, port or dot segment, and only the percent-encoding that formatting gives.
+A certificate is trusted for what `parse` returns, so an ambiguous URI is rejected. An identity has no query, fragment,
+user, port or dot segment, and only the percent-encoding that formatting produces.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ PART_CHARS_MAX = 253
 
 _SCHEME = "spiffe://"
 _TRUST_DOMAIN = re.compile(r"[a-z0-9](?:[a-z0-9._-]{0,253}[a-z0-9])?")
-#: What a URI's path may carry as it is; the same set that Consul's certificates leave unescaped.
+#: The characters that need no escape in a URI's path: the same set as in Consul's certificates.
 _UNESCAPED = "$&+=:@~"
 
 
@@ -83,7 +83,7 @@ def parse(uri: str) -> Identity:
             identity = AgentIdentity(trust_domain, datacenter, node)
         case _:
             raise BadIdentity("neither a service nor an agent of the mesh")
-    # One spelling per identity: what formatting would not have written (?, #, user@, %2f, %77) was not written by a CA.
+    # Accept only the canonical spelling: no CA writes what formatting would not (?, #, user@, %2f, %77).
     if identity.uri != uri:
         raise BadIdentity("not in canonical form")
     return identity

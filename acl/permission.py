@@ -20,7 +20,7 @@ from rostra.wire.pattern import whole_pattern
 
 Json = dict[str, Any]
 
-#: A path with more forms, or more characters, is denied. An honest one has a handful.
+#: A request is denied if its path has more readings or characters than this. An ordinary path has a few readings.
 _FORMS_MAX, _PATH_CHARS_MAX = 64, 8192
 
 

@@ -33,7 +33,7 @@ class _Names:
     def __init__(self) -> None:
         self.exact: dict[str, Grant] = {}
         self.prefixes: dict[str, Grant] = {}
-        self.lengths: tuple[int, ...] = ()  # of the prefixes, the longest first
+        self.lengths: tuple[int, ...] = ()  # the prefixes' lengths, longest first
 
     def add(self, name: str, grant: Grant) -> None:
         rules = self.prefixes if grant.is_prefix else self.exact

@@ -34,7 +34,7 @@ def refusal(who: str, can: Authorizer, allowed: Callable[[Authorizer], bool], as
     text of the request, because the caller may not be allowed to know it.
     """
     recorder = _RecordingAuthorizer(can)
-    if allowed(recorder) or recorder.refused is None:  # nobody may, or it has just been granted
+    if allowed(recorder) or recorder.refused is None:  # no rule could allow it, or it was just granted
         return DENIED
     question, name = recorder.refused
     resource, verb, *all_below = question.split("_")

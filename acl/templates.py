@@ -50,7 +50,7 @@ def rules_of(template: str, name: str = "") -> Mapping[str, object]:
         return {"mesh": "read", "service": {name: write}, **_READS_ALL}
     if template == "builtin/nomad-client":
         return {"agent": {name: {"policy": "read"}}, "node": {name: write}, "service_prefix": {"": write}}
-    return {}  # of a later version, where not all servers are of it yet
+    return {}  # a newer version's template, during a rolling upgrade
 
 
 def grants_of(template: str, name: str = "") -> tuple[Grant, ...]:

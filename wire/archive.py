@@ -37,7 +37,7 @@ _SEAL_BYTES = len(_SEAL_HEAD) + 64 + len(_SEAL_END)
 class Origin(NamedTuple):
     """An archive's metadata about the state in it."""
 
-    at_index: int  # that of the state, as X-Consul-Index
+    at_index: int  # the state's index, as in X-Consul-Index
     term: int
     size: int  # of the state, in bytes
     saved_at_ms: int
@@ -60,7 +60,7 @@ class ArchiveWriter:
         self._left = origin.size
         self._gzip = zlib.compressobj(wbits=zlib.MAX_WBITS | 16)
         self._state, self._all = hashlib.sha256(), hashlib.sha256()
-        # What Consul's tools show, and all that we know.
+        # The fields that Consul's tools show, followed by Rostra's own.
         shown = {"Version": FORMAT, "ID": origin.id, "Index": origin.at_index, "Term": origin.term, "Size": origin.size}
         self._meta = json.dumps({**shown, "Rostra": origin._asdict()}).encode() + b"\n"
 

@@ -15,7 +15,7 @@ from rostra.wire.frames import ANSWER_FRAME_BYTES_MAX
 
 #: The limits of an agent's command or query.
 NAME_CHARS_MAX, TEXT_CHARS_MAX, ITEMS_MAX, DEPTH_MAX = 16 << 10, 128 << 10, 16 << 10, 32
-#: A service with all its checks is one row of an answer, and a row is never cut; so are the checks of a node.
+#: The limits of a service with its checks, and of a node's checks: each is sent in one row, which is never split.
 INSTANCE_BYTES_MAX = ANSWER_FRAME_BYTES_MAX // 4
 #: The limits of a host's report of its proxies' connections.
 CONNECTIONS_BYTES_MAX = 2 << 10, 128 << 10

@@ -39,9 +39,9 @@ class FrameConnection(asyncio.Protocol):
         self._flush_scheduled = False
         self._lost = False
         self.turns = get_scheduler()
-        self._waits = False  # for its turn, with frames; nothing is read meanwhile
-        self._end_reason = ""  # why there will be no more bytes, while what came before is not handled yet
-        #: How often bytes have come. Frames that came at once were sent before any of them was answered.
+        self._waits = False  # frames wait for the scheduler; reading is paused meanwhile
+        self._end_reason = ""  # why the stream ended, kept until the buffered frames are handled
+        #: The number of reads so far. Frames of one read were all sent before any of them was answered.
         self.arrivals = 0
         #: When the peer last sent something, in the loop's time.
         self.heard_at = self._loop.time()
@@ -61,13 +61,13 @@ class FrameConnection(asyncio.Protocol):
     def first_frame(self) -> asyncio.Future[bytes]:
         """Await the first frame, or ConnectionError. This replaces `on_frame` and `on_lost`."""
         first: asyncio.Future[bytes] = self._loop.create_future()
-        first.add_done_callback(lambda f: f.cancelled() or f.exception())  # nobody may be left to look
+        first.add_done_callback(lambda f: f.cancelled() or f.exception())  # avoids asyncio's "never retrieved" warning
         self.on_frame = lambda payload: None if first.done() else first.set_result(payload)
         self.on_lost = lambda reason: None if first.done() else first.set_exception(ConnectionError(reason))
         return first
 
     def send(self, payload: bytes) -> None:
-        """Queue one frame. Silently dropped on a lost connection: `on_lost` has told the owner already."""
+        """Queue one frame. If the connection is lost, drop it silently: `on_lost` has notified the owner."""
         if self._lost or self._transport is None:
             return
         self._out.append(len(payload).to_bytes(HEADER_BYTES, "big") + payload)
@@ -145,7 +145,7 @@ class FrameConnection(asyncio.Protocol):
         decoder, room = self._decoder, self.turns.has_budget
         try:
             while (payload := decoder.take()) is not None:
-                if self.on_frame is not None:  # it may be another one after each frame
+                if self.on_frame is not None:  # a callback may replace `on_frame`
                     self.on_frame(payload)
                 if self._lost:
                     return True
@@ -188,7 +188,7 @@ class FrameConnection(asyncio.Protocol):
         self._lost = True
         self._out.clear()
         on_lost = self.on_lost
-        self.on_frame = self.on_lost = None  # closures that hold us: cycles too
+        self.on_frame = self.on_lost = None  # closures that reference us form cycles too
         self._decoder.clear()
         if on_lost is not None:
             on_lost(reason)

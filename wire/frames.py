@@ -1,9 +1,9 @@
-"""Frames: how messages are cut out of a byte stream. Sans-IO, no knowledge of what is inside.
+"""Length-prefixed framing of msgpack messages in a byte stream. It does no I/O.
 
     frame := length (u32, big-endian, of the payload) payload
 
-A payload is one msgpack array. The reader bounds the length before anything is allocated, so that one number cannot
-make this process ask for 4 GiB. A peer that announces more is disconnected (`FrameTooLarge`).
+A payload is one msgpack array. The reader checks the length before it allocates anything, so that a peer cannot make
+this process allocate 4 GiB. A peer that exceeds the limit is disconnected (`FrameTooLarge`).
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ HEADER_BYTES = 4
 _length = struct.Struct(">I").unpack_from
 #: The limits on the containers and items of one request. Requests below the byte size are not counted.
 CONTAINERS_MAX, ITEMS_MAX, _COUNTED_BYTES = 20_000, 20_000, 16 << 10
-#: Requests of the RPC.
+#: The frame size limit of RPC requests.
 RPC_FRAME_BYTES_MAX = 1 << 20
-#: A request that a server passes on, with what it adds to it.
+#: The limit of a request that a server forwards, including the fields that it adds.
 PEER_FRAME_BYTES_MAX = RPC_FRAME_BYTES_MAX + (64 << 10)
-#: Answers of the RPC. They are streamed in chunks far below it, but a row is never cut.
+#: The limit of RPC responses. They are streamed in much smaller chunks, but a row is never split.
 ANSWER_FRAME_BYTES_MAX = 16 << 20
-#: One append_entries message; the group commit keeps a log entry far below it.
+#: The limit of an append_entries message. Group commit keeps a log entry far below it.
 RAFT_FRAME_BYTES_MAX = 16 << 20
 
 
@@ -42,7 +42,7 @@ class FrameDecoder:
     def __init__(self, bytes_max: int = RPC_FRAME_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
         self._data, self._at = b"", 0
-        self._unfinished = bytearray()  # one frame's beginning; only while `_data` has no frame left
+        self._unfinished = bytearray()  # an incomplete frame; used only while `_data` has no frame left
 
     def feed(self, data: bytes) -> None:
         unfinished = self._unfinished
@@ -111,7 +111,7 @@ def _new_pack() -> Callable[[object], bytes]:
     return packer
 
 
-#: One packer for all messages: to make one costs more than to pack a short message.
+#: One packer for all messages: creating one costs more than packing a short message.
 _pack, _KEPT_BYTES = _new_pack(), 1 << 20
 
 
@@ -119,7 +119,7 @@ def pack(message: object) -> bytes:
     """Encode a message as msgpack. str and bytes stay distinct, and tuples become arrays."""
     global _pack
     packed: bytes = _pack(message)
-    if len(packed) > _KEPT_BYTES:  # a packer keeps its buffer as large as it ever was
+    if len(packed) > _KEPT_BYTES:  # a packer never shrinks its buffer
         _pack = _new_pack()
     return packed
 

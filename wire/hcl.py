@@ -63,7 +63,7 @@ class Document:
         self.file = file
         self.value: dict[str, Any] = {}
         self.entries: Entries = ()  # `parse_entries` sets this instead of `value`
-        self.repeated: list[tuple[dict[str, object], str]] = []  # scalars given twice in one block; the last one counts
+        self.repeated: list[tuple[dict[str, object], str]] = []  # scalars repeated in one block; the last one wins
         self._text = text
         self._offsets: dict[tuple[int, str | int], int] = {}  # (id of the container, key); `value` keeps them alive
 

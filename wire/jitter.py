@@ -11,7 +11,7 @@ SPREAD_MAX_S = 20.0
 FIRST_SPREAD_MAX_S = 2.0
 PATIENCE_MAX_S = 5.0
 SEARCHES_EACH_SECOND, SEARCH_PAUSE_MAX_S = 100, 60.0
-#: The pings of a larger fleet are further apart, by so much at most: a dead node still has to fail within 5 s.
+#: Above this many nodes, pings are further apart, by at most RESPITE_MAX_S: a dead node must still fail within 5 s.
 OFTEN_PINGING_MAX, RESPITE_MAX_S = 1000, 0.5
 
 

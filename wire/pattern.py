@@ -9,14 +9,14 @@ from typing import Any
 from rostra.wire.errors import BadRequest
 
 PATTERN_CHARS_MAX = 4096
-#: `\pL` and its like take 0.1 ms each to read, and 1,200 steps.
+#: The limit on Unicode classes such as `\pL`. Each takes 0.1 ms to parse, and compiles to 1,200 steps.
 _CLASSES_MAX = 16
 #: RE2's memory limit for one expression. With its default of 8 MiB, some take 100 ms to compile.
 _MEMORY_BYTES_MAX = 256 << 10
 #: The limit on program size times text length, so that a search takes at most 6 ms.
 WORK_MAX = 500_000
-#: Of what RE2 makes of a pattern, where its groups are wanted: they cost ten times as much as whether it fits.
-#: `^web-(.*?)-([^-]+)$` has 24 steps and 2 groups. With these bounds a text of 255 characters takes 2 ms at most.
+#: The limits on the program size and groups of an expression whose groups are extracted, which costs ten times as much
+#: as matching. `^web-(.*?)-([^-]+)$` has 24 steps and 2 groups. A text of 255 characters takes at most 2 ms.
 _STEPS_MAX, _GROUPS_MAX = 400, 16
 
 

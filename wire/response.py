@@ -44,17 +44,17 @@ class Response:
         self.status, self.status_text = 0, ""
         #: The head is complete: the status is known.
         self.decided = False
-        #: Nothing more is wanted.
+        #: The parser needs no more bytes.
         self.ended = False
-        #: The body has come to the end that its head announced.
+        #: The body is complete, according to the length or encoding in the head.
         self.is_whole = False
         self.fields: dict[str, str] = {}
         self.tail = bytearray()
         self._keep, self._has_body, self._unpacks, self._also = keep, has_body, unpacks, also
         self._data = bytearray()
-        self._searched = 0  # so far there is no line feed in `_data`
+        self._searched = 0  # `_data` has no line feed before this offset
         self._next: Callable[[], bool] = self._status_line
-        self._head_left, self._left = HEAD_BYTES_MAX, 0  # `_left`: of the body's part that is being read
+        self._head_left, self._left = HEAD_BYTES_MAX, 0  # `_left`: unread bytes of the body or its current chunk
         self._body_left = self._shown_left = body_bytes_max
         self._interim, self._name, self._is_1_0, self._ends_by_close = 0, "", False, False
         self._inflate: zlib._Decompress | None = None
@@ -112,7 +112,7 @@ class Response:
             raise Malformed(f'{_BROKEN}malformed HTTP version "{proto[:100].decode("latin-1")}"')
         self._is_1_0 = int(version[1]) < 1 or (int(version[1]) == 1 and version[2] == b"0")
         self.status = int(code)
-        self.status_text = rest.lstrip(b" ").decode("latin-1")  # with its reason
+        self.status_text = rest.lstrip(b" ").decode("latin-1")  # the code and the reason phrase
         self._name = ""
         self.fields.clear()
         self._next = self._field

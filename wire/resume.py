@@ -18,9 +18,9 @@ from rostra.wire.rpc import DONE, FULL, RESUMED, Chunk
 from rostra.wire.scheduler import get_scheduler
 
 MARK_BYTES = 12
-#: So many marks fit into a request. Further rows are sent again.
+#: The maximum number of marks in one request. The server sends any further rows again.
 ROWS_MAX = 75_000
-#: Rows that are marked in one step of the loop, and that are sorted in one.
+#: How many rows one step of the event loop hashes, and how many it sorts.
 _SLICE_ROWS, _SORTED_ROWS = 50, 1000
 
 
@@ -41,9 +41,9 @@ class Held:
 
     def __init__(self) -> None:
         self._rows: dict[Any, object] | None = None
-        self._came: list[tuple[object, object]] | None = None  # of an answer that resumes and is not done
-        self._offer: bytes | None = None  # until the next chunk: a server that starts is asked many times
-        self.is_resumed = False  # of the last first answer
+        self._came: list[tuple[object, object]] | None = None  # the rows of an incomplete resumed result
+        self._offer: bytes | None = None  # cached until the next chunk, because a starting server is retried often
+        self.is_resumed = False  # whether the latest initial result was resumed
 
     async def offer(self) -> bytes | None:
         """Return the marks of the held rows for the next stream, or None if no server has responded yet."""

@@ -42,10 +42,10 @@ CREDIT_CHUNKS = 8
 STALL_S = 60.0
 FULL, DONE, END, HIDES, RESUMED = 1, 2, 4, 8, 16
 
-#: Requests that may be under way on one connection; one more is refused.
+#: The maximum number of requests in flight on one connection. Further ones are refused.
 REQUESTS_MAX = 16_384
-#: Pings and barriers that come at once. An agent has one of each mode under way; one that gets no answer for 7 s asks
-#: again each 0.5 s, and leaves a server that has not answered a ping for 0.75 s.
+#: The maximum number of pings and barriers in one read. An agent has one of each mode in flight. It retries every 0.5 s
+#: for up to 7 s, and leaves a server that has not answered a ping for 0.75 s.
 QUESTIONS_AT_ONCE_MAX = 64
 
 
@@ -136,7 +136,7 @@ class Taking(_End):
     def __init__(self) -> None:
         super().__init__()
         self._chunks: list[object] = []
-        self.is_over = False  # no more will come
+        self.is_over = False  # no more chunks will arrive
         self.error: RostraError | None = None
 
     async def next(self) -> Any:
@@ -202,7 +202,7 @@ class ByteStream(Stream):
 
     def __init__(self, client: RpcClient, request_id: int) -> None:
         super().__init__(client, request_id)
-        self._sending = Sending(0)  # the server gives credit once it takes something
+        self._sending = Sending(0)  # the server grants credit once it starts reading
         self.value: object = None
 
     async def send(self, data: bytes) -> bool:
@@ -273,7 +273,7 @@ class RpcClient:
             return
         self._next_id += 1
         request = pack((self._next_id, verb, *arguments))
-        if len(request) > self._request_bytes_max:  # the server would end the connection, and with it all other work
+        if len(request) > self._request_bytes_max:  # the server would close the connection, failing all other requests
             outcome.set_exception(
                 TooLarge(f"a request of {len(request)} bytes; at most {self._request_bytes_max} are allowed")
             )
@@ -447,7 +447,7 @@ class ServedBytes(ServedStream):
     def _over(self) -> None:
         super()._over()
         self._served.byte_streams -= 1
-        self._served.strays_left += self.taken.room  # so many may be on their way still
+        self._served.strays_left += self.taken.room  # this many chunks may still be in flight
         self.taken._end(Lost("the stream was given up"))
 
 
@@ -528,12 +528,12 @@ class Served:
         self._unforeseen = unforeseen
         self._unknown = unknown
         self._open = 0
-        self.request_bytes = 0  # of the request that is being handled
+        self.request_bytes = 0  # the size of the current request
         self.streams: dict[int, ServedStream] = {}
         # The peer's allowance of frames that get no response. Its requests and consumed chunks add to it.
         self.chunks_untaken = self._cancels_left = 0
         self.byte_streams = 0
-        self.strays_left = 0  # chunks for streams that have ended meanwhile
+        self.strays_left = 0  # chunks still allowed for streams that have ended
         self._asked_in = self._asked_at_once = 0
 
     def on_frame(self, payload: bytes) -> None:
@@ -567,7 +567,7 @@ class Served:
                 stream._cancel()
             return
         if request_id in self.streams:
-            # The open stream would lose its owner: the end of the connection would not end it, nor any bound count it.
+            # Reusing the ID would orphan the open stream: it would outlive the connection and escape all limits.
             self.connection.abort("malformed request: the id of an open stream")
             return
         self._cancels_left += 1
@@ -581,7 +581,7 @@ class Served:
         except RostraError as e:
             self.fail(request_id, e)
         except (TypeError, ValueError, IndexError, KeyError) as e:
-            # Arguments of the wrong number or type: the peer's mistake, told to the peer.
+            # The arguments have the wrong number or type: report that to the peer as its error.
             self.fail(request_id, BadRequest(f"malformed arguments of {verb}: {e}"))
         except Exception as e:
             if self._unforeseen is None:

@@ -133,7 +133,7 @@ class Scheduler:
                 self._wakes = True
                 self._call_later(self._paused_until - now, self._wake)
             return
-        self._call_soon(self._next_turn)  # first, so that a reader that raises stops nobody
+        self._call_soon(self._next_turn)  # scheduled first, so that a reader that raises cannot stall the others
         self._turn_ends = now + self._turn_s
         self._backlog_ends = now + self._backlog_s
         queue = self._waiting

@@ -25,7 +25,7 @@ class SingleFlight(Generic[T]):
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._run, self._spawn, self._clock = run, spawn, clock
-        self._next: list[asyncio.Future[T]] = []  # who waits for the next round
+        self._next: list[asyncio.Future[T]] = []  # the waiters of the next round
         self._since = 0.0
         self._task: asyncio.Task[object] | None = None
 
@@ -54,7 +54,7 @@ class SingleFlight(Generic[T]):
                 raise
             finally:
                 for waiter in waiters:
-                    if waiter.done():  # nobody waits any more
+                    if waiter.done():  # the waiter was cancelled
                         continue
                     if error is None:
                         waiter.set_result(answer)  # type: ignore[arg-type]

@@ -11,8 +11,8 @@ from collections.abc import Iterable
 from ipaddress import IPv6Address, ip_address, ip_network
 from typing import Final
 
-#: Where clouds answer: all of IPv4's link-local addresses (RFC 3927), the same in NAT64 (RFC 6052), and what Amazon,
-#: OpenStack, Google, Oracle, Scaleway, Linode, Alibaba and Azure have besides.
+#: Cloud metadata addresses: all IPv4 link-local addresses (RFC 3927), the same in NAT64 (RFC 6052), and the further
+#: addresses of Amazon, OpenStack, Google, Oracle, Scaleway, Linode, Alibaba and Azure.
 METADATA: Final = tuple(
     ip_network(text)
     for text in (

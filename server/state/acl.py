@@ -34,7 +34,7 @@ ANONYMOUS = "00000000-0000-0000-0000-000000000002"
 ANONYMOUS_SECRET = "anonymous"  # noqa: S105
 #: The placeholder for a redacted secret.
 HIDDEN = "<hidden>"
-#: A token key is sealed under this name, followed by its ID.
+#: The prefix of the name under which a token key is sealed. The key's ID follows.
 TOKEN_KEY = "token-key:"  # noqa: S105
 #: How many sealed secrets an agent may ask for in one request.
 SECRETS_AT_ONCE_MAX = 1000
@@ -53,7 +53,7 @@ class PolicyRow(NamedTuple):
     name: str
     description: str = ""
     rules: str = ""
-    datacenters: tuple[str, ...] = ()  # in which it applies; empty: all
+    datacenters: tuple[str, ...] = ()  # the datacenters in which the policy applies; empty: all
     create_index: int = 0
     modify_index: int = 0
 
@@ -62,7 +62,7 @@ class RoleRow(NamedTuple):
     id: str
     name: str
     description: str = ""
-    policies: tuple[str, ...] = ()  # their ids
+    policies: tuple[str, ...] = ()  # policy IDs
     identities: tuple[Identity, ...] = ()
     create_index: int = 0
     modify_index: int = 0
@@ -70,7 +70,7 @@ class RoleRow(NamedTuple):
 
 class TokenRow(NamedTuple):
     accessor: str
-    hash: str = ""  # of its secret
+    hash: str = ""  # the keyed hash of the token's secret
     description: str = ""
     policies: tuple[str, ...] = ()
     roles: tuple[str, ...] = ()
@@ -81,7 +81,7 @@ class TokenRow(NamedTuple):
     create_index: int = 0
     modify_index: int = 0
     method: str = ""  # the auth method of the login that made it
-    name: Annotated[str, Since(4)] = ""  # for people; need not be unique
+    name: Annotated[str, Since(4)] = ""  # a display name; need not be unique
 
 
 _NO_TOKEN = TokenRow("")
@@ -194,8 +194,9 @@ class BootstrapAcls:
 class SetPolicy:
     """Create or replace a policy. `policy` has the fields of PolicyRow by name, without id and indexes.
 
-    `id` is chosen before the log. `exists`: there must be one, which is replaced. `needs_new_parser`: servers of
-    feature level 3 would read the rules differently, and could miss a deny. It only keeps the command out of their log.
+    `id` is chosen before logging. If `exists` is set, the policy must exist and is replaced. `needs_new_parser` means
+    that servers of feature level 3 would parse the rules differently and could miss a deny; its only effect is to keep
+    the command out of their Raft log.
     """
 
     kind: ClassVar[str] = "acl.set-policy"
@@ -468,7 +469,7 @@ def _first(group: Iterable[str], limit: int) -> list[str]:
 
 @dataclass(frozen=True, slots=True)
 class Policies(AclQuery):
-    """Query {id: PolicyRow} of all policies, or `only` of those with these IDs or names."""
+    """Query {id: PolicyRow} of all policies, or only of those whose ID or name is in `only`."""
 
     kind: ClassVar[str] = "acl.policies"
     only: tuple[str, ...] | None = None
@@ -483,9 +484,9 @@ class Policies(AclQuery):
 
 @dataclass(frozen=True, slots=True)
 class Roles(AclQuery):
-    """Query {id: RoleRow} of all roles, or `only` of those with these IDs or names.
+    """Query {id: RoleRow} of all roles, or only of those whose ID or name is in `only`.
 
-    With `linked_to`, of those that have the policy with this ID: at most `limit` of them, unless that is 0.
+    `linked_to` selects the roles that have the policy with this ID: at most `limit` of them, unless `limit` is 0.
     """
 
     kind: ClassVar[str] = "acl.roles"
@@ -505,9 +506,10 @@ class Roles(AclQuery):
 
 @dataclass(frozen=True, slots=True)
 class Tokens(AclQuery):
-    """{accessor: TokenRow} of all tokens, or `only` of those with these accessors, without the hashes of their secrets.
+    """Query {accessor: TokenRow} of all tokens, or only of those in `only`, without the hashes of their secrets.
 
-    With `linked_to`, of those that have the policy or role with this ID: at most `limit` of them, unless that is 0.
+    `linked_to` selects the tokens that have the policy or role with this ID: at most `limit` of them, unless `limit` is
+    0.
     """
 
     kind: ClassVar[str] = "acl.tokens"
@@ -620,7 +622,7 @@ def delete_token(tx: Tx, accessor: str) -> bool:
 
 
 def _keep_secret(tx: Tx, accessor: str, sealed: str) -> None:
-    """Store a sealed secret, unless its key was erased while the command was on its way."""
+    """Store a sealed secret, unless its token key was erased after the leader sealed it."""
     if sealed and sealed.partition(":")[0] in tx.tables.token_keys.rows:
         tx.put(tx.tables.token_secrets, accessor, TokenSecretRow(accessor, sealed))
 
@@ -645,7 +647,7 @@ def _check_index(old: PolicyRow | RoleRow | TokenRow | None, cas: int | None) ->
 
 
 def _as_result(tables: Tables, row: TokenRow) -> WireRow[TokenRow]:
-    """Return a token without its hash, and with the fields of the feature level in force only.
+    """Return a token without its hash, and with only the fields of the cluster's current feature level.
 
     Results are part of the state, so servers of every version must compute the same one.
     """

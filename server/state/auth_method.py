@@ -34,9 +34,9 @@ class MethodRow(NamedTuple):
     type: str
     description: str = ""
     display_name: str = ""
-    max_ttl_ms: int = 0  # of its logins' tokens; 0: they never expire
-    locality: str = ""  # of these tokens: "global", or this datacenter's
-    config: dict[str, object] | None = None  # by Consul's names
+    max_ttl_ms: int = 0  # lifetime of the tokens that logins create; 0: they never expire
+    locality: str = ""  # locality of those tokens: "global", or local to this datacenter
+    config: dict[str, object] | None = None  # keyed by Consul's field names
     create_index: int = 0
     modify_index: int = 0
     token_name_format: Annotated[str, Since(4)] = ""  # see `token_name`
@@ -89,7 +89,7 @@ class SetMethod:
         created = index if old is None else old.create_index
         given = {"type": old.type if old is not None else "", **self.method}
         kept = {name.lower(): value for name, value in (old.config or {}).items()} if old is not None else {}
-        given["config"] = {  # a secret comes back as it was shown
+        given["config"] = {  # a redacted secret that is written back keeps its stored value
             name: kept.get(name.lower(), "") if value == HIDDEN and name.lower() in SECRETS else value
             for name, value in (given.get("config") or {}).items()
         }
@@ -166,7 +166,7 @@ class DeleteMethod:
 class SetBinding:
     """Create or replace a binding rule. `binding` has the fields of BindingRow by name, without id and indexes.
 
-    `exists`: there must be one, which is replaced; it keeps its method.
+    If `exists` is set, the rule must exist and is replaced; it keeps its auth method.
     """
 
     kind: ClassVar[str] = "acl.set-binding"
@@ -237,7 +237,7 @@ class DeleteBinding:
 
 @dataclass(frozen=True, slots=True)
 class Methods(AclQuery):
-    """Query {name: MethodRow} of all auth methods, or `only` of those with these names."""
+    """Query {name: MethodRow} of all auth methods, or only of those named in `only`."""
 
     kind: ClassVar[str] = "acl.methods"
     only: tuple[str, ...] | None = None
@@ -255,7 +255,7 @@ class Methods(AclQuery):
 
 @dataclass(frozen=True, slots=True)
 class Bindings(AclQuery):
-    """Query {id: BindingRow} of all binding rules, or `only` of those with these IDs."""
+    """Query {id: BindingRow} of all binding rules, or only of those whose ID is in `only`."""
 
     kind: ClassVar[str] = "acl.bindings"
     only: tuple[str, ...] | None = None

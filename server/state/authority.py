@@ -16,12 +16,12 @@ from rostra.server.state.transaction import ServerCommand, Tables, Tx
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Conflict
 
-#: Names of secrets, beside ROOT_KEY. The id of a root follows.
+#: Prefixes of secret names, like ROOT_KEY. The ID of a root follows.
 INTERMEDIATE_KEY, PROVIDER_TOKEN = "intermediate:", "provider:"
-#: The key of an intermediate that an external CA is asked to sign.
+#: The prefix for the private key of an intermediate that an external CA is asked to sign.
 REQUEST_KEY = "request:"
 SECRETS = (ROOT_KEY, INTERMEDIATE_KEY, PROVIDER_TOKEN, REQUEST_KEY)
-#: In the report of one node.
+#: The maximum number of holders in one node's report.
 HOLDERS_MAX = 64
 
 
@@ -29,11 +29,11 @@ class RotationRow(NamedTuple):
     """The state of a root rotation. `next_id` is distributed but not signing yet; the next three fields describe it."""
 
     next_id: str = ""
-    config: dict[str, Any] = {}  # takes effect with that root
-    cross_pem: str = ""  # its certificate as the active root has signed it, where that one could
+    config: dict[str, Any] = {}  # the configuration that takes effect with the next root
+    cross_pem: str = ""  # the next root, cross-signed by the active root if that was possible
     is_paused: bool = False
     forced: tuple[str, ...] = ()  # nodes for which the latest rotation does not wait
-    leaves_end_ms: int = 0  # of those that were signed under an earlier configuration
+    leaves_end_ms: int = 0  # when the last leaf signed under an earlier configuration expires
 
 
 class FormerRow(NamedTuple):
@@ -41,7 +41,7 @@ class FormerRow(NamedTuple):
 
     id: str
     config: dict[str, object]
-    cross_pem: str  # the certificate of its successor, signed by it
+    cross_pem: str  # its successor's certificate, cross-signed by this root
     since_ms: int
     leaves_end_ms: int
 
@@ -50,8 +50,8 @@ class Holder(NamedTuple):
     """The trust bundle and leaf of one agent, proxy or native service."""
 
     name: str  # the id of a service; "" is the agent
-    trusts: tuple[str, ...] = ()  # ids of roots
-    shows: str = ""  # id of the root of its leaf
+    trusts: tuple[str, ...] = ()  # IDs of the roots in its trust bundle
+    shows: str = ""  # ID of the root that its leaf certificate chains to
     can_say: bool = True  # False: a third-party program, which does not report
 
 
@@ -72,7 +72,7 @@ class Authority:
     rotation: RotationRow = field(default_factory=RotationRow)
     formers: dict[str, FormerRow] = field(default_factory=dict)
     secrets: dict[str, str] = field(default_factory=dict, repr=False)
-    index: int = 0  # of the state that it was read from
+    index: int = 0  # the state's index when the CA last changed
 
     @property
     def active(self) -> RootRow:

@@ -24,10 +24,10 @@ ROOT_KEY = "root:"
 
 @dataclass(frozen=True, slots=True)
 class SetRoot(ServerCommand):
-    """Add or change a root; an active one becomes the only active one.
+    """Add or change a root. An active root becomes the only active one.
 
-    `expected_active`: only if that is the active root's id now ("": none), so that two leaders cannot both make a first
-    root. Without a key the one known for this root stays.
+    `expected_active` is a compare-and-set on the active root's ID ("": none), so that two leaders cannot both create a
+    first root. If the command has no private key, the stored one is kept.
     """
 
     kind: ClassVar[str] = "ca.set-root"
@@ -37,7 +37,7 @@ class SetRoot(ServerCommand):
     expected_active: str | None = None
 
     def apply(self, tx: Tx) -> bool:
-        """True when set; False when another root is active than was expected."""
+        """Return True if the root was set, or False if the active root is not the expected one."""
         tables = tx.tables
         ca = tables.ca.get("") or CaRow(create_index=tx.index)
         if self.expected_active is not None and self.expected_active != ca.active_root_id:
@@ -91,14 +91,14 @@ class DropRoot(ServerCommand):
 
 @dataclass(frozen=True, slots=True)
 class SetCaConfig(ServerCommand):
-    """Replace the CA's configuration. `cas`: only if its `config_index` is this."""
+    """Replace the CA's configuration. With `cas`, only if its `config_index` equals `cas`."""
 
     kind: ClassVar[str] = "ca.config"
     config: dict[str, object]
     cas: int | None = None
 
     def apply(self, tx: Tx) -> bool:
-        """True when set; False when `cas` names another version."""
+        """Return True if the configuration was set, or False if the compare-and-set fails."""
         old = tx.tables.ca.get("") or CaRow(create_index=tx.index)
         if self.cas is not None and self.cas != old.config_index:
             return False
@@ -126,7 +126,7 @@ class NextSerial(ServerCommand):
 
 @dataclass(frozen=True, slots=True)
 class Roots(PublicQuery, UnfilteredQuery):
-    """{root id: RootRow, "": (trust domain, active root id)}; empty before the CA exists."""
+    """Query {root id: RootRow, "": (trust domain, active root id)}. It is empty before the CA exists."""
 
     kind: ClassVar[str] = "ca.roots"
 
@@ -149,7 +149,7 @@ class CaConfig(UnfilteredQuery):
     kind: ClassVar[str] = "ca.config"
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
-        """As in Consul, reading needs the write permission: the configuration describes the CA's provider."""
+        """Require the write permission, as Consul does: the configuration describes the CA's provider."""
         return can.operator_write()
 
     def keys(self, view: View) -> list[str]:

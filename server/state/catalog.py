@@ -36,10 +36,10 @@ R = TypeVar("R", NodeRow, ServiceRow, CheckRow)
 
 @dataclass(frozen=True, slots=True)
 class Register:
-    """Create or update a node and, with it, one service and any checks. All or nothing.
+    """Atomically create or update a node, optionally with one service and any number of checks.
 
-    `service` and `checks` are maps of the fields of ServiceRow and CheckRow by name, without node and indexes. `cas`:
-    only if the row that `registered` gives has this modify_index, 0 = only if there is none.
+    `service` and `checks` are maps of the fields of ServiceRow and CheckRow by name, without node and indexes. `cas` is
+    the modify_index that the row from `registered` must have, or 0 if that row must not exist.
     """
 
     kind: ClassVar[str] = "catalog.register"
@@ -93,7 +93,7 @@ class Register:
 
     def _changes_node(self, old: NodeRow | None) -> bool:
         if self.service is None and not self.checks:
-            return True  # it is about the node alone
+            return True  # the registration changes only the node
         return old is None or not (
             self.skip_node_update
             or (
@@ -146,7 +146,7 @@ class Register:
         if node_id and not _UUID.fullmatch(node_id):
             raise BadRequest(f"Bad node ID: {self.node_id!r} is not a UUID")
         if old is not None and not node_id:
-            node_id = old.id  # whoever registers a service from outside need not know it
+            node_id = old.id  # the caller of an external registration need not know the node's ID
         former: NodeRow | None = None
         if node_id and (old is None or old.id != node_id):
             if old is not None and old.id and _is_up(tables, name):
@@ -240,7 +240,7 @@ class Nodes(PublicQuery):
 
 @dataclass(frozen=True, slots=True)
 class ServiceNames(PublicQuery):
-    """{service name: (its tags over all instances, sorted,)}. An older server gives the tags in any case."""
+    """Query {service name: (the sorted tags of all its instances,)}. An older server always includes the tags."""
 
     kind: ClassVar[str] = "catalog.services"
     with_tags: bool = True
@@ -257,7 +257,7 @@ class ServiceNames(PublicQuery):
         return can.service_read(key)
 
 
-#: Every agent watches this. With tags, each new one would be sent to the whole fleet, with all others of its service.
+#: Every agent watches this query. With tags, each new tag would send all tags of its service to every agent.
 BARE_SERVICE_NAMES = ServiceNames(with_tags=False)
 
 
@@ -363,7 +363,7 @@ class CatalogResource(
         self.node_by_id: dict[str, str] = {}
         self.services_on: dict[str, list[str]] = {}  # node -> service ids
         self.instances_of: dict[str, list[Pair]] = {}  # folded service name -> (node, service id)
-        self.meshed_for: dict[str, list[Pair]] = {}  # folded destination -> (node, service id) that can speak for it
+        self.meshed_for: dict[str, list[Pair]] = {}  # folded destination -> instances that accept its mesh connections
         self.service_names: dict[str, ServiceName] = {}
         self.service_name_order: list[str] = []
         self.odd_services: dict[Pair, list[Pair]] = {}  # (node, folded id) -> keys of ids that have capital letters
@@ -521,7 +521,7 @@ def find(
 
 
 def put_service(tx: Tx, fields: dict[str, Any]) -> None:
-    """Create or change a service instance; its checks follow its id, name and tags."""
+    """Create or change a service instance, and update the service ID, name and tags in its checks."""
     tables = tx.tables
     rows = tables.services.rows
     key = (fields["node"], fields["id"])
@@ -542,7 +542,7 @@ def put_service(tx: Tx, fields: dict[str, Any]) -> None:
         invalidate_instance(tx, one)
         if pair != key or one.name.lower() != row.name.lower():
             forget_loss(tx, pair)
-        if pair != key:  # the same service, spelled otherwise
+        if pair != key:  # the same service ID in another letter case
             invalidate_service(tx, one)
             if one.address:
                 tx.invalidate("table:service-addresses", pair)
@@ -573,7 +573,7 @@ def put_check(tx: Tx, fields: dict[str, Any]) -> None:
         if old is None or not others:
             return
         row = old
-    for pair in others:  # the same check, spelled otherwise
+    for pair in others:  # the same check ID in another letter case
         invalidate_check(tx, rows[pair])
         tx.delete(tables.checks, pair)
     if old is not None and old.service_id != row.service_id:

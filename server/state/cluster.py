@@ -121,7 +121,7 @@ class SetMemberStatus(ServerCommand):
     key_hash: str = ""
 
     def apply(self, tx: Tx) -> bool:
-        """True when the member has that status now; False when the name belongs to another key."""
+        """Return True if the member now has that status, or False if the name belongs to another key."""
         if self.status not in STATUSES:
             raise BadRequest(f"status {self.status!r} is none of {', '.join(STATUSES)}")
         old = tx.tables.members.get(self.name)
@@ -294,7 +294,7 @@ class ClusterResource(
         self.members: Table[str, MemberRow] = Table(
             "members", MemberRow, self._member_changed, key=lambda row: row.name, ordered=True, stays=True
         )
-        #: Names of members by their name in lower case, the hash of their key, and their id.
+        #: Indexes of member names: by lower-case name, by key hash and by node ID.
         self._marked: dict[str, tuple[str, ...]] = {}
         #: Private keys, which no query reads. A restore treats those of the mesh CA's roots like the roots.
         self.secrets: Table[str, str] = Table("secrets", stays=lambda name: name.startswith(CLUSTER_CA_KEY), part="ca")

@@ -28,7 +28,7 @@ class ClusterCaRow(NamedTuple):
 
     next_pem: str = ""
     former_pem: str = ""
-    trusts_secret: bool = True  # whoever holds `encrypt` may enrol
+    trusts_secret: bool = True  # nodes may enrol with the `encrypt` secret
     since_ms: int = 0
 
 
@@ -95,7 +95,10 @@ class BeginClusterCa(ServerCommand):
 
 @dataclass(frozen=True, slots=True)
 class GoOnWithClusterCa(ServerCommand):
-    """Take the rotation's next step, unless another server did. `used`: the new CA issues already; drop the old one."""
+    """Advance the rotation by one step, unless another server already did.
+
+    `used` means that the new CA already issues certificates, so this step drops the previous CA.
+    """
 
     kind: ClassVar[str] = "cluster-ca.go-on"
     since: ClassVar[int] = 3
@@ -152,7 +155,7 @@ class Trust(PublicQuery, UnfilteredQuery):
 
     def keys(self, view: View) -> list[str]:
         view.reads(WATCH_KEY)
-        view.reads("table:cluster")  # the bootstrap
+        view.reads("table:cluster")  # invalidated at bootstrap
         return [""]
 
     def row(self, view: View, key: str) -> TrustRow | None:

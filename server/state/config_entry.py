@@ -129,10 +129,10 @@ class ConfigEntries:
 
 @dataclass(frozen=True, slots=True)
 class ChainEntries(PublicQuery):
-    """Query {(kind, name in lower case): ConfigEntryRow} of what the discovery chain of a service is compiled from.
+    """Query {(kind, lower-case name): ConfigEntryRow} of the entries that a service's discovery chain is compiled from.
 
-    A row has only what chains read, and no indexes. So other changes reach no proxy, and stay unseen.
-    `with_meta` adds the `Meta` of the service's own service-defaults. Older servers ignore that field.
+    A row has only the fields that chains read, and no indexes, so changes to other fields are neither sent nor revealed
+    to proxies. `with_meta` adds the `Meta` of the service's own service-defaults. Older servers ignore that field.
     """
 
     kind: ClassVar[str] = "config.chain"
@@ -224,7 +224,7 @@ def entry_row(tables: Tables, key: EntryKey) -> ConfigEntryRow | None:
     if key[0] != INTENTIONS:
         return row
     intentions = [tables.intentions.rows[pair] for pair in tables.intentions_for.get(key[1], ())]
-    # The older API takes names that no entry and no certificate can have. Such an intention never decides.
+    # The legacy intentions API accepts names that no entry or certificate can have. Such an intention never matches.
     intentions = [one for one in intentions if is_name(one.source) and is_name(one.destination)]
     if not intentions:
         return None
@@ -270,7 +270,7 @@ def source_of(row: IntentionRow) -> Json:
 
 def _set(tx: Tx, key: EntryKey, entry: Json | None) -> None:
     _put(tx, key, entry)
-    tx.invalidate(f"config:{key[1]}")  # without a key: a chain may read other entries now
+    tx.invalidate(f"config:{key[1]}")  # no row key: a chain may now depend on other entries
     tx.invalidate(f"table:{key[0]}", key)
     if key[0] in OF_GATEWAYS:
         tx.invalidate(OF_ALL_GATEWAYS)
@@ -299,7 +299,7 @@ def _set_intentions(tx: Tx, key: EntryKey, entry: Json | None) -> None:
                 *pair,
                 source.get("Action", ""),
                 source.get("Description", ""),
-                tables.intentions.rows[former[0]].meta if former else {},  # only the older API can say it
+                tables.intentions.rows[former[0]].meta if former else {},  # only the legacy API can set it
                 permissions=source.get("Permissions", ()),
                 drain_ms=drain_ms(source.get("OpenConnections", "")),
             ).put(tx)

@@ -1,11 +1,10 @@
-"""An entry of the log: one command, who asked for it, and in which cluster it is valid. On disk for ever.
+"""The encoding of a log entry: one command, its origin and its cluster. Every later version must read this format.
 
-    [1, cluster_id, [client_id, sequence, first_outstanding], at_ms, actor, source, kind, {field: value}]   (msgpack)
+    [1, cluster_id, [client_id, sequence, first_outstanding], at_ms, actor, source, kind, {field: value}]  (msgpack)
 
-(client_id, sequence) names one attempt to write, however often it is proposed; `first_outstanding` is the lowest
-sequence whose result that client may still ask for. `at_ms`, `actor` and `source` are for people, nothing depends on
-them: with ACLs the actor is `ACCESSOR at NODE`, else the node. A Raft entry carries a msgpack array of these byte
-strings.
+(client_id, sequence) identifies one write for deduplication, however often it is proposed. `first_outstanding` is the
+lowest sequence whose result that client may still ask for. `at_ms`, `actor` and `source` are for display only. With
+ACLs the actor is `ACCESSOR at NODE`, else the node. A Raft entry carries a msgpack array of these byte strings.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from rostra.server.state.transaction import PublicQuery, Tables, Tx, View
 from rostra.wire.errors import BadRequest
 
 EVENTS_KEPT = 256
-#: Of its name, payload and filters together.
+#: The maximum size of an event's name, payload and filters together.
 EVENT_SIZE_MAX = 512
 
 
@@ -65,7 +65,7 @@ def add_event(tx: Tx, row: EventRow) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Events(PublicQuery):
-    """Query {order: EventRow} of those that are kept, the oldest first."""
+    """Query {order: EventRow} of the stored events, oldest first."""
 
     kind: ClassVar[str] = "event.list"
 

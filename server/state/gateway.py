@@ -56,7 +56,7 @@ class GatewayInstances(PublicQuery):
 
 @dataclass(frozen=True, slots=True)
 class GatewayServices:
-    """{key of the gateway's entry or of a route: its services as /v1/catalog/gateway-services shows them}."""
+    """Query {key of the gateway's entry or of a route: its services, as in /v1/catalog/gateway-services}."""
 
     kind: ClassVar[str] = "gateway.services"
     gateway: str

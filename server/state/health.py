@@ -69,7 +69,7 @@ class ConnectInstances(PublicQuery):
 
 @dataclass(frozen=True, slots=True)
 class NodeChecks(PublicQuery):
-    """{check id: CheckRow} of all checks on a node, those of its services included."""
+    """Query {check id: CheckRow} of all checks on a node, including those of its services."""
 
     kind: ClassVar[str] = "health.node"
     node: str
@@ -128,8 +128,8 @@ class HealthResource(Resource, queries=(ServiceInstances, ConnectInstances, Node
 
     def declare(self) -> None:
         self.checks_on: dict[str, list[Pair]] = {}  # node -> (node, check id)
-        self.ailing: set[Pair] = set()  # of the checks that do not pass
-        self.check_ids: dict[Pair, list[str]] = {}  # (node, service id or "") -> sorted
+        self.ailing: set[Pair] = set()  # keys of the non-passing checks
+        self.check_ids: dict[Pair, list[str]] = {}  # (node, service id or "") -> sorted check IDs
         self._checks_for: dict[Pair, tuple[CheckRow, ...]] = {}  # a cache, filled on demand
         self.odd_checks: dict[Pair, list[Pair]] = {}  # (node, folded id) -> keys of ids that have capital letters
         self.session_checks: dict[Pair, list[str]] = {}  # (node, session name) -> ids of the checks that follow it

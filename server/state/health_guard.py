@@ -162,9 +162,9 @@ class GuardResource(Resource, commands=(SetGuard, ReleaseGuard, AgeLosses), quer
     services_on: dict[str, list[str]]
 
     def declare(self) -> None:
-        self._ailments: Counter[Pair] = Counter()  # (node, service id or "") -> its checks that do not pass
+        self._ailments: Counter[Pair] = Counter()  # (node, service id or "") -> number of non-passing checks
         self.down: dict[str, set[Pair]] = {}  # folded service name -> its instances with such a check
-        self.lost: Counter[tuple[str, bool]] = Counter()  # (folded service name, are held) -> its losses
+        self.lost: Counter[tuple[str, bool]] = Counter()  # (folded service name, is held) -> number of losses
         self.held: set[Pair] = set()
         self.losses_by_age: SortedList = SortedList()  # (index, key)
         self.guard: Table[str, GuardRow] = Table("guard", GuardRow, key=lambda _: "", part="operator")
@@ -189,7 +189,7 @@ class GuardResource(Resource, commands=(SetGuard, ReleaseGuard, AgeLosses), quer
         for check, step in ((new, 1), (old, -1)):
             if check is not None and check.status != "passing":
                 left = _count(self._ailments, (check.node, check.service_id), step)
-                if not left or left == step:  # the last one has gone, or the first has come
+                if not left or left == step:  # the count has just dropped to 0 or risen from 0
                     for each in self.checked_by(check):
                         self._file(each, self.services.rows[each], is_down=self.ailments_of(each) > 0)
 

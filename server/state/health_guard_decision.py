@@ -40,7 +40,7 @@ class LossRow(NamedTuple):
 
     node: str
     service_id: str
-    service: str  # folded
+    service: str  # in lower case
     is_held: bool = False
     modify_index: int = 0
 
@@ -90,13 +90,13 @@ def _lose(tx: Tx, keys: Iterable[Pair]) -> None:
     settings = tables.guard.get("", DEFAULTS)
     by_service: dict[str, list[Pair]] = {}
     for key in keys:
-        forget_loss(tx, key)  # only a restored state has one of an instance that passed
+        forget_loss(tx, key)  # a passing instance has a loss only after a restore
         by_service.setdefault(tables.services.rows[key].name.lower(), []).append(key)
     tripped = []
     for name, failed in by_service.items():
         registered = len(tables.instances_of[name])
         if settings.allows(registered) >= registered:
-            continue  # it may lose all, so the leader need not end any loss
+            continue  # all instances may fail, so no loss needs to be tracked
         out, held = tables.lost[name, False], tables.lost[name, True]
         # The percentage is of the instances that served within the window: long-dead ones do not raise the limit.
         passing = registered - len(tables.down.get(name, ()))

@@ -26,7 +26,7 @@ from rostra.wire.feature_level import Since
 
 #: The start of the error message for a duplicate intention.
 DUPLICATE = "duplicate intention found:"
-#: The names of a source's fields, and its action.
+#: The size allowed for a source's field names and its action.
 _SOURCE_CHARS = 32
 
 
@@ -66,7 +66,7 @@ class SetIntention:
     description: str = ""
     meta: dict[str, str] = field(default_factory=dict)
     id: str = ""
-    #: In place of an action.
+    #: HTTP permissions, which replace `action`.
     permissions: Annotated[tuple[dict[str, object], ...], Since(3)] = ()
     drain_ms: Annotated[int, Since(3)] = 0
 
@@ -124,7 +124,7 @@ class SetIntention:
         for problem in (*self.problems(), *missing_providers(self.entry, tx.tables.entries.get)):
             raise BadRequest(problem)
         made, tables = self.put(tx), tx.tables
-        if self.permissions:  # all of one destination are shown as one entry
+        if self.permissions:  # a destination's intentions are shown as one entry
             size = tables.intention_sizes[self.destination.lower()]
             for problem in size_problems(1 + size.permission_values, size.permission_chars):  # 1: the list of sources
                 raise BadRequest(f"with the other permissions for {self.destination}, {problem}")
@@ -172,10 +172,10 @@ class SetIntention:
 
 @dataclass(frozen=True, slots=True)
 class DeleteIntention:
-    """Delete an intention, spelled exactly so. True as well when there is none.
+    """Delete the intention with exactly this spelling. The result is True even if it does not exist.
 
-    The caller finds out first how it is spelled. So it can delete the former spelling after an update that respells it,
-    in a cluster with older servers.
+    The caller looks up the spelling first. It can thus delete the previous spelling after an update that changed only
+    the letter case, in a cluster with older servers.
     """
 
     kind: ClassVar[str] = "intention.delete"
@@ -234,10 +234,10 @@ class Intentions(PublicQuery):
 
 @dataclass(frozen=True, slots=True)
 class IntentionsFor(UnfilteredQuery):
-    """Query {(source, destination): IntentionRow} of those that can decide about connections to `destination`.
+    """Query {(source, destination): IntentionRow} of the intentions that can apply to connections to `destination`.
 
-    With `source`, only those that can decide about connections from it. Older servers ignore that field, so the caller
-    filters the rows, too.
+    `source` narrows them to connections from that service. Older servers ignore that field, so the caller filters the
+    rows, too.
     """
 
     kind: ClassVar[str] = "intention.match"

@@ -1,7 +1,7 @@
-"""Keys and values, with compare-and-set and locks.
+"""The KV store, with compare-and-set and locks.
 
-A lock is a session's name in a row: only `acquire` and `release` change it, `lock_index` counts how often the key was
-newly acquired. A plain write ignores the lock. Writing what is there already changes nothing and moves no index.
+A lock is a session's ID in a row, which only `acquire` and `release` change. `lock_index` counts how often the key was
+newly acquired. A plain write ignores the lock. Writing an unchanged value moves no index.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from rostra.server.state.watch_keys import after_prefix, directory_of, parent_di
 from rostra.wire.errors import BadRequest
 
 FLAGS_MAX = (1 << 64) - 1
-#: Prefixes of more keys than this take the index of their directory instead of the highest of their rows.
+#: A prefix with more keys than this uses its directory's index instead of the highest index of its rows.
 EXACT_PREFIX_KEYS_MAX = 4096
 #: No row has this modify_index, so a compare-and-set with it writes nothing.
 NEVER = (1 << 63) - 1
@@ -30,7 +30,7 @@ NEVER = (1 << 63) - 1
 
 @dataclass(frozen=True, slots=True)
 class SetKey:
-    """Write a key. `cas`: only if its modify_index is this, 0 = only if absent."""
+    """Write a key. `cas` is the modify_index that the key must have, or 0 if it must not exist."""
 
     kind: ClassVar[str] = "kv.set"
     key: str
@@ -204,7 +204,7 @@ class KVResource(Resource, commands=(SetKey, DeleteKey, DeleteTree), queries=(Ge
         self.kv_directories: dict[str, int] = {}  # directory -> index of the last change below it
         self.locks_of: dict[str, set[str]] = {}  # session -> keys that it holds
         self.kv: Table[str, KVRow] = Table("kv", KVRow, self._kv_changed, key=lambda row: row.key, load=self._load_keys)
-        # A key gets its tombstone when it goes and loses it when it comes back: they lie in the order of indexes.
+        # A tombstone is added on deletion and removed when the key is written again, so they are ordered by index.
         self.tombstones: Table[str, int] = Table(
             "tombstones", None, self._tombstone_changed, load=self._load_tombstones
         )
@@ -303,7 +303,7 @@ class KVResource(Resource, commands=(SetKey, DeleteKey, DeleteTree), queries=(Ge
             if made.session:
                 self.locks_of.setdefault(made.session, set()).add(key)
             self._raise_directories(key, made.modify_index)
-        if len(filled) < count:  # its name would stay when it is deleted, and every list that has it would fail
+        if len(filled) < count:  # a duplicate name would outlive its row, and break every listing of it
             raise ValueError("a key is there twice")
 
     def _load_tombstones(self, rows: Sequence[tuple[str, int]]) -> None:

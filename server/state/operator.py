@@ -20,9 +20,10 @@ MILLISECONDS_MAX, COUNT_MAX = 86_400_000, 1 << 31
 
 @dataclass(frozen=True, slots=True)
 class SetAutopilot:
-    """Replace the configuration. `cas`: only if its `modify_index` is this (0: it was never set).
+    """Replace the autopilot configuration. With `cas`, only if its `modify_index` equals `cas` (0: never set).
 
-    `auto_admit_servers` None leaves that as it is: Consul's clients write back what they read and do not know it.
+    If `auto_admit_servers` is None, it is unchanged: Consul's clients write back what they read, and do not know that
+    field.
     """
 
     kind: ClassVar[str] = "operator.autopilot"
@@ -52,7 +53,7 @@ class SetAutopilot:
         ]
 
     def apply(self, tx: Tx) -> bool:
-        """True when set; False when `cas` names another version."""
+        """Return True if the configuration was set, or False if the compare-and-set fails."""
         for problem in self.problems():
             raise BadRequest(problem)
         table = tx.tables.autopilot

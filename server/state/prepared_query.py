@@ -19,7 +19,7 @@ from rostra.wire.errors import BadRequest
 from rostra.wire.feature_level import Since
 
 TEMPLATE = "name_prefix_match"
-#: Characters of all its texts: every agent that runs queries has all of them.
+#: The maximum characters in one query's strings. Every agent that executes queries caches all of them.
 QUERY_SIZE_MAX = 16_384
 
 
@@ -28,14 +28,14 @@ class QueryRow(NamedTuple):
     name: str = ""
     session: str = ""
     token: str = ""
-    template: str = ""  # "" or TEMPLATE: then it is found by every name that begins with its own
+    template: str = ""  # "" or TEMPLATE, which matches every name that has its name as a prefix
     regexp: str = ""
     remove_empty_tags: bool = False
     service: str = ""
     only_passing: bool = False
     connect: bool = False
     near: str = ""
-    ignore_check_ids: tuple[str, ...] | None = None  # None where nothing was given, which is shown
+    ignore_check_ids: tuple[str, ...] | None = None  # None if omitted, which the API shows
     tags: tuple[str, ...] | None = None  # `!a`: instances without the tag `a`
     node_meta: dict[str, str] | None = None
     service_meta: dict[str, str] | None = None
@@ -49,9 +49,9 @@ class QueryRow(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class SetQuery:
-    """Create or replace a query. `query` has the fields of QueryRow by name, without id and indexes.
+    """Create or replace a prepared query. `query` has the fields of QueryRow by name, without id and indexes.
 
-    `id` is chosen before the log. `exists`: there must be one, which is replaced.
+    `id` is chosen before logging. If `exists` is set, the query must exist and is replaced.
     """
 
     kind: ClassVar[str] = "query.set"
@@ -74,7 +74,7 @@ class SetQuery:
         row = decode_row(
             QueryRow, self.query, "prepared query", id=self.id, create_index=created, modify_index=tx.index
         )
-        if old is not None and row.token == HIDDEN:  # as it was shown
+        if old is not None and row.token == HIDDEN:  # a redacted token was written back
             row = row._replace(token=old.token)
         row = row._replace(node_meta=_in_order(row.node_meta), service_meta=_in_order(row.service_meta))
         _check(tables, row)
@@ -140,7 +140,7 @@ class QueryResource(Resource, commands=(SetQuery, DeleteQuery), queries=(Queries
     """Prepared queries, by name and by session."""
 
     def declare(self) -> None:
-        self.query_by_name: dict[str, str] = {}  # folded name -> id; "" is that of the template for all names
+        self.query_by_name: dict[str, str] = {}  # folded name -> id; "" is the catch-all template
         self.queries_of: dict[str, list[str]] = {}  # session -> ids
         self.prepared_queries: Table[str, QueryRow] = Table(
             "queries", QueryRow, self._query_changed, key=lambda row: row.id, ordered=True

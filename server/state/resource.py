@@ -21,7 +21,7 @@ R = TypeVar("R")
 
 Pair = tuple[str, str]
 
-#: What a restore can leave as it is (`rostra snapshot restore -keep=ca`). A table may belong to one of them.
+#: The parts of the state that a restore can keep (`rostra snapshot restore -keep=ca`). A table may belong to one.
 PARTS = ("acl", "ca", "operator")
 
 
@@ -177,7 +177,7 @@ class Resource:
         for floor in self.deletions:
             self.floors.put(floor, 1)
         tables = [part for part in vars(self).values() if isinstance(part, Table)]
-        #: In the order of loading: what is derived from two tables finds the first one filled.
+        #: All tables in loading order, which matters for data that is derived from two tables.
         self.all: tuple[Table[Any, Any], ...] = (*tables[2:], *tables[:2])
         names = sorted(table.name for table in tables)
         if len(set(names)) < len(names):

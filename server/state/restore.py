@@ -17,7 +17,7 @@ from rostra.server.state.snapshot import Loader
 from rostra.server.state.transaction import ServerCommand, Tables, Tx
 from rostra.wire.errors import BadRequest, Conflict
 
-#: Of chunks with 256 KiB: 1 GiB.
+#: The maximum number of staged chunks: 1 GiB at 256 KiB each.
 CHUNKS_MAX = 4096
 _OTHER = "another state was sent meanwhile, or this one too slowly: nothing was replaced"
 

@@ -15,7 +15,7 @@ KEYS_MAX = 65_536
 
 class RevokedRow(NamedTuple):
     key_hash: str
-    name: str  # that the node had
+    name: str  # the node's name at the time
     at_ms: int
 
 
@@ -61,7 +61,7 @@ class RestoreKey:
 
 @dataclass(frozen=True, slots=True)
 class RevokedKeys(UnfilteredQuery):
-    """{key hash: RevokedRow}."""
+    """Query {key hash: RevokedRow} of all revoked keys."""
 
     kind: ClassVar[str] = "node.revoked"
 

@@ -90,13 +90,13 @@ class CheckRow(NamedTuple):
     modify_index: int = 0
 
 
-#: Keys of a check's `definition`, which every version stores and passes on. Its agent sets the first while the check
-#: flaps. The second is in answers only: the true status of a check that the guard shows as passing.
+#: Keys of a check's `definition`, which every version stores and passes on. The agent sets FLAP_SCORE while the check
+#: flaps. GUARDED occurs only in query results: the true status of a check that the health guard shows as passing.
 FLAP_SCORE, GUARDED = "FlapScore", "Guarded"
-#: Further keys of `definition`, by the field of the check itself that each one stores.
+#: Top-level check field -> the key of `definition` that stores it.
 BESIDE_DEFINITION = {"ExposedPort": "CheckExposedPort", "Interval": "CheckInterval", "Timeout": "CheckTimeout"}
 NODE_MAINTENANCE, SERVICE_MAINTENANCE = "_node_maintenance", "_service_maintenance:"
-#: With a proxy's ID: the check in which an agent reports the problems of that proxy.
+#: The ID prefix of the check in which an agent reports a proxy's problems. The proxy's ID follows.
 PROXY_PROBLEM = "_envoy:"
 
 
@@ -220,7 +220,7 @@ class MemberRow(NamedTuple):
     create_index: int = 0
     modify_index: int = 0
     voter: bool = False  # in the replicated member list of Raft
-    issuer: Annotated[str, Since(3)] = ""  # hash of the CA of its certificate, as far as it was reported
+    issuer: Annotated[str, Since(3)] = ""  # hash of the CA that issued its certificate, if reported
 
 
 class ClusterRow(NamedTuple):
@@ -232,7 +232,7 @@ class ClusterRow(NamedTuple):
     created_at_ms: int = 0
     create_index: int = 0
     modify_index: int = 0
-    level: Annotated[int, Since(3)] = FIRST_LEVEL  # in force, see wire/feature_level.py
+    level: Annotated[int, Since(3)] = FIRST_LEVEL  # the current feature level: wire/feature_level.py
 
 
 class CaRow(NamedTuple):
@@ -254,6 +254,6 @@ class AutopilotRow(NamedTuple):
     max_trailing_logs: int = 250
     min_quorum: int = 0
     server_stabilization_time_ms: int = 10_000
-    auto_admit_servers: bool = False  # whoever holds `encrypt` may become a server, and has every secret then
+    auto_admit_servers: bool = False  # any node with `encrypt` may become a server, and so get all secrets
     create_index: int = 0
     modify_index: int = 0

@@ -38,7 +38,7 @@ class CreateSession:
     ttl_ms: int = 0
     node_checks: tuple[str, ...] = ("serfHealth",)
     service_checks: tuple[str, ...] = ()
-    # These fields are sent only where they say more than those above: older servers cannot apply them.
+    # These fields are sent only if those above cannot express the request, because older servers cannot apply them.
     checks: tuple[str, ...] = ()
     ttl: str = ""
     lock_delay_ns: int = -1

@@ -28,11 +28,11 @@ CLIENTS = "clients"
 
 _pack = msgpack.Packer(use_bin_type=True).pack
 
-#: Rows copied in one step: about 0.5 ms where they are spread over memory.
+#: Rows copied in one step: about 0.5 ms if they are scattered in memory.
 COPY_ROWS = 20_000
-#: A client takes as long to copy as so many rows, and each of its results as two.
+#: The cost of copying one client, counted in rows. Each of its results costs two more.
 _ROWS_OF_A_CLIENT = 20
-#: What one chunk carries: about 0.2 ms to pack, 1 ms to load. A single larger row has a chunk of its own.
+#: The size limits of a chunk: about 0.2 ms to pack, 1 ms to load. A single larger row has a chunk of its own.
 CHUNK_ROWS = 256
 CHUNK_BYTES = 256 << 10
 
@@ -110,7 +110,7 @@ def _copied(
     for table in tables.all:
         rows, copied = rows_of(table), list[object]()
         copies.append((table.name, copied))
-        # A table whose rows do not name their key is carried as pairs.
+        # A table whose rows do not contain their key is stored as (key, row) pairs.
         source = iter(rows.items() if table.make is None else rows.values())
         while part := list(islice(source, COPY_ROWS)):
             copied += part if table.width is None else [row[: table.width] for row in part]

@@ -32,7 +32,7 @@ from rostra.wire.errors import RostraError
 
 #: Each server records its history checksum at multiples of this index. The leader logs its own for comparison.
 CHECKPOINT_ENTRIES = 10_000
-#: So much is packed at a time for the history (an array of fewer than 16 or 65,536 items has a head of 1 or 3 bytes).
+#: Items packed at a time for the history checksum. The array header has 1 byte below 16 items, and 3 below 65,536.
 _FOLD_ITEMS = 192
 #: The leader caches the decoded commands that it proposes, up to this entry size and this number of entries.
 _EXPECTED_BYTES_MAX, _EXPECTED_MAX = 4096, 8192
@@ -66,7 +66,7 @@ class Evaluation(Generic[R]):
         self.keys = query.keys(view)
         self.watch_keys: tuple[str, ...] = tuple(view.watch_keys)
         self.index = view.index
-        self.hides = False  # rows were left out that `can` may not see
+        self.hides = False  # whether rows were omitted that the caller may not see
         self._at = 0
 
     @property
@@ -102,7 +102,7 @@ class Store:
         self.internal_errors: dict[str, int] = {}  # text of an unexpected exception in a command -> how often
         self._decoders = commands.decoders
         self._tx = Tx(self.tables)
-        self.cluster_id = ""  # as the bootstrap has named it
+        self.cluster_id = ""  # set by the Bootstrap command
         #: The invalidations of the entries being applied, and their effects on this server's timers.
         self._invalidations: list[Invalidations] = []
         self._effects: list[tuple[object, ...]] = []
@@ -111,8 +111,8 @@ class Store:
         self._ring_after = 1  # the ring has every invalidation after this index
         self.recent: deque[recent.Change] = deque(maxlen=recent.KEPT_MAX)
         self._checkpoints: dict[int, int] = {}
-        #: A checksum over every change and result from the beginning: servers that differ in it have applied the log
-        #: differently. Carried by snapshots, since it does not follow from rows.
+        #: A checksum of every change and result so far. Servers whose checksums differ have applied the log
+        #: differently. Snapshots include it, since it cannot be derived from the rows.
         self.history = 0
         self._done: list[object] = []  # changes and results not yet in `history`
         #: Commands that this server has decoded already, when it proposed them; see `expect`.
@@ -404,5 +404,5 @@ class Store:
         self._checkpoints.clear()
 
 
-#: Differs between versions whose rows have different fields; the upper 16 of 64 bits.
+#: The upper 16 bits of a 64-bit checkpoint. They differ between versions whose rows have different fields.
 _HISTORY_FORMAT = crc32(_pack([(t.name, getattr(t.make, "_fields", ())) for t in Tables().all])) >> 16 << 48

@@ -24,7 +24,7 @@ R = TypeVar("R")
 
 Key = str | tuple[str, ...]
 
-#: A command that has more rows than this to change does it in parts, see `Tx.left`: about a millisecond each.
+#: A command that changes more rows than this is applied in parts of about a millisecond each: see `Tx.left`.
 PART_ROWS = 256
 
 
@@ -108,12 +108,12 @@ class Tx:
         self.replacement: tuple[Tables, int] | None = None
         #: The resume state of a partly applied command, which is then applied again at the same index. None: finished.
         self.left: Any = None
-        #: (table, key, the row before, the row after) of every change, in order; None: there is none.
+        #: (table, key, old row, new row) of every change, in order. A missing row is None.
         self.changes: list[tuple[Table[Any, Any], object, object, object]] = []
 
     def begin(self, index: int, cluster_id: str, at_ms: int, actor: str) -> None:
         """Start the next command. The previous command's changes must have been committed or rolled back."""
-        self.index = index  # what a row that is written now has as its modify_index
+        self.index = index  # the modify_index of the rows that this command writes
         self.cluster_id = cluster_id
         self.at_ms = at_ms  # for display only: nothing may be decided by it
         self.actor = actor

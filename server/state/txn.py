@@ -136,11 +136,11 @@ _PARTS = Vocabulary((SetKey, DeleteKey, DeleteTree, Register, Deregister, *LOOKS
 
 @dataclass(frozen=True, slots=True)
 class Transact:
-    """Do all parts, in their order, or nothing. Each is (its kind, its fields).
+    """Apply all parts in order, or none. Each part is (kind, fields).
 
-    `is_aborted`: the agent has already refused another operation of the request. The parts run only to report their own
-    errors and are always rolled back. The outcome then has an additional error, at the position after the last part.
-    `is_large`: it has more than SMALL_PARTS_MAX parts, which older servers refuse.
+    `is_aborted` means that the agent has already refused another operation of the request. The parts then run only to
+    report their own errors and are always rolled back. The outcome has an additional error, at the position after the
+    last part. `is_large` marks more than SMALL_PARTS_MAX parts, which older servers refuse.
     """
 
     kind: ClassVar[str] = "txn.apply"
@@ -203,10 +203,10 @@ class Looks:
         self.is_filtered = False
 
     def outcome(self, tables: Tables, can: Authorizer = EVERYTHING, who: str = "") -> Outcome:
-        """Return what the parts see now, all at one moment. `who` names the caller in errors.
+        """Evaluate all parts at the current index, and return their outcome. `who` names the caller in errors.
 
-        A check of a key that the caller may not read is an error. Any other read of it gives nothing, whether or not
-        the key exists.
+        A condition on a key that the caller may not read is an error. A plain read of such a key returns nothing,
+        whether or not the key exists.
         """
         checks = ((at, part) for at, part in enumerate(self._parts) if _is_check(part))
         if denied := _denied(checks, can, who, tables):
@@ -272,7 +272,7 @@ def _do(part: Any, tx: Tx) -> Iterable[Row]:
     if needs_node and tables.node_name(part.node) not in tables.nodes.rows:
         raise BadRequest("Missing node registration")
     done = part.apply(tx)
-    while tx.left is not None:  # a transaction is applied at once
+    while tx.left is not None:  # a transaction is never applied in steps
         part.apply(tx)
     if done is False:
         raise Conflict(_refusal(part))
