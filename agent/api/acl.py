@@ -105,7 +105,6 @@ _TOKEN = Table(
     tuple(field for field in _SHOWN if field.name != "expiration_time"),
     fields(types.TEXT, "expiration_time"),
 )
-_QUESTION = Table(fields(types.TEXT, "resource access segment"), is_strict=False)
 
 Json = dict[str, Any]
 _Linkable = type[Policies] | type[Roles]

@@ -13,7 +13,7 @@ import random
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Any, Literal
+from typing import Literal
 
 from rostra.agent.cluster.cache import Entry, Live, Moment, Rendered, Rendering, RowSet
 from rostra.agent.cluster.interface import Barrier, Mode
@@ -24,6 +24,7 @@ from rostra.agent.http.routing import JSON_TYPE, Request, Response
 from rostra.agent.views.api_json import filtered
 from rostra.agent.views.near import OF_NODES, apart, nearest_first, nearness, pieces_in
 from rostra.runtime.filter import Fields, Test, compiled, conditions
+from rostra.server.state.protocols import Query
 from rostra.server.state.transaction import UnfilteredQuery
 from rostra.wire.durations import SECOND, parse_duration
 from rostra.wire.errors import BadRequest
@@ -107,7 +108,7 @@ def age_s_max(request: Request) -> float:
 async def answer(
     request: Request,
     agent: Agent,
-    query: Any,
+    query: Query[object],
     view: Rendering,
     *,
     options: ReadOptions | None = None,
@@ -228,7 +229,7 @@ def compile_filter(request: Request, fields: Fields) -> Test:
 
 
 async def _block(
-    request: Request, agent: Agent, query: Any, view: Rendering, options: ReadOptions
+    request: Request, agent: Agent, query: Query[object], view: Rendering, options: ReadOptions
 ) -> tuple[RowSet[object], Rendered, int, Barrier]:
     results, seen = agent.results, options.index
     loop = asyncio.get_running_loop()

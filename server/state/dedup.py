@@ -2,7 +2,7 @@
 
 A client numbers its writes, and sends with each the lowest number whose result it may still ask for. Results are
 dropped by that number, never by time. The client that wrote least recently is evicted first. This is replicated state,
-included in snapshots. `Store.apply_all` uses it for every entry.
+included in snapshots. `Store` (`store.py`) looks up each entry here before it applies the entry.
 """
 
 from __future__ import annotations

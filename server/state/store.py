@@ -192,7 +192,7 @@ class Store:
         if client_id:
             client = clients.rows.get(client_id)
             if client is not None and (earlier := client.results.get(sequence)) is not None:
-                return earlier
+                return earlier  # deduplicate: this write was already applied
             if refusal := clients.refusal(client, sequence, first):
                 return refusal
         index = self.index + 1
