@@ -495,13 +495,13 @@ class Server:
             host=s.advertise,
             port=self.rpc_port,
             candidates=self._candidates,
-            asking=lambda: {**self._bootstrap.asking(), **self._roster.introduction()},
+            join_request=lambda: {**self._bootstrap.join_request(), **self._roster.introduction()},
             ask=self._call_bootstrap,
             moved=self._roster.moved,
             introduce=self._introduce,
-            hear=self._roster.hear,
+            accept_introduction=self._roster.accept_introduction,
         )
-        self._tasks.supervise("standing", rediscovery.keep)
+        self._tasks.supervise("standing", rediscovery.run)
 
     # -- who the servers are ------------------------------------------------------------------------------------
 

@@ -45,7 +45,7 @@ async def found(
         await _initialize_cluster(node, members)
     if autopilot and not node.tables.autopilot.rows:
         await node.own_write(SetAutopilot(**autopilot, cas=0), hold_s=5)
-    await roster.keep_rows()
+    await roster.sync_rows()
     if not node.tables.roots.rows:
         await _initialize_mesh_ca(node, mesh_ca)
     if entries:

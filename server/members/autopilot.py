@@ -1,6 +1,6 @@
 """Autopilot: the leader tracks the servers' health, promotes stable learners and removes dead servers.
 
-`judge` and `plan` are pure: they turn what is known about the servers into health and next steps. `Autopilot` tracks
+`is_healthy` and `plan` are pure: they turn what is known about the servers into health and next steps. `Autopilot` tracks
 how long each server has been stable or dead, and carries out the steps through the roster, one configuration change at
 a time. Rules and names follow Consul's, with one difference: a dead server is not removed while that would gain
 nothing, so a server that merely restarts can vote again at once.
@@ -29,7 +29,7 @@ HEARTBEATS_MISSED = 4
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class Observation:
     """The leader's current observations of one server."""
 
     member: Member
@@ -46,7 +46,7 @@ class Seen:
 class Health:
     """A server's health and when it last changed. Times are on the leader's monotonic clock."""
 
-    seen: Seen
+    seen: Observation
     healthy: bool
     since: float  # healthy, or not, for this long
     dead_since: float | None = None
@@ -59,7 +59,7 @@ class Step:
     name: str
 
 
-def judge(seen: Seen, config: AutopilotRow, heartbeat_s: float) -> bool:
+def is_healthy(seen: Observation, config: AutopilotRow, heartbeat_s: float) -> bool:
     """Decide whether a server is healthy enough to vote."""
     if seen.is_leader:
         return True
@@ -72,14 +72,14 @@ def judge(seen: Seen, config: AutopilotRow, heartbeat_s: float) -> bool:
     )
 
 
-def follow(
-    before: Mapping[str, Health], seen: Iterable[Seen], config: AutopilotRow, heartbeat_s: float, now: float
+def update_health(
+    before: Mapping[str, Health], seen: Iterable[Observation], config: AutopilotRow, heartbeat_s: float, now: float
 ) -> dict[str, Health]:
     """Return each server's health by id, updated from its previous health."""
     found = {}
     for one in seen:
         old = before.get(one.member.id)
-        healthy = judge(one, config, heartbeat_s)
+        healthy = is_healthy(one, config, heartbeat_s)
         is_dead = one.status in ("failed", "left") and not one.is_up and not one.is_leader
         found[one.member.id] = Health(
             one,
@@ -154,7 +154,7 @@ def _admissions(
 
 
 def _is_expected(waiting: Waiting, row: MemberRow | None, invited: Collection[str]) -> bool:
-    return returns(waiting, row) or (waiting.key_hash in invited and not was_removed(waiting, row))
+    return is_returning(waiting, row) or (waiting.key_hash in invited and not was_removed(waiting, row))
 
 
 def was_removed(waiting: Waiting, row: MemberRow | None) -> bool:
@@ -162,7 +162,7 @@ def was_removed(waiting: Waiting, row: MemberRow | None) -> bool:
     return row is not None and row.key_hash == waiting.key_hash and row.role == "server" and row.status == "left"
 
 
-def returns(waiting: Waiting, row: MemberRow | None) -> bool:
+def is_returning(waiting: Waiting, row: MemberRow | None) -> bool:
     """Return whether autopilot removed this server while it was dead. One that an operator removed has status
     "left".
     """
@@ -226,8 +226,8 @@ class Autopilot:
             self._health, self.rounds = {}, 0  # start afresh in the next term
             return
         await self._node.leader_index("default")  # raises NoLeader if leadership was lost
-        await self._roster.keep_rows()
-        servers = self._look()
+        await self._roster.sync_rows()
+        servers = self._update_health()
         self.rounds += 1
         waiting, rows = self._roster.waiting(), self._node.store.tables.members.rows
         if not raft.members_committed:
@@ -257,11 +257,11 @@ class Autopilot:
         else:
             await self._roster.admit(node_id=step.node_id)
 
-    def _look(self) -> Sequence[Health]:
-        self._health = follow(self._health, self._seen(), self.config, self._heartbeat_s, self._now())
+    def _update_health(self) -> Sequence[Health]:
+        self._health = update_health(self._health, self._observe(), self.config, self._heartbeat_s, self._now())
         return list(self._health.values())
 
-    def _seen(self) -> list[Seen]:
+    def _observe(self) -> list[Observation]:
         raft, rows = self._node.raft, self._node.store.tables.members
         if raft is None or not raft.is_leader:
             raise NoLeader
@@ -272,7 +272,7 @@ class Autopilot:
             row, peer = rows.get(member.name), peers.get(member.id)
             known = row is not None and row.key_hash == member.key_hash
             found.append(
-                Seen(
+                Observation(
                     member,
                     status=row.status if row is not None and known else "",
                     version=row.version if row is not None and known else "",
@@ -289,7 +289,7 @@ class Autopilot:
         """Return {healthy, failure_tolerance, leader, term, servers: […]}, with times in ms. Raises NoLeader on a
         follower.
         """
-        servers = self._look()
+        servers = self._update_health()
         raft = self._node.raft
         assert raft is not None
         to_wall = self._wall() - self._now()

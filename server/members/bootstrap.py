@@ -61,7 +61,7 @@ Ask = Callable[[str, str, dict[str, object]], Awaitable[tuple[dict[str, object],
 
 
 @dataclass(slots=True)
-class _Line:
+class _CallState:
     """The state of the calls of one kind to one address."""
 
     due: float = 0.0
@@ -115,10 +115,12 @@ class Bootstrap:
                 f" server: on another one run `rostra operator raft remove-peer -id={me.node_id}`, empty the data"
                 f" directory here, start it again, and admit it with `rostra operator raft add-peer {me.name}`"
             )
-        founds = 0 if suffrage == REPLICA else expect
-        self._protocol = BootstrapProtocol(me, founds, stored, has_data=has_data, suffrage=suffrage, version=version)
+        effective_expect = 0 if suffrage == REPLICA else expect
+        self._protocol = BootstrapProtocol(
+            me, effective_expect, stored, has_data=has_data, suffrage=suffrage, version=version
+        )
         self._limited = _log.RateLimited(log, now=now)
-        self._lines: dict[tuple[str, str], _Line] = {}
+        self._call_states: dict[tuple[str, str], _CallState] = {}
         self._own: set[str] = {me.host_port}
         self._wake = asyncio.Event()
         self.status = "committed" if stored.committed else "not started"
@@ -130,29 +132,29 @@ class Bootstrap:
 
     def note_started(self) -> None:
         """Record that the Raft log exists, so that a later start can detect its loss. Raises OSError."""
-        self._keep(replace(self._protocol.stored, started=True))
+        self._store(replace(self._protocol.stored, started=True))
 
     def hello(self) -> dict[str, object]:
         """Return this server's description of itself for bootstrap messages."""
         return self._protocol.hello()
 
-    def asking(self) -> dict[str, object]:
+    def join_request(self) -> dict[str, object]:
         """Return the arguments of a join request, which also serves to check that this server is still a member."""
-        return self._protocol.asking()
+        return self._protocol.join_request()
 
     def handle(self, kind: str, args: Mapping[str, object], peer_key_hash: str) -> dict[str, object]:
         """Handle a bootstrap request from the server with the TLS-verified `peer_key_hash`. Raises RostraError."""
         before = self._protocol.hello()
         stored, reply = self._protocol.answer(kind, args, peer_key_hash, self._now())
         try:
-            self._keep(stored)
+            self._store(stored)
         except OSError as e:
             raise Internal(f"{self._path}: {e.strerror}") from None
         peer = self._protocol.peers.get(peer_key_hash)
         if peer is not None and kind == HELLO and peer.reached_at == -math.inf:
-            self._line(peer.info.host_port, HELLO).due = 0.0  # a new peer: send it a hello now
+            self._call_state(peer.info.host_port, HELLO).due = 0.0  # a new peer: send it a hello now
         if before["prepared"] != reply["prepared"]:
-            self._tell_all()
+            self._schedule_hellos()
         self._wake.set()
         return reply
 
@@ -179,36 +181,36 @@ class Bootstrap:
                 if not addresses and self._protocol.expect < 1 and self._protocol.stored.prepared is None:
                     self._remark(Remark("warn", "no cluster yet: give -bootstrap-expect=N or -retry-join", {}))
                 late = self._now() - started > FIRST_ROUND_S
-                plan = self._settle(late or all(self._line(a, HELLO).tried for a in addresses))
+                plan = self._settle(late or all(self._call_state(a, HELLO).tried for a in addresses))
                 for remark in plan.remarks:
                     self._remark(remark)
                 wanted = [*plan.calls, *(Call(a, HELLO, {}) for a in addresses)]
                 for c in wanted:
-                    line = self._line(c.address, c.kind)
-                    if not line.busy and line.due <= self._now():
-                        line.busy, line.due = True, 0.0
-                        tasks.start(f"{c.kind} {c.address}", self._ask(c, call, line, period_s, call_timeout_s))
+                    state = self._call_state(c.address, c.kind)
+                    if not state.busy and state.due <= self._now():
+                        state.busy, state.due = True, 0.0
+                        tasks.start(f"{c.kind} {c.address}", self._ask(c, call, state, period_s, call_timeout_s))
                 if self.committed is None:
                     await self._sleep(period_s)
             if self._protocol.existing is None:
-                await self._tell_committed(membership, call, tasks)
+                await self._announce_commit(membership, call, tasks)
         self.status = "committed"
         log.info("cluster", id=membership.cluster_id, members=[m.name for m in membership.members])
         return membership
 
     def _settle(self, all_tried: bool) -> BootstrapPlan:
         """Plan repeatedly until the plan has nothing more to store."""
-        founder = self._protocol
-        if founder.look(self._now()):
-            self._tell_all()
+        protocol = self._protocol
+        if protocol.update_visible(self._now()):
+            self._schedule_hellos()
         while True:
-            plan = founder.plan(self._now(), all_tried=all_tried)
-            if plan.stored == founder.stored:
+            plan = protocol.plan(self._now(), all_tried=all_tried)
+            if plan.stored == protocol.stored:
                 return plan
-            self._keep(plan.stored)
-            self._tell_all()
+            self._store(plan.stored)
+            self._schedule_hellos()
 
-    def _keep(self, stored: Stored) -> None:
+    def _store(self, stored: Stored) -> None:
         if stored == self._protocol.stored:
             return
         self._save(stored)
@@ -220,14 +222,18 @@ class Bootstrap:
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_durably(self._path, dump(stored))
 
-    async def _ask(self, c: Call, call: Ask, line: _Line, period_s: float, timeout_s: float) -> None:
+    async def _ask(self, c: Call, call: Ask, state: _CallState, period_s: float, timeout_s: float) -> None:
         began, delay_s = self._now(), period_s
         try:
             # Otherwise, servers that start together on a busy machine would time out and retry forever.
-            async with asyncio.timeout(timeout_s * 2 ** min(line.failures, LONGER_MAX)):
+            async with asyncio.timeout(timeout_s * 2 ** min(state.failures, LONGER_MAX)):
                 # Send the current state, not the state when the call was planned.
                 args = (
-                    self._protocol.hello() if c.kind == HELLO else self._protocol.asking() if c.kind == JOIN else c.args
+                    self._protocol.hello()
+                    if c.kind == HELLO
+                    else self._protocol.join_request()
+                    if c.kind == JOIN
+                    else c.args
                 )
                 reply, key_hash = await call(c.address, c.kind, args)
             took_s = self._now() - began
@@ -236,15 +242,15 @@ class Bootstrap:
                 self._own.add(c.address)
             elif c.kind == JOIN:
                 delay_s = JOIN_EVERY_S
-                self._keep(self._protocol.answered(reply, key_hash))
-            line.failures = 0
+                self._store(self._protocol.handle_join_reply(reply, key_hash))
+            state.failures = 0
             if reason := reply.get("reason"):
                 self._limited.info(
                     "a server rejected the bootstrap proposal", key=c.address, address=c.address, reason=str(reason)
                 )
         except Exception as e:  # a network error, another program or another version: retry later
-            line.failures += 1
-            delay_s = min(2.0, period_s * 2**line.failures)
+            state.failures += 1
+            delay_s = min(2.0, period_s * 2**state.failures)
             if c.kind == JOIN:
                 self._protocol.leader = ""  # others may know who leads now
             waiting = isinstance(e, (TimeoutError, ConnectionRefusedError))
@@ -252,30 +258,30 @@ class Bootstrap:
             reason = e.message if isinstance(e, RostraError) else explain(e)
             level("server cannot be reached", key=c.address, address=c.address, reason=reason)
         finally:
-            line.busy, line.tried = False, True
+            state.busy, state.tried = False, True
             # A hello that became due during the call stays due.
-            line.due = 0.0 if line.due < 0 else self._now() + delay_s
+            state.due = 0.0 if state.due < 0 else self._now() + delay_s
             self._wake.set()
 
-    def _tell_all(self) -> None:
+    def _schedule_hellos(self) -> None:
         """Schedule an immediate hello to every server, because its content has changed."""
-        for (address, kind), line in self._lines.items():
-            if kind == HELLO and not line.failures and address not in self._own:
-                line.due = -1.0
+        for (address, kind), state in self._call_states.items():
+            if kind == HELLO and not state.failures and address not in self._own:
+                state.due = -1.0
 
-    async def _tell_committed(self, membership: Membership, call: Ask, tasks: Tasks) -> None:
+    async def _announce_commit(self, membership: Membership, call: Ask, tasks: Tasks) -> None:
         """Announce the commit, which saves the others a round. A server that misses it learns from the next hello."""
-        founder = self._protocol
+        protocol = self._protocol
 
         async def tell(member: ServerInfo) -> None:
             try:
-                c = founder._call(member, COMMIT, {"cluster_id": membership.cluster_id})
+                c = protocol._call(member, COMMIT, {"cluster_id": membership.cluster_id})
                 await call(c.address, c.kind, c.args)
             except Exception as e:
                 log.debug("commit not delivered", server=member.name, reason=str(e))
 
-        known = {k for k, p in founder.peers.items() if p.cluster_id == membership.cluster_id}
-        others = [m for m in membership.members if m.key_hash not in known | {founder.me.key_hash}]
+        known = {k for k, p in protocol.peers.items() if p.cluster_id == membership.cluster_id}
+        others = [m for m in membership.members if m.key_hash not in known | {protocol.me.key_hash}]
         if others:
             await asyncio.wait([tasks.start(f"commit {m.name}", tell(m)) for m in others], timeout=0.5)
 
@@ -290,13 +296,13 @@ class Bootstrap:
         found = dict.fromkeys([*given, *heard, *hearsay][: 2 * PEERS_MAX])
         return [a for a in found if a not in self._own]
 
-    def _line(self, address: str, kind: str) -> _Line:
-        line = self._lines.get((address, kind))
-        if line is None:
-            if len(self._lines) >= 8 * PEERS_MAX:
-                self._lines = {k: v for k, v in self._lines.items() if v.busy}
-            line = self._lines[address, kind] = _Line()
-        return line
+    def _call_state(self, address: str, kind: str) -> _CallState:
+        state = self._call_states.get((address, kind))
+        if state is None:
+            if len(self._call_states) >= 8 * PEERS_MAX:
+                self._call_states = {k: v for k, v in self._call_states.items() if v.busy}
+            state = self._call_states[address, kind] = _CallState()
+        return state
 
     def _remark(self, remark: Remark) -> None:
         self.status = remark.event

@@ -150,17 +150,17 @@ def parse_membership(data: object) -> Membership:
     return Membership(text(data, "cluster_id"), datacenter, tuple(members))
 
 
-def parse_server(said: object) -> ServerInfo:
+def parse_server(hello: object) -> ServerInfo:
     """Parse the sender of a bootstrap message. Raises BadRequest."""
-    if not isinstance(said, Mapping):
+    if not isinstance(hello, Mapping):
         raise BadRequest("not a greeting")
     return ServerInfo(
-        text(said, "node_id"),
-        text(said, "name"),
-        text(said, "address"),
-        number(said, "rpc_port", 65535),
-        text(said, "key_hash"),
-        text(said, "datacenter"),
+        text(hello, "node_id"),
+        text(hello, "name"),
+        text(hello, "address"),
+        number(hello, "rpc_port", 65535),
+        text(hello, "key_hash"),
+        text(hello, "datacenter"),
     )
 
 

@@ -117,7 +117,7 @@ class BootstrapProtocol:
         self._holding_since: tuple[str, float] = ("", 0.0)
         self._sees: frozenset[str] = frozenset()
 
-    # -- what others are told -----------------------------------------------------------------------------------
+    # -- outgoing hellos ----------------------------------------------------------------------------------------
 
     def hello(self, stored: Stored | None = None) -> dict[str, object]:
         """Return this server's description of itself, which every request and response carries."""
@@ -140,17 +140,17 @@ class BootstrapProtocol:
             "servers": [p.info.host_port for p in self.peers.values() if p.reached_at > -math.inf][:16],
         }
 
-    # -- what others say ----------------------------------------------------------------------------------------
+    # -- incoming messages --------------------------------------------------------------------------------------
 
     def note(
-        self, said: Mapping[str, object], key_hash: str, now: float, *, address: str = "", took_s: float = 0.0
+        self, hello: Mapping[str, object], key_hash: str, now: float, *, address: str = "", took_s: float = 0.0
     ) -> bool:
         """Record a server's hello. Return True if the hello is this server's own.
 
         `address` is where the server was reached, in `took_s` seconds, or "" if it called us. Raises BadRequest, or
         Denied if the hello names another key than TLS verified.
         """
-        peer = _parse_hello(said)
+        peer = _parse_hello(hello)
         if peer.info.key_hash != key_hash:
             raise Denied(f"server {peer.info.name} claims a key that is not its own")
         if peer.instance == self.instance:
@@ -173,7 +173,7 @@ class BootstrapProtocol:
     def _is_mine(self, cluster_id: str) -> bool:
         return any(m is not None and m.cluster_id == cluster_id for m in (self.stored.prepared, self.stored.committed))
 
-    def look(self, now: float) -> bool:
+    def update_visible(self, now: float) -> bool:
         """Update the set of visible servers. Return True if it changed, so that the others should be told."""
         sees = frozenset(k for k, p in self.peers.items() if self._is_fresh(p, now))
         changed = sees != self._sees
@@ -266,13 +266,13 @@ class BootstrapProtocol:
             return self.stored
         return replace(self.stored, refused=(*refused, cluster_id))
 
-    # -- being let into a cluster -------------------------------------------------------------------------------
+    # -- joining an existing cluster ----------------------------------------------------------------------------
 
-    def asking(self) -> dict[str, object]:
+    def join_request(self) -> dict[str, object]:
         """Return the arguments of a JOIN request: this server's identity and the suffrage that it wants."""
         return {**self.hello(), "suffrage": self._suffrage, "version": self._version}
 
-    def answered(self, reply: Mapping[str, object], key_hash: str) -> Stored:
+    def handle_join_reply(self, reply: Mapping[str, object], key_hash: str) -> Stored:
         """Return the state to store after a response to JOIN. Raises BadRequest if the response is inconsistent."""
         self.leader, self.counted_on = text(reply, "leader") if reply.get("leader") else "", ""
         existing, stored = self.existing, self.stored
@@ -304,11 +304,11 @@ class BootstrapProtocol:
         asked = [self.leader] if self.leader else found[:JOIN_AT_ONCE]
         return tuple(Call(address, JOIN, {}) for address in asked)
 
-    # -- what to do ---------------------------------------------------------------------------------------------
+    # -- planning -----------------------------------------------------------------------------------------------
 
     def plan(self, now: float, *, all_tried: bool = True) -> BootstrapPlan:
         """Return the next steps. `all_tried` means that every candidate has responded, failed or timed out once."""
-        self.look(now)
+        self.update_visible(now)
         if self.stored.committed is not None:
             return BootstrapPlan(self.stored)
         if self.stored.prepared is not None:
@@ -334,7 +334,7 @@ class BootstrapProtocol:
                 return BootstrapPlan(replace(self._refuse(held.cluster_id), prepared=None))
         if held.members[0].key_hash != self.me.key_hash and waited_s < PATIENCE_S:
             return BootstrapPlan(self.stored)
-        if waited_s >= PATIENCE_S and self._could_found_another(held, now):
+        if waited_s >= PATIENCE_S and self._could_bootstrap_another(held, now):
             calls = [self._call(m, REFUSE, {"cluster_id": held.cluster_id}) for m in lacking]
         else:
             calls = [self._call(m, PREPARE, {"proposal": dump_membership(held)}) for m in lacking]
@@ -354,7 +354,7 @@ class BootstrapProtocol:
             )
         return BootstrapPlan(self.stored, tuple(calls), tuple(remarks))
 
-    def _could_found_another(self, held: Membership, now: float) -> bool:
+    def _could_bootstrap_another(self, held: Membership, now: float) -> bool:
         here = {self.me, *(p.info for p in self._willing(now))}
         return len(here) >= self.expect and not here.issuperset(held.members)
 
@@ -375,11 +375,11 @@ class BootstrapProtocol:
         ]
 
     def _plan_empty(self, now: float, all_tried: bool) -> BootstrapPlan:
-        remarks, may_found = self._obstacles(now)
+        remarks, may_propose = self._obstacles(now)
         if self.existing is not None:
             return BootstrapPlan(self.stored, self._plan_joining(self.existing, now), tuple(remarks))
         wait = BootstrapPlan(self.stored, (), tuple(remarks))
-        if not may_found or self.expect < 1 or not all_tried:
+        if not may_propose or self.expect < 1 or not all_tried:
             return wait
         willing = sorted(self._willing(now), key=lambda p: p.info)
         if len(willing) + 1 < self.expect:
@@ -407,12 +407,12 @@ class BootstrapProtocol:
     def _obstacles(self, now: float) -> tuple[list[Remark], bool]:
         """Return the problems to tell an operator about, and whether this server may propose in spite of them."""
         remarks: list[Remark] = []
-        may_found = True
+        may_propose = True
 
         def obstacle(event: str, *, level: str = "warn", stops: bool = True, **fields: object) -> None:
-            nonlocal may_found
+            nonlocal may_propose
             remarks.append(Remark(level, event, fields))
-            may_found &= not stops
+            may_propose &= not stops
 
         me = self.me
         if self.twin:
@@ -458,18 +458,18 @@ class BootstrapProtocol:
         ):
             if doubled := sorted({v for v in values if values.count(v) > 1}):
                 obstacle(f"cannot bootstrap: two servers have the same {what}", values=doubled)
-        return remarks, may_found
+        return remarks, may_propose
 
 
-def _parse_hello(said: Mapping[str, object]) -> Peer:
+def _parse_hello(hello: Mapping[str, object]) -> Peer:
     return Peer(
-        info=parse_server(said),
-        instance=text(said, "instance"),
-        expect=number(said, "expect", EXPECT_MAX),
-        cluster_id=text(said, "cluster_id") if said.get("cluster_id") else None,
-        prepared=text(said, "prepared") if said.get("prepared") else None,
-        refused=frozenset(texts(said, "refused", REFUSED_MAX)),
-        has_data=bool(said.get("has_data")),
-        sees=frozenset(texts(said, "sees", PEERS_MAX)),
-        servers=tuple(texts(said, "servers", 16)),
+        info=parse_server(hello),
+        instance=text(hello, "instance"),
+        expect=number(hello, "expect", EXPECT_MAX),
+        cluster_id=text(hello, "cluster_id") if hello.get("cluster_id") else None,
+        prepared=text(hello, "prepared") if hello.get("prepared") else None,
+        refused=frozenset(texts(hello, "refused", REFUSED_MAX)),
+        has_data=bool(hello.get("has_data")),
+        sees=frozenset(texts(hello, "sees", PEERS_MAX)),
+        servers=tuple(texts(hello, "servers", 16)),
     )

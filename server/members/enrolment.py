@@ -3,7 +3,7 @@
 The Raft log binds a name to the first key that presents it. `enrolment_problem` predicts a refusal, so that a node that
 keeps retrying writes nothing. A name passes to another key only when its holder is gone: it has failed, is connected to
 no server, and does not respond to a probe. A join token for that exact name skips the wait, unless the holder proves to
-be alive (`make_way`). Anyone with `encrypt` may enrol, so new names are rate limited (`EnrolmentLimiter`) and unused
+be alive (`displace_holder`). Anyone with `encrypt` may enrol, so new names are rate limited (`EnrolmentLimiter`) and unused
 names are capped. The endpoint and `roster.py` call this module.
 """
 
@@ -53,7 +53,7 @@ class EnrolmentLimiter:
     def __init__(self) -> None:
         self._left: dict[str, tuple[float, float]] = {}  # source -> (names left, when that was)
 
-    def takes(self, address: str, now: float) -> bool:
+    def allow(self, address: str, now: float) -> bool:
         source = _source(address)
         left, at = self._left.pop(source, (float(BURST), now))
         left = min(float(BURST), left + (now - at) * EACH_SECOND)
@@ -95,7 +95,7 @@ class Enrolment:
     async def enrol(self, peer: Peer, *, gone: str = "") -> None:
         """Bind a node's name to its key on first sight, and refuse any other key. Raises Conflict or NoLeader.
 
-        `gone` is the result of `make_way`.
+        `gone` is the result of `displace_holder`.
         """
         s, about = self._settings, self._about(peer)
         if peer.local:
@@ -147,7 +147,7 @@ class Enrolment:
             )
         self._on_enrolled()
 
-    async def make_way(self, peer: Peer) -> str:
+    async def displace_holder(self, peer: Peer) -> str:
         """Free a name for a host that an operator has invited under it. Raises Conflict or NoLeader.
 
         The current holder fails at once, with its sessions, unless it responds or was just heard. Return the hash of
@@ -156,7 +156,7 @@ class Enrolment:
         node = self._node
         self._about(peer)
         await node.barrier("default")
-        if (known := self._in_the_way(peer)) is None:
+        if (known := self._displaceable_holder(peer)) is None:
             return ""
         if problem := await self._why_it_stays(known, peer):
             raise Conflict(problem)
@@ -169,7 +169,7 @@ class Enrolment:
             await node.barrier("default")
         return known.key_hash
 
-    def _in_the_way(self, peer: Peer) -> MemberRow | None:
+    def _displaceable_holder(self, peer: Peer) -> MemberRow | None:
         known = self._node.store.tables.members.get(peer.name)
         return None if known is None or known.key_hash == peer.key_hash or known.voter else known
 
@@ -177,7 +177,7 @@ class Enrolment:
         """Return why the name's holder must not be displaced, or "". No node is failed for a newcomer that is refused
         anyway.
         """
-        if where := await self._holder(known, SILENT_S):  # a host without power closes no connection
+        if where := await self._sign_of_life(known, SILENT_S):  # a host without power closes no connection
             return _in_use(known, where)
         return _clash(self._node.store.tables, peer.name, peer.node_id, peer.key_hash)
 
@@ -187,8 +187,8 @@ class Enrolment:
         `is_invited` means that the node has a join token for this exact name.
         """
         self._about(peer)
-        if is_invited and (former := self._in_the_way(peer)) is not None:
-            return await self._why_it_stays(former, peer)
+        if is_invited and (previous := self._displaceable_holder(peer)) is not None:
+            return await self._why_it_stays(previous, peer)
         tables = self._node.store.tables
         known = tables.members.get(peer.name)
         if known is not None and known.key_hash == peer.key_hash and known.status == "alive":
@@ -206,7 +206,7 @@ class Enrolment:
             )
         return about
 
-    # -- a name for a key that does not have it yet ----------------------------------------------------------------
+    # -- new and reassigned names ----------------------------------------------------------------------------------
 
     async def _check_new(self, peer: Peer, known: MemberRow | None) -> None:
         """Raise Conflict if the name is not free, or if too many names are being enrolled."""
@@ -220,16 +220,16 @@ class Enrolment:
                 f" {UNUSED_S:.0f} s after its node has failed, or at once with `rostra force-leave -prune NAME`; this"
                 " node tries again by itself"
             )
-        if not self._pace.takes(peer.address, now):
+        if not self._pace.allow(peer.address, now):
             raise Conflict(
                 f"{BURST} new node names have come from {peer.address} in a short time, and server {self._node.name}"
                 f" accepts at most {EACH_SECOND:.0f} per second from one address: this node tries again by itself"
             )
-        if known is not None and (where := await self._holder(known)):
+        if known is not None and (where := await self._sign_of_life(known)):
             raise Conflict(_in_use(known, where))
         self._unused += 1
 
-    async def _holder(self, member: MemberRow, within_s: float = math.inf) -> str:
+    async def _sign_of_life(self, member: MemberRow, within_s: float = math.inf) -> str:
         """Return evidence that the name's holder is alive, or "".
 
         A failed node can be alive: its agent may have stalled, or its server may be unable to reach the leader. A
@@ -256,7 +256,7 @@ class Enrolment:
         answers = await asyncio.gather(probe(), *(ask(name, client) for name, client in self._others()))
         return next(filter(None, answers), "")
 
-    # -- the one that has lost its name ----------------------------------------------------------------------------
+    # -- displaced nodes -------------------------------------------------------------------------------------------
 
     def bound(self, name: str, key_hash: str, key_before: str, at_ms: int) -> None:
         """Record that the Raft log bound a name to a key. `key_before` is "" if the name was free."""

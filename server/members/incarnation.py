@@ -52,35 +52,34 @@ class Incarnation:
 
     def __init__(self, directory: Path, record: IncarnationRecord | None) -> None:
         self._beside_key, self._beside_log = paths(directory)
-        self._lived = record
+        self._record = record
         self._writing = threading.Lock()  # the final write at a stop can overlap an earlier one
         #: The number of this start, and the names of the latest processes, ending with this one.
         self.starts = 1 + (record.starts if record is not None else 0)
-        former = record.lineage if record is not None else ()
-        self.lineage = (*former, uuid.uuid4().hex[:12])[-LINEAGE_MAX:]
+        previous = record.lineage if record is not None else ()
+        self.lineage = (*previous, uuid.uuid4().hex[:12])[-LINEAGE_MAX:]
 
     @property
     def place(self) -> Position:
-        return self._lived.place if self._lived is not None else START_POSITION
+        return self._record.place if self._record is not None else START_POSITION
 
     def begin(self, cluster_id: str, node_id: str, name: str, key_hash: str) -> None:
         """Record a new start, before the server sends any Raft message. Blocks. Raises OSError."""
-        self._lived = IncarnationRecord(cluster_id, node_id, name, key_hash, self.starts, self.place, self.lineage)
+        self._record = IncarnationRecord(cluster_id, node_id, name, key_hash, self.starts, self.place, self.lineage)
         self._write()
 
     def reached(self, place: Position) -> None:
         """Record that the journal is on disk up to a position. Blocks. Raises OSError."""
         with self._writing:
-            if self._lived is not None:
-                self._lived = replace(self._lived, place=max(place, self.place))
+            if self._record is not None:
+                self._record = replace(self._record, place=max(place, self.place))
                 self._write()
 
     def _write(self) -> None:
-        assert self._lived is not None
-        data = _dump(self._lived)
-        write_durably(
-            self._beside_key, data
-        )  # first, because this copy alone does not indicate a loss; see `read_incarnation`
+        assert self._record is not None
+        data = _dump(self._record)
+        # Write this copy first: `read_incarnation` reports a loss if it is older than the one beside the log.
+        write_durably(self._beside_key, data)
         write_durably(self._beside_log, data)
 
 
@@ -105,7 +104,7 @@ def read_incarnation(directory: Path, stored: Stored, *, has_log: bool) -> Incar
         raise UnusableData(
             f"{beside_key} is {first_wrong} and {beside_log} {second_wrong}:"
             " it cannot be verified that the Raft log has all that this"
-            f" server acknowledged. {_way_out(None, directory)}"
+            f" server acknowledged. {_advice(None, directory)}"
         )
     record = first or second
     assert record is not None
@@ -115,14 +114,14 @@ def read_incarnation(directory: Path, stored: Stored, *, has_log: bool) -> Incar
         raise UnusableData(
             f"{beside_key} is {wrong}:"
             f" it is the only proof that the Raft log of {record.name} is not an older copy. If nothing else"
-            f" was lost here or restored from a backup, copy {beside_log} there. {_way_out(record, directory)}"
+            f" was lost here or restored from a backup, copy {beside_log} there. {_advice(record, directory)}"
         )
     if second is None and second_wrong != "missing":
         log.warn("the record of this server's previous run was damaged; rewriting it", path=str(beside_log))
     if second is not None and (first.node_id, first.cluster_id) != (second.node_id, second.cluster_id):
         raise UnusableData(
-            f"{beside_log} is of server {_whose(second)}, and {beside_key} of {_whose(first)}: server/ or tls/ was"
-            f" copied from another server. {_way_out(first, directory)}"
+            f"{beside_log} is of server {_describe(second)}, and {beside_key} of {_describe(first)}: server/ or tls/"
+            f" was copied from another server. {_advice(first, directory)}"
         )
     _check_parts(directory, first, stored, has_log)
     place = max(first.place, second.place) if second is not None else first.place
@@ -134,8 +133,8 @@ def _check_parts(directory: Path, record: IncarnationRecord, stored: Stored, has
 
     def refuse(what: str, problem: str) -> UnusableData:
         return UnusableData(
-            f"{directory / what}: {problem}, and this data directory belongs to server {_whose(record)}, which has"
-            f" acknowledged writes (is a mount missing?). {_way_out(record, directory)}"
+            f"{directory / what}: {problem}, and this data directory belongs to server {_describe(record)}, which has"
+            f" acknowledged writes (is a mount missing?). {_advice(record, directory)}"
         )
 
     cluster = stored.committed
@@ -162,7 +161,7 @@ def _check_identity(directory: Path, cluster: Membership | None) -> None:
         names = ", ".join(f"{m.name}: {m.node_id}" for m in cluster.members)
         return UnusableData(
             f"{directory / what}: {problem}; the servers in {directory / 'server' / BOOTSTRAP} are {names}."
-            f" {_way_out(None, directory)}"
+            f" {_advice(None, directory)}"
         )
 
     node_id = read_node_id(directory)
@@ -184,11 +183,11 @@ def _check_key(directory: Path, key_hash: str, name: str, refuse: Callable[[str,
         raise refuse("tls/node.key", f"not {name}'s key" if found else "the key is gone")
 
 
-def _whose(record: IncarnationRecord) -> str:
+def _describe(record: IncarnationRecord) -> str:
     return f"{record.name} ({record.node_id}) of cluster {record.cluster_id}"
 
 
-def _way_out(record: IncarnationRecord | None, directory: Path) -> str:
+def _advice(record: IncarnationRecord | None, directory: Path) -> str:
     node_id, name = (record.node_id, record.name) if record is not None else ("ID", "NAME")
     return f"Nothing was changed. {recovery_hint(node_id, name, directory)}"
 

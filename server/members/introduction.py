@@ -24,19 +24,19 @@ def introduce(membership: Membership, key_hash: str, ca_key_pem: str) -> dict[st
 
 
 def introduced(
-    said: Mapping[str, object], key_hash: str, *, me: str, cluster_id: str, ca_key_pem: str
+    message: Mapping[str, object], key_hash: str, *, me: str, cluster_id: str, ca_key_pem: str
 ) -> Membership | None:
     """Verify an introduction from the server with the TLS-verified `key_hash`, and return its membership.
 
     Return None if the proof is invalid, or if the membership lacks the sender or `me` (a key hash). Raises BadRequest
     for a malformed membership.
     """
-    proof = said.get("proof")
+    proof = message.get("proof")
     if not isinstance(proof, str) or not hmac.compare_digest(
         proof.encode(), _proof(cluster_id, key_hash, ca_key_pem).encode()
     ):
         return None
-    membership = parse_membership(said.get("membership"))
+    membership = parse_membership(message.get("membership"))
     is_ours = membership.cluster_id == cluster_id and membership.has_key(me) and membership.has_key(key_hash)
     return membership if is_ours else None
 

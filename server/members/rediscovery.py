@@ -30,19 +30,19 @@ from rostra.wire.methods.raft import RAFT_MOVED
 
 log = get("servers")
 
-LOOK_EVERY_S = 0.5
+CHECK_EVERY_S = 0.5
 ASK_EVERY_S = 1.0
 ASKED_MAX = 64
 #: An introduced server is accepted until this server has followed a leader from its own configuration for this long.
 SETTLED_S = 10.0
 #: The interval between searches for an unreachable member while there is a leader.
-LOOK_FOR_S = 5.0
+SEARCH_EVERY_S = 5.0
 
 
 class Rediscovery:
     """The rediscovery loop of one server.
 
-    `ask` calls a bootstrap verb on the server at an address, and `asking` returns the arguments of that request.
+    `ask` calls a bootstrap verb on the server at an address, and `join_request` returns the arguments of that request.
     """
 
     def __init__(
@@ -54,23 +54,23 @@ class Rediscovery:
         host: str,
         port: int,
         candidates: Callable[[], Sequence[str]],
-        asking: Callable[[], dict[str, object]],
+        join_request: Callable[[], dict[str, object]],
         ask: Ask,
         moved: Callable[[str, str, int], Awaitable[None]],
         introduce: Callable[[Members], None],
-        hear: Callable[[ServerInfo, Mapping[str, object], str], bool],
+        accept_introduction: Callable[[ServerInfo, Mapping[str, object], str], bool],
         now: Callable[[], float] = time.monotonic,
     ) -> None:
         self._node, self._raft, self._peers = node, raft, peers
         self._host, self._port = host, port
-        self._candidates, self._asking, self._ask = candidates, asking, ask
-        self._moved, self._introduce, self._hear, self._now = moved, introduce, hear, now
+        self._candidates, self._join_request, self._ask = candidates, join_request, ask
+        self._moved, self._introduce, self._accept_introduction, self._now = moved, introduce, accept_introduction, now
         self._lacks_leader_since: float | None = None
-        self._follows_since = self._whole_at = self._looked_at = now()
+        self._follows_since = self._all_reachable_at = self._searched_at = now()
         self._has_asked = False
         self._limited = RateLimited(log, 30.0)
 
-    async def keep(self) -> None:
+    async def run(self) -> None:
         while True:
             if self._needs_others():
                 await self._ask_around()
@@ -80,11 +80,11 @@ class Rediscovery:
                 self._introduce(())  # the configuration is current, so drop introduced servers
             await self._report_address()
             # Always ask once, because the join addresses may belong to another cluster.
-            if self._misses_one() or not self._has_asked:
+            if self._should_search() or not self._has_asked:
                 self._has_asked = True
-                self._looked_at = self._now()
+                self._searched_at = self._now()
                 await self._ask_around(is_led=True)
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(CHECK_EVERY_S)
 
     def _me(self) -> Member | None:
         return next((m for m in self._raft.members if m.id == self._node.node_id), None)
@@ -108,17 +108,17 @@ class Rediscovery:
 
     def misses_others(self) -> bool:
         """Return whether more addresses to query would help."""
-        return self._now() - self._whole_at > ALONE_S
+        return self._now() - self._all_reachable_at > ALONE_S
 
-    def _misses_one(self) -> bool:
+    def _should_search(self) -> bool:
         """Return whether it is time to search for an unreachable member."""
         now = self._now()
         me, caller = self._node.node_id, self._peers.client
         if self._raft.leader_id is not None and all(m.id == me or caller(m.id) for m in self._raft.members):
-            self._whole_at = now
-        return self.misses_others() and now - self._looked_at > LOOK_FOR_S
+            self._all_reachable_at = now
+        return self.misses_others() and now - self._searched_at > SEARCH_EVERY_S
 
-    # -- it has moved -------------------------------------------------------------------------------------------
+    # -- address changes ----------------------------------------------------------------------------------------
 
     async def _report_address(self) -> None:
         me, leader_id = self._me(), self._raft.leader_id
@@ -137,7 +137,7 @@ class Rediscovery:
         except RostraError as e:
             self._limited.warn("the leader refused this server's new address", reason=e.message)
 
-    # -- who is there -------------------------------------------------------------------------------------------
+    # -- querying other servers ---------------------------------------------------------------------------------
 
     async def _ask_around(self, *, is_led: bool = False) -> None:
         others = [m for m in self._raft.accepted_peers if m.id != self._node.node_id]
@@ -149,22 +149,22 @@ class Rediscovery:
     async def _ask_one(self, address: str, *, is_led: bool = False) -> None:
         try:
             async with asyncio.timeout(2.0):
-                reply, key_hash = await self._ask(address, JOIN, self._asking())
-            said = parse_server(reply)
+                reply, key_hash = await self._ask(address, JOIN, self._join_request())
+            sender = parse_server(reply)
             member = next(
-                (m for m in self._raft.accepted_peers if m.key_hash == key_hash and m.id == said.node_id), None
+                (m for m in self._raft.accepted_peers if m.key_hash == key_hash and m.id == sender.node_id), None
             )
             if member is None:
                 if not is_led:
-                    self._hear(said, reply, key_hash)  # whoever responded is unknown to this server
+                    self._accept_introduction(sender, reply, key_hash)  # whoever responded is unknown to this server
                 return
-            self._peers.hint(member.id, said.address, said.rpc_port)
+            self._peers.hint(member.id, sender.address, sender.rpc_port)
             if is_led:
                 return  # the leader decides membership; the responder's configuration may be older
             if reply.get("membership") is not None:  # committed or not, it is safe: introduced servers have no vote
                 self._introduce(parse_membership(reply.get("membership")).as_members())
             elif reply.get("state") == WAITING:
-                self._say_removed(member, str(reply.get("reason", "")))
+                self._log_removal(member, str(reply.get("reason", "")))
         except Denied as e:
             self._limited.warn(
                 "that address belongs to another cluster", key=address, address=address, reason=e.message
@@ -172,7 +172,7 @@ class Rediscovery:
         except Exception as e:  # a network error, another program or another version: retry later
             log.debug("no answer about the cluster", address=address, reason=str(e))
 
-    def _say_removed(self, by: Member, reason: str) -> None:
+    def _log_removal(self, by: Member, reason: str) -> None:
         self._limited.warn(
             "this server was removed from the cluster and is waiting to be admitted again",
             says=by.name,

@@ -2,7 +2,7 @@
 
 Only the leader changes the list, one change at a time. A new server repeats a join request ("bootstrap.join"), and
 learns only who leads until an operator admits it. It is identified by its TLS-verified key. The list itself is the Raft
-configuration (`raft/configuration.py`); `keep_rows` keeps the member rows in the state, and the names that they own, in
+configuration (`raft/configuration.py`); `sync_rows` keeps the member rows in the state, and the names that they own, in
 step with it. The RPC dispatcher, RPC methods and `autopilot.py` call this module.
 """
 
@@ -146,34 +146,40 @@ class Roster:
 
     def answer_join(self, args: dict[str, object], peer: Peer) -> dict[str, object]:
         """Return the response to "bootstrap.join". Raises BadRequest or Denied."""
-        said = parse_server(args)
-        if (said.node_id, said.name) != (peer.node_id, peer.name) or said.key_hash != peer.key_hash:
+        sender = parse_server(args)
+        if (sender.node_id, sender.name) != (peer.node_id, peer.name) or sender.key_hash != peer.key_hash:
             raise BadRequest(f"{peer.name} asks for another name, id or key than its certificate has")
-        if said.datacenter != self._node.datacenter:
+        if sender.datacenter != self._node.datacenter:
             raise BadRequest(
-                f"{said.name} is in datacenter {said.datacenter!r}, this cluster in {self._node.datacenter!r}"
+                f"{sender.name} is in datacenter {sender.datacenter!r}, this cluster in {self._node.datacenter!r}"
             )
-        about_node(args, said.datacenter, "")  # validates the address and the version
-        if not said.rpc_port:
-            raise BadRequest(f"{said.name} did not send a valid port")
+        about_node(args, sender.datacenter, "")  # validates the address and the version
+        if not sender.rpc_port:
+            raise BadRequest(f"{sender.name} did not send a valid port")
         answer: dict[str, object] = {**self._hello(), "state": "", "leader": "", "reason": ""}
         raft = self._node.raft
         if raft is None:
             return {**answer, "reason": f"{self._node.name} has not joined a cluster yet"}
         member = next((m for m in raft.members if m.key_hash == peer.key_hash), None)
         if member is not None:
-            self._hint(member.id, said.address, said.rpc_port)
+            self._hint(member.id, sender.address, sender.rpc_port)
             answer |= self.introduction() or {"membership": dump_membership(self._membership(raft))}
             if raft.members_committed:
                 return {**answer, "state": MEMBER}
             # Tell a listed server even if the configuration is uncommitted: committing it may need that server.
             return {**answer, "reason": "it is being admitted"}
-        if raft.leader_id is None and raft.last_heard_age_s() > ALONE_S and self.hear(said, args, peer.key_hash):
+        is_alone = raft.leader_id is None and raft.last_heard_age_s() > ALONE_S
+        if is_alone and self.accept_introduction(sender, args, peer.key_hash):
             return {**answer, "reason": f"{self._node.name} did not know this server, and now accepts its messages"}
         if not raft.is_leader:
             leader = next((m for m in raft.members if m.id == raft.leader_id), None)
             return {**answer, "state": WAITING, "leader": address_of(leader) if leader is not None else ""}
-        return {**answer, "state": WAITING, "leader": said_by(answer), "reason": self._note(said, args, peer)}
+        return {
+            **answer,
+            "state": WAITING,
+            "leader": _address_in(answer),
+            "reason": self._record_request(sender, args, peer),
+        }
 
     def introduction(self) -> dict[str, object]:
         """Return this server's introduction (`introduction.py`), for a peer that may not know it yet."""
@@ -182,7 +188,7 @@ class Roster:
             return {}
         return introduce(self._membership(raft), self._hello()["key_hash"], ca_key_pem)
 
-    def hear(self, said: ServerInfo, shown: Mapping[str, object], key_hash: str) -> bool:
+    def accept_introduction(self, sender: ServerInfo, message: Mapping[str, object], key_hash: str) -> bool:
         """Verify the introduction of the server with `key_hash`, and accept the servers that it lists.
 
         Call this only while there is no leader. Return whether the proof was valid. Raises BadRequest.
@@ -190,47 +196,47 @@ class Roster:
         me, cluster_id = self._hello()["key_hash"], self._node.cluster_id
         # During a CA rotation, one of the two servers may be a step ahead of the other.
         keys = [key for name in (CLUSTER_CA_KEY, NEXT_CA_KEY, FORMER_CA_KEY) if (key := self._node.store.secret(name))]
-        found = (introduced(shown, key_hash, me=me, cluster_id=cluster_id, ca_key_pem=key) for key in keys)
+        found = (introduced(message, key_hash, me=me, cluster_id=cluster_id, ca_key_pem=key) for key in keys)
         membership = next(filter(None, found), None)
         if membership is None:
             return False
         self._introduce(membership.as_members())
-        self._hint(said.node_id, said.address, said.rpc_port)  # it may have moved since that list was made
+        self._hint(sender.node_id, sender.address, sender.rpc_port)  # it may have moved since that list was made
         return True
 
-    def _note(self, said: ServerInfo, args: dict[str, object], peer: Peer) -> str:
+    def _record_request(self, sender: ServerInfo, args: dict[str, object], peer: Peer) -> str:
         """Record a join request. Return the reason for refusal, or ""."""
         suffrage = args.get("suffrage")
         if suffrage not in (LEARNER, REPLICA):
             raise BadRequest(f"a server is admitted as {LEARNER} or {REPLICA}")
         now = self._now()
         self._forget_silent(now)
-        old = self._waiting.get(said.key_hash)
+        old = self._waiting.get(sender.key_hash)
         if old is None:
             # A server whose data was wiped returns with a new key, so drop its entry under the old key.
-            new = (said.name, said.address, said.rpc_port)
+            new = (sender.name, sender.address, sender.rpc_port)
             for key_hash in [k for k, w in self._waiting.items() if (w.name, w.host, w.port) == new]:
                 del self._waiting[key_hash]
             if len(self._waiting) >= WAITING_MAX:
                 return f"{WAITING_MAX} servers are already waiting to be admitted"
             tables = self._node.store.tables
-            row = tables.members.get(said.name)
-            is_new = said.key_hash in tables.invited_servers() and (row is None or row.status != "left")
+            row = tables.members.get(sender.name)
+            is_new = sender.key_hash in tables.invited_servers() and (row is None or row.status != "left")
             self._announced.info(
                 "a server is waiting to be admitted to the cluster",
-                server=said.name,
-                id=said.node_id,
-                address=said.host_port,
+                server=sender.name,
+                id=sender.node_id,
+                address=sender.host_port,
                 hint="it joined with a server token, and is admitted automatically"
                 if is_new
-                else f"admit it with `rostra operator raft add-peer {said.name}`",
+                else f"admit it with `rostra operator raft add-peer {sender.name}`",
             )
-        waiting = self._waiting[said.key_hash] = Waiting(
-            said.node_id,
-            said.name,
-            said.key_hash,
-            said.address,
-            said.rpc_port,
+        waiting = self._waiting[sender.key_hash] = Waiting(
+            sender.node_id,
+            sender.name,
+            sender.key_hash,
+            sender.address,
+            sender.rpc_port,
             str(suffrage),
             peer.version,
             old.since if old is not None else now,
@@ -312,7 +318,7 @@ class Roster:
         new = found[0]
         if problem := self._admission_problem(new):
             raise Conflict(problem)
-        self._check_free()
+        self._check_no_change()
         member = Member(new.node_id, new.host, new.port, new.key_hash, new.name, new.suffrage)
         # Bind the name before changing the configuration, so that no other node can take it in between.
         await self._bind(member)
@@ -354,7 +360,7 @@ class Roster:
             log.info("transferring leadership before this server is removed")
             await raft.transfer()
             raise NoLeader("leadership is being transferred first")
-        self._check_free()
+        self._check_no_change()
         row = self._node.store.tables.members.get(member.name)
         row = row if row is not None and row.key_hash == member.key_hash else None
         # The row says "left" before the list changes, in case this leader fails in between. A server that autopilot
@@ -364,12 +370,12 @@ class Roster:
             if row is not None:
                 await self._set_status(row.name, "left", row.key_hash)
             try:
-                await self._take_out(raft, member)
+                await self._remove_from_configuration(raft, member)
             except (BadRequest, Conflict):
                 if row is not None:
                     await self._set_status(row.name, row.status, row.key_hash)
                 raise
-            await self.keep_rows()
+            await self.sync_rows()
         finally:
             self.leaving.discard(member.name)
         await self._node.deregister(member.name, member.id)
@@ -381,7 +387,7 @@ class Roster:
         raft = self._leading()
         member = find(raft.members, node_id=node_id)
         self._check_removal(raft, member)
-        await self._take_out(raft, member)
+        await self._remove_from_configuration(raft, member)
         self._removed[member.id] = (member.name, address_of(member), self._now())
         while len(self._removed) > REMOVED_MAX:
             del self._removed[next(iter(self._removed))]
@@ -401,7 +407,7 @@ class Roster:
             raise Conflict(f"{self._node.name} is the only voting server: no other server can become leader")
         return find(raft.members, node_id=await raft.transfer(to))
 
-    async def _take_out(self, raft: RaftLog, member: Member) -> None:
+    async def _remove_from_configuration(self, raft: RaftLog, member: Member) -> None:
         await self._change_to(tuple(m for m in raft.members if m.id != member.id), f"removing {member.name}")
 
     def _check_removal(self, raft: RaftLog, member: Member) -> None:
@@ -409,7 +415,7 @@ class Roster:
         if problem := removal_problem(raft.members, reachable, member):
             raise Conflict(problem)
 
-    def _check_free(self) -> None:
+    def _check_no_change(self) -> None:
         """Raise Conflict, naming the change, if another configuration change is in progress."""
         if self._change:
             raise Conflict(f"another change of the servers is in progress ({self._change}): try again when it is done")
@@ -419,7 +425,7 @@ class Roster:
             )
 
     async def _change_to(self, new: Members, what: str) -> None:
-        self._check_free()
+        self._check_no_change()
         raft = self._leading()
         self._change = what
         change = raft.change_members(new)
@@ -445,7 +451,7 @@ class Roster:
             raise NoLeader
         return raft
 
-    # -- the rows of the state follow -----------------------------------------------------------------------------
+    # -- member rows ----------------------------------------------------------------------------------------------
 
     def note_version(self, server_id: str, hello: Mapping[str, object]) -> None:
         """Record the version that a server announces."""
@@ -457,7 +463,7 @@ class Roster:
         if type(port := hello.get("serf_port")) is int and 0 < port < 65536:
             self._serf_ports[server_id] = port
 
-    async def keep_rows(self) -> None:
+    async def sync_rows(self) -> None:
         """Update the member rows so that server names belong to exactly the committed configuration. Raises
         NoLeader.
         """
@@ -469,14 +475,14 @@ class Roster:
             await self._node.own_write(SetVoter(name=row.name, voter=False), hold_s=2)
         for member in raft.members:
             try:
-                await self._keep_row(member)
+                await self._sync_row(member)
             except (BadRequest, Conflict) as e:  # do not hold up the leader's other duties
                 self._refused.err("cannot record a server in the state store", key=member.name, reason=e.message)
 
-    async def _keep_row(self, member: Member) -> None:
+    async def _sync_row(self, member: Member) -> None:
         rows = self._node.store.tables.members
         known = rows.get(member.name)
-        if self._goes(member):
+        if self._is_leaving(member):
             return
         has_other_port = known is not None and self._serf_ports.get(member.id, known.serf_port) != known.serf_port
         if (
@@ -492,10 +498,10 @@ class Roster:
             )
         ):
             await self._bind(member)
-        if (known is None or not known.voter) and not self._goes(member):
+        if (known is None or not known.voter) and not self._is_leaving(member):
             await self._node.own_write(SetVoter(name=member.name, voter=True), hold_s=2)
 
-    def _goes(self, member: Member) -> bool:
+    def _is_leaving(self, member: Member) -> bool:
         """Return whether a server is being removed, or was removed since the configuration was read."""
         return member.name in self.leaving or all(m.id != member.id for m in self._leading().members)
 
@@ -569,7 +575,7 @@ class Roster:
         }
 
 
-def said_by(hello: dict[str, Any]) -> str:
+def _address_in(hello: dict[str, Any]) -> str:
     """Return the address of the server that sent this hello."""
     return host_port(hello["address"], hello["rpc_port"])
 

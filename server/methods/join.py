@@ -106,13 +106,13 @@ class Joining:
             raise Denied("Permission denied: only a node that shows a join token asks for this")
         tables = self._node.store.tables
         try:
-            if not self._pace.takes(peer.address, time.monotonic()):
+            if not self._pace.allow(peer.address, time.monotonic()):
                 raise Conflict(TOO_MANY.format(peer.address))
             # Check first, so that a certain refusal writes nothing and a name conflict does not use up the token.
             known = in_use(tables, peer.join_token, peer.key_hash, self._node.wall_ms())
             if problem := refusal(known, peer.name, peer.key_hash, self._node.wall_ms()):
                 raise Denied(problem)
-            gone = await self._enrolment.make_way(peer) if known is not None and known.node == peer.name else ""
+            gone = await self._enrolment.displace_holder(peer) if known is not None and known.node == peer.name else ""
             if problem := enrolment_problem(tables, peer.name, peer.node_id, peer.key_hash):
                 raise Conflict(problem)
             used = await self._node.own_write(UseJoinToken(peer.join_token, peer.name, peer.key_hash))
@@ -134,7 +134,7 @@ class Joining:
         """Return why the node would be refused now, or "". It writes nothing and uses no token. Raises BadRequest."""
         if not peer.join_token:
             return await self._enrolment.refusal(peer)
-        if not self._pace.takes(peer.address, time.monotonic()):
+        if not self._pace.allow(peer.address, time.monotonic()):
             return TOO_MANY.format(peer.address)
         now_ms = self._node.wall_ms()
         known = in_use(self._node.store.tables, peer.join_token, peer.key_hash, now_ms)

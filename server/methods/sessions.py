@@ -69,7 +69,7 @@ class SessionMethods:
     async def txn_read(self, peer: Peer, args: TxnRead, caller: Caller | None) -> TxnResult:
         reads = Looks(args["parts"])
         await self._node.barrier(args["mode"])
-        await self._node.watches.until_whole()
+        await self._node.watches.until_fully_applied()
         known, contact_ms = self._node.contact()
         outcome = reads.outcome(self._node.store.tables, self._node.can(caller), self._node.who(caller))
         return {"outcome": outcome, "known_leader": known, "last_contact_ms": contact_ms, "filtered": reads.is_filtered}

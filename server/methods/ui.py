@@ -86,7 +86,7 @@ class UiSummaries:
 
     async def _summaries(self, can: Authorizer, *, has_tags: bool) -> dict[str, _Service]:
         """Summarize the readable services by name. A sidecar is not listed, but affects the health of its service."""
-        await self._node.watches.until_whole()
+        await self._node.watches.until_fully_applied()
         tables, sees_node, sees_service = self._node.tables, cache(can.node_read), cache(can.service_read)
         instances = list(tables.services.rows.values())
         ailing: dict[str, dict[str, int]] = {}  # by node, then by instance; "" is the node itself

@@ -214,7 +214,7 @@ class ServerNode:
         }
         self.watches.touch_all()
         if self.store.tables.replaced.rows != before.replaced.rows:  # a restore, not a snapshot of the same history
-            self.watches.end_followers()
+            self.watches.end_streams()
         with suppress(RostraError):  # this server is stopping
             self._spawn(_free(before))
 

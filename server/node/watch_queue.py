@@ -24,7 +24,7 @@ from rostra.wire.rpc import CHUNK_BYTES, DONE, END, FULL, HIDES, RESUMED, Served
 #: Rows looked at in one step of the loop: about 0.3 ms for joined rows.
 SLICE_ROWS = 100
 #: A queue's time budget per loop iteration, and how many waiters are woken to use it.
-LINE_S, WOKEN_AT_ONCE = 0.0005, 8
+BUDGET_S, WOKEN_AT_ONCE = 0.0005, 8
 #: The number of long responses sent concurrently on one connection. Its others wait without holding a chunk.
 LONG_AT_ONCE = 4
 #: Limits on the bytes of pending offers, in total and per node. A request over the limit gets a full response. An offer
@@ -45,7 +45,7 @@ COUNTS = (
 class WorkQueue:
     """A queue of sliced work that gets `share_s` seconds of each loop iteration. The lowest ticket goes first."""
 
-    def __init__(self, share_s: float = LINE_S, clock: Callable[[], float] = time.perf_counter) -> None:
+    def __init__(self, share_s: float = BUDGET_S, clock: Callable[[], float] = time.perf_counter) -> None:
         self._share_s, self._clock = share_s, clock
         self._waiting: list[tuple[int, asyncio.Future[None]]] = []
         self._ends: float | None = None  # the end of this iteration's budget; None until it is first used
@@ -119,6 +119,8 @@ class Answer:
 
 
 class Answers:
+    """Sends first results and large reads through the work queues, and caches their encoded rows."""
+
     def __init__(self) -> None:
         self.counts = dict.fromkeys(COUNTS, 0)
         self.short, self.long = WorkQueue(), WorkQueue()
@@ -128,14 +130,14 @@ class Answers:
         self.offered_by: dict[str, int] = {}  # bytes, by the key of a node
         self.under_way = 0
         # per connection: its slots and their users
-        self._places: dict[object, tuple[asyncio.Semaphore, list[None]]] = {}
+        self._slots: dict[object, tuple[asyncio.Semaphore, list[None]]] = {}
         #: id of a row -> (its key, the row, both packed, their mark)
         self._packed: dict[int, tuple[object, object, bytes, bytes]] = {}
         self._packed_bytes = 0
         #: (an edition, the marks of an offer) -> the chunks that were sent for it
         self._compared: dict[tuple[Hashable, bytes], list[tuple[int, bytes]]] = {}
         self._compared_bytes = 0
-        self._forgets = False
+        self._is_expiry_scheduled = False
 
     def offered(self, marks: object, node: str) -> Offer | None:
         """Return the resume offer of a request, or None if it has none or a limit is reached. Raises BadRequest."""
@@ -154,13 +156,13 @@ class Answers:
     async def send(self, stream: ServedStream, answer: Answer) -> None:
         """Send the whole response as fast as the receiver accepts it, unless the stream ends first."""
         marks = answer.offer.marks if answer.offer is not None and answer.is_shared else b""
-        chunks = self._chunks_for_all(answer, marks) if len(marks) > SLICE_ROWS * MARK_BYTES else self._chunks(answer)
+        chunks = self._cached_chunks(answer, marks) if len(marks) > SLICE_ROWS * MARK_BYTES else self._chunks(answer)
         self.under_way += 1
         try:
             await self.short.turn(next(self.tickets))
             if self._send_next(stream, answer, chunks):
                 return
-            async with self._place(stream.served):
+            async with self._slot(stream.served):
                 ticket = next(self.tickets)
                 while await stream.more():
                     await self.long.turn(ticket)
@@ -170,16 +172,16 @@ class Answers:
             self.under_way -= 1
 
     @asynccontextmanager
-    async def _place(self, connection: object) -> AsyncIterator[None]:
-        places, wanting = self._places.setdefault(connection, (asyncio.Semaphore(LONG_AT_ONCE), []))
-        wanting.append(None)
+    async def _slot(self, connection: object) -> AsyncIterator[None]:
+        slots, users = self._slots.setdefault(connection, (asyncio.Semaphore(LONG_AT_ONCE), []))
+        users.append(None)
         try:
-            async with places:
+            async with slots:
                 yield
         finally:
-            wanting.pop()
-            if not wanting:
-                del self._places[connection]
+            users.pop()
+            if not users:
+                del self._slots[connection]
 
     def _send_next(self, stream: ServedStream, answer: Answer, chunks: Iterator[tuple[int, bytes]]) -> bool:
         """Send one slice of the response. Return whether it was the last."""
@@ -194,7 +196,7 @@ class Answers:
             stream.send(chunk, end=bool(flags & END))
         return bool(flags & DONE)
 
-    def _chunks_for_all(self, answer: Answer, marks: bytes) -> Iterator[tuple[int, bytes]]:
+    def _cached_chunks(self, answer: Answer, marks: bytes) -> Iterator[tuple[int, bytes]]:
         """Yield the same as `_chunks`, cached per offer.
 
         The agents of a lost server all make the same offer. Without the cache, N agents that watch N nodes would cost
@@ -209,16 +211,16 @@ class Answers:
             if chunk and made_bytes <= CHUNK_BYTES:
                 made.append((flags, chunk))
                 if flags & DONE:
-                    self._keep_compared(key, made, len(marks) + made_bytes)
+                    self._cache_response(key, made, len(marks) + made_bytes)
             yield flags, chunk
         yield from self._compared[key]
 
     def _chunks(self, answer: Answer) -> Iterator[tuple[int, bytes]]:
         """Yield (flags, chunk) after each slice of work. The chunk is empty if there is nothing to send yet."""
         marks = answer.offer.marks if answer.offer is not None else b""
-        unmet: dict[bytes, int] = {}
+        unmatched: dict[bytes, int] = {}
         for place, at in enumerate(range(0, len(marks), MARK_BYTES)):
-            unmet[marks[at : at + MARK_BYTES]] = place
+            unmatched[marks[at : at + MARK_BYTES]] = place
             # keep the first slice small, because a long response holds it while it waits
             if place % _MARKS_AT_ONCE == SLICE_ROWS:
                 yield 0, b""
@@ -239,36 +241,36 @@ class Answers:
                 _, _, packed, mark = kept
             else:
                 packed = pack((key, row))
-                mark = mark_of(packed) if unmet or answer.is_shared else b""
+                mark = mark_of(packed) if unmatched or answer.is_shared else b""
                 if answer.is_shared and kept is None:
-                    self._keep(key, row, packed, mark)
+                    self._cache_row(key, row, packed, mark)
             packed_bytes += len(packed)
-            if unmet.pop(mark, None) is None:
+            if unmatched.pop(mark, None) is None:
                 part.append(packed)
         flags |= DONE | hides | (END if answer.once else 0)
-        yield flags, join_rows(flags, answer.index, answer.hashes, part, list(unmet.values()))
+        yield flags, join_rows(flags, answer.index, answer.hashes, part, list(unmatched.values()))
 
-    def _keep(self, key: object, row: object, packed: bytes, mark: bytes) -> None:
+    def _cache_row(self, key: object, row: object, packed: bytes, mark: bytes) -> None:
         if self._packed_bytes + len(packed) <= PACKED_BYTES_MAX:
-            self._forget_later()
+            self._schedule_expiry()
             self._packed[id(row)] = key, row, packed, mark
             self._packed_bytes += len(packed) + 250
 
-    def _keep_compared(self, key: tuple[Hashable, bytes], chunks: list[tuple[int, bytes]], size_bytes: int) -> None:
+    def _cache_response(self, key: tuple[Hashable, bytes], chunks: list[tuple[int, bytes]], size_bytes: int) -> None:
         if self._compared_bytes + size_bytes > COMPARED_BYTES_MAX:  # by then, most entries are of outdated editions
             self._compared.clear()
             self._compared_bytes = 0
-        self._forget_later()
+        self._schedule_expiry()
         self._compared[key] = chunks
         self._compared_bytes += size_bytes + 100 * len(chunks)
 
-    def _forget_later(self) -> None:
-        if not self._forgets:
-            self._forgets = True
-            asyncio.get_running_loop().call_later(PACKED_S, self._forget)
+    def _schedule_expiry(self) -> None:
+        if not self._is_expiry_scheduled:
+            self._is_expiry_scheduled = True
+            asyncio.get_running_loop().call_later(PACKED_S, self._clear_caches)
 
-    def _forget(self) -> None:
+    def _clear_caches(self) -> None:
         self._packed.clear()
         self._compared.clear()
         self._packed_bytes = self._compared_bytes = 0
-        self._forgets = False
+        self._is_expiry_scheduled = False

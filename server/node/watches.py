@@ -100,7 +100,7 @@ class SharedWatch:
         self._hub, self.query = hub, query
         self.rows: dict[object, object] = {}
         self._copy: dict[object, object] | None = None  # of `rows`, for sending first results
-        self._moment = object()  # replaced after each refresh
+        self._revision = object()  # replaced after each refresh
         self.watch_keys: tuple[str, ...] = ()
         self.index = 0
         self._touched_index = 0
@@ -112,7 +112,7 @@ class SharedWatch:
         self._sending: _Change | None = None  # the next change waits until all have this one
         self._is_due = False  # a refresh is waiting for `_sending`
 
-    # -- being told -------------------------------------------------------------------------------------------
+    # -- invalidation -----------------------------------------------------------------------------------------
 
     def touched(self, key: object, index: int) -> None:
         """Note that a command invalidated one of this watch's keys at `index`. If `key` is None, any row may have
@@ -137,12 +137,12 @@ class SharedWatch:
         if self._busy:
             return  # answered when the refresh is done
         if self._filled:
-            self._call(subscriber)
+            self._start_first_answer(subscriber)
         else:
             self._busy = True
             self._refresh()
 
-    def end_followers(self) -> None:
+    def end_streams(self) -> None:
         for subscriber in [s for s in self.subscribers if not s.once]:
             subscriber.stream.fail(NoLeader("the state was replaced: retry the request"))
             self._unsubscribe(subscriber)
@@ -191,7 +191,7 @@ class SharedWatch:
         ):
             keys, self._dirty = self._dirty, set()
             try:
-                changed, removed = self._look_again(keys)
+                changed, removed = self._reevaluate(keys)
             except Exception as e:
                 self._fail(e)
                 return
@@ -207,7 +207,7 @@ class SharedWatch:
         first = not self._filled
         try:
             while self.subscribers and (self._dirty_all or self._dirty or self._hub.store.is_partly_applied):
-                await self._hub.until_whole()
+                await self._hub.until_fully_applied()
                 if self._dirty_all:
                     self._dirty_all = False
                     self._dirty.clear()
@@ -223,7 +223,7 @@ class SharedWatch:
                 for at in range(0, len(dirty), SLICE_ROWS):
                     if at:  # not after the last slice, or constant writes would keep this from ending
                         await self._hub.turns.wait_turn()
-                    some, gone = self._look_again(dirty[at : at + SLICE_ROWS])
+                    some, gone = self._reevaluate(dirty[at : at + SLICE_ROWS])
                     for key, _, old in some:
                         before.setdefault(key, old)
                     for key, old in gone:
@@ -256,7 +256,7 @@ class SharedWatch:
         rows: dict[object, object] = {}
         answers = self._hub.answers
         evaluation = self._hub.store.evaluate(self.query)
-        self._listen(evaluation.watch_keys)
+        self._set_watch_keys(evaluation.watch_keys)
         if not self._filled:
             self.index = evaluation.index
         self._touched_index = max(self._touched_index, evaluation.index)
@@ -269,18 +269,18 @@ class SharedWatch:
         return rows
 
     def _answer_waiting(self) -> None:
-        self._copy, self._moment = None, object()
+        self._copy, self._revision = None, object()
         for subscriber in self.subscribers:
             if not subscriber.started:
-                self._call(subscriber)
+                self._start_first_answer(subscriber)
 
-    def _listen(self, watch_keys: Iterable[str]) -> None:
+    def _set_watch_keys(self, watch_keys: Iterable[str]) -> None:
         new = tuple(watch_keys)
         if new != self.watch_keys and self.subscribers:
             self._hub.move(self, self.watch_keys, new)
             self.watch_keys = new
 
-    def _look_again(self, keys: Iterable[object]) -> tuple[Changes, Removals]:
+    def _reevaluate(self, keys: Iterable[object]) -> tuple[Changes, Removals]:
         """Update `rows` for the given keys. Return the changed and the removed rows."""
         view, rows, query = self._hub.store.view(), self.rows, self.query
         changed: Changes = []
@@ -295,7 +295,7 @@ class SharedWatch:
                 changed.append((key, row, old))
         return changed, removed
 
-    # -- telling ----------------------------------------------------------------------------------------------
+    # -- publishing -------------------------------------------------------------------------------------------
 
     def _publish(self, changed: Changes, removed: Removals) -> None:
         """Send one encoded delta to each group of subscribers that see the same rows, and none to those that see no
@@ -307,23 +307,23 @@ class SharedWatch:
             return
         self.index = max(self.index, self._touched_index)
         self._hub.deltas += 1
-        everybody = list(self.subscribers)
-        change = _Change(changed, removed, [s for s in reversed(everybody) if s.missed is None], {}, {})
-        for subscriber in everybody:
+        subscribers = list(self.subscribers)
+        change = _Change(changed, removed, [s for s in reversed(subscribers) if s.missed is None], {}, {})
+        for subscriber in subscribers:
             # Record this at once for subscribers that are catching up, because the next index that they get covers this
             # change.
             if subscriber.missed is not None and subscriber.started and not subscriber.once:
-                self._tell(subscriber, change)
+                self._deliver(subscriber, change)
         if change.to:
             self._sending = change
             self._send_some()
 
-    def _tell(self, subscriber: _Subscriber, change: _Change) -> None:
+    def _deliver(self, subscriber: _Subscriber, change: _Change) -> None:
         if self._hub.is_checking and not self._check(subscriber):
             return  # the change is newer than the write that took its permission
         seen = change.seen.get(subscriber.can)
         if seen is None:
-            shown, gone = self._seen(subscriber.can, change.changed, change.removed)
+            shown, gone = self._filter_change(subscriber.can, change.changed, change.removed)
             part = tuple([key for key, _ in shown]), tuple(gone)
             if part not in change.chunks:
                 change.chunks[part] = list(self._delta(shown, gone, self.index))
@@ -349,7 +349,7 @@ class SharedWatch:
             counts["watch_bytes_deltas"] += len(chunk)
             stream.send(chunk)
 
-    def _seen(
+    def _filter_change(
         self, can: Authorizer, changed: Changes, removed: Removals
     ) -> tuple[list[tuple[object, object]], list[object]]:
         """Filter a change by an authorizer. A row that is no longer visible counts as removed."""
@@ -365,7 +365,7 @@ class SharedWatch:
                 gone.append(key)
         return shown, gone
 
-    def _shows(self, can: Authorizer, key: object) -> bool:
+    def _is_visible(self, can: Authorizer, key: object) -> bool:
         """Return whether the row exists and is visible to the authorizer."""
         row = self.rows.get(key)
         return row is not None and (can is EVERYTHING or self.query.visible(can, key, row))
@@ -384,7 +384,7 @@ class SharedWatch:
         assert change is not None
         for _ in range(min(SLICE_SUBSCRIBERS, len(change.to))):
             if (subscriber := change.to.pop()) in self.subscribers:
-                self._tell(subscriber, change)
+                self._deliver(subscriber, change)
         if change.to:
             self._hub.turns.queue(self._send_some, of_many=True)
             return
@@ -393,7 +393,7 @@ class SharedWatch:
             self._is_due = False
             self._hub.turns.queue(self._refresh, of_many=True)
 
-    def _call(self, subscriber: _Subscriber) -> None:
+    def _start_first_answer(self, subscriber: _Subscriber) -> None:
         """Take the subscriber's first result now, because a sliced refresh leaves `rows` inconsistent while it runs."""
         subscriber.started = True
         if self._copy is None:
@@ -401,7 +401,7 @@ class SharedWatch:
         visible = None if subscriber.can is EVERYTHING else partial(self.query.visible, subscriber.can)
         offer, subscriber.offer = subscriber.offer, None
         hashes, is_shared = hashes_of(self.watch_keys), len(self.subscribers) > 1
-        edition = self._moment, subscriber.can
+        edition = self._revision, subscriber.can
         answer = Answer(self._copy, self.index, hashes, visible, offer, subscriber.once, is_shared, edition)
         subscriber.answering = self._hub.spawn(self._first_answer(subscriber, answer))
 
@@ -425,7 +425,7 @@ class SharedWatch:
                 if not await stream.more():
                     return
                 part = keys[at : at + SLICE_ROWS]
-                shown = {key for key in part if self._shows(subscriber.can, key)}
+                shown = {key for key in part if self._is_visible(subscriber.can, key)}
                 changed = [(key, self.rows[key]) for key in part if key in shown]
                 removed = [key for key in part if key not in shown]
                 self._send(stream, self._delta(changed, removed, index, done=at + SLICE_ROWS >= len(keys)))
@@ -470,10 +470,10 @@ class Watches:
         self.defects = RateLimited(get("watches"), 60.0)
         self._by_query: dict[object, SharedWatch] = {}
         self._by_watch_key: dict[str, set[SharedWatch]] = {}
-        self._asking: asyncio.Task[object] | None = None  # rechecks the subscribers' permissions
-        self._is_to_ask = False
-        self._until_whole: list[asyncio.Future[None]] = []
-        self._of_keys = 0  # the number of those watch keys that belong to the KV table
+        self._recheck_task: asyncio.Task[object] | None = None  # rechecks the subscribers' permissions
+        self._needs_recheck = False
+        self._apply_waiters: list[asyncio.Future[None]] = []
+        self._kv_watch_keys = 0  # the number of those watch keys that belong to the KV table
         self.deltas = 0
         self.answers = Answers()
         self.counts = self.answers.counts
@@ -509,27 +509,27 @@ class Watches:
                 watches.discard(watch)
                 if not watches:
                     del self._by_watch_key[watch_key]
-                    self._of_keys -= watch_key.startswith(_OF_KEYS)
+                    self._kv_watch_keys -= watch_key.startswith(_KV_PREFIXES)
         for watch_key in new:
             if watch_key not in self._by_watch_key:
                 self._by_watch_key[watch_key] = set()
-                self._of_keys += watch_key.startswith(_OF_KEYS)
+                self._kv_watch_keys += watch_key.startswith(_KV_PREFIXES)
             self._by_watch_key[watch_key].add(watch)
 
-    async def until_whole(self) -> None:
+    async def until_fully_applied(self) -> None:
         """Wait until no command is partly applied, because readers must never see that state."""
         while self.store.is_partly_applied:
             waiter = asyncio.get_running_loop().create_future()
-            self._until_whole.append(waiter)
+            self._apply_waiters.append(waiter)
             await waiter
 
     def applied(self, touches: Iterable[Invalidations]) -> None:
         """Notify the watches of the keys that applied entries have invalidated, in log order."""
-        if self._until_whole and not self.store.is_partly_applied:
-            for waiter in self._until_whole:
+        if self._apply_waiters and not self.store.is_partly_applied:
+            for waiter in self._apply_waiters:
                 if not waiter.done():
                     waiter.set_result(None)
-            self._until_whole.clear()
+            self._apply_waiters.clear()
         by_watch_key = self._by_watch_key
         if not by_watch_key:
             return
@@ -537,7 +537,7 @@ class Watches:
             for watch_key, row_key in touched:
                 for watch in by_watch_key.get(watch_key, ()):
                     watch.touched(row_key, index)
-            if keys and self._of_keys:
+            if keys and self._kv_watch_keys:
                 for key in keys:
                     for watch in by_watch_key.get("kv:" + key, ()):
                         watch.touched(key, index)
@@ -553,24 +553,24 @@ class Watches:
     def permissions_changed(self) -> None:
         """Recheck all subscribers after a token, role or policy has changed."""
         if self._by_query and not self.is_checking:
-            self._asking = self.spawn(self._ask_again())
-        self._is_to_ask = True
+            self._recheck_task = self.spawn(self._recheck_permissions())
+        self._needs_recheck = True
 
     @property
     def is_checking(self) -> bool:
         """Return whether some subscribers have not yet been checked against changed permissions."""
-        return self._asking is not None and not self._asking.done()
+        return self._recheck_task is not None and not self._recheck_task.done()
 
-    async def _ask_again(self) -> None:
-        while self._is_to_ask:
-            self._is_to_ask = False
+    async def _recheck_permissions(self) -> None:
+        while self._needs_recheck:
+            self._needs_recheck = False
             for watch in list(self._by_query.values()):
                 await watch.permissions_changed()
 
-    def end_followers(self) -> None:
+    def end_streams(self) -> None:
         """End all streams, so that agents subscribe again and get a new index even if no row differs."""
         for watch in list(self._by_query.values()):
-            watch.end_followers()
+            watch.end_streams()
 
 
-_OF_KEYS = ("kv:", "kvdir:")
+_KV_PREFIXES = ("kv:", "kvdir:")

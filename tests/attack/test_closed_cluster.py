@@ -306,7 +306,7 @@ READS = {
     "the intentions": "/v1/connect/intentions",
     "a snapshot": "/v1/snapshot",
     "the agent's configuration": "/v1/agent/self",
-    "the agent's figures": "/v1/agent/metrics",
+    "the agent's metrics": "/v1/agent/metrics",
     "the agent's log": "/v1/agent/monitor?loglevel=debug",
     "who wrote what": "/v1/operator/audit",
     "the tokens": "/v1/acl/tokens",

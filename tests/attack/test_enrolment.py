@@ -135,7 +135,7 @@ async def test_name_takeover_ends_the_old_keys_connection_and_writes(
         async def nobody(_member: Any) -> str:
             return ""
 
-        monkeypatch.setattr(first._enrolment, "_holder", nobody)  # the server that has it could not be asked
+        monkeypatch.setattr(first._enrolment, "_sign_of_life", nobody)  # the server that has it could not be asked
         stolen = await enter(first, thief)
         await eventually(lambda: not session.open)
         with pytest.raises(RostraError):
@@ -208,19 +208,19 @@ async def test_follower_reports_have_keys_and_are_validated(tmp_path: Path) -> N
 
 def test_enrolment_is_rate_limited_by_address_after_a_burst() -> None:
     pace = EnrolmentLimiter()
-    assert [pace.takes("10.0.0.1", 0.0) for _ in range(BURST + 1)] == [True] * BURST + [False]
-    assert pace.takes("10.0.0.2", 0.0)
-    assert [pace.takes("10.0.0.1", 1.0) for _ in range(2)] == [True, False]
-    assert not pace.takes("10.0.0.1", 1.9)
-    assert [pace.takes("10.0.0.1", 10_000.0) for _ in range(BURST + 1)] == [True] * BURST + [False]
+    assert [pace.allow("10.0.0.1", 0.0) for _ in range(BURST + 1)] == [True] * BURST + [False]
+    assert pace.allow("10.0.0.2", 0.0)
+    assert [pace.allow("10.0.0.1", 1.0) for _ in range(2)] == [True, False]
+    assert not pace.allow("10.0.0.1", 1.9)
+    assert [pace.allow("10.0.0.1", 10_000.0) for _ in range(BURST + 1)] == [True] * BURST + [False]
 
 
 def test_ipv6_network_is_one_source_and_sources_are_limited() -> None:
     pace = EnrolmentLimiter()
-    assert sum(pace.takes(f"2001:db8::{n:x}", 0.0) for n in range(2 * BURST)) == BURST
-    assert pace.takes("2001:db8:0:1::1", 0.0)
+    assert sum(pace.allow(f"2001:db8::{n:x}", 0.0) for n in range(2 * BURST)) == BURST
+    assert pace.allow("2001:db8:0:1::1", 0.0)
     for n in range(2 * enrolment.SOURCES_MAX):
-        pace.takes(f"10.{n >> 16}.{n >> 8 & 255}.{n & 255}", 1.0)
+        pace.allow(f"10.{n >> 16}.{n >> 8 & 255}.{n & 255}", 1.0)
     assert len(pace._left) <= enrolment.SOURCES_MAX
 
 

@@ -134,12 +134,12 @@ async def test_the_secret_can_be_dropped_once_nobody_needs_it(tmp_path: Path) ->
             await eventually(lambda: server.node.store.tables.members.rows["c1"].issuer != "")
             await session.call("cluster-ca.trust-secret", {"trusts": False})
             await eventually(lambda: len(client.identity.anchor_hashes) == len(server._identity.anchor_hashes) == 1)
-            stranger = NodeIdentity.open(tmp_path / "stranger", "c2", parse_secrets([cluster.secret]))
+            other = NodeIdentity.open(tmp_path / "other", "c2", parse_secrets([cluster.secret]))
             with pytest.raises((OSError, RostraError)):
-                async with line(server, stranger):
+                async with line(server, other):
                     pass
             await session.call("cluster-ca.trust-secret", {"trusts": True})
             await eventually(lambda: len(server._identity.anchor_hashes) == 2)
-            async with line(server, stranger):
+            async with line(server, other):
                 with pytest.raises(Conflict, match="1 nodes have no certificate"):
                     await session.call("cluster-ca.trust-secret", {"trusts": False})

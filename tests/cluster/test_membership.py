@@ -76,7 +76,7 @@ def members(server: Server) -> dict[str, Any]:
     return {m.name: m for m in server.node.raft.members}
 
 
-# -- being let in ----------------------------------------------------------------------------------------------------
+# -- admission -------------------------------------------------------------------------------------------------------
 
 
 async def test_waiting_server_does_not_report_tokens_as_unknown(tmp_path: Path) -> None:
@@ -218,7 +218,7 @@ async def test_join_request_with_wrong_name_or_key_is_refused(tmp_path: Path) ->
         other = await cluster.add("s2")
         await eventually(cluster.waiting)
         address = f"127.0.0.1:{(await cluster.leading()).rpc_port}"
-        said = other._bootstrap.asking()
+        said = other._bootstrap.join_request()
         for lie in (
             {"name": "s9"},
             {"node_id": "x"},
@@ -265,7 +265,7 @@ async def test_member_gets_uncommitted_configuration(tmp_path: Path) -> None:
         assert away._raft is not None
         newcomer = Member("id-s4", "127.0.0.1", 1, "4" * 64, "s4", LEARNER)
         change = raft.change_members((*raft.members, newcomer))
-        about = away._bootstrap.asking()
+        about = away._bootstrap.join_request()
         me = Peer(key_hash=about["key_hash"], address="", name=about["name"], node_id=about["node_id"])
         reply = server._roster.answer_join(about, me)  # in the turn of the change: nobody has it yet
         assert not raft.members_committed
@@ -281,11 +281,11 @@ async def test_member_gets_uncommitted_configuration(tmp_path: Path) -> None:
             host="127.0.0.1",
             port=1,
             candidates=list,
-            asking=dict,
+            join_request=dict,
             ask=ask,
             moved=away._roster.moved,
             introduce=introduced.append,
-            hear=away._roster.hear,
+            accept_introduction=away._roster.accept_introduction,
         )
         await finder._ask_one(f"127.0.0.1:{server.rpc_port}")
         assert sorted(m.name for m in introduced[0]) == ["s1", "s2", "s3", "s4"]
@@ -297,8 +297,8 @@ async def test_wiped_waiting_server_is_listed_once_with_new_key(tmp_path: Path) 
         roster = (await cluster.leading())._roster
         for key in ("a" * 64, "b" * 64):
             said = ServerInfo(f"id-{key[0]}", "s4", "127.0.0.4", 8300, key)
-            roster._note(said, {"suffrage": LEARNER}, PEER)
-        roster._note(ServerInfo("id-c", "s4", "127.0.0.5", 8300, "c" * 64), {"suffrage": LEARNER}, PEER)
+            roster._record_request(said, {"suffrage": LEARNER}, PEER)
+        roster._record_request(ServerInfo("id-c", "s4", "127.0.0.5", 8300, "c" * 64), {"suffrage": LEARNER}, PEER)
         assert [w["id"] for w in cluster.waiting()] == ["id-b", "id-c"]
         assert all(w["heard_s"] >= 0 for w in cluster.waiting())
 
@@ -310,7 +310,7 @@ async def test_a_join_address_of_another_cluster_is_named_with_its_id(
         other.secret = one.secret
         await other.stop("s1")
         shutil.rmtree(tmp_path / "b" / "s1")
-        stranger = await other.start("s1")
+        foreign_server = await other.start("s1")
         await eventually(other.leader)
         address = f"127.0.0.1:{leader(one).rpc_port}"
         await other.stop("s1")
@@ -326,7 +326,7 @@ async def test_a_join_address_of_another_cluster_is_named_with_its_id(
         line = next(x for x in told.splitlines() if "that address belongs to another cluster" in x)
         assert address in line
         assert leader(one).node.cluster_id in line
-        assert stranger.node.cluster_id in line
+        assert foreign_server.node.cluster_id in line
 
 
 async def test_server_explains_why_it_cannot_bootstrap_or_join(
@@ -394,7 +394,7 @@ async def test_h21_returning_server_follows_fully_replaced_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Those that miss it look for it, too, and introduce themselves: here it has to ask by itself.
-    monkeypatch.setattr(rediscovery, "LOOK_FOR_S", 3600.0)
+    monkeypatch.setattr(rediscovery, "SEARCH_EVERY_S", 3600.0)
     async with Cluster(tmp_path) as cluster:
         await prompt(cluster, cleanup_dead_servers=False)  # who is away stays in the list, however long this takes
         away, *known = (server.settings.node_name for server in cluster.followers())
@@ -427,7 +427,7 @@ async def test_h21_introduction_is_ignored_with_current_or_recent_leader(
         former = ServerInfo("id-s9", "s9", "127.0.0.1", 1, "9" * 64, "dc1")
         listed = sorted((*server._roster._membership(raft).members, former))
         shown = introduce(Membership(server.node.cluster_id, "dc1", tuple(listed)), former.key_hash, ca_key_pem)
-        about = {**other._bootstrap.asking(), "node_id": "id-s9", "name": "s9", "key_hash": former.key_hash}
+        about = {**other._bootstrap.join_request(), "node_id": "id-s9", "name": "s9", "key_hash": former.key_hash}
         peer = Peer(key_hash=former.key_hash, address="", name="s9", node_id="id-s9")
 
         def is_heard() -> bool:

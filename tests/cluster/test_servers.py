@@ -122,9 +122,9 @@ async def test_a_client_agents_node_is_bound_to_its_key_and_listed_with_serf_hea
         await eventually(lambda: ("c1", "serfHealth") in some.node.store.tables.checks.rows)
         assert some.node.store.tables.checks.rows[("c1", "serfHealth")].status == "passing"
         (tmp_path / "agent-c1").rename(tmp_path / "old")
-        stranger = cluster.session(some, name="c1")
-        await eventually(lambda: "another node key" in stranger.last_error)
-        assert not stranger.connected
+        impostor = cluster.session(some, name="c1")
+        await eventually(lambda: "another node key" in impostor.last_error)
+        assert not impostor.connected
 
 
 async def test_server_below_feature_level_is_refused_with_reason(
@@ -249,16 +249,16 @@ async def test_handshake_flood_does_not_evict_servers(tmp_path: Path, monkeypatc
     monkeypatch.setattr("rostra.server.rpc.endpoint.Handshakes", partial(Handshakes, pending_max=8, timeout_s=600))
     async with Cluster(tmp_path) as cluster:
         port = (await cluster.leading()).rpc_port
-        doors = [
+        connections = [
             await asyncio.open_connection("127.0.0.1", port, local_addr=(host, 0))
             for host in ("127.0.0.1", *["127.0.0.2"] * 20)
         ]
-        server, *crowd = (reader for reader, _ in doors)
+        server, *crowd = (reader for reader, _ in connections)
         try:
             await eventually(lambda: sum(reader.at_eof() for reader in crowd) == 12)
             assert not server.at_eof()
         finally:
-            for _, writer in doors:
+            for _, writer in connections:
                 writer.close()
 
 

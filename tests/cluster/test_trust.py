@@ -266,12 +266,12 @@ async def test_name_conflict_logs_one_line_and_retries_rarely(
         await eventually(is_quiet, 30)
         index = (await cluster.leading()).node.store.index
         capsys.readouterr()
-        async with Client(cluster, "c1", directory="other") as stranger:
-            await eventually(lambda: stranger.attempts > 12)
-            assert "belongs to another node key" in stranger.session.last_error
-            assert "choose another node name" in stranger.session.last_error
+        async with Client(cluster, "c1", directory="other") as impostor:
+            await eventually(lambda: impostor.attempts > 12)
+            assert "belongs to another node key" in impostor.session.last_error
+            assert "choose another node name" in impostor.session.last_error
             with pytest.raises(NoLeader):
-                await asyncio.wait_for(stranger.session.read(GetKey("k")), 10)
+                await asyncio.wait_for(impostor.session.read(GetKey("k")), 10)
         lines = [x for x in capsys.readouterr().err.splitlines() if "refuse this node" in x]
         assert len(lines) == 1
         assert "[ERROR]" in lines[0]
@@ -622,11 +622,11 @@ async def test_join_port_reveals_nothing_to_unauthenticated_peer(tmp_path: Path)
         listener = JoinListener(enrolled(cluster, "a"), lambda: None, list)  # type: ignore[arg-type, return-value]
         port = await listener.start("127.0.0.1", 0)
         try:
-            stranger = NodeIdentity.open(
-                tmp_path / "stranger", "x", parse_secrets([base64.b64encode(os.urandom(32)).decode()])
+            impostor = NodeIdentity.open(
+                tmp_path / "impostor", "x", parse_secrets([base64.b64encode(os.urandom(32)).decode()])
             )
             reasons: list[str] = []
-            found = await discover([f"127.0.0.1:{port}"], stranger, on_failure=lambda _, why: reasons.append(why))
+            found = await discover([f"127.0.0.1:{port}"], impostor, on_failure=lambda _, why: reasons.append(why))
             assert not found
             assert "is `encrypt` the same" in reasons[0]
             plain = ssl.create_default_context()

@@ -259,14 +259,14 @@ class Server:
             host=self.host,
             port=PORT,
             candidates=lambda: self._joins,
-            asking=lambda: {**self._hello(), **self.roster.introduction(), "suffrage": "learner", "version": "1"},
+            join_request=lambda: {**self._hello(), **self.roster.introduction(), "suffrage": "learner", "version": "1"},
             ask=self._call_bootstrap,
             moved=self.roster.moved,
             introduce=self._introduce,
-            hear=self.roster.hear,
+            accept_introduction=self.roster.accept_introduction,
             now=self.loop.time,
         )
-        await rediscovery.keep()
+        await rediscovery.run()
 
     # -- as in server/run.py and server/members/incarnation.py
 

@@ -7,7 +7,15 @@ from typing import Any
 
 import pytest
 
-from rostra.server.members.autopilot import Health, Seen, failure_tolerance, follow, judge, plan, returns
+from rostra.server.members.autopilot import (
+    Health,
+    Observation,
+    failure_tolerance,
+    is_healthy,
+    is_returning,
+    plan,
+    update_health,
+)
 from rostra.server.members.roster import Waiting, find, majority, removal_problem
 from rostra.server.raft.configuration import LEARNER, REPLICA, VOTER, Member
 from rostra.server.state.rows import AutopilotRow, MemberRow
@@ -21,7 +29,7 @@ def member(name: str, suffrage: str = VOTER) -> Member:
     return Member(f"id-{name}", "10.0.0.1", 8300, f"key-{name}", name, suffrage)
 
 
-def seen(name: str, suffrage: str = VOTER, **changed: Any) -> Seen:
+def seen(name: str, suffrage: str = VOTER, **changed: Any) -> Observation:
     facts: dict[str, Any] = {
         "status": "alive",
         "version": "1",
@@ -31,7 +39,7 @@ def seen(name: str, suffrage: str = VOTER, **changed: Any) -> Seen:
         "last_index": 100,
         "lag": 0,
     }
-    return Seen(member(name, suffrage), **(facts | changed))
+    return Observation(member(name, suffrage), **(facts | changed))
 
 
 def well(name: str, suffrage: str = VOTER, *, for_s: float = 60.0, **changed: Any) -> Health:
@@ -77,29 +85,29 @@ def steps(
     ],
 )
 def test_a_server_is_healthy_while_it_answers_and_keeps_up(facts, healthy):
-    assert judge(seen("s1", **facts), CONFIG, 0.05) is healthy
+    assert is_healthy(seen("s1", **facts), CONFIG, 0.05) is healthy
 
 
 def test_slow_heartbeats_make_no_server_ill():
-    assert judge(seen("s1", last_contact_s=0.9), CONFIG, 0.25)
-    assert not judge(seen("s1", last_contact_s=1.1), CONFIG, 0.25)
+    assert is_healthy(seen("s1", last_contact_s=0.9), CONFIG, 0.25)
+    assert not is_healthy(seen("s1", last_contact_s=1.1), CONFIG, 0.25)
 
 
 def test_how_long_a_server_is_well_or_dead_is_remembered_until_it_changes():
-    first = follow({}, [seen("s1")], CONFIG, 0.05, 1.0)
+    first = update_health({}, [seen("s1")], CONFIG, 0.05, 1.0)
     assert (first["id-s1"].healthy, first["id-s1"].since) == (True, 1.0)
-    second = follow(first, [seen("s1")], CONFIG, 0.05, 2.0)
+    second = update_health(first, [seen("s1")], CONFIG, 0.05, 2.0)
     assert second["id-s1"].since == 1.0
-    ill = follow(second, [seen("s1", status="failed", is_up=False)], CONFIG, 0.05, 3.0)
+    ill = update_health(second, [seen("s1", status="failed", is_up=False)], CONFIG, 0.05, 3.0)
     assert (ill["id-s1"].healthy, ill["id-s1"].since, ill["id-s1"].dead_since) == (False, 3.0, 3.0)
-    still = follow(ill, [seen("s1", status="failed", is_up=False)], CONFIG, 0.05, 4.0)
+    still = update_health(ill, [seen("s1", status="failed", is_up=False)], CONFIG, 0.05, 4.0)
     assert still["id-s1"].dead_since == 3.0
-    back = follow(still, [seen("s1")], CONFIG, 0.05, 5.0)
+    back = update_health(still, [seen("s1")], CONFIG, 0.05, 5.0)
     assert (back["id-s1"].since, back["id-s1"].dead_since) == (5.0, None)
 
 
 def test_a_server_that_the_leader_still_reaches_is_not_dead_whatever_its_agent_says():
-    assert follow({}, [seen("s1", status="failed")], CONFIG, 0.05, 1.0)["id-s1"].dead_since is None
+    assert update_health({}, [seen("s1", status="failed")], CONFIG, 0.05, 1.0)["id-s1"].dead_since is None
 
 
 @pytest.mark.parametrize(
@@ -200,7 +208,7 @@ def test_a_server_that_autopilot_removed_may_come_back_and_no_other():
         gone._replace(voter=True),
         None,
     ):
-        assert not returns(waiting("s2"), other)
+        assert not is_returning(waiting("s2"), other)
 
 
 # -- what operators ask for --------------------------------------------------------------------------------------------

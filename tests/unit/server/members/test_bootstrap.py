@@ -329,10 +329,10 @@ def test_an_empty_server_that_sees_a_cluster_asks_its_servers_until_it_knows_who
     meet(one, founder(C, 2, Stored(committed=theirs)), founder(D, 2, Stored(committed=theirs)))
     calls = one.plan(0).calls
     assert [(c.kind, c.address) for c in calls] == [(JOIN, C.host_port), (JOIN, D.host_port)]
-    assert one.asking()["suffrage"] == "learner"
-    assert one.answered({"state": WAITING, "leader": D.host_port}, C.key_hash) == Stored()
+    assert one.join_request()["suffrage"] == "learner"
+    assert one.handle_join_reply({"state": WAITING, "leader": D.host_port}, C.key_hash) == Stored()
     assert [c.address for c in one.plan(0).calls] == [D.host_port]
-    assert one.answered({"state": WAITING, "leader": ""}, D.key_hash) == Stored()
+    assert one.handle_join_reply({"state": WAITING, "leader": ""}, D.key_hash) == Stored()
     assert len(one.plan(0).calls) == 2
     one.twin = "10.0.0.9:8300"
     assert one.plan(0).calls == ()
@@ -341,7 +341,7 @@ def test_an_empty_server_that_sees_a_cluster_asks_its_servers_until_it_knows_who
 def test_a_server_that_was_let_in_stores_the_list_with_itself_in_it():
     one = founder(A, 3)
     meet(one, founder(C, 2, Stored(committed=Membership("old", "dc1", (C, D)))))
-    stored = one.answered(let_in(one, C, D), C.key_hash)
+    stored = one.handle_join_reply(let_in(one, C, D), C.key_hash)
     assert stored.committed is not None
     assert [(m.name, m.suffrage) for m in stored.committed.members] == [
         ("s1", "learner"),
@@ -355,13 +355,13 @@ def test_a_server_without_a_log_that_the_others_list_as_a_voter_waits_to_be_repl
     one = founder(A, 3)
     meet(one, founder(C, 2, Stored(committed=Membership("old", "dc1", (C, D)))))
     lost = {**let_in(one, C), "membership": dump_membership(Membership("old", "dc1", (A, C)))}
-    assert one.answered(lost, C.key_hash) == Stored()
+    assert one.handle_join_reply(lost, C.key_hash) == Stored()
     remark = one.plan(0).remarks[0]
     assert (remark.level, "log is missing" in remark.event) == ("err", True)
     assert f"remove-peer -id={A.node_id}" in remark.fields["hint"]
-    assert one.answered({"state": WAITING, "leader": ""}, C.key_hash) == Stored()  # it was removed
+    assert one.handle_join_reply({"state": WAITING, "leader": ""}, C.key_hash) == Stored()  # it was removed
     assert "is waiting to be admitted" in one.plan(0).remarks[0].event
-    assert one.answered(let_in(one, C), C.key_hash).committed is not None
+    assert one.handle_join_reply(let_in(one, C), C.key_hash).committed is not None
 
 
 @pytest.mark.parametrize(
@@ -381,7 +381,7 @@ def test_a_server_is_let_in_only_as_what_it_asked_for(reply):
     one = founder(A, 3)
     meet(one, founder(C, 2, Stored(committed=Membership("old", "dc1", (C, D)))))
     with pytest.raises(BadRequest):
-        one.answered(reply(one), C.key_hash)
+        one.handle_join_reply(reply(one), C.key_hash)
 
 
 def replace_me(one: BootstrapProtocol, **changed) -> BootstrapProtocol:
@@ -392,7 +392,7 @@ def test_a_server_that_holds_a_proposal_or_has_a_cluster_is_let_into_no_other():
     for stored in (Stored(prepared=Membership("p", "dc1", (A, B))), Stored(committed=Membership("p", "dc1", (A, B)))):
         one = founder(A, 2, stored)
         meet(one, founder(C, 2, Stored(committed=Membership("old", "dc1", (C, D)))))
-        assert one.answered(let_in(one, C, D), C.key_hash) == stored
+        assert one.handle_join_reply(let_in(one, C, D), C.key_hash) == stored
         assert not [c for c in one.plan(0).calls if c.kind == JOIN]
 
 
@@ -710,7 +710,7 @@ def test_a_file_of_the_first_format_is_read_and_taken_for_that_of_a_server_that_
 def test_a_replica_founds_nothing(tmp_path):
     b = Bootstrap(tmp_path, A, 1, suffrage="replica")
     assert b._protocol.plan(0).stored == Stored()
-    assert (b.hello()["expect"], b.asking()["suffrage"]) == (0, "replica")
+    assert (b.hello()["expect"], b.join_request()["suffrage"]) == (0, "replica")
 
 
 async def test_an_empty_server_asks_the_leader_until_it_is_let_in(tmp_path):
