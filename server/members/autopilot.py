@@ -1,9 +1,9 @@
 """Autopilot: the leader tracks the servers' health, promotes stable learners and removes dead servers.
 
-`is_healthy` and `plan` are pure: they turn what is known about the servers into health and next steps. `Autopilot` tracks
-how long each server has been stable or dead, and carries out the steps through the roster, one configuration change at
-a time. Rules and names follow Consul's, with one difference: a dead server is not removed while that would gain
-nothing, so a server that merely restarts can vote again at once.
+`is_healthy`, `update_health` and `plan` are pure: they turn observations of the servers into health and next steps.
+`Autopilot` runs them periodically, and carries out the steps through the roster, one configuration change at a time.
+Rules and names follow Consul's, with one difference: a dead voter is not removed while that would gain nothing, so a
+server that merely restarts can vote again at once.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from rostra.wire.methods.raft import ClusterHealth
 log = get("autopilot")
 
 TICK_S = 0.5
-#: A server is not unhealthy until it has missed this many heartbeats, however short the configured threshold is.
+#: The last-contact threshold is at least this many heartbeats, however short the configured one is.
 HEARTBEATS_MISSED = 4
 
 
@@ -48,7 +48,7 @@ class Health:
 
     seen: Observation
     healthy: bool
-    since: float  # healthy, or not, for this long
+    since: float  # when `healthy` last changed
     dead_since: float | None = None
 
 
@@ -98,9 +98,9 @@ def plan(
     now: float,
     invited: Collection[str] = (),
 ) -> list[Step]:
-    """Return the next steps, most useful first. Each is checked again before it is carried out.
+    """Return the next steps, most useful first. The roster checks each again before carrying it out.
 
-    `invited` holds the keys that a join token for servers has admitted.
+    `invited` holds the key hashes of nodes that joined with a server join token.
     """
     # Promoting early is safer than removing early, so there may briefly be one voter more than needed.
     return [
@@ -170,7 +170,7 @@ def is_returning(waiting: Waiting, row: MemberRow | None) -> bool:
         row is not None
         and row.role == "server"
         and not row.voter
-        and row.status == "failed"  # one that was removed alive has left, whatever it has said of itself since
+        and row.status == "failed"  # if it is alive, an operator removed it and its agent has enrolled since
         and (row.key_hash, row.node_id) == (waiting.key_hash, waiting.node_id)
     )
 
@@ -286,9 +286,7 @@ class Autopilot:
         return found
 
     def health(self) -> ClusterHealth:
-        """Return {healthy, failure_tolerance, leader, term, servers: […]}, with times in ms. Raises NoLeader on a
-        follower.
-        """
+        """Return the health report of the cluster and of each server. Raises NoLeader on a follower."""
         servers = self._update_health()
         raft = self._node.raft
         assert raft is not None

@@ -54,7 +54,7 @@ log = _log.get("bootstrap")
 
 #: Unresponsive candidates delay the bootstrap by at most this long.
 FIRST_ROUND_S = 1.0
-#: The maximum number of times that the response timeout is doubled.
+#: The maximum number of times that a call's timeout is doubled after failures.
 LONGER_MAX = 3
 #: Calls the server at "host:port" and returns (its response, its TLS-verified key hash). May raise any exception.
 Ask = Callable[[str, str, dict[str, object]], Awaitable[tuple[dict[str, object], str]]]
@@ -225,7 +225,7 @@ class Bootstrap:
     async def _ask(self, c: Call, call: Ask, state: _CallState, period_s: float, timeout_s: float) -> None:
         began, delay_s = self._now(), period_s
         try:
-            # Otherwise, servers that start together on a busy machine would time out and retry forever.
+            # The timeout grows, or servers that start together on a busy machine would time out and retry forever.
             async with asyncio.timeout(timeout_s * 2 ** min(state.failures, LONGER_MAX)):
                 # Send the current state, not the state when the call was planned.
                 args = (
@@ -264,7 +264,7 @@ class Bootstrap:
             self._wake.set()
 
     def _schedule_hellos(self) -> None:
-        """Schedule an immediate hello to every server, because its content has changed."""
+        """Schedule an immediate hello to every responsive server, because this server's state has changed."""
         for (address, kind), state in self._call_states.items():
             if kind == HELLO and not state.failures and address not in self._own:
                 state.due = -1.0
@@ -286,8 +286,8 @@ class Bootstrap:
             await asyncio.wait([tasks.start(f"commit {m.name}", tell(m)) for m in others], timeout=0.5)
 
     def _addresses(self, given: Iterable[str]) -> list[str]:
-        """Return one address per server to send hellos to: the candidates, the servers that called, and those they
-        know.
+        """Return the addresses to send hellos to: the candidates, the known peers, and the servers that those
+        report.
         """
         peers = list(self._protocol.peers.values())
         heard = [p.address or p.info.host_port for p in peers]

@@ -13,7 +13,7 @@ from rostra.wire.address import host_port
 from rostra.wire.errors import BadRequest, Conflict, TooLarge
 
 FILE_NAME = "bootstrap.json"
-#: 2: members have a suffrage, and `started`.
+#: The file format. Format 2 added the members' `suffrage` and the field `started`.
 FORMAT = 2
 EXPECT_MAX = 15
 PEERS_MAX = 64
@@ -28,7 +28,7 @@ class ServerInfo:
     rpc_port: int
     key_hash: str
     datacenter: str = "dc1"
-    suffrage: str = VOTER  # in a list of members
+    suffrage: str = VOTER  # meaningful only within a Membership
 
     @property
     def host_port(self) -> str:
@@ -61,7 +61,7 @@ class Stored:
     prepared: Membership | None = None
     committed: Membership | None = None
     refused: tuple[str, ...] = ()
-    #: The Raft log exists, so the server may have voted. Without that log it must never vote again; see `Bootstrap`.
+    #: True once the Raft log exists, so the server may have voted. If it loses that log, it must never vote again.
     started: bool = False
 
 

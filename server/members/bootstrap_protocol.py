@@ -31,14 +31,14 @@ PREPARE = "bootstrap.prepare"
 COMMIT = "bootstrap.commit"
 REFUSE = "bootstrap.refuse"
 KINDS = (HELLO, PREPARE, COMMIT, REFUSE)
-#: Only servers that belong to a cluster answer this verb.
+#: The join request. `roster.py` answers it, not this protocol.
 JOIN = "bootstrap.join"
 WAITING, MEMBER = "waiting", "member"
-#: How long a server counts as present after it responded; on a busy machine, three times its response time.
+#: How long a server counts as present after it responded, or three times its response time if that is longer.
 FRESH_S = 2.0
-#: After this long, the other members take over from a missing proposer. They abandon its proposal if other servers
-#: could bootstrap the cluster instead. Otherwise they complete it: the proposer may return, and a majority can work
-#: without it.
+#: After this long, the other members take over from a silent proposer. If other servers could bootstrap the cluster
+#: instead, they ask the members that lack the proposal to refuse it. Otherwise they complete it: the proposer may
+#: return, and a majority can work without it.
 PATIENCE_S = 3.0
 #: The interval between join requests of a server that waits for admission.
 JOIN_EVERY_S = 0.5
@@ -106,7 +106,7 @@ class BootstrapProtocol:
         self.expect = expect
         self.stored = stored
         self.peers: dict[str, Peer] = {}
-        self.existing: Peer | None = None  # a server of another cluster; once seen, never bootstrap
+        self.existing: Peer | None = None  # a server of an existing cluster; if set, never bootstrap
         self.leader = ""  # the address of that cluster's leader, as its servers report it
         self.counted_on = ""  # a server of that cluster that lists us as a voter although we have no Raft log
         self._suffrage, self._version = suffrage, version
@@ -145,7 +145,7 @@ class BootstrapProtocol:
     def note(
         self, hello: Mapping[str, object], key_hash: str, now: float, *, address: str = "", took_s: float = 0.0
     ) -> bool:
-        """Record a server's hello. Return True if the hello is this server's own.
+        """Record a server's hello. Return True if the hello is this process's own.
 
         `address` is where the server was reached, in `took_s` seconds, or "" if it called us. Raises BadRequest, or
         Denied if the hello names another key than TLS verified.
@@ -288,8 +288,8 @@ class BootstrapProtocol:
             or (mine.node_id, mine.name) != (self.me.node_id, self.me.name)
         ):
             raise BadRequest("it was admitted to a different cluster, or under a different name, than it requested")
-        # An admitted server becomes a voter only once its log has caught up. So a listed voter without a log has lost
-        # it.
+        # An admitted server becomes a voter only once its log has caught up. If this server is listed as a voter, it
+        # has lost its log.
         if mine.suffrage == VOTER:
             self.counted_on = existing.info.name
             return stored
@@ -363,7 +363,7 @@ class BootstrapProtocol:
         return Call(peer.address if peer and peer.address else member.host_port, kind, args)
 
     def _willing(self, now: float) -> list[Peer]:
-        """Return the servers that are present, empty, and configured for the same cluster."""
+        """Return the servers that are present, have no data, and have the same datacenter and `expect`."""
         return [
             p
             for p in self.peers.values()
@@ -388,7 +388,7 @@ class BootstrapProtocol:
             return replace(wait, remarks=(*wait.remarks, remark))
         chosen = sorted([self.me, *(p.info for p in willing)])[: self.expect]
         if chosen[0] != self.me:
-            return wait  # its proposal will come
+            return wait  # the lowest node id proposes
         keys = {m.key_hash for m in chosen}
         for peer in willing:
             if peer.info.key_hash not in keys:

@@ -3,8 +3,8 @@
 The Raft log binds a name to the first key that presents it. `enrolment_problem` predicts a refusal, so that a node that
 keeps retrying writes nothing. A name passes to another key only when its holder is gone: it has failed, is connected to
 no server, and does not respond to a probe. A join token for that exact name skips the wait, unless the holder proves to
-be alive (`displace_holder`). Anyone with `encrypt` may enrol, so new names are rate limited (`EnrolmentLimiter`) and unused
-names are capped. The endpoint and `roster.py` call this module.
+be alive (`displace_holder`). Anyone with `encrypt` may enrol, so new names are rate limited (`EnrolmentLimiter`) and
+unused names are capped. The endpoint, `methods/join.py` and `roster.py` call this module.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ REFUSED_MAX = 1024
 #: at once from behind one NAT address.
 BURST, EACH_SECOND = 256, 1.0
 SOURCES_MAX = 4096
-#: The cluster-wide limit on names that were enrolled but never used. They are counted only periodically.
+#: The cluster-wide limit on names that were enrolled but never used, and the interval at which they are counted.
 UNUSED_MAX, COUNT_EVERY_S = 1024, 1.0
 #: The number of previous holders of names that are remembered, to tell them why they are refused.
 TAKEN_MAX = 1024
@@ -51,7 +51,7 @@ class EnrolmentLimiter:
     """A pure token-bucket rate limiter for new node names, per source address."""
 
     def __init__(self) -> None:
-        self._left: dict[str, tuple[float, float]] = {}  # source -> (names left, when that was)
+        self._left: dict[str, tuple[float, float]] = {}  # source -> (tokens left, time of that count)
 
     def allow(self, address: str, now: float) -> bool:
         source = _source(address)
@@ -95,7 +95,7 @@ class Enrolment:
     async def enrol(self, peer: Peer, *, gone: str = "") -> None:
         """Bind a node's name to its key on first sight, and refuse any other key. Raises Conflict or NoLeader.
 
-        `gone` is the result of `displace_holder`.
+        `gone` is the key hash of a holder that `displace_holder` has displaced; that holder is not probed again.
         """
         s, about = self._settings, self._about(peer)
         if peer.local:
@@ -148,10 +148,10 @@ class Enrolment:
         self._on_enrolled()
 
     async def displace_holder(self, peer: Peer) -> str:
-        """Free a name for a host that an operator has invited under it. Raises Conflict or NoLeader.
+        """Free a name for a host whose join token is for that name. Raises Conflict or NoLeader.
 
-        The current holder fails at once, with its sessions, unless it responds or was just heard. Return the hash of
-        its key, or "" if no node was displaced.
+        The current holder is marked failed at once, which ends its sessions, unless it responds to a probe or was just
+        heard from. Return the holder's key hash, or "" if no node was displaced.
         """
         node = self._node
         self._about(peer)
@@ -174,10 +174,10 @@ class Enrolment:
         return None if known is None or known.key_hash == peer.key_hash or known.voter else known
 
     async def _why_it_stays(self, known: MemberRow, peer: Peer) -> str:
-        """Return why the name's holder must not be displaced, or "". No node is failed for a newcomer that is refused
+        """Return why the name's holder must not be displaced, or "": it is alive, or the new node would be refused
         anyway.
         """
-        if where := await self._sign_of_life(known, SILENT_S):  # a host without power closes no connection
+        if where := await self._sign_of_life(known, SILENT_S):  # a host without power leaves connections open
             return _in_use(known, where)
         return _clash(self._node.store.tables, peer.name, peer.node_id, peer.key_hash)
 
@@ -245,7 +245,7 @@ class Enrolment:
                     if within_s < math.inf:
                         args["within_s"] = within_s
                     held = await IS_AGENT_CONNECTED.call(client, args)
-            # the server is down, and its connections with it, or too old to know the method
+            # The server is down, so it has no connections, or it is too old to know the method.
             except (TimeoutError, RostraError):
                 return ""
             return f"has a connection to server {name}" if held is True else ""
@@ -322,7 +322,7 @@ def _clash(tables: Tables, name: str, node_id: str, key_hash: str) -> str:
 def _listed_problem(tables: Tables, name: str, node_id: str) -> str:
     listed = tables.nodes.get(tables.node_name(name))
     if listed is not None and listed.id and listed.id != node_id:
-        # The leader could not register it under this id, see `catalog.Register`.
+        # The leader could not register the node under this id: see `catalog.Register`.
         check = tables.checks.get((listed.name, SERF_HEALTH))
         if check is not None and check.status == "passing":
             return (

@@ -36,7 +36,7 @@ FORMAT = 1
 
 @dataclass(frozen=True, slots=True)
 class IncarnationRecord:
-    """The content of `record.json`. The journal was on disk up to `place`."""
+    """The content of `lived.json`. The journal was on disk up to `place`."""
 
     cluster_id: str
     node_id: str
@@ -44,7 +44,7 @@ class IncarnationRecord:
     key_hash: str
     starts: int = 0
     place: Position = START_POSITION
-    lineage: tuple[str, ...] = ()  # names of its latest processes
+    lineage: tuple[str, ...] = ()  # random ids of the server's latest processes
 
 
 class Incarnation:
@@ -54,7 +54,7 @@ class Incarnation:
         self._beside_key, self._beside_log = paths(directory)
         self._record = record
         self._writing = threading.Lock()  # the final write at a stop can overlap an earlier one
-        #: The number of this start, and the names of the latest processes, ending with this one.
+        #: The number of this start, and the ids of the latest processes, ending with this one.
         self.starts = 1 + (record.starts if record is not None else 0)
         previous = record.lineage if record is not None else ()
         self.lineage = (*previous, uuid.uuid4().hex[:12])[-LINEAGE_MAX:]
@@ -202,7 +202,7 @@ def recovery_hint(node_id: str, name: str, directory: Path) -> str:
 
 
 def accept(directory: Path, place: Position) -> None:
-    """Accept the Raft log as it is, after an operator has chosen a recovery despite the data loss. Raises OSError."""
+    """Lower the recorded positions to `place`, after an operator has accepted the data loss. Raises OSError."""
     for path in paths(directory):
         record = _read(path)[0]
         if record is not None and record.place > place:
@@ -239,7 +239,7 @@ def _dump(record: IncarnationRecord) -> bytes:
 
 
 def _read(path: Path) -> tuple[IncarnationRecord | None, str]:
-    """Return the record, or the reason why there is none. Raises UnusableData if it is unreadable or too new."""
+    """Return (record, ""), or (None, "missing" or "damaged"). Raises UnusableData if it is unreadable or too new."""
     try:
         data = json.loads(path.read_bytes())
         if data["format"] > FORMAT:

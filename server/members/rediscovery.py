@@ -42,7 +42,9 @@ SEARCH_EVERY_S = 5.0
 class Rediscovery:
     """The rediscovery loop of one server.
 
-    `ask` calls a bootstrap verb on the server at an address, and `join_request` returns the arguments of that request.
+    `ask` calls a bootstrap verb on the server at an address, and `join_request` returns the arguments for that call.
+    `moved` and `accept_introduction` are the methods of `Roster`. `introduce` makes Raft accept messages from
+    additional servers.
     """
 
     def __init__(
@@ -100,14 +102,16 @@ class Rediscovery:
         return self._lacks_leader_since is not None and now - self._lacks_leader_since > ALONE_S
 
     def _is_settled(self) -> bool:
-        """Return whether this server has followed a leader from its own configuration for a while."""
+        """Return whether this server has followed a leader from its own configuration for SETTLED_S."""
         now = self._now()
         if not any(m.id == self._raft.leader_id for m in self._raft.members):
             self._follows_since = now
         return now - self._follows_since > SETTLED_S
 
     def misses_others(self) -> bool:
-        """Return whether more addresses to query would help."""
+        """Return whether the leader or a member has been out of reach for ALONE_S, so that more addresses would
+        help.
+        """
         return self._now() - self._all_reachable_at > ALONE_S
 
     def _should_search(self) -> bool:
@@ -156,7 +160,7 @@ class Rediscovery:
             )
             if member is None:
                 if not is_led:
-                    self._accept_introduction(sender, reply, key_hash)  # whoever responded is unknown to this server
+                    self._accept_introduction(sender, reply, key_hash)  # the responder is unknown
                 return
             self._peers.hint(member.id, sender.address, sender.rpc_port)
             if is_led:

@@ -32,13 +32,13 @@ from rostra.wire.methods.raft import RaftConfiguration, RaftMember, WaitingServe
 log = get("servers")
 
 WAITING_MAX = 64
-#: Servers that autopilot removed are remembered, for operators who look for them.
+#: The number of servers removed by autopilot that are remembered, to show them to operators.
 REMOVED_MAX = 16
 #: How long a server is without a leader before it queries others or accepts introductions. An election takes less.
 ALONE_S = 2.0
 #: A waiting server asks every half second. It is dropped from the waiting list after this much silence.
 WAITING_S = 10.0
-#: A new leader hears from a waiting server within this time, as does any leader from one that has just started.
+#: How long `admit` waits for the server's join request, in case the leader is new or the server has just started.
 SOON_S = 2.0
 #: The timeout of a configuration change, which must be committed by a majority of the new configuration.
 CHANGE_S = 5.0
@@ -205,7 +205,7 @@ class Roster:
         return True
 
     def _record_request(self, sender: ServerInfo, args: dict[str, object], peer: Peer) -> str:
-        """Record a join request. Return the reason for refusal, or ""."""
+        """Record a join request. Return why the server cannot be admitted, or ""."""
         suffrage = args.get("suffrage")
         if suffrage not in (LEARNER, REPLICA):
             raise BadRequest(f"a server is admitted as {LEARNER} or {REPLICA}")
@@ -363,8 +363,8 @@ class Roster:
         self._check_no_change()
         row = self._node.store.tables.members.get(member.name)
         row = row if row is not None and row.key_hash == member.key_hash else None
-        # The row says "left" before the list changes, in case this leader fails in between. A server that autopilot
-        # removed may come back by itself; one that an operator removed may not.
+        # Mark the row "left" before the configuration changes, in case this leader fails in between. That status keeps
+        # the server from rejoining by itself, as one that autopilot removed may.
         self.leaving.add(member.name)
         try:
             if row is not None:
@@ -507,7 +507,8 @@ class Roster:
 
     async def _bind(self, member: Member) -> None:
         known = self._node.store.tables.members.get(member.name)
-        # A row written at bootstrap lacks the version and the agent's port. Assume ours until that agent reports them.
+        # A row written at bootstrap lacks the version and the agent's port. Use this server's until the member reports
+        # its own.
         known = known if known is not None and known.key_hash == member.key_hash and known.version else None
         await self._node.own_write(
             BindNode(
@@ -539,8 +540,8 @@ class Roster:
         return Membership(self._node.cluster_id, self._node.datacenter, tuple(sorted(infos)))
 
     def configuration(self) -> RaftConfiguration:
-        """Return {members: […], index, settled, change} as this server knows it. `change` describes a change in
-        progress.
+        """Return the Raft configuration as this server knows it, for operators. Raises NoLeader before it has a
+        cluster.
         """
         raft = self._node.raft
         if raft is None:

@@ -21,18 +21,18 @@ from rostra.wire.frames import pack
 from rostra.wire.resume import MARK_BYTES, mark_of
 from rostra.wire.rpc import CHUNK_BYTES, DONE, END, FULL, HIDES, RESUMED, ServedStream, join_rows
 
-#: Rows looked at in one step of the loop: about 0.3 ms for joined rows.
+#: The number of rows processed in one slice of work: about 0.3 ms for joined rows.
 SLICE_ROWS = 100
 #: A queue's time budget per loop iteration, and how many waiters are woken to use it.
 BUDGET_S, WOKEN_AT_ONCE = 0.0005, 8
-#: The number of long responses sent concurrently on one connection. Its others wait without holding a chunk.
+#: The number of long responses sent concurrently on one connection. Further ones wait without holding a chunk.
 LONG_AT_ONCE = 4
 #: Limits on the bytes of pending offers, in total and per node. A request over the limit gets a full response. An offer
 #: takes ten times its size while it is compared.
 OFFERED_BYTES_MAX, OFFERED_BYTES_OF_A_NODE_MAX = 128 << 20, 4 << 20
 #: The lifetime and the size in bytes of the cache of encoded rows.
 PACKED_S, PACKED_BYTES_MAX = 30.0, 16 << 20
-#: The size in bytes of the cache of offers and their responses, which has the same lifetime.
+#: The size in bytes of the cache of responses to resume offers. It also expires after PACKED_S.
 COMPARED_BYTES_MAX = 8 << 20
 _MARKS_AT_ONCE = 1000
 
@@ -86,8 +86,9 @@ class WorkQueue:
 
 
 class Offer:
-    """The fingerprints of the rows that an agent already has (`wire/resume.py`). They count against a limit until
-    freed.
+    """A resume offer: the fingerprints ("marks") of the rows that an agent already has (`wire/resume.py`).
+
+    Its bytes count against the limits on pending offers until the object is freed.
     """
 
     __slots__ = ("_answers", "_node", "marks")
@@ -102,10 +103,10 @@ class Offer:
 
 @dataclass(slots=True)
 class Answer:
-    """A query's rows at one index, and the filter for one requester.
+    """A query's rows at one index, and the ACL filter of one requester.
 
-    `is_shared` means that others may request the same rows. Answers with an equal `edition` have the same index and the
-    same permissions.
+    `is_shared` means that the watch has other subscribers, so caching pays. Answers with an equal `edition` have the
+    same rows, index and permissions.
     """
 
     rows: dict[object, object]
@@ -129,12 +130,12 @@ class Answers:
         self.offered_bytes = 0
         self.offered_by: dict[str, int] = {}  # bytes, by the key of a node
         self.under_way = 0
-        # per connection: its slots and their users
+        # connection -> (its slots for long responses, one item for each response that holds or awaits a slot)
         self._slots: dict[object, tuple[asyncio.Semaphore, list[None]]] = {}
-        #: id of a row -> (its key, the row, both packed, their mark)
+        #: id(row) -> (key, row, the encoded pair, its fingerprint)
         self._packed: dict[int, tuple[object, object, bytes, bytes]] = {}
         self._packed_bytes = 0
-        #: (an edition, the marks of an offer) -> the chunks that were sent for it
+        #: (edition, the marks of an offer) -> the (flags, chunk) pairs of the response
         self._compared: dict[tuple[Hashable, bytes], list[tuple[int, bytes]]] = {}
         self._compared_bytes = 0
         self._is_expiry_scheduled = False
@@ -197,10 +198,10 @@ class Answers:
         return bool(flags & DONE)
 
     def _cached_chunks(self, answer: Answer, marks: bytes) -> Iterator[tuple[int, bytes]]:
-        """Yield the same as `_chunks`, cached per offer.
+        """Yield the same as `_chunks`, cached per offer if the response is small.
 
-        The agents of a lost server all make the same offer. Without the cache, N agents that watch N nodes would cost
-        N² rows.
+        When a server fails, its agents all make the same offer to the next one. Without the cache, N agents that each
+        watch N nodes would cost N² row comparisons.
         """
         key, chunks = (answer.edition, marks), self._chunks(answer)
         made: list[tuple[int, bytes]] = []
@@ -221,7 +222,7 @@ class Answers:
         unmatched: dict[bytes, int] = {}
         for place, at in enumerate(range(0, len(marks), MARK_BYTES)):
             unmatched[marks[at : at + MARK_BYTES]] = place
-            # keep the first slice small, because a long response holds it while it waits
+            # Keep the first slice small: a long response holds its memory while it waits for a slot.
             if place % _MARKS_AT_ONCE == SLICE_ROWS:
                 yield 0, b""
         flags, hides = FULL | (RESUMED if answer.offer is not None else 0), 0

@@ -28,11 +28,11 @@ from rostra.wire.errors import Internal, NoLeader, RostraError, Timeout
 from rostra.wire.rpc import CHUNK_BYTES, DONE, ServedStream, pack_rows
 from rostra.wire.scheduler import get_scheduler
 
-#: Deltas are sent to this many subscribers in one step of the loop.
+#: The number of subscribers that get a delta in one event loop iteration.
 SLICE_SUBSCRIBERS = 64
 #: A subscriber with this many unacknowledged chunks gets no more until it has consumed some.
 LAG_CHUNKS = 64
-#: A subscriber that has missed more keys than this must start again.
+#: A subscriber that has missed more keys than this gets a Timeout and must subscribe again.
 MISSED_MAX = 65_536
 
 
@@ -68,8 +68,9 @@ class _Subscriber:
     ) -> None:
         self.watch, self.stream, self.can, self.once, self.caller, self.offer = watch, stream, can, once, caller, offer
         self.answering: asyncio.Task[object] | None = None  # sends the first result
-        self.started = False  # the first result has been computed for it
-        #: The keys that changed while the first result was sent or the stream was blocked. None once it is up to date.
+        self.started = False  # its first result has been taken from the watch's rows
+        #: The keys that changed while the first result was sent or the stream was blocked. None once the subscriber is
+        #: up to date.
         self.missed: set[object] | None = set()
 
     def leave(self) -> None:
@@ -82,10 +83,10 @@ class _Change:
 
     changed: Changes
     removed: Removals
-    to: list[_Subscriber]  # those that do not have it yet
+    to: list[_Subscriber]  # the subscribers that do not have it yet
     #: (visible changed keys, removed keys) -> chunks. Different authorizers may see the same keys.
     chunks: dict[tuple[tuple[object, ...], tuple[object, ...]], list[bytes]]
-    #: authorizer -> (all of those keys, chunks)
+    #: authorizer -> (the changed and removed keys that it may see, their chunks)
     seen: dict[Authorizer, tuple[tuple[object, ...], list[bytes]]]
 
 
@@ -99,8 +100,8 @@ class SharedWatch:
     def __init__(self, hub: Watches, query: Query[object]) -> None:
         self._hub, self.query = hub, query
         self.rows: dict[object, object] = {}
-        self._copy: dict[object, object] | None = None  # of `rows`, for sending first results
-        self._revision = object()  # replaced after each refresh
+        self._copy: dict[object, object] | None = None  # a copy of `rows`, shared by first results
+        self._revision = object()  # replaced after each refresh; see `Answer.edition`
         self.watch_keys: tuple[str, ...] = ()
         self.index = 0
         self._touched_index = 0
@@ -109,7 +110,7 @@ class SharedWatch:
         self._dirty_all = True
         self._filled = False
         self._busy = False
-        self._sending: _Change | None = None  # the next change waits until all have this one
+        self._sending: _Change | None = None  # the next refresh waits until this change is sent
         self._is_due = False  # a refresh is waiting for `_sending`
 
     # -- invalidation -----------------------------------------------------------------------------------------
@@ -156,7 +157,7 @@ class SharedWatch:
                 self._check(subscriber)
 
     def _check(self, subscriber: _Subscriber) -> bool:
-        """End the stream of a subscriber whose permissions have changed. Return True if the stream continues."""
+        """End the subscriber's stream if its permissions have changed. Return True if the stream continues."""
         if subscriber.caller is None:
             return True
         try:
@@ -301,7 +302,7 @@ class SharedWatch:
         """Send one encoded delta to each group of subscribers that see the same rows, and none to those that see no
         change.
 
-        The index advances only with the rows; a write next to a watched KV prefix does not advance it.
+        The watch's index advances only when a row changes: a write next to a watched KV prefix does not advance it.
         """
         if not changed and not removed:
             return
@@ -310,8 +311,8 @@ class SharedWatch:
         subscribers = list(self.subscribers)
         change = _Change(changed, removed, [s for s in reversed(subscribers) if s.missed is None], {}, {})
         for subscriber in subscribers:
-            # Record this at once for subscribers that are catching up, because the next index that they get covers this
-            # change.
+            # Subscribers that are catching up must record the missed keys at once, because the next index that they get
+            # covers this change.
             if subscriber.missed is not None and subscriber.started and not subscriber.once:
                 self._deliver(subscriber, change)
         if change.to:
@@ -320,7 +321,7 @@ class SharedWatch:
 
     def _deliver(self, subscriber: _Subscriber, change: _Change) -> None:
         if self._hub.is_checking and not self._check(subscriber):
-            return  # the change is newer than the write that took its permission
+            return  # its permissions changed, so it must not see this change
         seen = change.seen.get(subscriber.can)
         if seen is None:
             shown, gone = self._filter_change(subscriber.can, change.changed, change.removed)
@@ -394,7 +395,9 @@ class SharedWatch:
             self._hub.turns.queue(self._refresh, of_many=True)
 
     def _start_first_answer(self, subscriber: _Subscriber) -> None:
-        """Take the subscriber's first result now, because a sliced refresh leaves `rows` inconsistent while it runs."""
+        """Start sending a subscriber's first result. The rows are copied now, because a sliced refresh leaves `rows`
+        inconsistent while it runs.
+        """
         subscriber.started = True
         if self._copy is None:
             self._copy = self.rows.copy()
@@ -473,7 +476,7 @@ class Watches:
         self._recheck_task: asyncio.Task[object] | None = None  # rechecks the subscribers' permissions
         self._needs_recheck = False
         self._apply_waiters: list[asyncio.Future[None]] = []
-        self._kv_watch_keys = 0  # the number of those watch keys that belong to the KV table
+        self._kv_watch_keys = 0  # how many keys of `_by_watch_key` are KV keys or directories
         self.deltas = 0
         self.answers = Answers()
         self.counts = self.answers.counts
@@ -491,7 +494,11 @@ class Watches:
         caller: Caller | None = None,
         offer: Offer | None = None,
     ) -> None:
-        """Stream the visible rows of a query and their changes, until the caller's permissions change."""
+        """Stream the visible rows of a query, then their changes until the caller's permissions change.
+
+        With `once`, the stream ends after the first result. With `offer`, that result omits the rows that the agent
+        has.
+        """
         watch = self._by_query.get(query)
         if watch is None:
             watch = self._by_query[query] = SharedWatch(self, query)
@@ -568,7 +575,9 @@ class Watches:
                 await watch.permissions_changed()
 
     def end_streams(self) -> None:
-        """End all streams, so that agents subscribe again and get a new index even if no row differs."""
+        """End all watch streams, so that agents subscribe again and get a new index even if no row differs. One-time
+        reads continue.
+        """
         for watch in list(self._by_query.values()):
             watch.end_streams()
 
