@@ -1,7 +1,7 @@
-"""`bench/fleet` leans on the insides of agent and core. It runs here in small, so that it does not rot.
+"""Runs `bench/fleet` at a small scale, because it depends on the internals of the agent and the server process.
 
-Its bars are figures of speed and are not judged: exit status 1 passes. Its bounds of time could still fail on a busy
-machine, so these are `long`.
+Its speed targets are not checked: exit status 1 passes. Its timeouts could still expire on a busy machine, so these
+tests are `long`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What servers make of hosts whose clocks are wrong, or whose answers are."""
+"""Flow queries to hosts with wrong clocks or invalid responses."""
 
 from __future__ import annotations
 

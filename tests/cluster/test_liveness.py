@@ -178,7 +178,7 @@ async def test_join_token_takes_over_name_of_dead_node_only(tmp_path: Path, monk
             return await eventually(lambda: join(parse_join_token(made["token"]), tmp_path / "rebuilt", "db"))
 
         async def knocks(**token: Any) -> str:
-            """What `doctor` is told."""
+            """Return the refusal that `doctor` would get with such a join token, or ""."""
             made = await cluster.call("join-token.create", {"ttl_ms": 3_600_000, **token})
             peer = Peer("key", "127.0.0.1", name="db", node_id="id", join_token=made["id"])
             return await server._endpoint._refusal(peer)

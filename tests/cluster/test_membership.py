@@ -1,4 +1,4 @@
-"""The servers of a cluster change: let in, promoted, removed, replaced, moved; by operators and by autopilot."""
+"""Operators and autopilot admit, promote, remove, replace and move servers."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 #: Autopilot that need not be waited for.
 PROMPT = {"server_stabilization_time_ms": 300, "last_contact_threshold_ms": 2000}
-#: Whoever asks to be let in, of this version.
+#: A peer of this version that asks to be admitted.
 PEER = Peer(key_hash="", address="", level=LEVEL)
 
 
 def leader(cluster: Cluster) -> Server:
-    """Who leads; in the moment of an election anyone, for those who ask again."""
+    """Return the leader, or any server during an election, for callers that retry."""
     found = cluster.leader()
     return found if found is not None else next(iter(cluster.servers.values()))
 
@@ -198,7 +198,7 @@ async def test_add_peer_refuses_unknown_and_existing_servers(tmp_path: Path) -> 
 
 
 async def test_add_peer_requires_a_servers_host(tmp_path: Path) -> None:
-    """Who may only enrol as a client must not be able to make a server, and with it all secrets, its own."""
+    """A node that may only enrol as a client must not be able to become a server, which would give it all secrets."""
     async with Cluster(tmp_path, size=1) as cluster:
         await cluster.add("s2")
         await eventually(cluster.waiting)

@@ -33,7 +33,7 @@ def event_loop_policy() -> asyncio.AbstractEventLoopPolicy:
 
 
 class Network:
-    """Which directed pairs lose everything without a word."""
+    """The directed pairs of servers whose messages are silently dropped."""
 
     def __init__(self) -> None:
         self.lost: set[tuple[str, str]] = set()

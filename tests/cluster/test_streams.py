@@ -47,7 +47,7 @@ async def servers(directory: Path, size: int = 3) -> AsyncIterator[Cluster]:
 
 
 async def dump(session: ServerLink) -> bytes:
-    """What is behind the map about it."""
+    """Download a snapshot and return its data, without the header."""
 
     async def once() -> bytes:
         state = session.download("snapshot.save", {"mode": "default"})

@@ -1,5 +1,6 @@
-"""Who may be what: founding over real TLS, enrolment, certificates of the cluster CA, names and keys, and attackers
-that hold the secret. Real servers in one process."""
+"""Node identity with real servers in one process: bootstrap over TLS, enrolment, certificates of the cluster CA, names
+and keys, and attackers that hold the secret.
+"""
 
 from __future__ import annotations
 

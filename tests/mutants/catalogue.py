@@ -737,7 +737,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "who is not known is heard although it proves nothing",
         "server/members/introduction.py",
         ("or not hmac.compare_digest(", "or False and hmac.compare_digest("),
-        by="tests/unit/server/members/test_introduction.py test_a_proof_is_of_no_use_to_another_key_or_cluster_and_none_without_the_key",
+        by="tests/unit/server/members/test_introduction.py test_proof_is_bound_to_key_cluster_and_ca",
     ),
     _mutant(
         "H21.10",
@@ -817,7 +817,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "for known in (self._hints, self._hearsay):\n            place",
             "for known in (self._hearsay, self._hints):\n            place",
         ),
-        by="tests/unit/server/node/test_server_pool.py test_where_a_server_was_heard_from_is_tried_before_what_others_say_and_that_before_the_list",
+        by="tests/unit/server/node/test_server_pool.py test_dial_order_is_first_hand_then_second_hand_then_configured",
     ),
     _mutant(
         "MOVED.5",
@@ -1230,15 +1230,15 @@ MUTANTS: tuple[Mutant, ...] = (
         "a cluster is founded before all its members hold it",
         "server/members/bootstrap_protocol.py",
         ("        if not lacking:\n", "        if True:\n"),
-        by="""tests/unit/server/members/test_bootstrap.py test_crashes_at_any_step_and_lost_messages_still_end_in_one_cluster
-        tests/unit/server/members/test_bootstrap.py test_islands_never_found_clusters_with_a_common_member""",
+        by="""tests/unit/server/members/test_bootstrap.py test_crashes_and_lost_messages_end_in_one_cluster
+        tests/unit/server/members/test_bootstrap.py test_partitions_never_bootstrap_overlapping_clusters""",
     ),
     _mutant(
         "BOOTSTRAP.2",
         "a founding that was refused may be held later",
         "server/members/bootstrap_protocol.py",
         ("        if cluster_id in stored.refused:\n", "        if False:\n"),
-        by="tests/unit/server/members/test_bootstrap.py test_a_prepared_proposal_is_never_refused_and_a_refused_one_never_prepared",
+        by="tests/unit/server/members/test_bootstrap.py test_prepare_and_refuse_exclude_each_other",
     ),
     _mutant(
         "BOOTSTRAP.3",
@@ -1248,14 +1248,14 @@ MUTANTS: tuple[Mutant, ...] = (
             "        if self._is_mine(cluster_id):\n            return self.stored, f",
             "        if False:\n            return self.stored, f",
         ),
-        by="tests/unit/server/members/test_bootstrap.py test_a_prepared_proposal_is_never_refused_and_a_refused_one_never_prepared",
+        by="tests/unit/server/members/test_bootstrap.py test_prepare_and_refuse_exclude_each_other",
     ),
     _mutant(
         "BOOTSTRAP.4",
         "a cluster is founded beside one that is seen",
         "server/members/bootstrap_protocol.py",
         ("            self.existing = peer\n", "            pass\n"),
-        by="tests/unit/server/members/test_bootstrap.py test_with_an_existing_cluster_in_sight_no_other_is_founded",
+        by="tests/unit/server/members/test_bootstrap.py test_existing_cluster_prevents_bootstrap",
     ),
     _mutant(
         "BOOTSTRAP.5",
@@ -1275,14 +1275,14 @@ MUTANTS: tuple[Mutant, ...] = (
             "if stored.committed is not None and stored.started and not (has_data if has_log is None else has_log):",
             "if False:",
         ),
-        by="tests/unit/server/members/test_bootstrap.py test_a_server_whose_log_is_gone_refuses_to_start_once_it_had_one",
+        by="tests/unit/server/members/test_bootstrap.py test_server_that_lost_its_log_refuses_to_start",
     ),
     _mutant(
         "LIVED.1",
         "a data directory is started without what its notes name",
         "server/members/incarnation.py",
         ("    _check_parts(directory, first, stored, has_log)\n", ""),
-        by="tests/unit/server/members/test_incarnation.py test_each_part_that_the_notes_name_must_be_there",
+        by="tests/unit/server/members/test_incarnation.py test_every_recorded_part_is_required",
     ),
     _mutant(
         "LIVED.2",
@@ -1297,15 +1297,15 @@ MUTANTS: tuple[Mutant, ...] = (
         "a note beside the key that is lost or old is made good by the other",
         "server/members/incarnation.py",
         ("    if first is None or (second is not None and first.starts < second.starts):\n", "    if False:\n"),
-        by="""tests/unit/server/members/test_incarnation.py test_an_older_note_beside_the_key_shows_nothing_any_more
-        tests/unit/server/members/test_incarnation.py test_a_lost_note_beside_the_log_is_no_loss_and_one_beside_the_key_is""",
+        by="""tests/unit/server/members/test_incarnation.py test_outdated_record_beside_the_key_is_refused
+        tests/unit/server/members/test_incarnation.py test_only_the_record_beside_the_key_is_required""",
     ),
     _mutant(
         "LIVED.4",
         "a server runs with another server's key",
         "server/members/incarnation.py",
         ("    if found != key_hash:\n", "    if False:\n"),
-        by="tests/unit/server/members/test_incarnation.py test_the_key_is_the_one_that_the_others_know",
+        by="tests/unit/server/members/test_incarnation.py test_node_key_must_match",
     ),
     _mutant(
         "LIVED.5",
@@ -1315,7 +1315,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "        if mine.suffrage == VOTER:\n            self.counted_on",
             "        if False:\n            self.counted_on",
         ),
-        by="tests/unit/server/members/test_bootstrap.py test_a_server_without_a_log_that_the_others_list_as_a_voter_waits_to_be_replaced",
+        by="tests/unit/server/members/test_bootstrap.py test_listed_voter_without_a_log_waits_for_replacement",
     ),
     _mutant(
         "LIVED.6",
@@ -1483,6 +1483,6 @@ MUTANTS: tuple[Mutant, ...] = (
         ("                await self._hub.until_fully_applied()\n", ""),
         ("self._dirty or self._hub.store.is_partly_applied)", "self._dirty)"),
         ("            and not self._hub.store.is_partly_applied\n", ""),
-        by="tests/unit/server/node/test_watches.py test_nobody_is_shown_a_tree_that_is_half_deleted",
+        by="tests/unit/server/node/test_watches.py test_partly_deleted_tree_is_never_visible",
     ),
 )

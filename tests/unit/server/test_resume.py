@@ -1,7 +1,7 @@
-"""A watch that goes from server to server: it shows what a fresh read would, and its index never falls.
+"""A watch that resumes on another server matches a fresh read, and its index never decreases.
 
-An agent's real session and cache speak with real states and watches over sockets. The test is the log: it says which
-server has applied how much.
+A real agent connection and cache talk to real stores and watches over sockets. The test stands in for the Raft log, and
+decides how many entries each server has applied.
 """
 
 from __future__ import annotations
@@ -42,21 +42,21 @@ SECRET = "b-secret"
 
 
 class Older(Endpoint):
-    """As release 0.1.0, it reads no more of a request for a watch than the index that was seen."""
+    """A server like release 0.1.0, which ignores the resume offer of a watch request."""
 
     def _handle_rpc(self, served: Served, request_id: int, verb: str, arguments: Sequence[Any]) -> None:
         super()._handle_rpc(served, request_id, verb, arguments[:4] if verb == "watch" else arguments)
 
 
 class Lists(Only):
-    """It may list all keys, and sees its own."""
+    """An authorizer that may list all keys, and sees only its own."""
 
     def key_list(self, prefix: str) -> bool:
         return True
 
 
 class Following:
-    """All that a node asks of its log here."""
+    """The part of a Raft log that a follower uses in these tests."""
 
     is_leader, leader_id = False, "another"
 
@@ -66,7 +66,7 @@ class Following:
 
 class Server:
     async def _enrol(self, peer: Any) -> None:
-        """Everybody is let in."""
+        """Admit every node."""
 
     def __init__(self, world: World, name: str, kind: type[Endpoint]) -> None:
         self.world, self.applied, self.path = world, 0, world.directory / name
@@ -127,7 +127,7 @@ class World:
         self.log.append(encode_entry(command, cluster_id="c1"))
 
     def allow(self, can: Any) -> None:
-        self.do(DeleteTokens(()))  # any command that says that rights have changed
+        self.do(DeleteTokens(()))  # any command that invalidates permissions
         self.rights.append((len(self.log), can))
 
     def catch_up(self) -> None:
@@ -168,7 +168,7 @@ async def world_in(directory: Path) -> AsyncIterator[World]:
 
 @pytest.fixture
 def directory(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Short enough for a socket. A machine that stands still ends no session and no wait."""
+    """Provide a directory whose path is short enough for a socket. A stalled machine causes no timeouts."""
     monkeypatch.setattr(server_link, "LOCAL_PING_TIMEOUT_S", 600.0)
     monkeypatch.setattr(ServerNode.at_least, "__defaults__", (600.0,))
     return tmp_path_factory.mktemp("r")
@@ -184,9 +184,7 @@ def some_change(chance: random.Random) -> Any:
 
 
 @pytest.mark.parametrize("seed", range(4))
-async def test_whatever_happens_between_two_servers_a_watch_is_right_and_its_index_never_falls(
-    directory: Path, seed: int
-) -> None:
+async def test_resumed_watch_is_correct_under_random_histories(directory: Path, seed: int) -> None:
     chance = random.Random(seed)
     async with world_in(directory) as world:
         for i in range(250):  # several chunks
@@ -226,7 +224,7 @@ async def test_whatever_happens_between_two_servers_a_watch_is_right_and_its_ind
                 assert seen == sorted(seen), query
 
 
-async def test_an_index_does_not_fall_where_the_next_server_has_an_older_watch(directory: Path) -> None:
+async def test_index_does_not_decrease_on_a_server_with_an_older_watch(directory: Path) -> None:
     async with world_in(directory) as world:
         query, second = ListKeys("a/"), world.servers[1]
         world.do(SetKey("a/1", b""))
@@ -249,7 +247,7 @@ async def test_an_index_does_not_fall_where_the_next_server_has_an_older_watch(d
         assert (live.index, live.epoch) == (index, 0)
 
 
-async def test_the_next_server_sends_only_what_differs_and_names_nothing_that_is_hidden(directory: Path) -> None:
+async def test_resume_sends_only_visible_differences(directory: Path) -> None:
     async with world_in(directory) as world:
         world.allow(Lists("a"))
         for i in range(500):
@@ -273,7 +271,7 @@ async def test_the_next_server_sends_only_what_differs_and_names_nothing_that_is
 
 
 class Counting(Lists):
-    """It notes each row that it is asked about."""
+    """An authorizer that records each row that it checks."""
 
     looks = 0
 
@@ -282,9 +280,7 @@ class Counting(Lists):
         return key.startswith(self.prefix)
 
 
-async def test_who_have_the_same_rows_cost_the_next_server_one_look_at_them(
-    directory: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_equal_offers_are_compared_once(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rostra.server.node.watch_queue.PACKED_S", 600.0)
     monkeypatch.setattr("rostra.wire.resume._SORTED_ROWS", 64)
     async with world_in(directory) as world, AsyncExitStack() as stack:
@@ -303,7 +299,7 @@ async def test_who_have_the_same_rows_cost_the_next_server_one_look_at_them(
         second = world.at = world.servers[1]
 
         async def move(link: ServerLink, live: Live) -> int:
-            """The looks that it has cost."""
+            """Move to the next server, and return the number of row checks that this cost."""
             had, can.looks = live._fresh_at, 0
             assert link._connection is not None
             link._connection.abort("its server is gone")
@@ -325,7 +321,7 @@ async def test_who_have_the_same_rows_cost_the_next_server_one_look_at_them(
 
 
 @pytest.mark.parametrize("bound", ["rostra.wire.resume.ROWS_MAX", "rostra.server.node.watch_queue.OFFERED_BYTES_MAX"])
-async def test_beyond_a_bound_more_is_sent_and_the_answer_is_the_same(
+async def test_offer_over_the_limit_gets_a_full_equal_result(
     directory: Path, monkeypatch: pytest.MonkeyPatch, bound: str
 ) -> None:
     monkeypatch.setattr(bound, 20)

@@ -1,4 +1,4 @@
-"""Parts of the core's composition that need no cluster."""
+"""Parts of the server process's startup that need no cluster."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def development_directory(where: Path, name: str, *, age_s: float = STALE_S + 1)
     return directory
 
 
-def test_directories_of_dead_development_servers_are_removed_and_nothing_else(tmp_path: Path) -> None:
+def test_only_directories_of_dead_dev_servers_are_removed(tmp_path: Path) -> None:
     dead = development_directory(tmp_path, "rostra-dev-dead")
     young = development_directory(tmp_path, "rostra-dev-young", age_s=0)
     other = development_directory(tmp_path, "rostra-else")

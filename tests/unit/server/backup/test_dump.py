@@ -1,4 +1,4 @@
-"""A dump comes from a file: only rows that this program could have written go into the log."""
+"""A dump is untrusted input: only rows that Rostra could have written enter the Raft log."""
 
 from __future__ import annotations
 

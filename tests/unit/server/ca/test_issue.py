@@ -52,7 +52,7 @@ def extensions(pem: str) -> list[tuple[str, bool]]:
     return [(e.oid._name, e.critical) for e in certificate.extensions]
 
 
-def test_a_root_has_the_fields_of_consuls(root):
+def test_root_fields_match_consul(root):
     row, key_pem = root
     certificate = x509.load_pem_x509_certificate(row.cert_pem.encode())
     assert extensions(row.cert_pem) == [
@@ -74,7 +74,7 @@ def test_a_root_has_the_fields_of_consuls(root):
     assert key_pem.startswith("-----BEGIN EC PRIVATE KEY-----")
 
 
-def test_a_leaf_has_the_fields_of_consuls(root):
+def test_leaf_fields_match_consul(root):
     issued, _ = leaf(root)
     certificate = x509.load_pem_x509_certificate(issued.cert_pem.encode())
     assert extensions(issued.cert_pem) == [
@@ -105,7 +105,7 @@ def test_openssl_accepts_root_and_leaf_for_both_sides(root, tmp_path):
     assert "CA:FALSE" in text
 
 
-async def test_two_leaves_shake_hands_and_see_each_others_identity(root, tmp_path):
+async def test_two_leaves_complete_mutual_tls(root, tmp_path):
     (tmp_path / "root.pem").write_text(root[0].cert_pem)
 
     def context(protocol, uri):
@@ -161,7 +161,7 @@ def request(key=None, names=(WEB,), *, san=True, **more) -> str:
         (lambda: "x" * 20000, "too long"),
     ],
 )
-def test_requests_for_anything_else_are_refused(root, csr, why):
+def test_invalid_csr_is_refused(root, csr, why):
     with pytest.raises(BadRequest, match=why):
         leaf(root, csr=csr())
 
@@ -174,7 +174,7 @@ def test_a_request_signed_by_another_key_is_refused(root):
         leaf(root, csr=broken)
 
 
-def test_nothing_but_the_key_is_taken_from_a_request(root):
+def test_only_the_key_is_taken_from_a_csr(root):
     wanted = request(extensions=[x509.BasicConstraints(ca=True, path_length=None)])
     certificate = x509.load_pem_x509_certificate(leaf(root, csr=wanted)[0].cert_pem.encode())
     assert not certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
@@ -190,12 +190,12 @@ def test_nothing_but_the_key_is_taken_from_a_request(root):
         "",
     ],
 )
-def test_identities_that_are_not_of_this_mesh_are_refused(root, uri):
+def test_foreign_identity_is_refused(root, uri):
     with pytest.raises(BadRequest):
         leaf(root, uri, csr=request())
 
 
-def test_a_leaf_never_outlives_its_root_and_an_expired_root_signs_nothing(root):
+def test_leaf_never_outlives_its_root(root):
     row = root[0]
     late = row.not_after_ms - 3600_000
     assert leaf(root, now_ms=late)[0].valid_before_ms == row.not_after_ms
@@ -222,7 +222,7 @@ def test_an_agent_gets_a_leaf_too(root):
 
 
 @pytest.mark.parametrize(("number", "text"), [(1, "01"), (8, "08"), (255, "ff"), (256, "01:00"), (266, "01:0a")])
-def test_serial_numbers_are_written_as_consul_writes_them(number, text):
+def test_serial_number_format_matches_consul(number, text):
     assert serial_hex(number) == text
 
 
@@ -233,7 +233,7 @@ def public_der(key) -> bytes:
     return key.public_key().public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
 
 
-def test_node_certificate_is_signed_by_the_cluster_ca_and_names_node_and_role(tmp_path):
+def test_node_certificate_names_node_and_role(tmp_path):
     ca_cert, ca_key = create_cluster_ca(NOW_MS)
     key = ec.generate_private_key(ec.SECP256R1())
     pem = sign_node(

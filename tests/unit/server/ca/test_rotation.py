@@ -121,7 +121,7 @@ class World:
         self.servers.apply(ReportBundles(node, edition_of(self.ca.roots), (holder._asdict(),)))
 
     def failed_handshakes(self) -> list[tuple[str, str]]:
-        """Only the leaf of a host that is away may have ended."""
+        """Return the handshakes that fail. Only the leaf of an unreachable host may have expired."""
         return [
             (one.name, other.name)
             for one in self.hosts
@@ -197,7 +197,7 @@ def test_rotation_can_be_paused_and_rolled_back() -> None:
         world.write(before)
 
 
-def test_a_rollback_that_is_repeated_does_not_go_forward_again() -> None:
+def test_rollback_is_idempotent() -> None:
     world = World()
     world.begin()
     world.passes(0)

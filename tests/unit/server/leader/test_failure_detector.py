@@ -1,4 +1,4 @@
-"""Who fails and when, in fleets on a clock of their own: agents ping, followers report, and probes take their time."""
+"""Failure detection in simulated fleets on a virtual clock: agents ping, followers report, and probes take time."""
 
 from __future__ import annotations
 
@@ -18,8 +18,10 @@ LEADER, SERVERS = "s0", ("s0", "s1", "s2")
 
 
 class Fleet:
-    """Node n has its session at server n % 3. `answers(name, through)`: whether a probe comes back; "" is the leader's
-    own."""
+    """A simulated fleet. Node n is connected to server n % 3.
+
+    `answers(name, through)` decides whether a probe succeeds; `through` is "" for the leader's own probe.
+    """
 
     def __init__(self, size: int) -> None:
         self.members = {f"n{n}": MemberRow(f"n{n}", f"i{n}", "client", "10.0.0.1", f"k{n}") for n in range(size)}
@@ -64,14 +66,14 @@ class Fleet:
                 self.liveness.heard(node, self.now, "" if server == LEADER else server)
 
 
-def test_a_fleet_that_is_heard_is_not_probed() -> None:
+def test_connected_nodes_are_not_probed() -> None:
     fleet = Fleet(30)
     fleet.run(60)
     assert (fleet.rounds, fleet.failed) == ([], {})
 
 
 @pytest.mark.parametrize("name", ["n0", "n1"], ids=["of the leader", "of a follower"])
-def test_a_node_without_power_is_probed_through_all_servers_and_fails_within_five_seconds(name: str) -> None:
+def test_dead_node_is_probed_via_all_servers_and_fails_in_five_seconds(name: str) -> None:
     fleet = Fleet(30)
     cut_at = fleet.cut(name)
     fleet.run(30)
@@ -80,7 +82,7 @@ def test_a_node_without_power_is_probed_through_all_servers_and_fails_within_fiv
     assert [sorted(one.through) for _, one in fleet.rounds] == [list(SERVERS)] * failure_detector.ROUNDS
 
 
-def test_a_node_that_only_the_agents_of_one_server_reach_lives_until_they_do_no_more() -> None:
+def test_node_stays_alive_while_one_indirect_probe_reaches_it() -> None:
     fleet = Fleet(30)
     fleet.cut("n1")
     fleet.answers = lambda name, through: through == "s2"
@@ -91,7 +93,7 @@ def test_a_node_that_only_the_agents_of_one_server_reach_lives_until_they_do_no_
     assert list(fleet.failed) == ["n1"]
 
 
-def test_nodes_that_live_by_probes_alone_do_not_fail_where_one_in_three_is_lost() -> None:
+def test_losing_a_third_of_probes_fails_no_node() -> None:
     fleet, chance = Fleet(100), random.Random(1)
     fleet.cut("n0", "n1", "n2", "n3")
     fleet.answers = lambda name, through: chance.random() > 1 / 3
@@ -100,7 +102,7 @@ def test_nodes_that_live_by_probes_alone_do_not_fail_where_one_in_three_is_lost(
     assert not fleet.failed
 
 
-def test_a_node_that_is_heard_in_the_last_moment_of_its_trial_does_not_fail() -> None:
+def test_contact_at_the_end_of_suspicion_prevents_failure() -> None:
     fleet = Fleet(30)
     fleet.cut("n1")
     fleet.run(4.25)
@@ -110,7 +112,7 @@ def test_a_node_that_is_heard_in_the_last_moment_of_its_trial_does_not_fail() ->
     assert not fleet.failed
 
 
-def test_an_agent_may_stand_still_for_eight_seconds_on_a_host_that_is_up_and_not_for_ten() -> None:
+def test_agent_on_a_live_host_may_stall_eight_seconds_but_not_ten() -> None:
     fleet = Fleet(30)
     fleet.hosts_up.add("n1")
     fleet.cut("n1")
@@ -120,16 +122,16 @@ def test_an_agent_may_stand_still_for_eight_seconds_on_a_host_that_is_up_and_not
     assert list(fleet.failed) == ["n1"]
 
 
-def test_a_host_that_seemed_up_only_as_the_trial_began_gets_no_second_one() -> None:
+def test_host_seen_up_only_at_the_start_gets_no_extension() -> None:
     fleet = Fleet(30)
     fleet.cut("n1")
     fleet.run(2.75)
-    fleet.liveness.host_is_up(("n1", "k1"))  # the connection to its core has not timed out yet
+    fleet.liveness.host_is_up(("n1", "k1"))  # the connection to its server process has not timed out yet
     fleet.run(1.75)
     assert list(fleet.failed) == ["n1"]
 
 
-def test_a_leader_that_stood_still_itself_tries_once_more() -> None:
+def test_stalled_leader_probes_once_more() -> None:
     fleet = Fleet(30)
     fleet.cut("n1")
     fleet.run(4)
@@ -139,7 +141,7 @@ def test_a_leader_that_stood_still_itself_tries_once_more() -> None:
     assert list(fleet.failed) == ["n1"]
 
 
-def test_agents_of_a_large_fleet_may_be_silent_longer_and_a_dead_one_still_fails_within_five_seconds() -> None:
+def test_large_fleet_allows_longer_silence_but_still_detects_a_dead_node() -> None:
     fleet = Fleet(2000)
     assert (respite_s(1000), respite_s(2000), respite_s(1_000_000)) == (0.0, 0.5, 0.5)
     cut_at = fleet.cut("n1")
@@ -150,7 +152,7 @@ def test_agents_of_a_large_fleet_may_be_silent_longer_and_a_dead_one_still_fails
     assert fleet.failed["n1"] - cut_at <= 5
 
 
-def test_a_crowd_that_has_no_server_but_answers_is_left_in_peace_to_find_one_and_not_for_ever() -> None:
+def test_disconnected_nodes_that_respond_get_a_limited_grace_period() -> None:
     fleet, names = Fleet(300), [f"n{n}" for n in range(100)]
     fleet.cut(*names)
     fleet.answers = lambda name, through: True
@@ -161,7 +163,7 @@ def test_a_crowd_that_has_no_server_but_answers_is_left_in_peace_to_find_one_and
     assert fleet.failed.keys() == set(names)
 
 
-def test_a_leader_that_is_busy_keeps_the_rate_of_its_probes() -> None:
+def test_busy_leader_keeps_its_probe_rate() -> None:
     fleet, names = Fleet(2500), [f"n{n}" for n in range(100)]
     fleet.cut(*names)
     fleet.run(5 + respite_s(2500), tick_s=0.5)
@@ -169,7 +171,7 @@ def test_a_leader_that_is_busy_keeps_the_rate_of_its_probes() -> None:
 
 
 @pytest.mark.parametrize(("silent", "trials"), [(5, 1), (6, 2)])
-def test_more_than_five_in_a_hundred_are_tried_twice(silent: int, trials: int) -> None:
+def test_failures_above_five_percent_are_probed_twice(silent: int, trials: int) -> None:
     fleet, names = Fleet(100), [f"n{n}" for n in range(silent)]
     fleet.cut(*names)
     fleet.run(20)
@@ -177,7 +179,7 @@ def test_more_than_five_in_a_hundred_are_tried_twice(silent: int, trials: int) -
     assert Counter(one.member.name for _, one in fleet.rounds) == dict.fromkeys(names, trials * failure_detector.ROUNDS)
 
 
-def test_a_network_that_heals_before_the_retry_has_ended_fails_only_the_dead() -> None:
+def test_partition_healed_during_retry_fails_only_dead_nodes() -> None:
     fleet = Fleet(100)
     before = dict(fleet.sessions)
     fleet.cut(*list(before)[:30])
@@ -188,7 +190,7 @@ def test_a_network_that_heals_before_the_retry_has_ended_fails_only_the_dead() -
     assert list(fleet.failed) == ["n0"]
 
 
-def test_the_agents_of_a_lost_server_move_unprobed_and_one_that_does_not_arrive_fails_later() -> None:
+def test_agents_of_a_lost_server_get_time_to_reconnect() -> None:
     fleet = Fleet(30)
     lost_at, moving = fleet.now, [name for name, server in fleet.sessions.items() if server == "s1"]
     fleet.servers.remove("s1")
@@ -200,7 +202,7 @@ def test_the_agents_of_a_lost_server_move_unprobed_and_one_that_does_not_arrive_
     assert fleet.failed[moving[0]] - lost_at < failure_detector.MOVING_S + 3
 
 
-def test_the_agents_of_a_server_that_is_back_without_them_are_moving_still() -> None:
+def test_reconnect_grace_continues_when_the_server_returns() -> None:
     fleet = Fleet(30)
     fleet.cut(*(name for name, server in list(fleet.sessions.items()) if server == "s1"))
     fleet.servers.remove("s1")
@@ -210,7 +212,7 @@ def test_the_agents_of_a_server_that_is_back_without_them_are_moving_still() -> 
     assert not fleet.rounds
 
 
-def test_a_node_that_its_server_has_missed_is_not_saved_by_the_loss_of_that_server() -> None:
+def test_server_loss_gives_no_grace_to_an_already_missed_node() -> None:
     fleet = Fleet(30)
     fleet.cut("n1")
     fleet.run(1.5)
@@ -219,7 +221,7 @@ def test_a_node_that_its_server_has_missed_is_not_saved_by_the_loss_of_that_serv
     assert list(fleet.failed) == ["n1"]
 
 
-def test_a_new_leader_waits_for_all_and_a_new_member_gets_its_time_later_too() -> None:
+def test_new_leader_and_new_member_get_a_grace_period() -> None:
     fleet = Fleet(30)
     fleet.cut("n1")
     fleet.liveness.begin(fleet.now)
@@ -233,7 +235,7 @@ def test_a_new_leader_waits_for_all_and_a_new_member_gets_its_time_later_too() -
     assert list(fleet.failed) == ["n1", "new"]
 
 
-def test_an_announced_restart_is_waited_for_and_not_for_ever() -> None:
+def test_announced_restart_gets_a_limited_grace_period() -> None:
     fleet = Fleet(30)
     fleet.liveness.expect_restart("k1", fleet.cut("n1"))
     fleet.run(failure_detector.RESTART_S)
@@ -242,7 +244,7 @@ def test_an_announced_restart_is_waited_for_and_not_for_ever() -> None:
     assert list(fleet.failed) == ["n1"]
 
 
-def test_a_key_that_is_heard_under_a_new_name_does_not_keep_its_former_name_alive() -> None:
+def test_renamed_node_does_not_keep_its_old_name_alive() -> None:
     fleet = Fleet(30)
     fleet.cut("n1")
     fleet.members["renamed"], fleet.sessions["renamed"] = fleet.members["n1"]._replace(name="renamed"), "s1"
@@ -251,13 +253,13 @@ def test_a_key_that_is_heard_under_a_new_name_does_not_keep_its_former_name_aliv
     assert fleet.liveness.silence_s(fleet.members["n1"], fleet.now) > failure_detector.BACK_S
 
 
-def test_those_that_are_no_members_any_more_are_forgotten() -> None:
+def test_removed_members_are_forgotten() -> None:
     fleet = Fleet(300)
     fleet.liveness.keep_only([fleet.members["n1"]])
     assert list(fleet.liveness.heard_at) == [("n1", "k1")]
 
 
-def test_of_ten_thousand_nodes_a_third_moves_within_its_spread_and_a_dead_one_fails_meanwhile() -> None:
+def test_dead_node_fails_while_a_third_of_a_large_fleet_reconnects() -> None:
     fleet = Fleet(10_000)
     moving = [name for name, server in fleet.sessions.items() if server == "s1"]
     fleet.servers.remove("s1")
@@ -270,7 +272,7 @@ def test_of_ten_thousand_nodes_a_third_moves_within_its_spread_and_a_dead_one_fa
     assert {one.member.name for _, one in fleet.rounds} == {"n0"}
 
 
-def test_where_a_third_of_the_fleet_is_cut_off_probes_keep_their_cap_and_each_fails_after_its_retry() -> None:
+def test_probe_rate_stays_limited_in_a_large_partition() -> None:
     fleet, names = Fleet(1500), [f"n{n}" for n in range(500)]
     fleet.cut(*names)
     fleet.run(35)
@@ -281,7 +283,7 @@ def test_where_a_third_of_the_fleet_is_cut_off_probes_keep_their_cap_and_each_fa
     assert set(Counter(one.member.name for _, one in fleet.rounds).values()) == {2 * failure_detector.ROUNDS}
 
 
-def test_witnesses_take_turns_each_within_its_cap_and_a_server_has_only_so_many() -> None:
+def test_indirect_probers_rotate_within_their_limits() -> None:
     rota = ProberRotation()
     assert sum(rota.add(f"w{n}") for n in range(100)) == failure_detector.WITNESSES_MAX
     is_fit = {"w0", "w1", "w2"}.__contains__

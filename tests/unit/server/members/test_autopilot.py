@@ -1,4 +1,4 @@
-"""Autopilot's judgement and its plans: pure, on made-up servers and times."""
+"""Autopilot's pure health rules and plans, with simulated servers and times."""
 
 from __future__ import annotations
 
@@ -84,16 +84,16 @@ def steps(
         ({"is_leader": True, "is_up": False, "last_contact_s": 9.0}, True),
     ],
 )
-def test_a_server_is_healthy_while_it_answers_and_keeps_up(facts, healthy):
+def test_responsive_up_to_date_server_is_healthy(facts, healthy):
     assert is_healthy(seen("s1", **facts), CONFIG, 0.05) is healthy
 
 
-def test_slow_heartbeats_make_no_server_ill():
+def test_contact_threshold_grows_with_the_heartbeat():
     assert is_healthy(seen("s1", last_contact_s=0.9), CONFIG, 0.25)
     assert not is_healthy(seen("s1", last_contact_s=1.1), CONFIG, 0.25)
 
 
-def test_how_long_a_server_is_well_or_dead_is_remembered_until_it_changes():
+def test_health_keeps_the_time_of_its_last_change():
     first = update_health({}, [seen("s1")], CONFIG, 0.05, 1.0)
     assert (first["id-s1"].healthy, first["id-s1"].since) == (True, 1.0)
     second = update_health(first, [seen("s1")], CONFIG, 0.05, 2.0)
@@ -106,14 +106,14 @@ def test_how_long_a_server_is_well_or_dead_is_remembered_until_it_changes():
     assert (back["id-s1"].since, back["id-s1"].dead_since) == (5.0, None)
 
 
-def test_a_server_that_the_leader_still_reaches_is_not_dead_whatever_its_agent_says():
+def test_reachable_server_is_not_dead_despite_a_failed_agent():
     assert update_health({}, [seen("s1", status="failed")], CONFIG, 0.05, 1.0)["id-s1"].dead_since is None
 
 
 @pytest.mark.parametrize(
     ("healthy", "ill", "tolerance"), [(3, 0, 1), (2, 1, 0), (5, 0, 2), (4, 1, 1), (1, 0, 0), (1, 2, 0)]
 )
-def test_the_failure_tolerance_counts_the_voters_beyond_a_majority(healthy, ill, tolerance):
+def test_failure_tolerance_counts_voters_beyond_quorum(healthy, ill, tolerance):
     servers = [well(f"s{i}") for i in range(healthy)] + [dead(f"d{i}") for i in range(ill)] + [well("r", REPLICA)]
     assert failure_tolerance(servers) == tolerance
 
@@ -121,7 +121,7 @@ def test_the_failure_tolerance_counts_the_voters_beyond_a_majority(healthy, ill,
 # -- promotion ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_learner_votes_after_it_was_stable_for_long_enough():
+def test_stable_learner_is_promoted():
     assert steps([well("s1"), well("s2", LEARNER, for_s=10.0)]) == [("promote", "s2")]
     assert steps([well("s1"), well("s2", LEARNER, for_s=9.9)]) == []
     assert steps([well("s1"), well("s2", LEARNER, for_s=1.0)], server_stabilization_time_ms=1000) == [("promote", "s2")]
@@ -136,7 +136,7 @@ def test_a_replica_is_never_promoted():
 # -- removal -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_dead_server_goes_when_fewer_are_needed_afterwards():
+def test_dead_voter_is_removed_if_that_shrinks_the_quorum():
     healthy = [well("s1"), well("s2"), well("s3")]
     assert steps([*healthy, dead("s4")]) == [("remove", "s4")]
     assert steps([*healthy, dead("s4", for_s=9.0)]) == []
@@ -144,8 +144,8 @@ def test_a_dead_server_goes_when_fewer_are_needed_afterwards():
     assert steps([*healthy, dead("s4", for_s=1.0)], server_stabilization_time_ms=1000) == [("remove", "s4")]
 
 
-def test_a_dead_server_keeps_its_place_where_its_removal_gains_nothing():
-    """Of two voters both are needed, of three two: if it only restarts, it can make up for another loss at once."""
+def test_dead_voter_stays_if_the_quorum_would_not_shrink():
+    """The quorum is two for both two and three voters, and a voter that only restarts can vote again at once."""
     assert steps([well("s1"), well("s2"), dead("s3")]) == []
     assert steps([well("s1"), well("s2"), well("s3"), well("s4"), dead("s5")]) == []
 
@@ -157,13 +157,13 @@ def test_never_more_than_a_minority_is_removed():
     assert steps([well("s1"), well("s2"), well("s3"), dead("s4"), dead("s5")]) == [("remove", "s4"), ("remove", "s5")]
 
 
-def test_fewer_than_min_quorum_never_remain():
+def test_removal_respects_min_quorum():
     servers = [well("s1"), well("s2"), well("s3"), dead("s4")]
     assert steps(servers, min_quorum=3) == [("remove", "s4")]
     assert steps(servers, min_quorum=4) == []
 
 
-def test_of_many_dead_servers_only_as_many_go_as_gain_something():
+def test_many_dead_servers_are_removed_only_if_useful():
     alive = [well(f"s{i}") for i in range(4)]
     gone = [dead("d1"), dead("d2"), dead("d3")]
     assert len(steps([*alive, *gone])) == 3
@@ -171,16 +171,16 @@ def test_of_many_dead_servers_only_as_many_go_as_gain_something():
     assert steps([*alive, *gone[:1]]) == []
 
 
-def test_dead_servers_without_a_vote_go_at_once():
+def test_dead_non_voters_are_removed_at_once():
     servers = [well("s1"), dead("s2", LEARNER), dead("r1", REPLICA)]
     assert steps(servers) == [("remove", "s2"), ("remove", "r1")]
 
 
-def test_a_new_server_is_promoted_before_the_dead_one_is_removed():
+def test_promotion_comes_before_removal():
     assert steps([well("s1"), well("s2"), dead("s3"), well("s4", LEARNER)])[0] == ("promote", "s4")
 
 
-def test_the_name_of_a_dead_server_is_cleared_for_one_that_waits_for_it_where_all_are_let_in():
+def test_auto_admit_frees_a_dead_servers_name():
     servers = [well("s1"), well("s2"), dead("s3")]
     new = waiting("s3", node_id="id-new", key_hash="key-new")
     assert steps(servers, [new], auto_admit_servers=True) == [("remove", "s3")]
@@ -191,16 +191,16 @@ def test_the_name_of_a_dead_server_is_cleared_for_one_that_waits_for_it_where_al
 # -- admission ---------------------------------------------------------------------------------------------------------
 
 
-def test_who_waits_is_let_in_by_autopilot_only_where_that_is_set():
+def test_waiting_server_is_admitted_only_with_auto_admit():
     assert steps([well("s1")], [waiting("s2")]) == []
     assert steps([well("s1")], [waiting("s2")], auto_admit_servers=True) == [("admit", "s2")]
 
 
-def test_a_server_that_autopilot_removed_may_come_back_and_no_other():
+def test_only_a_server_removed_by_autopilot_rejoins_by_itself():
     gone = row("s2")._replace(status="failed")
     assert steps([well("s1")], [waiting("s2")], {"s2": gone}) == [("admit", "s2")]
     for other in (
-        gone._replace(status="alive"),  # it says so itself, while an operator removes it
+        gone._replace(status="alive"),  # its agent enrols again while an operator removes it
         gone._replace(status="left"),  # an operator removed it
         gone._replace(key_hash="another"),
         gone._replace(node_id="another"),
@@ -214,7 +214,7 @@ def test_a_server_that_autopilot_removed_may_come_back_and_no_other():
 # -- what operators ask for --------------------------------------------------------------------------------------------
 
 
-def test_a_server_is_found_by_any_of_its_names():
+def test_server_is_found_by_id_name_or_address():
     servers = [member("s1"), replace(member("s2"), port=8301), replace(member("s3"), port=8301)]
     assert find(servers, node_id="id-s2").name == "s2"
     assert find(servers, name="s3").name == "s3"
@@ -228,7 +228,7 @@ def test_a_server_is_found_by_any_of_its_names():
         find(servers)
 
 
-def test_a_server_without_which_nothing_could_be_decided_is_not_removed():
+def test_removal_that_loses_quorum_is_refused():
     servers = [member("s1"), member("s2"), member("s3"), member("r1", REPLICA)]
     everyone = {m.id for m in servers}
     assert removal_problem(servers, everyone, servers[0]) == ""

@@ -1,4 +1,4 @@
-"""Bootstrap once: islands, lost messages, crashes at each step; never two clusters with a common member."""
+"""Bootstrap never forms two clusters with a common member, despite partitions, lost messages and crashes."""
 
 import asyncio
 import json
@@ -49,7 +49,9 @@ def server(n: int, **changed) -> ServerInfo:
 
 
 class World:
-    """Servers as pure protocol objects with disks, on a network that loses, delays and repeats; one seed, one story."""
+    """Pure protocol objects with disks, on a network that loses, delays and repeats messages. Deterministic per
+    seed.
+    """
 
     def __init__(self, seed: int, count: int, expect: int, *, loss: float = 0.2) -> None:
         self.random = random.Random(seed)
@@ -78,7 +80,7 @@ class World:
         self.founders[i] = None
 
     def store(self, i: int, stored: Stored) -> bool:
-        """False: it crashed, before or after the write reached the disk."""
+        """Store the state. Return False if the server crashed, before or after the write reached the disk."""
         founder = self.founders[i]
         assert founder is not None
         if stored == founder.stored:
@@ -163,7 +165,7 @@ class World:
             del self.queue[: len(self.queue) // 2]
 
     def calm(self, steps: int = 6000) -> None:
-        """No more trouble: everything runs and every message arrives."""
+        """Stop injecting faults: every server runs and every message arrives."""
         self.dying, self.loss, self.cut = 0.0, 0.0, set()
         for i, founder in enumerate(self.founders):
             if founder is None:
@@ -175,7 +177,7 @@ class World:
 
 
 @pytest.mark.parametrize("expect", [1, 2, 3, 5])
-def test_servers_that_see_each_other_found_one_cluster(expect):
+def test_connected_servers_bootstrap_one_cluster(expect):
     for seed in range(10):
         world = World(seed, expect, expect, loss=0.0)
         world.calm()
@@ -187,7 +189,7 @@ def test_servers_that_see_each_other_found_one_cluster(expect):
 
 
 @pytest.mark.parametrize("expect", [2, 3])
-def test_crashes_at_any_step_and_lost_messages_still_end_in_one_cluster(expect):
+def test_crashes_and_lost_messages_end_in_one_cluster(expect):
     for seed in range(SEEDS):
         world = World(seed, expect, expect, loss=0.3)
         world.dying = 0.4
@@ -206,7 +208,7 @@ def test_crashes_at_any_step_and_lost_messages_still_end_in_one_cluster(expect):
 
 
 @pytest.mark.parametrize(("count", "expect"), [(4, 2), (5, 2), (4, 3), (6, 3), (7, 3)])
-def test_islands_never_found_clusters_with_a_common_member(count, expect):
+def test_partitions_never_bootstrap_overlapping_clusters(count, expect):
     for seed in range(SEEDS // 2):
         world = World(seed, count, expect, loss=0.1)
         world.dying = 0.2
@@ -225,8 +227,8 @@ def test_islands_never_found_clusters_with_a_common_member(count, expect):
         assert world.clusters, f"seed {seed}: no cluster at all"
 
 
-def test_a_proposer_lost_for_ever_is_replaced_when_another_server_takes_its_place():
-    """s1 proposed to s2 and died with its disk; s3 never heard of it. s2, s3 and the new s4 found the cluster."""
+def test_lost_proposer_is_replaced_by_a_new_server():
+    """s1 proposed to s2 and died with its disk; s3 never heard of it. s2, s3 and the new s4 bootstrap the cluster."""
     world = World(1, 4, 3, loss=0.0)
     world.infos = [server(n) for n in (1, 2, 3, 4)]
     dead = Membership("dead", "dc1", tuple(world.infos[:3]))
@@ -241,7 +243,7 @@ def test_a_proposer_lost_for_ever_is_replaced_when_another_server_takes_its_plac
     assert "dead" in world.disks[2].refused
 
 
-def test_a_proposal_that_all_others_hold_is_committed_without_its_proposer():
+def test_proposal_commits_without_its_proposer():
     world = World(1, 3, 3, loss=0.0)
     world.infos = [server(n) for n in (1, 2, 3)]
     held = Membership("c", "dc1", tuple(world.infos))
@@ -270,7 +272,7 @@ def proposal(*members, cluster_id="p", datacenter="dc1"):
 
 
 def meet(one: BootstrapProtocol, *others: BootstrapProtocol, now=0.0) -> None:
-    """`one` has greeted `others`, and they say that they see everyone."""
+    """Record hellos from `others` at `one`, in which they report that they see every server."""
     everyone = {f.me.key_hash for f in (one, *others)}
     for other in others:
         said = {**other.hello(), "sees": sorted(everyone - {other.me.key_hash})}
@@ -294,19 +296,19 @@ def test_nothing_is_proposed_before_the_members_see_each_other():
     assert plan.remarks[-1].event == "waiting for servers to reach each other"
 
 
-def test_a_server_that_only_came_to_us_does_not_count():
+def test_server_that_was_never_reached_is_not_counted():
     one = founder(A, 2)
     one.note({**founder(B, 2).hello(), "sees": [A.key_hash]}, B.key_hash, 0.0)
     assert one.plan(0).stored == Stored()
 
 
-def test_a_server_not_heard_of_for_a_while_does_not_count():
+def test_silent_server_is_not_counted():
     one = founder(A, 2)
     meet(one, founder(B, 2))
     assert one.plan(FRESH_S + 0.1).stored == Stored()
 
 
-def test_with_an_existing_cluster_in_sight_no_other_is_founded():
+def test_existing_cluster_prevents_bootstrap():
     one, theirs = founder(A, 2), Membership("old", "dc1", (C, D))
     meet(one, founder(B, 2), founder(C, 2, Stored(committed=theirs)))
     plan = one.plan(0)
@@ -324,7 +326,7 @@ def let_in(one: BootstrapProtocol, *servers, cluster_id="old", by=C, **changed):
     return {**hello, "state": MEMBER, "leader": "", "membership": membership, **changed}
 
 
-def test_an_empty_server_that_sees_a_cluster_asks_its_servers_until_it_knows_who_leads():
+def test_join_requests_go_to_all_servers_until_the_leader_is_known():
     one, theirs = founder(A, 2), Membership("old", "dc1", (C, D))
     meet(one, founder(C, 2, Stored(committed=theirs)), founder(D, 2, Stored(committed=theirs)))
     calls = one.plan(0).calls
@@ -338,7 +340,7 @@ def test_an_empty_server_that_sees_a_cluster_asks_its_servers_until_it_knows_who
     assert one.plan(0).calls == ()
 
 
-def test_a_server_that_was_let_in_stores_the_list_with_itself_in_it():
+def test_admitted_server_stores_the_membership():
     one = founder(A, 3)
     meet(one, founder(C, 2, Stored(committed=Membership("old", "dc1", (C, D)))))
     stored = one.handle_join_reply(let_in(one, C, D), C.key_hash)
@@ -351,7 +353,7 @@ def test_a_server_that_was_let_in_stores_the_list_with_itself_in_it():
     assert parse_membership(dump_membership(stored.committed)) == stored.committed
 
 
-def test_a_server_without_a_log_that_the_others_list_as_a_voter_waits_to_be_replaced():
+def test_listed_voter_without_a_log_waits_for_replacement():
     one = founder(A, 3)
     meet(one, founder(C, 2, Stored(committed=Membership("old", "dc1", (C, D)))))
     lost = {**let_in(one, C), "membership": dump_membership(Membership("old", "dc1", (A, C)))}
@@ -368,7 +370,7 @@ def test_a_server_without_a_log_that_the_others_list_as_a_voter_waits_to_be_repl
     "reply",
     [
         lambda one: let_in(one, C, D, cluster_id="another"),
-        lambda one: let_in(one, D),  # not of the one who says it
+        lambda one: let_in(one, D),  # the membership lacks the responder
         lambda one: {**let_in(one, C), "membership": dump_membership(Membership("old", "dc1", (C, D)))},
         lambda one: {**let_in(one, C), "membership": {"cluster_id": "old"}},
         lambda one: {**let_in(one, C), "membership": None},
@@ -377,7 +379,7 @@ def test_a_server_without_a_log_that_the_others_list_as_a_voter_waits_to_be_repl
         lambda one: {**let_in(one, C), "leader": 7},
     ],
 )
-def test_a_server_is_let_in_only_as_what_it_asked_for(reply):
+def test_inconsistent_admission_is_refused(reply):
     one = founder(A, 3)
     meet(one, founder(C, 2, Stored(committed=Membership("old", "dc1", (C, D)))))
     with pytest.raises(BadRequest):
@@ -388,7 +390,7 @@ def replace_me(one: BootstrapProtocol, **changed) -> BootstrapProtocol:
     return founder(replace(one.me, **changed))
 
 
-def test_a_server_that_holds_a_proposal_or_has_a_cluster_is_let_into_no_other():
+def test_prepared_or_committed_server_ignores_admission():
     for stored in (Stored(prepared=Membership("p", "dc1", (A, B))), Stored(committed=Membership("p", "dc1", (A, B)))):
         one = founder(A, 2, stored)
         meet(one, founder(C, 2, Stored(committed=Membership("old", "dc1", (C, D)))))
@@ -406,7 +408,7 @@ def test_a_server_that_holds_a_proposal_or_has_a_cluster_is_let_into_no_other():
         (replace(B, node_id=A.node_id), 2, "another server has this server's identity"),
     ],
 )
-def test_servers_that_contradict_each_other_found_nothing_and_say_why(other, expect, event):
+def test_conflicting_servers_do_not_bootstrap_and_log_why(other, expect, event):
     one = founder(A, 2)
     meet(one, founder(other, expect))
     plan = one.plan(0)
@@ -414,7 +416,7 @@ def test_servers_that_contradict_each_other_found_nothing_and_say_why(other, exp
     assert plan.remarks[0].event.startswith(event)
 
 
-def test_of_too_many_servers_the_lowest_ids_found_the_cluster():
+def test_lowest_ids_bootstrap_if_there_are_extra_servers():
     one = founder(A, 2)
     meet(one, founder(C, 2), founder(B, 2))
     prepared = one.plan(0).stored.prepared
@@ -422,13 +424,13 @@ def test_of_too_many_servers_the_lowest_ids_found_the_cluster():
     assert prepared.members == (A, B)
 
 
-def test_expect_zero_never_founds():
+def test_expect_zero_never_bootstraps():
     one = founder(A, 0)
     meet(one, founder(B, 0))
     assert one.plan(0).stored == Stored()
 
 
-def test_a_greeting_for_another_key_is_denied():
+def test_hello_with_another_key_is_denied():
     with pytest.raises(Denied):
         founder().answer(HELLO, founder(B).hello(), C.key_hash, 0)
 
@@ -444,7 +446,7 @@ def test_only_members_may_propose_and_commit():
         one.answer(COMMIT, {"cluster_id": "p"}, C.key_hash, 0)
 
 
-def test_a_prepared_proposal_is_never_refused_and_a_refused_one_never_prepared():
+def test_prepare_and_refuse_exclude_each_other():
     one = founder(B, 2)
     stored, reply = one.answer(PREPARE, proposal(A, B), A.key_hash, 0)
     assert reply["ok"]
@@ -455,7 +457,7 @@ def test_a_prepared_proposal_is_never_refused_and_a_refused_one_never_prepared()
     assert not one.answer(PREPARE, proposal(A, B), A.key_hash, 0)[1]["ok"]
 
 
-def test_of_two_proposals_the_lower_servers_waits_and_the_higher_servers_is_refused():
+def test_proposal_of_the_lower_id_wins():
     one = founder(C, 2, Stored(prepared=Membership("p", "dc1", (B, C))))
     stored, reply = one.answer(PREPARE, proposal(A, C, cluster_id="q"), A.key_hash, 0)
     assert (stored, reply["ok"]) == (one.stored, False)
@@ -464,26 +466,26 @@ def test_of_two_proposals_the_lower_servers_waits_and_the_higher_servers_is_refu
     assert stored.refused == ("q",)
 
 
-def test_a_proposal_with_a_stale_address_of_ours_is_refused():
+def test_proposal_with_our_stale_address_is_refused():
     stored, reply = founder(B, 2).answer(PREPARE, proposal(A, replace(B, rpc_port=1)), A.key_hash, 0)
     assert not reply["ok"]
     assert stored.refused == ("p",)
 
 
-def test_a_commit_for_something_that_is_not_held_changes_nothing():
+def test_commit_of_an_unknown_proposal_changes_nothing():
     one = founder(B, 2)
     stored, reply = one.answer(COMMIT, {"cluster_id": "p"}, A.key_hash, 0)
     assert (stored, reply["ok"]) == (Stored(), False)
 
 
-def test_a_server_in_a_cluster_answers_with_it_and_prepares_nothing_else():
+def test_committed_server_prepares_no_other_cluster():
     one = founder(B, 2, Stored(committed=Membership("p", "dc1", (A, B))))
     stored, reply = one.answer(PREPARE, proposal(B, C, cluster_id="q"), C.key_hash, 0)
     assert (stored, reply["ok"], reply["cluster_id"]) == (one.stored, False, "p")
     assert one.answer(COMMIT, {"cluster_id": "p"}, A.key_hash, 0)[1]["ok"]
 
 
-def test_whatever_a_stranger_sends_is_a_bad_request_or_harmless():
+def test_arbitrary_request_is_refused_or_harmless():
     chance = random.Random(7)
     junk: list[Any] = [None, 1, "", "x" * 300, [], {}, ["a"], {"members": 1}, b"x", True, -1, 1 << 70, "\n"]
     base: dict[str, Any] = {**founder(B).hello(), **proposal(A, B, C), "cluster_id": "p"}
@@ -532,7 +534,7 @@ async def ask_nobody(address, kind, args):
     raise AssertionError("there is nobody to ask")
 
 
-async def test_one_server_that_expects_itself_commits_at_once(tmp_path):
+async def test_single_server_commits_at_once(tmp_path):
     net = Net(tmp_path, [A], 1)
     membership = await asyncio.wait_for(net.start(A).run(lambda: [A.host_port], ask_nobody), 60)
     assert membership.members == (A,)
@@ -542,7 +544,7 @@ async def test_one_server_that_expects_itself_commits_at_once(tmp_path):
     assert net.start(A).committed == membership
 
 
-async def test_one_that_expects_itself_finds_an_existing_cluster_first(tmp_path):
+async def test_single_server_looks_for_an_existing_cluster_first(tmp_path):
     net = Net(tmp_path, [A, B], 1)
     net.start(B)
     await net.run(B)
@@ -572,7 +574,7 @@ async def test_three_converge_when_the_last_has_started(tmp_path):
     assert len(files) == 1
 
 
-async def test_servers_greet_each_other_in_a_bounded_number_of_calls(tmp_path):
+async def test_number_of_hellos_is_limited(tmp_path):
     net = Net(tmp_path, [A, B, C], 3)
     for info in (A, B):
         net.start(info)
@@ -583,7 +585,7 @@ async def test_servers_greet_each_other_in_a_bounded_number_of_calls(tmp_path):
         t.cancel()
 
 
-async def test_lost_commits_are_learned_from_the_next_greeting(tmp_path):
+async def test_lost_commit_is_learned_from_the_next_hello(tmp_path):
     net = Net(tmp_path, [A, B, C], 3)
     net.drop = lambda kind: kind == COMMIT
     for info in (A, B, C):
@@ -593,7 +595,7 @@ async def test_lost_commits_are_learned_from_the_next_greeting(tmp_path):
 
 
 @pytest.mark.parametrize("seed", range(12))
-async def test_servers_that_die_around_each_write_converge_after_restarts(tmp_path, seed):
+async def test_servers_converge_after_a_crash_at_each_write(tmp_path, seed):
     chance = random.Random(seed)
     net = Net(tmp_path, [A, B, C], 3)
     net.drop = lambda kind: chance.random() < 0.2
@@ -633,7 +635,7 @@ async def test_servers_that_die_around_each_write_converge_after_restarts(tmp_pa
     assert found[0].members == (A, B, C)
 
 
-async def test_an_answer_under_another_key_than_it_claims_does_not_count(tmp_path):
+async def test_response_with_a_mismatched_key_is_ignored(tmp_path):
     net = Net(tmp_path, [A, B], 2)
     net.start(A)
     net.start(B)
@@ -645,7 +647,7 @@ async def test_an_answer_under_another_key_than_it_claims_does_not_count(tmp_pat
     task.cancel()
 
 
-async def test_a_write_that_fails_is_not_answered_as_done(tmp_path, monkeypatch):
+async def test_failed_write_is_not_acknowledged(tmp_path, monkeypatch):
     b = Bootstrap(tmp_path, B, 2)
 
     def full(*_):
@@ -666,14 +668,14 @@ def test_a_damaged_or_newer_file_is_refused_and_kept(tmp_path):
         assert path.read_bytes() == content
 
 
-def test_what_is_stored_is_read_back(tmp_path):
+def test_stored_state_round_trips(tmp_path):
     m = Membership("p", "dc1", (A, B))
     for stored in (Stored(), Stored(prepared=m, refused=("x", "y")), Stored(committed=m, started=True)):
         (tmp_path / "f").write_bytes(dump(stored))
         assert load(tmp_path / "f") == stored
 
 
-async def test_data_without_a_founding_and_a_founding_with_another_key_are_refused(tmp_path):
+async def test_missing_or_foreign_bootstrap_file_is_refused(tmp_path):
     with pytest.raises(Conflict, match="has data"):
         Bootstrap(tmp_path, A, 1, has_data=True)
     await Bootstrap(tmp_path, A, 1).run(list, ask_nobody)
@@ -682,10 +684,10 @@ async def test_data_without_a_founding_and_a_founding_with_another_key_are_refus
     assert Bootstrap(tmp_path, A, 1, has_data=True).committed
 
 
-async def test_a_server_whose_log_is_gone_refuses_to_start_once_it_had_one(tmp_path):
+async def test_server_that_lost_its_log_refuses_to_start(tmp_path):
     b = Bootstrap(tmp_path, A, 1)
     await b.run(list, ask_nobody)
-    assert Bootstrap(tmp_path, A, 1).committed  # it never had one: it ended before
+    assert Bootstrap(tmp_path, A, 1).committed  # it stopped before it had a log
     b.note_started()
     assert Bootstrap(tmp_path, A, 1, has_data=True).committed
     for has_data in (False, True):  # a snapshot holds no votes
@@ -693,7 +695,7 @@ async def test_a_server_whose_log_is_gone_refuses_to_start_once_it_had_one(tmp_p
             Bootstrap(tmp_path, A, 1, has_data=has_data, has_log=False)
 
 
-def test_a_file_of_the_first_format_is_read_and_taken_for_that_of_a_server_that_had_a_log(tmp_path):
+def test_format_1_file_implies_a_log(tmp_path):
     members = [{"id": A.node_id, "name": A.name, "address": A.address, "port": 8300, "key_hash": A.key_hash}]
     data = {"cluster_id": "p", "datacenter": "dc1", "members": members}
     for committed, started in ((data, True), (None, False)):
@@ -707,13 +709,13 @@ def test_a_file_of_the_first_format_is_read_and_taken_for_that_of_a_server_that_
         Bootstrap(tmp_path, A, 1)
 
 
-def test_a_replica_founds_nothing(tmp_path):
+def test_replica_never_bootstraps(tmp_path):
     b = Bootstrap(tmp_path, A, 1, suffrage="replica")
     assert b._protocol.plan(0).stored == Stored()
     assert (b.hello()["expect"], b.join_request()["suffrage"]) == (0, "replica")
 
 
-async def test_an_empty_server_asks_the_leader_until_it_is_let_in(tmp_path):
+async def test_empty_server_repeats_its_join_request_until_admitted(tmp_path):
     net = Net(tmp_path, [B, C], 1)
     net.start(B)
     await net.run(B)
@@ -741,7 +743,7 @@ async def test_an_empty_server_asks_the_leader_until_it_is_let_in(tmp_path):
     assert load(tmp_path / "s3" / FILE_NAME).committed == membership == c.committed
 
 
-def test_expect_is_bounded(tmp_path):
+def test_expect_is_range_checked(tmp_path):
     with pytest.raises(BadRequest):
         Bootstrap(tmp_path, A, 99)
 

@@ -1,4 +1,4 @@
-"""What a server's notes of its former life show, and what they let pass."""
+"""The losses that a server's incarnation records detect, and the states that they accept."""
 
 from __future__ import annotations
 
@@ -56,19 +56,19 @@ def refusal(directory: Directory, stored: Stored | None = None, **options: Any) 
     return message
 
 
-def test_a_directory_without_notes_is_of_an_older_version_or_new(tmp_path: Path) -> None:
+def test_directory_without_records_is_accepted(tmp_path: Path) -> None:
     life = Directory(tmp_path, starts=0).read_incarnation()
     assert (life.starts, life.place, len(life.lineage)) == (1, (0, 0), 1)
 
 
-def test_the_latest_processes_are_named_and_no_more(tmp_path: Path) -> None:
+def test_lineage_keeps_only_the_latest_processes(tmp_path: Path) -> None:
     directory = Directory(tmp_path, starts=0)
     names = [directory.start().lineage[-1] for _ in range(LINEAGE_MAX + 3)]
     found = directory.read_incarnation()
     assert (found.starts, found.lineage[:-1]) == (LINEAGE_MAX + 4, tuple(names[1 - LINEAGE_MAX :]))
 
 
-def test_starts_are_counted_and_the_furthest_place_is_kept(tmp_path: Path) -> None:
+def test_starts_are_counted_and_the_position_never_decreases(tmp_path: Path) -> None:
     directory = Directory(tmp_path, starts=2)
     life = directory.start()
     life.reached((2, 700))
@@ -79,9 +79,7 @@ def test_starts_are_counted_and_the_furthest_place_is_kept(tmp_path: Path) -> No
     assert noted_places(tmp_path) == [(2, 700)] * 2
 
 
-def test_an_earlier_note_that_is_still_on_its_way_does_not_replace_the_last_one(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_slow_earlier_write_does_not_replace_the_last(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     directory = Directory(tmp_path)
     life = directory.start()
     write, has_begun, go_on = incarnation.write_durably, threading.Event(), threading.Event()
@@ -105,7 +103,7 @@ def test_an_earlier_note_that_is_still_on_its_way_does_not_replace_the_last_one(
     assert noted_places(tmp_path) == [(1, 200)] * 2
 
 
-def test_a_crash_between_the_two_notes_is_no_loss(tmp_path: Path) -> None:
+def test_crash_between_the_two_writes_is_harmless(tmp_path: Path) -> None:
     directory = Directory(tmp_path, starts=1)
     directory.notes[1].unlink()
     assert directory.read_incarnation().starts == 2
@@ -116,7 +114,7 @@ def test_a_crash_between_the_two_notes_is_no_loss(tmp_path: Path) -> None:
     assert directory.read_incarnation().starts == 3
 
 
-def test_a_lost_note_beside_the_log_is_no_loss_and_one_beside_the_key_is(tmp_path: Path) -> None:
+def test_only_the_record_beside_the_key_is_required(tmp_path: Path) -> None:
     directory = Directory(tmp_path)
     directory.notes[1].write_text("")
     assert directory.read_incarnation().starts == 2
@@ -129,7 +127,7 @@ def test_a_lost_note_beside_the_log_is_no_loss_and_one_beside_the_key_is(tmp_pat
     refusal(directory)
 
 
-def test_an_older_note_beside_the_key_shows_nothing_any_more(tmp_path: Path) -> None:
+def test_outdated_record_beside_the_key_is_refused(tmp_path: Path) -> None:
     directory = Directory(tmp_path)
     kept = directory.notes[0].read_bytes()
     directory.start()
@@ -137,7 +135,7 @@ def test_an_older_note_beside_the_key_shows_nothing_any_more(tmp_path: Path) -> 
     assert f"{directory.notes[0]} is older than {directory.notes[1]}" in refusal(directory)
 
 
-def test_each_part_that_the_notes_name_must_be_there(tmp_path: Path) -> None:
+def test_every_recorded_part_is_required(tmp_path: Path) -> None:
     directory = Directory(tmp_path)
     assert "server: bootstrap.json and the log in it are gone" in refusal(directory, Stored(), has_log=False)
     assert "server/bootstrap.json: missing" in refusal(directory, Stored())
@@ -155,7 +153,7 @@ def test_each_part_that_the_notes_name_must_be_there(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("starts", [0, 1])
-def test_the_key_is_the_one_that_the_others_know(tmp_path: Path, starts: int) -> None:
+def test_node_key_must_match(tmp_path: Path, starts: int) -> None:
     directory = Directory(tmp_path / "s1", starts)
     other = Directory(tmp_path / "other")
     key = directory.path / "tls" / "node.key"
@@ -168,19 +166,19 @@ def test_the_key_is_the_one_that_the_others_know(tmp_path: Path, starts: int) ->
     assert not key.exists()
 
 
-def test_without_notes_the_node_id_is_still_that_of_a_member(tmp_path: Path) -> None:
+def test_node_id_is_checked_without_records(tmp_path: Path) -> None:
     directory = Directory(tmp_path, starts=0)
     (tmp_path / "node-id").unlink()
     assert "node-id: nothing" in refusal(directory)
 
 
-def test_the_parts_of_two_servers_do_not_make_one(tmp_path: Path) -> None:
+def test_mixed_directories_of_two_servers_are_refused(tmp_path: Path) -> None:
     directory, other = Directory(tmp_path / "s1"), Directory(tmp_path / "other")
     directory.notes[1].write_bytes(other.notes[1].read_bytes())
     assert "copied from another server" in refusal(directory)
 
 
-def test_after_a_recovery_the_log_as_it_is_counts(tmp_path: Path) -> None:
+def test_recovery_accepts_the_current_log(tmp_path: Path) -> None:
     directory = Directory(tmp_path)
     directory.start().reached((3, 1000))
     accept(tmp_path, (3, 2000))
@@ -190,7 +188,7 @@ def test_after_a_recovery_the_log_as_it_is_counts(tmp_path: Path) -> None:
     assert directory.read_incarnation().starts == 3
 
 
-def test_a_note_of_a_newer_version_is_refused(tmp_path: Path) -> None:
+def test_newer_record_format_is_refused(tmp_path: Path) -> None:
     directory = Directory(tmp_path)
     note = json.loads(directory.notes[0].read_text())
     directory.notes[0].write_text(json.dumps(note | {"format": 2}))
@@ -198,13 +196,13 @@ def test_a_note_of_a_newer_version_is_refused(tmp_path: Path) -> None:
         directory.read_incarnation()
 
 
-def test_noting_a_place_leaves_nothing_that_only_the_collector_frees(tmp_path: Path) -> None:
+def test_recording_a_position_creates_no_reference_cycle(tmp_path: Path) -> None:
     def encoders() -> int:
         return sum(type(each) is json.JSONEncoder for each in gc.get_objects())
 
     life = Directory(tmp_path).start()
     gc.collect()
-    gc.disable()  # as in a core
+    gc.disable()  # as in a server process
     try:
         before = encoders()
         life.reached((7, 100))

@@ -1,4 +1,4 @@
-"""Who proves to be a server is heard by one that does not know it; nobody else is."""
+"""An unknown server is accepted only if it proves that it is a server of this cluster."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ def heard(said: Any, key_hash: str = "key-d", *, me: str = "key-b", ca_key_pem: 
     return introduced(said, key_hash, me=me, cluster_id=more.get("cluster_id", CLUSTER), ca_key_pem=ca_key_pem)
 
 
-def test_a_server_that_shows_its_list_and_proves_itself_is_heard() -> None:
+def test_valid_introduction_is_accepted() -> None:
     assert heard(introduce(LIST, "key-d", KEY)) == LIST
 
 
-def test_a_proof_is_of_no_use_to_another_key_or_cluster_and_none_without_the_key() -> None:
+def test_proof_is_bound_to_key_cluster_and_ca() -> None:
     said = introduce(LIST, "key-d", KEY)
     assert heard(said, "key-c") is None
     assert heard(said, cluster_id="c2") is None
@@ -32,11 +32,11 @@ def test_a_proof_is_of_no_use_to_another_key_or_cluster_and_none_without_the_key
     assert heard({"membership": said["membership"]}) is None
 
 
-def test_a_list_without_either_of_the_two_tells_nothing() -> None:
+def test_membership_must_list_sender_and_receiver() -> None:
     assert heard(introduce(LIST, "key-d", KEY), me="key-a") is None
     assert heard(introduce(LIST, "key-x", KEY), "key-x") is None
 
 
-def test_a_list_that_is_none_is_refused() -> None:
+def test_malformed_membership_is_refused() -> None:
     with pytest.raises(BadRequest):
         heard({**introduce(LIST, "key-d", KEY), "membership": 7})

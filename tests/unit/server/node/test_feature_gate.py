@@ -1,4 +1,4 @@
-"""What the servers of a cluster announce, and what that keeps out of the log."""
+"""The feature levels that servers announce decide which commands may enter the Raft log."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.entries import apply, encode_entry
 
 
 class Server:
-    """A leader called s1 and what it hears from the others: name -> (version, level), None where it is down."""
+    """A leader called s1, and the others' announcements: name -> (version, feature level), or None if it is down."""
 
     def __init__(self, **others: tuple[str, int] | None) -> None:
         self.node_id, self.store, self.others = "s1", Store(), others
@@ -38,7 +38,7 @@ class Server:
         self.apply(command)
 
 
-async def test_the_level_rises_to_what_all_servers_know() -> None:
+async def test_feature_level_rises_to_the_common_level() -> None:
     server = Server(s2=("0.9", LEVEL + 1))
     await server.level.raise_it()
     assert server.level.in_force == LEVEL
@@ -52,7 +52,7 @@ async def test_the_level_rises_to_what_all_servers_know() -> None:
         (None, "s3 cannot be reached: start it, or remove it from the cluster"),
     ],
 )
-async def test_one_server_that_is_too_old_or_away_keeps_it_down_and_is_named(s3: Any, why: str) -> None:
+async def test_old_or_unreachable_server_blocks_the_raise_and_is_named(s3: Any, why: str) -> None:
     server = Server(s2=("0.9", LEVEL), s3=s3)
     await server.level.raise_it()
     assert server.level.in_force == FIRST_LEVEL
@@ -65,7 +65,7 @@ async def test_one_server_that_is_too_old_or_away_keeps_it_down_and_is_named(s3:
     ]
 
 
-async def test_a_server_that_does_not_know_the_level_in_force_is_refused_with_what_to_do() -> None:
+async def test_server_below_the_feature_level_is_refused_with_advice() -> None:
     server = Server()
     assert server.level.refusal("s2", "0.1.0", FIRST_LEVEL) == ""
     await server.level.raise_it()

@@ -1,4 +1,4 @@
-"""One server between its callers and the log: outcomes told apart, snapshots put in place of the state, clocks."""
+"""`ServerNode` with a fake Raft log: write outcomes, forwarding, snapshot installation and clocks."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ ORIGIN = ("client", 7, 7)
 #: Applied a second time, it would answer False.
 ONCE = SetKey("k", b"1", cas=0)
 
-#: What the log does with a proposal: apply it and tell, fail as given, or apply it and fail.
+#: The log's handling of a proposal: apply it and report, fail with the given error, or apply it and fail.
 Step = Callable[["Log", Outcome, bytes], None]
 
 
@@ -55,7 +55,7 @@ def applies_and_fails(error: RostraError) -> Step:
 
 
 class Log:
-    """The log of a server, as far as `ServerNode` asks for it. `steps` are taken in turn, the last one for ever."""
+    """A fake of the Raft log for `ServerNode`. It follows `steps` in order and repeats the last one."""
 
     def __init__(self, node: ServerNode, *steps: Step) -> None:
         self.node, self.steps = node, list(steps) or [applies]
@@ -117,19 +117,19 @@ def value_of(node: ServerNode, key: str) -> bytes | None:
 # -- what becomes of a write ------------------------------------------------------------------------------------------
 
 
-async def test_a_write_that_was_applied_is_done() -> None:
+async def test_applied_write_succeeds() -> None:
     node = server()
     assert await write(node) is True
     assert value_of(node, "k") == b"1"
 
 
-async def test_a_write_that_the_state_refuses_is_refused() -> None:
+async def test_state_machine_refusal_is_returned() -> None:
     with pytest.raises(BadRequest, match="Missing key name"):
         await write(server(), SetKey("", b""))
 
 
 @pytest.mark.parametrize("has_log", [True, False])
-async def test_a_write_that_no_leader_took_is_certainly_not_done(has_log: bool) -> None:
+async def test_write_without_a_leader_definitely_fails(has_log: bool) -> None:
     node = server(fails(NoLeader()))
     if not has_log:
         node.raft = None
@@ -138,12 +138,12 @@ async def test_a_write_that_no_leader_took_is_certainly_not_done(has_log: bool) 
     assert value_of(node, "k") is None
 
 
-async def test_the_reason_for_which_a_leader_takes_no_writes_is_told() -> None:
+async def test_leaders_reason_for_refusing_writes_is_returned() -> None:
     with pytest.raises(NoLeader, match="waiting for the disk"):
         await write(server(fails(NoLeader("too many writes are waiting for the disk"))), hold_s=0)
 
 
-async def test_a_write_that_was_unknown_once_and_then_not_done_is_unknown() -> None:
+async def test_unknown_outcome_survives_a_failed_retry() -> None:
     node = server(fails(Timeout("lost")), fails(NoLeader()))
     with pytest.raises(Timeout, match="may or may not have been done"):
         await write(node)
@@ -151,26 +151,26 @@ async def test_a_write_that_was_unknown_once_and_then_not_done_is_unknown() -> N
 
 
 @pytest.mark.parametrize("first", [fails(Timeout("lost")), applies_and_fails(Timeout("lost"))])
-async def test_an_unknown_write_is_tried_again_under_its_number_and_done_once(first: Step) -> None:
+async def test_retried_write_is_deduplicated(first: Step) -> None:
     node = server(first, applies)
     assert await write(node) is True  # a second application would answer False: the key is there then
     assert len(log_of(node).proposed) == 2
 
 
-async def test_a_refusal_by_the_state_is_the_answer_whatever_was_unknown_before() -> None:
+async def test_state_machine_refusal_settles_an_unknown_outcome() -> None:
     node = server(applies_and_fails(Timeout("lost")), applies)
     with pytest.raises(BadRequest, match="Missing key name"):
         await write(node, SetKey("", b""))
 
 
-async def test_a_refusal_at_the_door_does_not_make_an_unknown_write_a_refused_one() -> None:
+async def test_refusal_before_the_log_leaves_the_outcome_unknown() -> None:
     with pytest.raises(TooLarge):
         await write(server(fails(TooLarge("a log entry of 3 MB"))))
     with pytest.raises(Timeout, match="may or may not have been done"):
         await write(server(fails(Timeout("lost")), fails(TooLarge("a log entry of 3 MB"))))
 
 
-async def test_a_write_of_the_server_itself_has_a_number_of_its_own() -> None:
+async def test_own_writes_get_distinct_sequence_numbers() -> None:
     node = server(fails(Timeout("lost")), applies)
     assert await node.own_write(SetKey("k", b"1", cas=0), hold_s=1) is True
     assert await node.own_write(SetKey("k", b"2", cas=0), hold_s=1) is False
@@ -181,7 +181,7 @@ async def test_a_write_of_the_server_itself_has_a_number_of_its_own() -> None:
 
 
 class Leader:
-    """Another server at the end of a connection: it answers proposals as it is told, or not at all."""
+    """A fake remote leader that answers proposals as configured, or not at all."""
 
     def __init__(self, *answers: tuple[Any, ...] | None) -> None:
         self.answers = list(answers)
@@ -236,19 +236,19 @@ async def test_the_leaders_result_is_passed_on() -> None:
         await write(follower(Leader(("ok", ("err", "conflict", "another one")))))
 
 
-async def test_what_the_leader_certainly_did_not_do_is_not_done() -> None:
+async def test_leaders_definite_failure_is_passed_on() -> None:
     leader = Leader(("err", "no_leader", "No cluster leader"))
     with pytest.raises(NoLeader):
         await write(follower(leader))
     assert len({request[2] for request in leader.asked}) == 1
 
 
-async def test_what_the_leader_does_not_know_is_unknown() -> None:
+async def test_leaders_unknown_outcome_is_passed_on() -> None:
     with pytest.raises(Timeout, match="may or may not have been done"):
         await write(follower(Leader(("err", "timeout", "lost"), ("err", "no_leader", "No cluster leader"))))
 
 
-async def test_a_write_is_unknown_when_the_connection_to_the_leader_was_lost_after_it_was_sent() -> None:
+async def test_connection_lost_after_sending_is_unknown() -> None:
     leader = Leader(None)
     node = follower(leader)
     waiting = asyncio.ensure_future(write(node))
@@ -258,11 +258,11 @@ async def test_a_write_is_unknown_when_the_connection_to_the_leader_was_lost_aft
         await waiting
 
 
-async def test_a_write_is_not_done_when_the_connection_to_the_leader_was_lost_before() -> None:
+async def test_connection_lost_before_sending_definitely_fails() -> None:
     leader = Leader(None)
     node = follower(leader)
     leader.lose()
-    node.peer = lambda _: _Opened(leader.client)  # it looks open and is not: the loss comes between look and call
+    node.peer = lambda _: _Opened(leader.client)  # the connection is lost between the check and the call
     with pytest.raises(NoLeader):
         await write(node)
     assert leader.asked == []
@@ -275,7 +275,7 @@ class _Opened:
         self.call, self.level = client.call, client.level
 
 
-async def test_a_write_is_unknown_when_another_leads_before_the_one_that_was_asked_has_answered() -> None:
+async def test_leader_change_before_the_response_is_unknown() -> None:
     leader = Leader(None)
     node = follower(leader)
     waiting = asyncio.ensure_future(write(node))
@@ -286,12 +286,12 @@ async def test_a_write_is_unknown_when_another_leads_before_the_one_that_was_ask
         await waiting
 
 
-async def test_a_write_is_unknown_when_the_leader_does_not_answer_in_time() -> None:
+async def test_forwarding_timeout_is_unknown() -> None:
     with pytest.raises(Timeout, match="may or may not have been done"):
         await write(follower(Leader(None)))
 
 
-async def test_a_write_that_was_forwarded_goes_on_here_when_this_server_leads_next() -> None:
+async def test_forwarded_write_continues_locally_after_election() -> None:
     leader = Leader(None)
     node = follower(leader)
     waiting = asyncio.ensure_future(write(node, hold_s=5))
@@ -301,8 +301,8 @@ async def test_a_write_that_was_forwarded_goes_on_here_when_this_server_leads_ne
     assert await waiting is True
 
 
-async def test_a_write_whose_fields_are_no_map_is_refused_before_it_waits_for_a_leader() -> None:
-    """Looked at again with all that wait, it would end the server."""
+async def test_malformed_write_is_refused_before_waiting_for_a_leader() -> None:
+    """If it were queued, retrying it with the other waiting writes would crash the server."""
     node = follower(Leader(None))
     log_of(node).leader_id = None
     with pytest.raises(BadRequest, match="must be a map"):
@@ -330,7 +330,7 @@ async def _locked_and_lost(clock: Time) -> ServerNode:
     return node
 
 
-async def test_a_lock_that_was_lost_cannot_be_taken_for_its_delay() -> None:
+async def test_lock_delay_blocks_acquisition() -> None:
     clock = Time()
     node = await _locked_and_lost(clock)
     assert await write(node, SetKey("lock", b"mine", acquire="next")) is False
@@ -340,7 +340,7 @@ async def test_a_lock_that_was_lost_cannot_be_taken_for_its_delay() -> None:
     assert await node.write(("client", 8, 8), kind, args) is True
 
 
-async def test_who_has_just_been_elected_gives_no_lock_before_it_knows_which_are_delayed() -> None:
+async def test_new_leader_grants_no_lock_until_it_knows_the_delays() -> None:
     node = await _locked_and_lost(Time())
     delays, node.lock_delays = node.lock_delays, {}  # the end of the session is in its log, and not applied yet
     log_of(node).is_established = False
@@ -352,7 +352,7 @@ async def test_who_has_just_been_elected_gives_no_lock_before_it_knows_which_are
     assert await taking is False
 
 
-async def test_an_attempt_that_comes_late_cannot_undo_the_refusal_for_the_lock_delay() -> None:
+async def test_late_retry_cannot_undo_a_lock_delay_refusal() -> None:
     clock = Time()
     node = await _locked_and_lost(clock)
     acquire = SetKey("lock", b"mine", acquire="next")
@@ -362,7 +362,7 @@ async def test_an_attempt_that_comes_late_cannot_undo_the_refusal_for_the_lock_d
     assert value_of(node, "lock") == b""
 
 
-async def test_a_leader_that_has_not_been_founded_takes_nothing_but_the_founding() -> None:
+async def test_leader_accepts_only_bootstrap_until_bootstrapped() -> None:
     node = ServerNode(node_id="me", name="s1", datacenter="dc1", spawn=asyncio.ensure_future)
     node.cluster_id = CLUSTER
     node.raft = Log(node)  # type: ignore[assignment]
@@ -372,7 +372,7 @@ async def test_a_leader_that_has_not_been_founded_takes_nothing_but_the_founding
     assert await write(node) is True
 
 
-async def test_a_command_that_may_not_be_is_refused_before_the_log() -> None:
+async def test_unauthorized_command_is_refused_before_the_log() -> None:
     node = server(authorize=lambda caller: Only("b") if caller.token == "secret" else EVERYTHING)
     with pytest.raises(Denied, match=r"^Permission denied: provided token lacks permission 'key:write' on \"a\""):
         await write(node, SetKey("a", b"1"), caller=Caller("secret"))
@@ -381,7 +381,7 @@ async def test_a_command_that_may_not_be_is_refused_before_the_log() -> None:
     assert await node.own_write(SetKey("a", b"2")) is True
 
 
-async def test_who_may_destroy_a_session_is_decided_by_the_node_on_which_it_lives() -> None:
+async def test_session_destroy_is_authorized_by_the_sessions_node() -> None:
     node = server(authorize=lambda caller: Only("b"))
     for name in ("a1", "b1"):
         await node.own_write(Register(name, "127.0.0.1"))
@@ -392,7 +392,7 @@ async def test_who_may_destroy_a_session_is_decided_by_the_node_on_which_it_live
     assert list(node.store.tables.sessions.rows) == ["of-a1"]
 
 
-async def test_the_caller_of_a_forwarded_write_is_named_to_servers_that_know_callers() -> None:
+async def test_forwarded_write_names_its_caller_if_the_leader_supports_it() -> None:
     leader = Leader(("ok", ("ok", True)))
     node = follower(leader)
     await write(node, caller=Caller("secret", "00-1-2-01"))
@@ -403,7 +403,7 @@ async def test_the_caller_of_a_forwarded_write_is_named_to_servers_that_know_cal
     assert told == [({"token": "secret", "trace": "00-1-2-01"},), (None,), ()]
 
 
-async def test_a_server_whose_log_has_what_it_does_not_know_says_so_in_one_line_and_ends(
+async def test_unknown_log_entry_stops_the_server_with_one_message(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     node = server()
@@ -417,7 +417,7 @@ async def test_a_server_whose_log_has_what_it_does_not_know_says_so_in_one_line_
     assert ended == [True]
 
 
-async def test_a_command_above_the_level_in_force_is_refused_before_the_log() -> None:
+async def test_command_above_the_feature_level_is_refused_before_the_log() -> None:
     node = server()
     with pytest.raises(Conflict, match=r"^event\.fire needs level 3, this cluster is at 2: "):
         await write(node, FireEvent("id", "deploy"))
@@ -426,7 +426,7 @@ async def test_a_command_above_the_level_in_force_is_refused_before_the_log() ->
     assert await write(node, FireEvent("id", "deploy")) is None
 
 
-async def test_a_leader_that_does_not_know_a_command_is_not_asked_for_it() -> None:
+async def test_command_is_not_forwarded_to_a_leader_that_lacks_it() -> None:
     leader = Leader(("ok", ("ok", True)))
     node = follower(leader)
     leader.client.level = 2
@@ -444,7 +444,7 @@ def test_no_row_can_have_the_version_that_means_never() -> None:
 
 
 class Watcher:
-    """A stream to an agent; what the agent would put together of it."""
+    """A fake stream to an agent, which assembles the rows as the agent would."""
 
     def __init__(self) -> None:
         self.connection = self
@@ -478,7 +478,7 @@ def install(source: ServerNode, target: ServerNode) -> None:
     loader.finish()()
 
 
-async def test_an_installed_snapshot_wakes_watches_with_what_differs_and_under_the_index_of_all_servers() -> None:
+async def test_installed_snapshot_sends_watches_the_difference() -> None:
     ahead, behind = server(), server()
     for command in (SetKey("k/a", b"1"), SetKey("k/b", b"1"), SetKey("k/c", b"1")):
         for node in (ahead, behind):
@@ -506,7 +506,7 @@ async def test_an_installed_snapshot_wakes_watches_with_what_differs_and_under_t
     assert same.chunks[-1] == (DONE, ahead.store.evaluate(GetKey("k/c")).index)
 
 
-async def test_a_watch_that_is_being_filled_when_a_snapshot_is_installed_ends_with_the_new_state() -> None:
+async def test_snapshot_during_a_first_result_yields_the_new_state() -> None:
     ahead, behind = server(), server()
     for i in range(500):
         behind.apply([encode_entry(SetKey(f"k/{i:03}", b"old"), cluster_id=CLUSTER)])
@@ -522,7 +522,7 @@ async def test_a_watch_that_is_being_filled_when_a_snapshot_is_installed_ends_wi
             await asyncio.sleep(0)
 
 
-async def test_after_a_snapshot_clocks_of_sessions_start_again_and_lock_delays_go_on() -> None:
+async def test_snapshot_restarts_session_ttls_and_keeps_lock_delays() -> None:
     clock = Time()
     ahead, behind = await _locked_and_lost(clock), server(clock=clock, wall=lambda: 1_700_000_003.5)
     behind.lock_delays["another"] = clock.now + 15
@@ -539,7 +539,7 @@ async def test_after_a_snapshot_clocks_of_sessions_start_again_and_lock_delays_g
     assert store.invalidated_since(store.index) == frozenset()
 
 
-async def test_a_write_that_was_done_before_the_snapshot_is_not_done_again_after_it() -> None:
+async def test_deduplication_survives_a_snapshot() -> None:
     ahead, behind = server(), server()
     assert await write(ahead) is True
     install(ahead, behind)
@@ -547,7 +547,7 @@ async def test_a_write_that_was_done_before_the_snapshot_is_not_done_again_after
     assert log_of(behind).proposed
 
 
-async def test_entries_show_the_time_that_the_server_is_given() -> None:
+async def test_entries_use_the_injected_clock() -> None:
     node = server()
     await write(node)
     (entry,) = log_of(node).proposed
@@ -557,7 +557,7 @@ async def test_entries_show_the_time_that_the_server_is_given() -> None:
 # -- waiting for an index ---------------------------------------------------------------------------------------------
 
 
-async def test_who_waits_for_an_index_costs_nothing_until_it_is_there() -> None:
+async def test_index_waiters_wake_only_at_their_index() -> None:
     node = server()
     index = node.store.index
     waiting = [asyncio.ensure_future(node.at_least(index + ahead)) for ahead in (1, 2, 2, 1_000_000)]

@@ -1,4 +1,4 @@
-"""Where other servers are: what they say themselves counts before what others say of them."""
+"""Addresses of other servers: an address that a server reported itself wins over second-hand ones."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ S2 = Member("id-s2", "10.0.0.2", 8300, "2" * 64, "s2", VOTER)
 
 @pytest.fixture
 def dialled(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Hosts in the order in which they were tried: nobody answers."""
+    """Return the hosts in the order in which they were dialled. None responds."""
     hosts: list[str] = []
 
     async def dial(host: str, port: int, *_: Any, **__: Any) -> Any:
@@ -43,7 +43,7 @@ async def _dial(peers: Peers) -> None:
         await peers.dial_raft(S2)
 
 
-async def test_where_a_server_was_heard_from_is_tried_before_what_others_say_and_that_before_the_list(
+async def test_dial_order_is_first_hand_then_second_hand_then_configured(
     dialled: list[str],
 ) -> None:
     peers = _peers()
@@ -54,7 +54,7 @@ async def test_where_a_server_was_heard_from_is_tried_before_what_others_say_and
     assert dialled == ["10.0.0.22", "10.0.0.23", "10.0.0.2"]
 
 
-async def test_the_old_list_of_another_server_takes_no_address_away_that_a_server_has_shown_itself(
+async def test_stale_second_hand_address_does_not_replace_a_first_hand_one(
     dialled: list[str],
 ) -> None:
     peers = _peers()
@@ -64,7 +64,7 @@ async def test_the_old_list_of_another_server_takes_no_address_away_that_a_serve
     assert dialled == ["10.0.0.22", "10.0.0.2"]
 
 
-async def test_hearsay_is_told_to_nobody_and_what_did_not_answer_is_not_tried_again(dialled: list[str]) -> None:
+async def test_second_hand_address_is_not_shared_and_is_dropped_on_failure(dialled: list[str]) -> None:
     peers = _peers()
     peers.hear_say("id-s2", "10.0.0.23", 8300)
     peers.hear_say("id-of-nobody", "10.0.0.99", 8300)
@@ -74,7 +74,7 @@ async def test_hearsay_is_told_to_nobody_and_what_did_not_answer_is_not_tried_ag
     assert dialled == ["10.0.0.23", "10.0.0.2", "10.0.0.2"]
 
 
-async def test_a_server_that_is_refused_asks_less_and_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_refused_server_backs_off(monkeypatch: pytest.MonkeyPatch) -> None:
     peers, pauses = _peers(), list[float]()
 
     async def dial(*_: Any, **__: Any) -> Any:

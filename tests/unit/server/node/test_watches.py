@@ -1,4 +1,4 @@
-"""Shared watches: what subscribers put together is what a fresh evaluation says, and nothing outlives its use."""
+"""Shared watches: subscribers' rows equal a fresh evaluation, and nothing is leaked."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.support.entries import encode_entry
 
 
 class Wire:
-    """Where streams send to: what an agent would put together of it."""
+    """A fake connection that assembles the rows of each stream as an agent would."""
 
     def __init__(self) -> None:
         self.connection = self
@@ -80,7 +80,7 @@ class Wire:
 
 
 class Server:
-    """A store with watches, and commands that go into it as the log would hand them over."""
+    """A store with watches. Commands are applied as the Raft log would apply them."""
 
     def __init__(self) -> None:
         self.store = Store()
@@ -102,7 +102,7 @@ class Server:
         return self.result
 
     def do_some(self, command: Any) -> bool:
-        """A part of a command, as servers do it between two turns of the loop. Whether it was the last."""
+        """Apply one part of a command, as a server does in one loop iteration. Return whether it was the last."""
         results, touches, _ = self.store.apply_all((encode_entry(command, cluster_id="c1"),))
         self.watches.applied(touches)
         self.result = results[0] if results else None
@@ -121,7 +121,7 @@ class Server:
         return dict(unpack(pack(rows)))
 
     async def until(self, condition: Callable[[], Any]) -> None:
-        """It looks in each turn of the loop."""
+        """Wait for a condition, checking it in each loop iteration."""
         async with asyncio.timeout(120):
             while not condition():
                 await asyncio.sleep(0)
@@ -138,7 +138,7 @@ class Server:
             await asyncio.sleep(0)
 
 
-async def test_a_watcher_that_keeps_up_is_sent_each_value_without_waiting_for_the_next() -> None:
+async def test_each_change_is_sent_without_batching_delay() -> None:
     server = Server()
     server.do(SetKey("k", b"first"))
     number = server.watch(GetKey("k"))
@@ -152,7 +152,7 @@ async def test_a_watcher_that_keeps_up_is_sent_each_value_without_waiting_for_th
         assert server.wire.views[number] == server.truth(GetKey("k"))
 
 
-async def test_who_watches_the_names_of_services_without_tags_hears_nothing_of_new_tags() -> None:
+async def test_service_list_without_tags_ignores_tag_changes() -> None:
     server = Server()
     server.do(Register("n", "10.0.0.1", service={"name": "web", "tags": ("a",)}))
     bare, tagged = server.watch(BARE_SERVICE_NAMES), server.watch(ServiceNames())
@@ -165,7 +165,7 @@ async def test_who_watches_the_names_of_services_without_tags_hears_nothing_of_n
     assert server.wire.views[bare] == {"db": ((),), "web": ((),)}
 
 
-async def test_deltas_arrive_in_order_however_many_subscribe_and_leave_meanwhile() -> None:
+async def test_deltas_stay_ordered_while_subscribers_change() -> None:
     server = Server()
     chance = random.Random(7)
     server.do(SetKey("k", b"0"))
@@ -188,7 +188,7 @@ async def test_deltas_arrive_in_order_however_many_subscribe_and_leave_meanwhile
 
 
 @pytest.mark.parametrize("after_first", [False, True])
-async def test_a_query_that_fails_ends_its_watches_and_nothing_else(
+async def test_failing_query_ends_only_its_own_watches(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], after_first: bool
 ) -> None:
     def fails(*args: Any) -> Any:
@@ -211,7 +211,7 @@ async def test_a_query_that_fails_ends_its_watches_and_nothing_else(
     assert server.wire.views[again] == server.truth(ListKeys(""))
 
 
-async def test_a_watch_that_is_given_up_before_its_first_answer_leaves_nothing_behind() -> None:
+async def test_watch_cancelled_before_its_first_result_leaks_nothing() -> None:
     server = Server()
     server.do(SetKey("k", b"0"))
     for turns in range(6):
@@ -224,7 +224,7 @@ async def test_a_watch_that_is_given_up_before_its_first_answer_leaves_nothing_b
         assert not server.watches._by_watch_key
 
 
-async def test_a_first_answer_is_complete_although_what_it_reads_changes_all_the_time() -> None:
+async def test_first_result_completes_under_constant_writes() -> None:
     server = Server()
     for i in range(SLICE_ROWS * 3):
         server.do(SetKey(f"k/{i}", b"0"))
@@ -252,7 +252,7 @@ async def test_a_first_answer_is_complete_although_what_it_reads_changes_all_the
     await server.settled()
 
 
-async def test_an_answer_is_of_one_moment_also_while_the_loop_is_busy() -> None:
+async def test_result_is_consistent_on_a_busy_loop() -> None:
     server = Server()
     loop = asyncio.get_running_loop()
     busy = server.watches.turns = Scheduler(loop.call_soon, turn_s=0, backlog_s=60, slice_s=0)
@@ -274,7 +274,7 @@ async def test_an_answer_is_of_one_moment_also_while_the_loop_is_busy() -> None:
     assert {len(server.wire.views[number]) for number in numbers} <= {0, SLICE_ROWS * 3}
 
 
-async def test_nobody_is_shown_a_tree_that_is_half_deleted() -> None:
+async def test_partly_deleted_tree_is_never_visible() -> None:
     shown: set[int] = set()
 
     class Measuring(Wire):
@@ -300,7 +300,7 @@ async def test_nobody_is_shown_a_tree_that_is_half_deleted() -> None:
     assert [view for view in server.wire.views.values() if view] == []
 
 
-async def test_an_index_is_told_with_all_rows_that_it_stands_for() -> None:
+async def test_index_is_sent_with_all_its_rows() -> None:
     server, chance = Server(), random.Random(11)
     changed_at: dict[str, list[int]] = {}
     stale: list[tuple[str, int, int]] = []
@@ -343,7 +343,7 @@ async def test_an_index_is_told_with_all_rows_that_it_stands_for() -> None:
 
 
 @pytest.mark.parametrize("rows", [1, SLICE_ROWS * 20])
-async def test_a_subscriber_that_takes_nothing_fills_no_memory_and_misses_nothing(rows: int) -> None:
+async def test_blocked_subscriber_uses_limited_memory_and_catches_up(rows: int) -> None:
     server = Server()
     for i in range(rows):
         server.do(SetKey(f"k/{i}", b"0"))
@@ -365,7 +365,7 @@ async def test_a_subscriber_that_takes_nothing_fills_no_memory_and_misses_nothin
     assert server.wire.views[number] == server.truth(ListKeys("k/"))
 
 
-async def test_a_subscriber_that_missed_very_much_has_to_begin_anew(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_subscriber_too_far_behind_must_resubscribe(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rostra.server.node.watches.MISSED_MAX", 50)
     server = Server()
     server.wire.reads = False
@@ -380,7 +380,7 @@ async def test_a_subscriber_that_missed_very_much_has_to_begin_anew(monkeypatch:
     assert not server.watches._by_query
 
 
-async def test_watches_of_every_kind_stay_equal_to_a_fresh_evaluation() -> None:
+async def test_all_watch_kinds_match_a_fresh_evaluation() -> None:
     server = Server()
     chance = random.Random(3)
     queries = [GetKey("a/1"), ListKeys("a/"), KeyNames(""), ServiceInstances("web"), ServiceInstances("Web")]
@@ -407,7 +407,7 @@ async def test_watches_of_every_kind_stay_equal_to_a_fresh_evaluation() -> None:
         assert server.wire.views[number] == server.truth(query), query
 
 
-async def test_a_watcher_whose_caller_has_other_rights_now_asks_again_and_the_others_stay() -> None:
+async def test_permission_change_ends_only_the_affected_streams() -> None:
     server = Server()
     rights: dict[str, Any] = {"one": EVERYTHING, "other": EVERYTHING}
     server.watches.may_see = lambda query, caller: rights[caller.token]
@@ -420,7 +420,7 @@ async def test_a_watcher_whose_caller_has_other_rights_now_asks_again_and_the_ot
     assert list(server.wire.failed) == [streams["other"].id]
 
 
-async def test_each_watcher_is_told_of_what_it_may_see_and_of_nothing_else() -> None:
+async def test_subscribers_get_only_visible_changes() -> None:
     server = Server()
     chance = random.Random(5)
     queries = [KeyNames(""), ListKeys(""), Nodes(), ServiceNames(), Checks(), ServiceInstances("a-web")]
@@ -435,7 +435,8 @@ async def test_each_watcher_is_told_of_what_it_may_see_and_of_nothing_else() -> 
                 [
                     SetKey(chance.choice(["a/1", "a/2", secret]), b"%d" % chance.randrange(3)),
                     DeleteKey(chance.choice(["a/1", secret])),
-                    # An instance that becomes another service is seen by others afterwards, and no more by some.
+                    # An instance that moves to another service becomes visible to some subscribers and invisible to
+                    # others.
                     Register(node=node, address="10.0.0.1", service={"id": "w", "name": service}, checks=(check,)),
                     Deregister(node),
                 ]
@@ -457,7 +458,7 @@ async def test_each_watcher_is_told_of_what_it_may_see_and_of_nothing_else() -> 
             assert server.wire.chunks[number] == 1  # and when others see something happen, it sees nothing happen
 
 
-async def test_those_who_see_the_same_of_a_change_share_what_is_packed_whatever_their_rights() -> None:
+async def test_equal_visible_changes_are_encoded_once() -> None:
     server = Server()
     for can in (Only("a"), Only("ab"), Only("b"), Only("c"), EVERYTHING):
         for _ in range(10):
@@ -473,7 +474,7 @@ async def test_those_who_see_the_same_of_a_change_share_what_is_packed_whatever_
     assert server.watches.counts["watch_deltas_sent"] == 30
 
 
-async def test_long_answers_go_out_oldest_first_and_short_ones_and_changes_do_not_wait_for_them() -> None:
+async def test_long_responses_go_oldest_first_and_block_nothing() -> None:
     server, wires = Server(), [Wire() for _ in range(20)]
     server.watches.answers.long = WorkQueue(share_s=0)  # one slice in a turn
     for i in range(SLICE_ROWS * 10):
@@ -494,7 +495,7 @@ async def test_long_answers_go_out_oldest_first_and_short_ones_and_changes_do_no
     await server.until(lambda: all(wire.views[1] == truth for wire in wires))
 
 
-async def test_who_opens_many_large_watches_keeps_nobody_waiting_until_all_of_them_are_filled() -> None:
+async def test_many_large_watches_do_not_starve_others() -> None:
     server, other = Server(), Wire()
     server.watches.answers.long, server.watches.answers.filling = WorkQueue(share_s=0), WorkQueue(share_s=0)
     for i in range(SLICE_ROWS * 12):
@@ -508,7 +509,7 @@ async def test_who_opens_many_large_watches_keeps_nobody_waiting_until_all_of_th
     await server.until(lambda: len(server.wire.done) == 6)
 
 
-async def test_an_equal_offer_is_answered_anew_for_other_rights() -> None:
+async def test_equal_offer_with_other_permissions_is_not_cached() -> None:
     server, query = Server(), ListKeys("")
     for i in range(SLICE_ROWS * 2):
         server.do(SetKey(f"{'ab'[i % 2]}/{i}", b""))
@@ -520,7 +521,7 @@ async def test_an_equal_offer_is_answered_anew_for_other_rights() -> None:
         assert server.wire.views[stream.id] == server.truth(query, can)
 
 
-def test_one_node_cannot_use_up_the_room_for_offers() -> None:
+def test_offer_bytes_are_limited_per_node() -> None:
     answers, marks = Answers(), bytes(ROWS_MAX * MARK_BYTES)
     of_rogue = [answers.offered(marks, "rogue") for _ in range(200)]
     assert answers.offered(marks, "another") is not None
@@ -529,7 +530,7 @@ def test_one_node_cannot_use_up_the_room_for_offers() -> None:
     assert (answers.offered_bytes, answers.offered_by) == (0, {})
 
 
-async def test_a_connection_that_takes_nothing_has_few_long_answers_under_way_and_holds_up_no_other() -> None:
+async def test_blocked_connection_holds_few_responses_and_blocks_no_other() -> None:
     server, other = Server(), Wire()
     for i in range(SLICE_ROWS * (CREDIT_CHUNKS + 2)):
         server.do(SetKey(f"k/{i}", b"0"))
@@ -545,7 +546,7 @@ async def test_a_connection_that_takes_nothing_has_few_long_answers_under_way_an
     await server.until(lambda: len(server.tasks) == 1)
 
 
-async def test_a_change_that_concerns_a_thousand_watches_is_told_over_many_turns() -> None:
+async def test_change_to_many_watches_is_spread_over_loop_iterations() -> None:
     server = Server()
     numbers = [server.watch(KeyNames("k" * i)) for i in range(400)]
     async with asyncio.timeout(30):
@@ -563,7 +564,7 @@ async def test_a_change_that_concerns_a_thousand_watches_is_told_over_many_turns
     assert [i for i, n in enumerate(numbers) if server.wire.views[n] != server.truth(KeyNames("k" * i))] == []
 
 
-async def test_what_is_evaluated_for_nobody_any_more_is_not_evaluated_to_its_end() -> None:
+async def test_evaluation_stops_without_subscribers() -> None:
     server = Server()
     for i in range(SLICE_ROWS * 30):
         server.do(SetKey(f"k/{i}", b""))
@@ -578,7 +579,7 @@ async def test_what_is_evaluated_for_nobody_any_more_is_not_evaluated_to_its_end
         def step(self, rows: int) -> Any:
             nonlocal steps
             steps += 1
-            time.sleep(TURN_BUDGET_S)  # what a turn has room for
+            time.sleep(TURN_BUDGET_S)  # use up the budget of this loop iteration
             return self._inner.step(rows)
 
     server.store.evaluate = Counted  # type: ignore[method-assign, assignment]
@@ -592,7 +593,7 @@ async def test_what_is_evaluated_for_nobody_any_more_is_not_evaluated_to_its_end
 
 
 @pytest.mark.parametrize("once", [False, True])
-async def test_a_stream_that_is_over_is_freed_without_the_cyclic_collector(once: bool) -> None:
+async def test_ended_stream_is_freed_without_the_cyclic_collector(once: bool) -> None:
     server = Server()
     for i in range(SLICE_ROWS * 2):
         server.do(SetKey(f"k/{i}", b""))

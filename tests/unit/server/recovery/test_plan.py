@@ -438,7 +438,7 @@ def test_members_are_named_and_the_kept_one_is_among_them_and_votes():
 
 
 def test_a_name_is_that_of_the_server_which_has_it_now():
-    """s2 was wiped and let in again: two identities of one name, and an older directory that knows the first one."""
+    """s2 was wiped and readmitted: two identities of one name, and an older directory that knows the first one."""
     reborn = Member("id-new", "10.0.0.2", 8300, "key-new", "s2")
     later = (member("s1"), reborn, member("s3"))
     new = Found("/data/s2", "id-new", CLUSTER, 1, log("0111"), commit_index=4, members=later, members_index=3)

@@ -1,4 +1,4 @@
-"""A server says which bound is near before it is reached."""
+"""A server warns before it reaches a limit."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ WELL = Use(2000, 65_536, 1 << 30, 8 << 30, busy=0.2, members=6000, members_max=1
         ("watches_of_an_agent", "7000 of 8192 watches", {"streams": 7000}),
     ],
 )
-def test_the_bound_that_is_near_is_named_and_no_other(name: str, found: str, changes: dict[str, int]) -> None:
+def test_only_the_near_limit_is_named(name: str, found: str, changes: dict[str, int]) -> None:
     (near,) = [bound for bound in bounds_of(WELL._replace(**changes)) if bound.share >= NEAR]
     assert (near.name, found in near.found, near.share < 1) == (name, True, True)
 
 
-def test_it_is_said_once_in_the_log_and_is_over_when_the_use_is(capsys: pytest.CaptureFixture[str]) -> None:
+def test_warning_is_logged_once_and_clears(capsys: pytest.CaptureFixture[str]) -> None:
     capacity = Capacity()
     for _ in range(3):
         capacity.look(connections=1, members=15_000, members_max=16_384, streams=0, streams_max=10)

@@ -1,4 +1,4 @@
-"""The port of a server."""
+"""The RPC listener of a server."""
 
 import socket
 
@@ -6,7 +6,7 @@ from rostra.server.rpc.listeners import has_hung_up, listen
 from tests.support.waiting import eventually
 
 
-async def test_only_a_peer_that_ends_without_a_word_has_hung_up() -> None:
+async def test_only_a_silent_close_counts_as_a_hangup() -> None:
     with listen("127.0.0.1", 0) as listener:
         socket.create_connection(listener.getsockname()).close()
         with listener.accept()[0] as accepted:
