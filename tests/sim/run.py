@@ -285,6 +285,7 @@ def _virtual(world: World) -> Iterator[None]:
         (snapshots, "BLOCK_BYTES", 512),
         (snapshots, "SYNC_BYTES", 2048),
         (journal_writer, "time", _Time),
+        (peers, "time", _Time),
         (peers, "peer_key_hash", lambda end: end.other.key_hash),
         (logging, "_threshold", logging.LEVELS["debug"] if world.trace is not None else 1000),
         (logging.Log, "write", _writer(world)),

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import random
+import time
 from typing import Any
 
 import pytest
@@ -38,6 +40,14 @@ def test_seeds_contain_enough_faults_and_operations(outcomes: list[Outcome]) -> 
 def test_seed_is_deterministic_with_and_without_a_trace(outcomes: list[Outcome], seed: int) -> None:
     assert run_seed(seed).digest == run_seed(seed, trace=10).digest == outcomes[seed].digest
     assert outcomes[seed].digest != outcomes[seed + 1].digest
+
+
+def test_seed_does_not_depend_on_the_real_clock(outcomes: list[Outcome], monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "monotonic", itertools.count(time.monotonic(), 30.0).__next__)  # a stall at every reading
+        stalled = run_seed(8)
+
+    assert stalled.digest == outcomes[8].digest
 
 
 def _first_failure(seeds: range, profile: Any = Profile.of) -> Outcome:
