@@ -46,7 +46,7 @@ VIEWS_MAX = 64
 #: Size limit of the cache. One entry may take half of it, which a list of 100,000 keys needs.
 BYTES_MAX = 64 << 20
 LIVES_MAX = 4096
-TOUCHED_MAX = 65536
+INVALIDATED_MAX = 65536
 #: An unused watch whose token is refused ends this soon, so that it does not keep retrying.
 REFUSED_IDLE_S = 2.0
 #: How long a cached read waits for the barrier that reports changed permissions. After that, the servers count as
@@ -528,7 +528,7 @@ class Results:
         self.last_barrier = Barrier(index=0, known_leader=False, last_contact_ms=0)
         self._entries: dict[_CacheKey, Entry[Any]] = {}  # least recently used first
         self._by_watch_key: dict[int, dict[_CacheKey, None]] = {}
-        self._touched: dict[int, int] = {}  # watch key → index at or after its last invalidation; oldest first
+        self._invalidated: dict[int, int] = {}  # watch key → index at or after its last invalidation; oldest first
         self._floor = 0  # any other watch key may have been invalidated up to this index
         #: Grows whenever the permissions of any token may have changed, which includes every new connection.
         self.permissions_version = 0
@@ -581,7 +581,7 @@ class Results:
         entry.permissions_version = permissions_version
         # The answer was evaluated at min_index or later, and every touch up to there was reported before the read left.
         evaluated_at = max(answer.index, min_index)
-        is_outdated = permissions_version != self.permissions_version or not self._untouched_since(
+        is_outdated = permissions_version != self.permissions_version or not self._is_valid_since(
             answer.watch_keys, evaluated_at
         )
         if is_outdated or not answer.watch_keys:
@@ -598,9 +598,9 @@ class Results:
 
     # -- validity -------------------------------------------------------------------------------------------------
 
-    def _untouched_since(self, watch_keys: tuple[int, ...], index: int) -> bool:
-        touched, floor = self._touched, self._floor
-        return all(touched.get(watch_key, floor) <= index for watch_key in watch_keys)
+    def _is_valid_since(self, watch_keys: tuple[int, ...], index: int) -> bool:
+        invalidated, floor = self._invalidated, self._floor
+        return all(invalidated.get(watch_key, floor) <= index for watch_key in watch_keys)
 
     def _on_invalidated(self, index: int, hashes: frozenset[int] | None) -> None:
         if hashes is None:
@@ -608,18 +608,18 @@ class Results:
             return
         if _PERMISSIONS_HASH in hashes:
             self.permissions_version += 1
-        touched, by_watch_key = self._touched, self._by_watch_key
+        invalidated, by_watch_key = self._invalidated, self._by_watch_key
         for watch_key in hashes:
             # Barriers of two modes can overlap: what the later one reports may be older.
-            touched[watch_key] = max(index, touched.pop(watch_key, 0))
+            invalidated[watch_key] = max(index, invalidated.pop(watch_key, 0))
             keys = by_watch_key.get(watch_key)
             if keys:
                 for key in list(keys):
                     self._drop(key)
-        if len(touched) > TOUCHED_MAX:
+        if len(invalidated) > INVALIDATED_MAX:
             # Many at once: to find the first key of a dict costs as much as there were keys before it.
-            for oldest in list(islice(touched, len(touched) - TOUCHED_MAX + TOUCHED_MAX // 64)):
-                self._floor = max(self._floor, touched.pop(oldest))
+            for oldest in list(islice(invalidated, len(invalidated) - INVALIDATED_MAX + INVALIDATED_MAX // 64)):
+                self._floor = max(self._floor, invalidated.pop(oldest))
 
     def _forget_everything(self, index: int) -> None:
         for entry in self._entries.values():
@@ -627,7 +627,7 @@ class Results:
             entry._on_grown = None
         self._entries.clear()
         self._by_watch_key.clear()
-        self._touched.clear()
+        self._invalidated.clear()
         self._floor = index
         self.permissions_version += 1
         self.bytes_used = 0

@@ -19,7 +19,7 @@ Row = tuple[str, str, str, tuple[int, ...]]
 def checked(rows: object) -> tuple[Row, ...]:
     """Validate the rows of a report. Raises BadRequest."""
     if type(rows) is not tuple or len(rows) > OF_NODE_MAX or not all(map(_is_row, rows)):
-        raise BadRequest(f"figures are at most {OF_NODE_MAX} rows of three names and {COUNTS_MAX} counters")
+        raise BadRequest(f"canary stats are at most {OF_NODE_MAX} rows of three names and {COUNTS_MAX} counters")
     return rows
 
 

@@ -122,11 +122,11 @@ class Joining:
         except RostraError as e:
             self._note(peer, e.message)
             self._refusals.warn(
-                "a node was not let in", key=peer.name, node=peer.name, peer=peer.address, reason=e.message
+                "a node was not admitted", key=peer.name, node=peer.name, peer=peer.address, reason=e.message
             )
             raise
         role = str(used[3])
-        self._note(peer, f"let in as {role}{f'; {why_none}' if why_none else ''}")
+        self._note(peer, f"admitted as {role}{f'; {why_none}' if why_none else ''}")
         log.info("a node has joined", node=peer.name, peer=peer.address, by=peer.join_token, role=role)
         return Joined(**certificate, servers=self._servers(), token=token, role=role, datacenter=self._node.datacenter)
 
@@ -141,7 +141,7 @@ class Joining:
         is_invited = known is not None and known.node == peer.name
         problem = refusal(known, peer.name, peer.key_hash, now_ms)
         problem = problem or await self._enrolment.refusal(peer, is_invited=is_invited)
-        self._note(peer, f"asked whether it would be let in: {problem or 'yes'}")
+        self._note(peer, f"asked whether it would be admitted: {problem or 'yes'}")
         return problem
 
     async def _token_of(self, peer: Peer) -> tuple[str, str]:

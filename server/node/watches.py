@@ -104,7 +104,7 @@ class SharedWatch:
         self._revision = object()  # replaced after each refresh; see `Answer.edition`
         self.watch_keys: tuple[str, ...] = ()
         self.index = 0
-        self._touched_index = 0
+        self._invalidated_index = 0
         self.subscribers: dict[_Subscriber, None] = {}
         self._dirty: set[object] = set()
         self._dirty_all = True
@@ -115,11 +115,11 @@ class SharedWatch:
 
     # -- invalidation -----------------------------------------------------------------------------------------
 
-    def touched(self, key: object, index: int) -> None:
+    def invalidate(self, key: object, index: int) -> None:
         """Note that a command invalidated one of this watch's keys at `index`. If `key` is None, any row may have
         changed.
         """
-        self._touched_index = index
+        self._invalidated_index = index
         if key is None:
             self._dirty_all = True
         else:
@@ -130,7 +130,7 @@ class SharedWatch:
 
     def touch_all(self) -> None:
         """Invalidate all rows. The next evaluation determines the index."""
-        self.touched(None, self._touched_index)
+        self.invalidate(None, self._invalidated_index)
 
     def subscribe(self, subscriber: _Subscriber) -> None:
         self.subscribers[subscriber] = None
@@ -260,7 +260,7 @@ class SharedWatch:
         self._set_watch_keys(evaluation.watch_keys)
         if not self._filled:
             self.index = evaluation.index
-        self._touched_index = max(self._touched_index, evaluation.index)
+        self._invalidated_index = max(self._invalidated_index, evaluation.index)
         while self.subscribers and (part := evaluation.step(SLICE_ROWS)):
             rows.update(part)
             if self._filled:
@@ -306,7 +306,7 @@ class SharedWatch:
         """
         if not changed and not removed:
             return
-        self.index = max(self.index, self._touched_index)
+        self.index = max(self.index, self._invalidated_index)
         self._hub.deltas += 1
         subscribers = list(self.subscribers)
         change = _Change(changed, removed, [s for s in reversed(subscribers) if s.missed is None], {}, {})
@@ -543,14 +543,14 @@ class Watches:
         for index, touched, keys in touches:
             for watch_key, row_key in touched:
                 for watch in by_watch_key.get(watch_key, ()):
-                    watch.touched(row_key, index)
+                    watch.invalidate(row_key, index)
             if keys and self._kv_watch_keys:
                 for key in keys:
                     for watch in by_watch_key.get("kv:" + key, ()):
-                        watch.touched(key, index)
+                        watch.invalidate(key, index)
                     for directory in parent_directories(key):
                         for watch in by_watch_key.get("kvdir:" + directory, ()):
-                            watch.touched(key, index)
+                            watch.invalidate(key, index)
 
     def touch_all(self) -> None:
         """Re-evaluate every watch and send the differences, after the whole state was replaced."""

@@ -176,7 +176,7 @@ async def test_rendered_bytes_count_towards_the_size_limit(servers, results):
 
 
 async def test_invalidation_history_is_limited_and_overflow_invalidates(servers, results, monkeypatch):
-    monkeypatch.setattr("rostra.agent.cluster.cache.TOUCHED_MAX", 10)
+    monkeypatch.setattr("rostra.agent.cluster.cache.INVALIDATED_MAX", 10)
     servers.apply(SetKey("a", b"1"))
     servers.read_gate = asyncio.Event()
     slow = asyncio.create_task(results.fetch(GetKey("a")))
@@ -186,7 +186,7 @@ async def test_invalidation_history_is_limited_and_overflow_invalidates(servers,
         await servers.barrier("default")
     servers.read_gate.set()
     assert not (await slow).valid  # it may have been touched: nobody remembers
-    assert len(results._touched) <= 10
+    assert len(results._invalidated) <= 10
 
 
 # -- rendering ---------------------------------------------------------------------------------------------------------
