@@ -1,7 +1,7 @@
-"""One HTTP request from a server to a provider that an operator has named: of identities, or of certificates.
+"""The blocking HTTP client with which a server calls identity providers and Vault.
 
 An https:// URL is reached through `HTTPS_PROXY`, unless its host is loopback or is listed in `NO_PROXY`. Redirects are
-not followed, so that keys come only from the configured URL and credentials go only there.
+not followed, so that signing keys come only from the configured URL and credentials are sent only to that URL.
 """
 
 from __future__ import annotations
@@ -29,7 +29,9 @@ class Unreachable(Exception):
 
 
 class Tls(NamedTuple):
-    """TLS settings beyond a CA. `server_name` replaces the URL's host in SNI and in verifying the certificate."""
+    """A complete TLS context for `fetch`. `server_name` replaces the URL's host in SNI and in verifying the
+    certificate.
+    """
 
     context: SSLContext
     server_name: str = ""
@@ -38,9 +40,10 @@ class Tls(NamedTuple):
 def fetch(
     url: str, trust: str | Tls, headers: Mapping[str, str], posted: str | None = None, timeout_s: float = FETCH_S
 ) -> tuple[int, bytes]:
-    """Return the status and the body. Blocks, for at most `timeout_s` at a time. Raises Unreachable.
+    """GET `url`, or POST `posted` to it, and return the response's status and body. Raises Unreachable.
 
-    `trust` as a text is the PEM of the trusted CAs, or "" for those of the system.
+    Blocks; `timeout_s` applies to each socket operation. `trust` is a `Tls`, the PEM of the trusted CAs, or "" for the
+    system's CAs.
     """
     from http.client import HTTPException
 

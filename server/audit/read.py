@@ -1,10 +1,10 @@
-"""Reads and verifies the audit log, in a process of its own.
+"""Reads and verifies the audit log, in a subprocess of the server.
 
     python -m rostra.server.audit.read          with a query as JSON on stdin, see `Query`
 
-The output is one JSON object per line. Each has a `Chain`, the hash of the line and of the previous `Chain`, and this
-server signs the last one. So saved output can be verified anywhere (`check_lines`). It contains no KV values, secrets
-or token hashes.
+The output is one JSON object per line. The `Chain` field of each line is a hash of that line and of the previous line's
+`Chain`. The server's key signs the last hash, so `check_lines` can verify saved output on any machine. The output
+contains no KV values, secrets or token hashes.
 """
 
 from __future__ import annotations
@@ -113,7 +113,9 @@ def _names(args: dict[str, Any]) -> Iterator[str]:
 
 
 def found(query: Query) -> Iterable[Line]:
-    """Return the matching lines. With a limit, read backwards only as many segments as needed."""
+    """Return the audit records that match the query. With a limit, read only as many of the newest segments as
+    needed.
+    """
     server = Path(query.directory) / "server"
     paths = segments_in(server / "audit") + segments_in(server / "raft")
     few = 1 if query.limit else len(paths)
@@ -168,7 +170,7 @@ def _damage(path: Path) -> str:
 
 
 def chained(lines: Iterable[Line], sign: Callable[[bytes], bytes], certificate_pem: str) -> Iterator[bytes]:
-    """Encode the lines as a hash chain, followed by a signed final line."""
+    """Yield the lines as JSON, each with a hash that chains it to the previous line, and then a signed final line."""
     chain, count = "", 0
     for line in lines:
         chain, count = _next_chain(chain, line), count + 1

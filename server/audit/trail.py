@@ -1,12 +1,13 @@
-"""Archives and seals the journal segments that the Raft log no longer needs.
+"""Archives the Raft log's old segment files as the audit log, and signs them so that tampering can be detected.
 
-The journal discards a segment once a snapshot covers it. The segment is moved here instead, so nothing is written twice
-and no write waits. `seal` adds a line for each to the file `chain`: its SHA-256, hashed together with the previous line
-and signed with this server's key. Changing a segment or a line breaks the chain there. This server's key could forge a
-chain, but that would disagree with the other servers' audit logs.
+The journal (the Raft log on disk) releases a segment once a snapshot covers it. The file is then moved to the audit
+directory, so nothing is written twice and no write is delayed. `Trail.seal` adds one line per segment to the file
+`chain`: the segment's SHA-256, hashed together with the previous line and signed with this server's key. Changing a
+segment or a line breaks the chain at that point. Whoever has this server's key could forge a chain, but the forgery
+would disagree with the other servers' audit logs.
 
-    <data_dir>/server/audit/journal-00000007      as the journal wrote it
-    <data_dir>/server/audit/chain                 a JSON object for each, oldest first
+    <data_dir>/server/audit/journal-00000007    a segment, as the journal wrote it
+    <data_dir>/server/audit/chain               one JSON object per segment, oldest first
 """
 
 from __future__ import annotations
@@ -30,7 +31,9 @@ BYTES_MAX = 256 << 20
 
 
 class Trail:
-    """The archive of segments. `sign` signs with this server's key; `wall()` returns seconds since 1970."""
+    """The archive of old Raft log segments. `sign` signs with this server's key; `wall()` returns seconds since
+    1970.
+    """
 
     def __init__(self, directory: Path, sign: Callable[[bytes], bytes], wall: Callable[[], float]) -> None:
         self._directory, self._sign, self._wall = directory, sign, wall
@@ -49,7 +52,10 @@ class Trail:
         segment.unlink(missing_ok=True)
 
     def seal(self) -> int:
-        """Sign new segments, delete the oldest beyond the limit, and return the number of new ones. Blocks."""
+        """Add a signed line to `chain` for each newly archived segment, and return how many there were. Blocks.
+
+        Also deletes the oldest segments while the archive is larger than BYTES_MAX.
+        """
         kept = segments_in(self._directory)
         lines = read_chain(self._directory)
         sealed = {line["segment"] for line in lines}
@@ -89,7 +95,7 @@ def read_chain(directory: Path) -> list[dict[str, str]]:
 
 
 def next_link(link: str, about: dict[str, str]) -> str:
-    """Return the hash that links a segment's line to the previous `link`."""
+    """Return the chain hash of the segment that `about` describes. `link` is the previous segment's chain hash."""
     encoded = json.dumps([link, *(about[name] for name in ("segment", "at", "sha256"))])
     return hashlib.sha256(encoded.encode()).hexdigest()
 

@@ -1,8 +1,9 @@
 """Prepares a dump of the state for export, and validates an imported dump before it enters the Raft log.
 
-A dump is the concatenated chunks of `state/snapshot.py`. An imported one is untrusted: each row must have the right
-fields and types, belong to an existing node, and have no index above the dump's. The mesh's root must be able to sign.
-Private keys are sealed (`ca/sealing.py`), and only servers unseal them.
+A dump is the content of a saved snapshot: the concatenated chunks of `state/snapshot.py`. An imported dump is
+untrusted. Each row must have the right fields and types, may refer only to a node in the dump, and must have no index
+above the dump's index. The mesh CA's active root must come with its signing key. Private keys in a dump are encrypted
+("sealed", see `ca/sealing.py`), and only servers decrypt them.
 """
 
 from __future__ import annotations
@@ -46,9 +47,10 @@ CA_TABLES = tuple(table.name for table in _EMPTY if table.part == "ca")
 
 
 def sealed(dump: Dump, secrets: Sequence[Secret], *, with_ca: bool = True) -> Dump:
-    """Seal a dump's plain-text keys with the cluster secret, for export.
+    """Return the dump with its private keys encrypted by the cluster secret (`encrypt`), for export.
 
-    Without a cluster secret, the result has no mesh CA, and only the hashes of token secrets.
+    If `secrets` is empty, the keys cannot be protected. The result then omits the mesh CA, and has only the hashes of
+    token secrets. `with_ca=False` also omits the mesh CA.
     """
     rows = dict(dump.rows)
     if not (secrets and with_ca):
@@ -65,13 +67,17 @@ def sealed(dump: Dump, secrets: Sequence[Secret], *, with_ca: bool = True) -> Du
 
 
 class DumpReader:
-    """Validates a dump incrementally. `feed` yields the valid chunks; it and `finish` raise BadRequest or TooLarge."""
+    """Validates a dump as its bytes arrive.
+
+    `feed` yields each chunk that is complete and valid. Call `finish` at the end. Both raise BadRequest or TooLarge.
+    """
 
     def __init__(self, level: int, keep: Collection[str] = (), secrets: Sequence[Secret] | None = None) -> None:
-        """Prepare to read a dump for a cluster at feature `level`, skipping the parts in `keep`.
+        """Prepare to read a dump for a cluster at feature `level`.
 
-        `secrets` unseal the private keys. With None, the keys stay sealed and are not checked against their
-        certificates.
+        `keep` names the parts of the state, such as "ca", that the restore leaves unchanged; their rows are skipped.
+        `secrets` are the cluster secrets that decrypt the private keys. If `secrets` is None, the keys stay encrypted
+        and are not checked against their certificates.
         """
         self._unpacker = msgpack.Unpacker(
             use_list=False,
@@ -218,7 +224,10 @@ class DumpReader:
         return name, self.for_the_log(name, key)
 
     def _token_key(self, key_id: str, sealed: str) -> list[tuple[str, str]]:
-        """Return the row for the Raft log, or no row if the key was sealed with another cluster's secret."""
+        """Decrypt a key that encrypts ACL token secrets, and return a list with its row for the Raft log.
+
+        The list is empty if the key was encrypted with another cluster's secret.
+        """
         from rostra.server.ca.sealing import unseal
 
         try:
@@ -229,7 +238,10 @@ class DumpReader:
         return [(key_id, self.for_the_log(TOKEN_KEY + key_id, key))]
 
     def _check_ca(self) -> None:
-        """Check that the mesh CA is consistent and can sign. Otherwise the mesh would fail when its leaves expire."""
+        """Raise BadRequest unless the dump's mesh CA is consistent and has its signing key.
+
+        Restoring a CA that cannot sign would break the mesh once the current leaf certificates expire.
+        """
         if self._ca is None and not self._roots and not self._keys and not self._inactive:
             return
         from rostra.server.ca.issue import is_key_of, signer_of
@@ -254,7 +266,9 @@ def _of_ca_config(config: dict[str, object]) -> list[str]:
 
 
 def _of_entry(entry: dict[str, object]) -> list[str]:
-    """Return a config entry's problems. It must be in normalized form, which its readers rely on."""
+    """Return a config entry's problems. The entry must already be normalized, because the code that reads it assumes
+    so.
+    """
     return [] if checked(entry) == entry else ["an entry is not as a server would have written it"]
 
 
@@ -268,7 +282,9 @@ def _of_requests(row: IntentionRow) -> list[str]:
 
 
 def dry_restore(pieces: Iterable[bytes], level: int, keep: Collection[str] = ()) -> Tables:
-    """Restore a dump into empty tables and return them. Raises BadRequest or TooLarge if a server would."""
+    """Restore a dump into empty tables and return them. Raises BadRequest or TooLarge if a server would refuse the
+    dump.
+    """
     return load_dump(pieces, DumpReader(level, keep))
 
 

@@ -1,8 +1,8 @@
 """Rebuilds a lost cluster: writes the data directory of its first server from a snapshot and the recovery key.
 
-No server runs meanwhile, so clients never see an empty cluster, which would refuse their tokens and close their
-proxies. The cluster keeps its ID, its CAs and its clients. The lost servers are removed, and their keys revoked.
-`Rebuild` works in memory; only `write` touches the data directory. Called by `rostra recover rebuild`.
+`rostra recover rebuild` does this before any server starts. Clients therefore never reach an empty cluster, which would
+refuse their tokens and close their proxies. The cluster keeps its ID, its CAs and its client nodes. The lost servers
+are removed, and their keys are revoked. `Rebuild` works in memory; only `Rebuild.write` touches the data directory.
 """
 
 from __future__ import annotations
@@ -98,9 +98,10 @@ def certified_identity(
 
 
 class Rebuild:
-    """The state of the rebuilt cluster. `saved` must have been opened with its recovery key, and is used up.
+    """The state of the rebuilt cluster, in memory.
 
-    Methods raise Conflict if the state refuses a change.
+    `saved` must come from `open_with_key`, and its tables are modified in place. Methods raise Conflict if the state
+    machine refuses a change.
     """
 
     def __init__(self, saved: Saved) -> None:
@@ -124,14 +125,16 @@ class Rebuild:
             self._apply(Deregister(node=server.name))
 
     def check_name(self, name: str) -> None:
-        """Raise Conflict if a client already has the server's name."""
+        """Raise Conflict if `name`, the new server's node name, already belongs to a client node."""
         if any(
             row.name.lower() == name.lower() for row in self.tables.members_like(name, "", "") if row.status != "left"
         ):
             raise Conflict(f"the cluster has a client named {name}: give the server another node name")
 
     def add_management_token(self, secret: str) -> None:
-        """Make `secret` that of a management token, unless it already is."""
+        """Create a management token with this secret, unless it exists. Raises Conflict if another kind of token has
+        the secret.
+        """
         known = self.tables.tokens.get(self.tables.accessors.get(self._hash(secret), ""))
         if known is None:
             self._add_token(secret, {"description": "Management token from a rebuild", "policies": (MANAGEMENT,)})
@@ -139,7 +142,10 @@ class Rebuild:
             raise Conflict(f"the given token ({known.accessor}) exists in the snapshot, but is not a management token")
 
     def add_agent_token(self, name: str) -> str:
-        """Return the secret of a new token for the server's agent, with the permissions that its last one had."""
+        """Create an ACL token for the agent of server `name`, and return its secret.
+
+        If the snapshot has earlier tokens of that agent, the new token also gets the permissions of the newest one.
+        """
         own = ("node", name.lower(), (self._origin.datacenter,))
         token: dict[str, tuple[object, ...]] = {"identities": (own, ("builtin/dns", "", ()))}
         previous = [
@@ -154,7 +160,9 @@ class Rebuild:
         return secret
 
     def add_join_token(self, uses: int) -> bytes:
-        """Return the secret of a join token for that many servers; see `join_token`."""
+        """Create a join token that admits `uses` servers. Return its secret, which `join_token` turns into the token's
+        text.
+        """
         secret = secrets.token_bytes(SECRET_BYTES)
         certificate, _ = join_authority(secret)
         token = {"ca_pem": pem(certificate), "expires_ms": self._now_ms + JOIN_TTL_MS, "role": "server", "uses": uses}
@@ -168,7 +176,10 @@ class Rebuild:
     def write(
         self, directory: Path, name: str, *, node_id: str, address: str, rpc_port: int, files: dict[str, bytes]
     ) -> bootstrap_file.ServerInfo:
-        """Fill the empty data directory, `files` included. If that fails, it is empty again. Raises OSError, too."""
+        """Write the rebuilt state, the server's identity and the extra `files` to the empty data directory.
+
+        Return the new server's description. On failure the directory is emptied again. Raises Conflict or OSError.
+        """
         check_empty(directory)
         with DataDirectory.lock(directory, "agent.lock"):
             try:
@@ -214,7 +225,9 @@ class Rebuild:
             raise Conflict(f"the snapshot's state refuses {command.kind}: {results[0][2]}")
 
     def _seal_secrets(self, directory: Path) -> None:
-        """Raft's files hold the mesh CA's secrets and the token keys only in sealed form."""
+        """Encrypt the mesh CA's secrets and the token keys with a new seal key, because Raft's files never hold them in
+        plain text.
+        """
         sealer, tables = first_sealer(directory), self.tables
         for name, secret in list(tables.secrets.of_users().items()):
             tables.secrets.put(name, sealer(name, secret))

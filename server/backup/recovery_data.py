@@ -1,7 +1,8 @@
-"""The recovery data of a snapshot: what a rebuild needs besides the users' data, encrypted to the recovery key.
+"""The recovery data of a snapshot: what rebuilding a cluster needs besides user data, encrypted to the recovery key.
 
-It holds the cluster's identity and nodes, both CAs with their private keys, and the keys of sealed token secrets. It
-also holds the SHA-256 of all that precedes it in the dump, so the key authenticates the whole snapshot.
+Recovery data holds the cluster's identity and nodes, both CAs with their private keys, and the keys that encrypt ACL
+token secrets. It also holds the SHA-256 of all earlier bytes of the snapshot's dump, so that a rebuild detects a
+modified snapshot.
 
     in the dump, just before its end:   ["recovery", [[key id, piece of the ciphertext]…]]…
     the plaintext, in msgpack:          [SHA-256, [chunk of `state/snapshot.py`…]]
@@ -61,7 +62,10 @@ class RecoveryData:
 
 
 async def with_recovery_data(dump: Dump, private: Mapping[str, list[Any]]) -> Dump:
-    """Encrypt `private` and append it to `dump`. `private` has rows by table, including the recovery key's row."""
+    """Return `dump` with the rows of `private` appended as encrypted recovery data.
+
+    `private` maps table names to rows. It must include the "recovery-key" table, whose public key is used to encrypt.
+    """
     from rostra.runtime.recovery_key import encrypt
 
     key = RecoveryKeyRow(*private["recovery-key"][0])

@@ -1,6 +1,7 @@
 """Verifies and compares saved snapshots for `rostra snapshot`, by restoring them into an empty store in this process.
 
-A file gets its final name only when it is complete, on disk and restorable. No server is involved.
+No server is involved. `save` writes to a temporary file, and renames it only when the snapshot is complete, on disk and
+restorable.
 """
 
 from __future__ import annotations
@@ -80,7 +81,10 @@ class Change:
 
 
 def look(file: IO[bytes], keep: Collection[str] = ()) -> Saved:
-    """Restore a snapshot into an empty store, omitting the parts in `keep`. Raises BadRequest, TooLarge."""
+    """Verify a snapshot by restoring it into empty tables, and return the result. Raises BadRequest, TooLarge.
+
+    `keep` names the parts of the state to skip, such as "ca".
+    """
     archive = Archive(file)
     reader = DumpReader(archive.origin.level, keep)
     tables = load_dump(archive.state(), reader)
@@ -125,7 +129,9 @@ def save(path: Path, pieces: Iterable[bytes]) -> Saved:
 
 
 def changes(present: Tables, saved: Tables) -> list[Change]:
-    """Return the changes that restoring `saved` would make. This consumes both arguments."""
+    """Return, per table, how restoring `saved` over `present` would change it. Neither argument is usable
+    afterwards.
+    """
     before = {table.name: dict(table.rows) for table in _shown(present)}
     take_over(saved, present)
     return [_compared(table, before[table.name]) for table in _shown(saved)]

@@ -1,7 +1,8 @@
 """Tests a root and its intermediate before the mesh uses them, with an in-memory TLS handshake like that of two
 proxies.
 
-A handshake finds problems that parsing misses, such as constraints on names, key usage and path length. It blocks.
+A handshake finds problems that parsing misses, such as constraints on names, key usage and path length. The functions
+here block.
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ CHAIN_CHARS_MAX = 16 << 10
 
 
 def verified_root(chain_pem: str, key_pem: str, trust_domain: str, now_ms: int, leaf_ttl_s: int) -> RootRow:
-    """Test a chain that begins with the certificate of this key, and return its root. Raises BadRequest."""
+    """Test a certificate chain with a trial handshake, and return the RootRow for it. Raises BadRequest.
+
+    The chain must begin with the intermediate whose private key is `key_pem`, and end with the root.
+    """
     chain = _read(chain_pem)
     if not issue.is_key_of(key_pem, pem(chain[0])):
         raise BadRequest(
@@ -47,8 +51,10 @@ def verified_root(chain_pem: str, key_pem: str, trust_domain: str, now_ms: int, 
 
 
 def verified_cross(cross_pem: str, root: RootRow, key_pem: str, present: RootRow, now_ms: int) -> str:
-    """Return the cross-signed certificate if it makes leaves of `root` valid under either root and both. Raises
-    BadRequest.
+    """Test a cross-signed certificate with trial handshakes, and return its PEM. Raises BadRequest.
+
+    With `cross_pem` in its chain, a leaf of the new `root` must be accepted by peers that trust only the `present`
+    root, only the new root, or both.
     """
     cross_pem = "".join(map(pem, _read(cross_pem)))
     for trusted in (present.cert_pem, root.cert_pem, present.cert_pem + root.cert_pem):

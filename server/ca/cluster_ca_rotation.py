@@ -1,7 +1,7 @@
-"""Rotates the cluster CA without downtime, and reports which nodes the rotation waits for.
+"""Rotates the cluster CA, which certifies nodes, without downtime, and reports which nodes the rotation waits for.
 
-An operator starts a rotation at any server. The leader takes each further step when all nodes are ready for it; see
-`state/cluster_ca.py`.
+An operator starts a rotation at any server. When all nodes trust the new CA, the leader makes it the issuer. When all
+nodes have a certificate from the new CA, the leader drops the previous CA. See `state/cluster_ca.py`.
 """
 
 from __future__ import annotations

@@ -1,5 +1,7 @@
-"""Initializes a new cluster on its first leader: the cluster CA, the servers, the first mesh root and config
+"""Writes a new cluster's initial state: the cluster CA, the server list, the mesh CA's root and the bootstrap config
 entries.
+
+The first leader does this after its election.
 """
 
 from __future__ import annotations
@@ -79,7 +81,10 @@ def _is_built_in(config: str) -> bool:
 
 
 async def _write_missing(node: ServerNode, entries: str) -> None:
-    """Write the missing config entries in one transaction, so their order does not matter. A refusal is only logged."""
+    """Write the bootstrap config entries that do not exist yet, in one transaction so that their order does not matter.
+
+    If the entries are refused, the error is logged and not raised. Raises NoLeader or Timeout.
+    """
     try:
         await node.level.raise_it()
         wanted = await asyncio.to_thread(lambda: [*map(checked, json.loads(entries))])

@@ -134,7 +134,7 @@ def sign_intermediate(root_pem: str, root_key_pem: str, csr_pem: str, *, now_ms:
 
 
 def cross_sign(root_pem: str, root_key_pem: str, other_pem: str) -> str:
-    """Return the other root's certificate, cross-signed by this root."""
+    """Return the root certificate `other_pem`, cross-signed by the root `root_pem`."""
     root, other = (x509.load_pem_x509_certificate(text.encode()) for text in (root_pem, other_pem))
     certificate = _issue(
         root,
@@ -298,10 +298,10 @@ def sign_node(
     ttl_s: int = NODE_TTL_S,
     address: str = "",
 ) -> str:
-    """Sign a node certificate in PEM for the key that the node presented in TLS.
+    """Sign a node certificate for the key that the node presented in TLS, and return it in PEM.
 
-    It is also valid for HTTPS, under the node's name and its verified `address`, if any. `role` (server or client) is
-    only for display: the member list determines what a node may do.
+    The certificate is also valid for HTTPS, under the node's name and its verified `address`, if any. `role` (server or
+    client) is only for display: the member list determines what a node may do.
     """
     try:
         public = serialization.load_der_public_key(public_key_der)

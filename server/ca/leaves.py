@@ -36,7 +36,7 @@ KEY_IS_LOST = (
 
 
 async def present_ca(node: ServerNode) -> Authority:
-    """Return the mesh CA's state after a read barrier. Raises NoLeader, also if there is no root yet."""
+    """Return the mesh CA's up-to-date state. Raises NoLeader if there is no leader, or if the CA has no root yet."""
     await node.barrier("default")
     if not node.tables.roots.rows:
         raise NoLeader("the mesh CA is not ready yet: the leader creates the first root after its election")
@@ -48,7 +48,9 @@ def _service_write(can: Authorizer, tables: Tables, args: Arguments) -> bool:
 
 
 class LeafSigner:
-    """Handlers that sign leaf certificates. `signs_agents` enables those for `auto_encrypt`."""
+    """Handlers that sign leaf certificates. `signs_agents` also allows signing agents' certificates for
+    `auto_encrypt`.
+    """
 
     def __init__(self, node: ServerNode, keys: SealKeys, *, signs_agents: bool = False) -> None:
         self._node, self._keys, self._signs_agents = node, keys, signs_agents

@@ -1,7 +1,8 @@
-"""The mesh CA's RPC handlers and its background task. `rotation.py` makes the decisions.
+"""The mesh CA's RPC handlers, and the background task that rotates its root and renews its intermediate.
 
-Any server handles an operator's request, and the leader performs the steps that are due. A rotation's whole state is in
-the Raft log, so a new leader continues it.
+`rotation.py` computes each step of a rotation; this module calls the CA provider and writes the result to the Raft log.
+Any server handles an operator's request, but only the leader performs the automatic steps. A rotation's whole state is
+in the Raft log, so a new leader continues the rotation.
 """
 
 from __future__ import annotations
@@ -100,10 +101,12 @@ class _Outcome(NamedTuple):
 
 
 class MeshCa:
-    """Creates, configures and rotates the mesh CA. `bound` returns the member whose key a peer has proved.
+    """Creates, configures and rotates the mesh CA. `bound(peer)` returns the member that a connection has authenticated
+    as.
 
-    `first_config` is the first root's configuration in JSON, or "" for the default. `trust_domain` is that root's; ""
-    derives it from the cluster ID. If `token_dirs` is not empty, credentials for Vault are read only from there.
+    `first_config` is the first root's configuration in JSON, or "" for the default. `trust_domain` is the first root's
+    trust domain, or "" to derive it from the cluster ID. If `token_dirs` is not empty, credentials for Vault are read
+    only from those directories.
     """
 
     def __init__(
@@ -172,7 +175,11 @@ class MeshCa:
             self._alarms.err("the mesh has no CA: connect.ca_config does not work; retrying", key=why, error=why)
 
     async def keep(self) -> None:
-        """Fetch seal keys and, on the leader, advance rotations and renew the intermediate, until cancelled."""
+        """Maintain the mesh CA until cancelled.
+
+        Every server fetches the keys that decrypt the CA's secrets. The leader also creates a configured first root,
+        advances rotations and renews the intermediate.
+        """
         while True:
             await asyncio.sleep(LOOK_S)
             try:
@@ -202,7 +209,9 @@ class MeshCa:
                 await self._adopt(ca, ca.config, await self._provider(ca), may_rotate=False)
 
     async def report_trust(self, peer: Peer, args: TrustReport, caller: Caller | None) -> Done:
-        """Write a node's trust report to the Raft log, if it has changed and a rotation needs it."""
+        """Write a node's report of the roots that it trusts to the Raft log, if the report has changed and a rotation
+        needs it.
+        """
         if type(args["edition"]) is not int or len(args["holders"]) > HOLDERS_MAX:
             raise BadRequest(f"a report has an edition, and at most {HOLDERS_MAX} holders")
         ca = await present_ca(self._node)
@@ -252,7 +261,11 @@ class MeshCa:
     async def _check_vault(
         self, present: dict[str, object], config: dict[str, object], supplied: dict[str, str], caller: Caller | None
     ) -> None:
-        """Refuse what only a server's own files may ask for: a Vault without TLS, and any file as a credential."""
+        """Refuse Vault settings that are unsafe to accept through the API. Raises BadRequest or Denied.
+
+        A new remote Vault address must use TLS. Naming a file on the servers as a credential requires acl:write, and
+        `secret_files.py` restricts which files may be named.
+        """
         fields, files = provider_config(config), login_files(config, supplied)
         if is_unencrypted(config) and fields["Address"] != provider_config(present).get("Address"):
             raise BadRequest(ADDRESS_RULE)
@@ -321,8 +334,10 @@ class MeshCa:
         *,
         may_rotate: bool = True,
     ) -> _Outcome:
-        """Get an intermediate from the provider. Use it at once if its root is the active one, else begin a
-        rotation.
+        """Get a new intermediate from the provider.
+
+        If it chains to the active root, use it at once. Otherwise begin a rotation to its root, or raise Conflict if
+        `may_rotate` is false.
         """
         root, key_pem = await call_provider(self._intermediate, provider, config, ca.active.trust_domain, key_pem)
         now_ms, warnings = self._node.wall_ms(), warnings_of(config, root)
@@ -390,8 +405,9 @@ class MeshCa:
         return {kind + root.id: seal(kind + root.id, secret) for kind, secret in secrets.items()}
 
     async def _with_nodes(self, work: Callable[..., _T], ca: Authority, *args: object) -> _T:
-        """Call `work(ca, nodes, *args)` in a thread with a copy of the nodes: scanning them would block the
-        event loop.
+        """Call `work(ca, nodes, *args)` in a thread, where `nodes` is a copy of the members and their trust reports.
+
+        Scanning all nodes on the event loop would block it.
         """
         return await asyncio.to_thread(work, ca, rotation.nodes_of(self._node.tables), *args)
 
@@ -402,7 +418,9 @@ class MeshCa:
         return ca
 
     def _check_level(self, config: dict[str, object]) -> None:
-        """Refuse a field that an older server would ignore once it leads."""
+        """Raise Conflict if the configuration has a field that some server does not know yet, and would ignore as
+        leader.
+        """
         for name in NEWER_FIELDS:
             if name in provider_config(config) and self._node.level.in_force < NEWER_FIELDS_SINCE:
                 raise self._node.level.too_early(f"{name} in the CA's configuration", NEWER_FIELDS_SINCE)

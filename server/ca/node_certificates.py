@@ -1,7 +1,7 @@
-"""Issue node certificates from the cluster CA, and record which trust anchors each node holds.
+"""Issues node certificates from the cluster CA, and records which CA certificates (trust anchors) each node trusts.
 
-A certificate is issued for the key that TLS has proved and for the name bound to that key, never for what the
-request claims.
+A certificate is issued for the key that the node presented in the TLS handshake, and for the name that the member list
+has for that key. The request cannot choose the key or the name.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ ANCHORS_MAX = 8
 
 
 def bound_member(node: ServerNode, peer: Peer) -> MemberRow:
-    """Return the member whose key the peer has proved. Raises Denied."""
+    """Return the member with the peer's name, node ID and TLS-verified key. Raises Denied if there is none."""
     if peer.local or not peer.public_key:
         raise Denied("only for nodes that present a certificate: a server's agent uses its server's certificate")
     member = node.store.tables.members.get(peer.name)
@@ -113,7 +113,9 @@ class NodeCertificates:
         return await self.report(bound_member(self._node, peer), anchors, issuer)
 
     async def report(self, member: MemberRow, anchors: tuple[str, ...], issuer: str) -> bool:
-        """Write a node's anchors and issuer to the Raft log if they have changed. Return whether they had."""
+        """Record in the Raft log which CAs a node trusts and which CA issued its certificate. Return False if nothing
+        changed.
+        """
         issuers = (issuer,) if issuer and self._node.level.in_force >= 3 else ()
         if member.anchors == anchors and (not issuers or member.issuer == issuer):
             return False

@@ -1,7 +1,7 @@
-"""Renews this server's certificate from the cluster CA, and reports its trust anchors.
+"""Renews this server's certificate from the cluster CA, and records in the Raft log which CAs this server trusts.
 
 `server/run.py` supervises the task. The certificate is issued in the same way as an agent's (`node_certificates.py`),
-so the server must first be a member in the state.
+so renewal waits until this server is in the replicated member list.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class OwnCertificate:
         self._trust_changed.set()
 
     async def keep(self) -> None:
-        """Renew and report whenever necessary, until cancelled."""
+        """Renew this server's certificate and report which CAs it trusts whenever necessary, until cancelled."""
         limited = logging.RateLimited(log, 600.0)
         wall, pause_s = WallClock(), RETRY_MIN_S
         while True:
@@ -62,7 +62,9 @@ class OwnCertificate:
                     await wall.until(self._identity.renew_at, self._trust_changed)
 
     async def _certify(self) -> bool:
-        """Renew the certificate if due, and report the anchors. Return False if the server is not a member yet."""
+        """Renew the certificate if due, and report which CAs this server trusts. Return False if it is not a member
+        yet.
+        """
         identity, tables = self._identity, self._node.store.tables
         cluster, member = tables.cluster.get(""), tables.members.get(self._name)
         if cluster is None or not cluster.ca_cert_pem or member is None or member.key_hash != identity.key_hash:

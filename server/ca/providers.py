@@ -1,8 +1,8 @@
-"""CA providers hold a root's key: the servers themselves, Vault's PKI, or an external party.
+"""The providers that can hold the mesh root's private key: the servers themselves, Vault's PKI, or an external CA.
 
-A provider only signs an intermediate occasionally, and servers sign all leaves with that, so a provider's outage does
-not affect the mesh. `chain_check.py` tests every certificate from a provider before it is used. Provider calls block,
-and raise BadRequest.
+A provider is needed only occasionally, to sign an intermediate. The servers sign all leaves with the intermediate, so a
+provider's outage does not affect the mesh. `chain_check.py` tests every certificate from a provider before it is used.
+Provider calls block, and raise BadRequest.
 """
 
 from __future__ import annotations
@@ -33,7 +33,9 @@ class Provider(Protocol):
         """Sign an intermediate. Return its chain up to the root, in PEM."""
 
     def cross_sign(self, root_pem: str, present: RootRow) -> str:
-        """Cross-sign another root under `present`. Return it with any intermediates between the two, in PEM."""
+        """Cross-sign `root_pem` under the `present` root. Return the certificate and any intermediates up to `present`,
+        in PEM.
+        """
 
 
 @dataclass(frozen=True, repr=False)
@@ -77,7 +79,10 @@ class External:
 def provider_of(
     config: dict[str, object], root_pem: str, secrets: dict[str, str], token_dirs: Sequence[str]
 ) -> Provider:
-    """Return the provider of an existing root. `secrets` are those of its stored secrets that could be unsealed."""
+    """Return the provider of an existing root. `secrets` are the root's decrypted secrets, by kind.
+
+    Raises BadRequest if they lack the root's key or the Vault credential that the provider needs.
+    """
     name = settings_of(config).provider
     if name == "external":
         return External()
@@ -91,7 +96,9 @@ def provider_of(
 def new_provider(
     config: dict[str, object], supplied: dict[str, str], trust_domain: str, now_ms: int, token_dirs: Sequence[str] = ()
 ) -> Provider:
-    """Create the provider for a configuration. It generates a root, unless one is supplied or Vault has one."""
+    """Create the provider for a new configuration. A root is generated unless `supplied` has one or Vault already has
+    one.
+    """
     settings = settings_of(config)
     if settings.provider == "external":
         return External()

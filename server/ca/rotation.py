@@ -1,11 +1,11 @@
-"""Root rotation of the mesh CA, as pure functions from one `Authority` to the next.
+"""Root rotation of the mesh CA, as pure functions from one state of the CA (`Authority`) to the next.
 
     begin   the new root is distributed, but signs nothing yet
-    use     when all nodes have reported that they trust it, it becomes active; the previous root stays trusted
+    use     the new root becomes active once all nodes report that they trust it; the previous root stays trusted
     drop    a previous root is removed when its last leaf certificate has expired
 
-No step depends on how long another one took, so a network partition only delays a rotation. The functions behind
-operator commands raise Conflict, with advice.
+No step depends on how long another one took, so a network partition only delays a rotation. If an operator's command is
+not possible in the current state, its function raises Conflict with advice on what to do.
 """
 
 from __future__ import annotations
@@ -34,7 +34,9 @@ _NAMED_MAX = 32
 
 
 class Straggler(NamedTuple):
-    """A certificate holder that a rotation waits for. `holder` is a service ID, or "" for the node's agent."""
+    """A proxy, application or agent that a rotation waits for. `holder` is its service ID, or "" for the node's
+    agent.
+    """
 
     node: str
     holder: str
@@ -68,7 +70,10 @@ class Life(NamedTuple):
 
 
 def lives(root: RootRow) -> list[Life]:
-    """Return the validity periods of the root and of its intermediate, which expires with the earliest of its chain."""
+    """Return the validity periods of the root and of its intermediate, if it has one.
+
+    The intermediate counts as expired as soon as any intermediate in its chain expires.
+    """
     found = [Life("root", root.not_before_ms, root.not_after_ms)]
     if chain := [life_of(cert_pem) for cert_pem in root.intermediates_pem]:
         found.append(Life("intermediate", chain[0][0], min(ends_ms for _, ends_ms in chain)))
@@ -93,10 +98,11 @@ def chain_of(ca: Authority) -> str:
 
 
 def stragglers(ca: Authority, nodes: Nodes) -> Iterator[Straggler]:
-    """Yield the holders that are behind.
+    """Yield the certificate holders (proxies, applications and agents) that a rotation has to wait for.
 
-    These do not trust the next root or, if there is none, may still present a leaf of a previous root. With a single
-    root, they are the nodes that cannot report.
+    While a new root is pending, these are the holders that do not trust it yet. Afterwards, they are the holders that
+    may still present a leaf of a previous root. If there is only one root, they are the nodes that are unreachable or
+    too old to report their certificates.
     """
     edition, active_id, rotation = edition_of(ca.roots), ca.active.id, ca.rotation
     for member in nodes.members:
@@ -172,7 +178,7 @@ def begin(ca: Authority, nodes: Nodes, root: RootRow, secrets: dict[str, str], r
 
 
 def hold(ca: Authority, is_paused: bool, forced: Collection[str] = ()) -> Authority:
-    """Pause or resume the rotation. It no longer waits for the `forced` nodes."""
+    """Pause or resume the rotation, and add `forced` to the nodes that the rotation does not wait for."""
     if not ca.rotation.next_id:
         raise Conflict("no new root is pending: see `rostra connect ca status`")
     forced = tuple(sorted({*ca.rotation.forced, *forced}))
@@ -180,7 +186,10 @@ def hold(ca: Authority, is_paused: bool, forced: Collection[str] = ()) -> Author
 
 
 def roll_back(ca: Authority, now_ms: int) -> Authority:
-    """Drop the pending root, or else reactivate the previous one. That needs no waiting: all nodes still trust it."""
+    """Drop the pending root or, if none is pending, reactivate the previous root.
+
+    The previous root becomes active at once, because all nodes still trust it.
+    """
     if ca.rotation.next_id:
         rotation = RotationRow(leaves_end_ms=ca.rotation.leaves_end_ms)
         return replace(_without(ca, {ca.rotation.next_id}), rotation=rotation)

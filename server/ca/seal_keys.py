@@ -1,7 +1,8 @@
-"""Seal keys encrypt the mesh CA's secrets and the token keys in the Raft log and in Raft snapshots.
+"""Seal keys, which encrypt secrets in the Raft log and in Raft snapshots, and are themselves stored outside both.
 
-A server that seals a secret generates a new key, and has a quorum store it on disk before it proposes the entry. So a
-key is as durable as the entry. A server that lacks a key fetches it from the others. Only Raft members receive keys.
+They protect the mesh CA's secrets and the keys that encrypt ACL token secrets. To seal (encrypt) a secret, a server
+generates a new key and has a quorum store it on disk. Only then does it propose the Raft entry, so the key is as
+durable as the entry. A server that lacks a key fetches it from the other servers. Only Raft members receive keys.
 """
 
 from __future__ import annotations
@@ -41,7 +42,10 @@ def is_sealed(stored: str) -> bool:
 
 
 def first_sealer(data_dir: Path) -> Sealer:
-    """Create a key in the data directory of a cluster's only server, which is not running. Raises OSError."""
+    """Create a seal key in the data directory of a cluster's only server, and return a function that encrypts with it.
+
+    The server must not be running. Raises OSError.
+    """
     key = os.urandom(_KEY_BYTES)
     _write(data_dir / DIRECTORY, key)
     return _sealer(key)
@@ -72,7 +76,11 @@ class SealKeys:
         return _sealer(key)
 
     async def opened(self, secrets: Iterable[tuple[str, str]]) -> dict[str, str]:
-        """Unseal (name, stored text) pairs, omitting those whose key no server has. Version 0.1 stored plain text."""
+        """Decrypt (name, stored text) pairs and return the secrets by name, omitting those whose key no reachable
+        server has.
+
+        A secret that version 0.1 stored in plain text is returned as it is.
+        """
         found, lost = {}, set()
         for name, stored in secrets:
             if not (sealed := _SEALED.match(stored)):

@@ -1,7 +1,8 @@
 """Restricts which of a server's files may serve as Vault credentials, for an auth method or as a client certificate.
 
-Whoever configures the CA also chooses Vault's address, and would receive the credential there. So `token_dirs` limits
-the files whenever they are read. Without it, the API may name only files in `SECRET_DIRS`.
+Whoever configures the CA also chooses Vault's address, and could thus make a server send them one of its files. If the
+`token_dirs` setting is used, every read of such a file is confined to those directories. Otherwise a configuration that
+is set through the API may name only files in `SECRET_DIRS`.
 """
 
 from __future__ import annotations
@@ -36,7 +37,11 @@ def within_token_dirs(field: str, name: str, token_dirs: Sequence[str]) -> Path:
 
 
 def check_named_by_api(files: dict[str, str], address: str) -> None:
-    """Raise BadRequest for a file outside `SECRET_DIRS`, unless the Vault at `address` could read it by itself."""
+    """Raise BadRequest if one of the files is outside `SECRET_DIRS`.
+
+    Any file is allowed if Vault listens on a loopback `address` as root or as this server's user, because such a Vault
+    could read the file anyway.
+    """
     for field, name in files.items():
         path = PurePath(name)
         is_inside = ".." not in path.parts and any(map(path.is_relative_to, SECRET_DIRS))
@@ -48,8 +53,9 @@ def check_named_by_api(files: dict[str, str], address: str) -> None:
 
 
 def _is_own_listener(address: str) -> bool:
-    """Return whether root or this server's user listens at this loopback address. Any local user can open a
-    port there.
+    """Return whether `address` is a loopback address at which root or this server's user is listening.
+
+    The owner matters because any local user can open a loopback port.
     """
     parts = urlsplit(address)
     host = parts.hostname or ""

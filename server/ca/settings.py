@@ -42,7 +42,7 @@ class Settings(NamedTuple):
 
 
 class ProviderConfig(TypedDict, total=False):
-    """The Vault fields of a validated configuration's `Config`. `settings_of` parses the others."""
+    """The Vault fields in the `Config` of a validated CA configuration. `settings_of` parses the remaining fields."""
 
     Address: str
     Namespace: str
@@ -81,9 +81,9 @@ def settings_of(config: Json) -> Settings:
 
 
 def read_config(given: object) -> tuple[Json, dict[str, str]]:
-    """Validate a configuration. Return the part to store, and its secrets. Raises BadRequest with all errors.
+    """Validate a CA configuration, and return (the configuration without its secrets, the secrets by field name).
 
-    Among the secrets, `Params` is that of the `AuthMethod`, as JSON.
+    The `Params` of an `AuthMethod` count as a secret, and are returned as JSON. Raises BadRequest listing all errors.
     """
     decoder = Decoder()
     config = _TABLE.read(given, Cursor(decoder))
@@ -112,7 +112,7 @@ def vault_credential(config: Json, supplied: dict[str, str]) -> str:
 
 
 def login_files(config: Json, supplied: dict[str, str]) -> dict[str, str]:
-    """Return the files whose content these credentials make servers send to Vault, by the field that names them."""
+    """Return the paths of the files that a server sends to Vault when it logs in, by the field that names each file."""
     method = config.get("Config", {}).get("AuthMethod")
     files = credential_files(method["Type"], json.loads(supplied.get("Params", "{}"))) if method else {}
     return {f"AuthMethod.Params.{file.param}": name for file, name in files.items()}
@@ -134,7 +134,10 @@ def with_cluster_id(config: Json, cluster_id: str) -> Json:
 
 
 class _Lifetime(Duration):
-    """A duration that keeps its spelling, because tools compare what they read with what they wrote."""
+    """A duration that is stored as it was written, such as "72h".
+
+    Tools compare the configuration that they read back with the one they wrote, and would take "72h0m0s" for a change.
+    """
 
     def read(self, given: object, at: Cursor) -> object:
         ns = super().read(given, at)
@@ -191,7 +194,7 @@ def _has_type(auth_method: Json) -> Iterator[str]:
 
 
 class _Ignored(Text):
-    """A text that is checked and not stored."""
+    """A string field that is validated but not stored."""
 
     def read(self, given: object, at: Cursor) -> object:
         return None if super().read(given, at) is None else ""

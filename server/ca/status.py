@@ -65,7 +65,7 @@ def status_of(ca: Authority, nodes: Nodes, opened: Container[str], now_ms: int) 
 
 
 def health_of(ca: Authority, opened: Container[str], now_ms: int) -> CaHealth:
-    """Return the CA's health and alarms, which need no scan of the nodes."""
+    """Return only the CA's health and alarms. Unlike `status_of`, this does not scan the nodes."""
     alarms = sorted(_alarms(ca, opened, now_ms))
     return {"Health": alarms[0][0] if alarms else "passing", "Alarms": [text for _, text in alarms]}
 
@@ -118,7 +118,10 @@ def _root(ca: Authority, root: RootRow) -> dict[str, str]:
 
 
 def _bundles(ca: Authority, nodes: Nodes) -> list[dict[str, object]]:
-    """Group the nodes by the roots that all their holders trust. While there is only one root, nodes do not report."""
+    """Group the nodes by the set of roots that all proxies and other certificate holders on the node trust.
+
+    While there is only one root, nodes send no reports and are assumed to trust it.
+    """
     holding: dict[tuple[str, ...], list[str]] = {}
     for member in nodes.members:
         report, trusted = nodes.bundles.get(member.name), set(ca.roots)

@@ -64,7 +64,10 @@ class Vault:
         return "".join(map(pem, chain))
 
     def cross_sign(self, root_pem: str, present: RootRow) -> str:
-        """Sign with the issuer of the present intermediate, which need not be the mount's default any more."""
+        """Cross-sign `root_pem` with the Vault issuer that signed the current intermediate.
+
+        That issuer may no longer be the mount's default issuer.
+        """
         above = (*present.intermediates_pem[1:], present.cert_pem)
         signer = x509.load_pem_x509_certificate(above[0].encode())
         request = {"certificate": root_pem}
@@ -87,7 +90,7 @@ class Vault:
         raise BadRequest("; ".join(problems))
 
     def renew(self) -> tuple[float, bool]:
-        """Renew the token. Return the seconds that it has left, and False if it is nearing its maximum lifetime."""
+        """Renew the Vault token. Return (seconds until it expires, whether it can be extended further)."""
         client = VaultClient.configured(self.config, self.credential, self.token_dirs)
         try:
             known = client.data("auth/token/lookup-self")
@@ -106,7 +109,9 @@ class Vault:
 
     @contextmanager
     def _pki_client(self) -> Iterator[VaultClient]:
-        """Give a client for the root's namespace. A token that comes from a login is revoked afterwards."""
+        """Yield a Vault client for the namespace of `RootPKIPath`. With an auth method, log in first and revoke the
+        token after.
+        """
         namespace = self.config.get("RootPKINamespace", "")
         if "AuthMethod" not in self.config:
             yield VaultClient.configured(self.config, self.credential, self.token_dirs).within(namespace)
@@ -148,7 +153,9 @@ class Vault:
             client.request(f"{self._mount}/root/generate/internal", root, GENERATE_S)
 
     def _issuer_id(self, client: VaultClient, certificate: x509.Certificate) -> str:
-        """Find a certificate among the mount's issuers. Vault shows them without any permission."""
+        """Return the ID of the mount's issuer that has this certificate. Reading issuers needs no permission in
+        Vault.
+        """
         ids = client.data(f"{self._mount}/issuers?list=true").get("keys")
         for issuer_id in map(str, ids[:ISSUERS_MAX] if type(ids) is list else ()):
             if _certificates(client.data(f"{self._mount}/issuer/{quote(issuer_id, safe='')}/json"))[0] == certificate:
@@ -176,7 +183,10 @@ def _certificates(data: dict[str, Any]) -> list[x509.Certificate]:
 
 
 def _chain(first: x509.Certificate, known: list[x509.Certificate]) -> list[x509.Certificate]:
-    """Follow the issuers up to a root. If a root was cross-signed, Vault lists several paths: the shortest is taken."""
+    """Return the chain from `first` up to a root, built from the `known` certificates.
+
+    If the root was cross-signed, Vault's certificates allow several paths, and the shortest is taken.
+    """
     chain = [first]
     while len(chain) <= CHAIN_MAX and not _is_issued_by(chain[-1], chain[-1]):
         issuers = [one for one in known if one not in chain and _is_issued_by(chain[-1], one)]

@@ -49,7 +49,7 @@ class VaultClient:
         return replace(self, namespace=namespace or self.namespace)
 
     def logged_in(self, path: str, body: Mapping[str, object]) -> VaultClient:
-        """Return a client with the token that this login gives."""
+        """Log in by posting `body` to `path`, and return a client that uses the resulting token."""
         hidden = tuple(str(value) for name, value in body.items() if name not in ("role", "name"))
         token = replace(self, hidden=hidden).data(path, body, part="auth").get("client_token")
         if type(token) is not str or not token or not (token.isascii() and token.isprintable()):
@@ -57,7 +57,7 @@ class VaultClient:
         return replace(self, token=token)
 
     def data(self, path: str, body: Mapping[str, object] | None = None, *, part: str = "data") -> dict[str, Any]:
-        """Send a request, and return one object of the JSON response."""
+        """Send a request, and return the object under the key `part` of the JSON response."""
         response = self.request(path, body)
         with suppress(ValueError, LookupError, TypeError, RecursionError):
             if type(found := json.loads(response)[part]) is dict:
@@ -80,8 +80,10 @@ class VaultClient:
         return response
 
     def _errors(self, response: bytes) -> str:
-        """Extract error messages only if they have Vault's format: `Address` may name anything that a server
-        can reach.
+        """Return the error messages in a Vault response, with credentials masked.
+
+        A body in any other format is not shown: `Address` can point at any service that the server can reach, and the
+        error would leak that service's response.
         """
         try:
             text = "; ".join(json.loads(response)["errors"])

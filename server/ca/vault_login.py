@@ -1,8 +1,9 @@
-"""Vault's auth methods: turns the `AuthMethod` of the CA's configuration into a login request.
+"""Builds the request with which a server logs in to Vault, from the `AuthMethod` of the CA's configuration.
 
-`Params` has the fields of the method's login call, or the paths of files on each server that hold them, under the
-names that Consul uses. A file is read at each login, so another program can replace it. Its content is sent to
-`Address`, so only a file that looks like the expected credential is read: see also `secret_files.py`.
+`AuthMethod.Params` holds the fields of the login request, or the paths of files on each server that contain them. The
+parameter names are Consul's. A file is read at each login, so another program can rotate the credential. Because the
+content is sent to Vault's `Address`, a file is refused unless it looks like the expected credential. See also
+`secret_files.py`.
 """
 
 from __future__ import annotations
@@ -29,7 +30,9 @@ class AuthMethod(TypedDict):
 
 
 class _File(NamedTuple):
-    """A field of the login call that can come from a file. `param` names the file."""
+    """A field of the Vault login request that can be read from a file. `param` is the key in `Params` for the file's
+    path.
+    """
 
     field: str
     param: str
@@ -58,7 +61,9 @@ METHODS = {
 
 
 def params_problems(kind: str, params: Mapping[str, object]) -> Iterator[str]:
-    """Say what is missing or malformed in the `Params` of a method. No message contains a value."""
+    """Yield what is missing or malformed in an auth method's `Params`. The messages never quote a value, which may be
+    secret.
+    """
     method, files = METHODS[kind], credential_files(kind, params)
     for name, value in params.items():
         if type(value) not in (str, int, bool) or len(str(value)) > CREDENTIAL_CHARS_MAX:

@@ -1,7 +1,8 @@
-"""Renews the Vault tokens, because an intermediate is requested only every few months and few tokens last that long.
+"""Renews the mesh CA's Vault tokens, which would otherwise expire in the months between two requests for an
+intermediate.
 
-The leader renews each token at half of its TTL: the active root's, and those that a rotation or a rollback would use.
-With an `AuthMethod` there is nothing to renew, because servers log in for each use.
+The leader renews each token at half of its TTL. That covers the active root's token, and the tokens that a rotation or
+a rollback would use. With an `AuthMethod` there is nothing to renew, because servers log in for each use.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The leader's ACL duties, and the handlers that resolve and explain tokens.
+"""The leader's periodic ACL tasks, and the RPC handlers that resolve tokens and explain their permissions.
 
 The leader initializes the ACL system, creates the initial management token and deletes expired tokens. Agents resolve
 tokens here to authorize the requests that they serve locally.

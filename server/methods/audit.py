@@ -1,4 +1,4 @@
-"""The handler that reads the audit log, and the task that seals it."""
+"""The RPC handler that reads the audit log, and the task that signs newly archived segments of it."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def _may_read(can: Authorizer, tables: Tables, args: Arguments) -> bool:
 class Audit:
     """A server's audit log. `directory` is the data directory, or None in development mode, which keeps no audit log.
 
-    The journal passes each segment that it no longer needs to `retire`.
+    The Raft log calls `retire` with each segment file that it no longer needs, and `retire` archives the file.
     """
 
     def __init__(self, node: ServerNode, directory: Path | None) -> None:
@@ -56,7 +56,7 @@ class Audit:
         self.table = method_table(handle_stream(AUDIT_READ, self.read, _may_read))
 
     async def keep(self) -> None:
-        """Seal new segments periodically, until cancelled."""
+        """Periodically add newly archived segments to the signed hash chain, until cancelled."""
         while True:
             await asyncio.sleep(SEAL_EVERY_S)
             if self._trail is None:

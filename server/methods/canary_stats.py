@@ -1,7 +1,7 @@
-"""Request counters of all proxies for services whose traffic is split, for `rostra traffic`.
+"""The proxies' request counters for services whose traffic is split, as shown by `rostra traffic`.
 
-Agents report their counters periodically, and the leader keeps the latest report in memory. Nothing enters the Raft
-log: a new leader has them after the next reports.
+Agents report the counters periodically, and the leader keeps each node's latest report in memory. Nothing enters the
+Raft log, so a new leader has no counters until the agents report again.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Lists or closes the open mesh connections of all hosts. Nothing enters the Raft log.
 
-Each agent with a sidecar keeps a stream open, on which its server sends queries. The called server fans a query out to
-its own agents and to the other servers, which pass it to theirs. A query names the services that the caller may read or
-write on that host, so no token is sent to another host.
+Each agent with a sidecar keeps a stream open, on which its server sends queries. The server that receives a request
+queries its own agents, and asks the other servers to query their agents. The servers check the caller's token and tell
+each agent which of its services the caller may read or write, so agents never see the token.
 """
 
 from __future__ import annotations
@@ -77,7 +77,10 @@ class Connections:
     async def gather(
         self, peer: Peer, args: ConnectionsQuery, caller: Caller | None
     ) -> AllConnections | ConnectionsByNode:
-        """Query the hosts that have matching sidecars. For a calling server, query only this server's agents."""
+        """List or close the matching connections on all hosts with sidecars.
+
+        If the request comes from another server, query only the agents that are connected to this server.
+        """
         source, destination, only, ends = args["source"], args["destination"], args["node"], args["ends"]
         if type(ends) is not bool or any(type(one) is not str or len(one) > 255 for one in (source, destination, only)):
             raise BadRequest("source, destination and node are names of at most 255 characters")

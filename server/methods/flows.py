@@ -1,7 +1,8 @@
 """Merges the flow logs of all hosts on request. Servers store no flows, and nothing enters the Raft log.
 
-Each agent with a flow log keeps a stream open, on which its server sends queries. The called server fans a query out to
-its own agents and to the other servers, which ask theirs. Each server filters by the caller's permissions.
+Each agent with a flow log keeps a stream open, on which its server sends queries. The server that receives a request
+queries its own agents, and asks the other servers to query their agents. Each server filters the flows by the caller's
+permissions.
 """
 
 from __future__ import annotations
@@ -119,7 +120,10 @@ class Flows:
         return ()
 
     async def gather(self, peer: Peer, args: FlowsQuery, caller: Caller | None) -> GatheredFlows:
-        """Query all hosts and merge their flows. For a calling server, query only this server's agents."""
+        """Query all hosts and merge their flows.
+
+        If the request comes from another server, query only the agents that are connected to this server.
+        """
         merged = _Merged(FlowQuery.read(args["question"]), can := self._node.can(caller))
         if peer.role == "server":
             await self._ask_hosts(merged)

@@ -40,7 +40,9 @@ class ErrorResponse(Unreachable):
 
 
 class User(NamedTuple):
-    """The claims about a user who logged in. `userinfo_error` says why those of the userinfo endpoint are missing."""
+    """The claims about a user who logged in. If the userinfo endpoint's claims are missing, `userinfo_error`
+    says why.
+    """
 
     claims: dict[str, object]
     userinfo_error: str = ""
@@ -57,7 +59,7 @@ class _Cached:
     refetches_due: float = -math.inf
 
     def take_refetch(self, now: float) -> bool:
-        """Count a refetch against the rate limit. Return False if there is none left."""
+        """Count a forced fetch against the rate limit. Return False if the limit does not allow one now."""
         due = max(self.refetches_due, now) + REFETCH_EVERY_S
         if due - now > REFETCH_BURST * REFETCH_EVERY_S:
             return False
@@ -66,7 +68,7 @@ class _Cached:
 
 
 class Providers:
-    """All identity providers of a server, with what is cached of them. Several threads may use it at once."""
+    """A server's client for all identity providers, with a cache of their keys and discovery documents. Thread-safe."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
@@ -103,7 +105,8 @@ class Providers:
     ) -> User:
         """Exchange an authorization code for the user's claims. Raises LoginRejected, Unreachable, BadMethod.
 
-        As in Consul, a failure of the userinfo endpoint does not fail the login. The caller must log it.
+        As in Consul, a failure of the userinfo endpoint does not fail the login. The caller must log the result's
+        `userinfo_error`.
         """
         provider = self.discovery(settings, deadline)
         tokens = self._request_tokens(settings, provider, grant, deadline)
@@ -127,9 +130,11 @@ class Providers:
     def _request_tokens(
         self, settings: Settings, provider: Mapping[str, object], grant: Mapping[str, str], deadline: float
     ) -> dict[str, object]:
-        """Authenticate with HTTP Basic, the default (Core 9), and with the form if the provider refuses that.
+        """Post the grant to the provider's token endpoint, and return the tokens.
 
-        Discovery lists what the provider supports, not what this client is registered for, so it only sets the order.
+        The client secret is sent with HTTP Basic, the default (OIDC Core, section 9), or in the form body. If the
+        provider refuses one method, the other is tried. The discovery document only decides which is tried first,
+        because it lists what the provider supports, not what this client is registered for.
         """
         url = str(provider.get("token_endpoint", ""))
         supported = provider.get("token_endpoint_auth_methods_supported")
@@ -218,9 +223,10 @@ class Providers:
     def _document(
         self, url: str, ca_pem: str, required: str, deadline: float, *, refetch: bool = False
     ) -> dict[str, object]:
-        """Return the JSON object at `url`, which has the member `required`, from the cache if possible.
+        """Return the JSON object at `url`, from the cache if possible. The object must have the key `required`.
 
-        With `refetch` the cached copy was of no use, so an outage is raised instead of bridged.
+        If the provider is unreachable, an outdated cached copy is returned. With `refetch`, the caller has already
+        tried the cached copy without success, so Unreachable is raised instead.
         """
         now, key = self._clock(), (url, ca_pem, required)
         with self._lock:
@@ -292,9 +298,10 @@ def _json_object(url: str, body: bytes) -> dict[str, object]:
 
 
 def _oauth_error(body: bytes, secrets: tuple[str, ...]) -> str:
-    """Describe an OAuth error response (RFC 6749, 5.2), or return "".
+    """Describe an OAuth error response (RFC 6749, 5.2), or return "" for any other body.
 
-    No other body is shown: the URL may name anything that a server can reach, and anybody may attempt a login.
+    Other bodies must not leak: the URL can point at any service that the server can reach, and anybody may attempt a
+    login and read the error.
     """
     try:
         found = _json_object("", body)

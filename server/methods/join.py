@@ -1,4 +1,4 @@
-"""Handlers that create join tokens, admit nodes that present one, and list their attempts.
+"""Handlers that create join tokens, admit nodes that present one, and list recent attempts to join.
 
 A node that presents a join token may call only `node.join`.
 """
@@ -131,7 +131,10 @@ class Joining:
         return Joined(**certificate, servers=self._servers(), token=token, role=role, datacenter=self._node.datacenter)
 
     async def refusal(self, peer: Peer) -> str:
-        """Return why the node would be refused now, or "". It writes nothing and uses no token. Raises BadRequest."""
+        """Return why the node would be refused now, or "". This is a dry run that does not use up the join token.
+
+        Raises BadRequest.
+        """
         if not peer.join_token:
             return await self._enrolment.refusal(peer)
         if not self._pace.allow(peer.address, time.monotonic()):

@@ -1,7 +1,8 @@
-"""Login handlers: they exchange a JWT or an OIDC authorization code for an ACL token.
+"""Login handlers, which exchange a JWT or an OIDC authorization code for an ACL token.
 
-`identity_provider.py` talks to the providers, in threads. An OIDC login keeps nothing on the server between its two
-steps: the callback gets what it needs from `state`, which is encrypted with a key that all servers have.
+`identity_provider.py` talks to the providers, in threads. Servers store nothing between the two steps of an OIDC login
+(the authorization URL and the callback). The login's data travels in the OAuth `state` parameter instead, encrypted
+with a key that all servers have, so any server can handle the callback.
 """
 
 from __future__ import annotations
@@ -208,7 +209,12 @@ class Logins:
         return found
 
     async def _claims(self, method: MethodRow, ask: Callable[..., T], *args: object) -> T:
-        """Call `ask(*args, deadline)` in a thread. A provider that does not respond delays only its own method."""
+        """Call `ask(*args, deadline)` in a thread and return its result. Raises Denied if the provider fails or rejects
+        the login.
+
+        One auth method may use only half of the threads, so that an unresponsive provider does not delay other auth
+        methods.
+        """
         deadline = time.monotonic() + PROVIDER_S
         turns = self._turns.setdefault(method.name, asyncio.Semaphore(THREADS // 2))
         if self._waiting.get(method.name, 0) >= WAITING_MAX:
@@ -308,9 +314,10 @@ class Logins:
 def _withheld(
     settings: Settings, claims: Mapping[str, object], mapped: MappedClaims, userinfo_error: str
 ) -> tuple[dict[tuple[str, ...], str], str]:
-    """Return the mapped claims that the user may have but that did not arrive, by their selectors, and the reason.
+    """Return the mapped claims that the provider failed to deliver, and the reason why.
 
-    They must not be treated as absent: `"contractors" not in list.groups` would then match a contractor.
+    The result maps a selector path, such as ("list", "groups"), to the claim's name. These claims are unknown rather
+    than absent. If they were treated as absent, `"contractors" not in list.groups` would match a contractor.
     """
     missing: dict[tuple[str, ...], str] = {
         (kind, name): claim
@@ -337,7 +344,9 @@ def _top_level_name(claim: str) -> str:
 
 
 def _fits(row: BindingRow, mapped_claims: MappedClaims, unknown: Paths) -> bool:
-    """Evaluate a rule's selector. One that is invalid, or that depends on an `unknown` claim, does not match."""
+    """Return whether a binding rule's selector matches the claims. An invalid selector, or one that needs an `unknown`
+    claim, does not.
+    """
     try:
         return not row.selector or compiled(row.selector, SELECTED, unknown)(mapped_claims)
     except RostraError:
@@ -345,7 +354,7 @@ def _fits(row: BindingRow, mapped_claims: MappedClaims, unknown: Paths) -> bool:
 
 
 def _can_be_named(row: BindingRow, variables: dict[str, str]) -> bool:
-    """Tell whether the rule's bind name and variables use only these `variables`."""
+    """Return whether a binding rule's bind name and bind variables can be interpolated from `variables` alone."""
     try:
         for text in (row.bind_name, *(row.variables or {}).values()):
             bound_name(text, variables)

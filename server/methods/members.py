@@ -38,7 +38,9 @@ REPORTED_AGENTS_MAX = 65_536
 
 
 def calling_node(node: ServerNode, peer: Peer, args: Arguments) -> CallingNode:
-    """Return the node that a request is about: an agent's own, or the one that a forwarding server names."""
+    """Return the node that a request is about: the calling agent's node, or the node that a forwarding server names in
+    `args`.
+    """
     if peer.role == "server":
         return {"name": text_in(args, "name", 128), "key_hash": text_in(args, "key_hash", 128)}
     member = node.store.tables.members.get(node.name) if peer.local else bound_member(node, peer)

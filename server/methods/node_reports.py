@@ -1,4 +1,7 @@
-"""The latest report of each node, kept in the leader's memory with a limit on their total size."""
+"""An in-memory store in which the leader keeps each node's latest report, with a limit on the total number of rows.
+
+`canary_stats.py` uses it for request counters, and `refusals.py` for refused service registrations.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,9 @@ class LatestReports(Generic[Row]):
         self._rows = 0
 
     def take(self, node: str, rows: tuple[Row, ...], now: float) -> None:
-        """Replace that node's report. Beyond the limit, the oldest reports are dropped."""
+        """Replace a node's report. While there are more than `rows_max` rows in total, the oldest reports are
+        dropped.
+        """
         self._rows += len(rows) - len(self._of_node.pop(node, (0.0, ()))[1])
         if rows:
             self._of_node[node] = now, rows

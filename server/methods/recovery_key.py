@@ -1,6 +1,6 @@
-"""Handlers that show and set the cluster's recovery key.
+"""Handlers that show and set the cluster's recovery key, with which a lost cluster can be rebuilt from a snapshot.
 
-The private key never reaches a server: the CLI generates it, and sends the public half.
+The private key never reaches a server: the CLI generates the key pair and sends only the public key.
 """
 
 from __future__ import annotations
@@ -21,7 +21,9 @@ log = get("server")
 
 
 def _may_set(can: Authorizer, tables: Tables, args: Arguments) -> bool:
-    """Require operator:write and acl:write: with a snapshot, the key reveals every secret of the cluster."""
+    """Require operator:write and acl:write: the recovery key and a snapshot together reveal every secret of the
+    cluster.
+    """
     return can.operator_write() and can.acl_write()
 
 

@@ -1,7 +1,7 @@
-"""Service registrations that the servers refuse, as the agents report them, for `rostra explain` and the web UI.
+"""The list of service registrations that the servers have refused, for `rostra explain` and the web UI.
 
-A refused service is not in the catalog, so only its agent knows of it. Agents repeat their report while anything is
-refused, and the leader keeps the latest ones in memory. Nothing enters the Raft log.
+A refused service is not in the catalog, so only its agent knows of it. Each agent reports its refused services
+periodically, and the leader keeps the latest report of each node in memory. Nothing enters the Raft log.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ class Refusals(LatestReports[Row]):
         super().__init__(ROWS_MAX, KEPT_S)
 
     def listed(self, can: Authorizer, service: str, now: float) -> list[tuple[str, str, str, str]]:
-        """Return the unexpired rows of that service ("": any) that the caller may read, each preceded by its node."""
+        """Return the current refusals that the caller may read, each preceded by its node's name. `service` may be ""
+        for all.
+        """
         wanted = ((node, *row) for node, row in self.current(now) if service.lower() in ("", row[1].lower()))
         return list(islice((row for row in wanted if can.node_read(row[0]) and can.service_read(row[2])), LISTED_MAX))

@@ -1,4 +1,7 @@
-"""Handlers for the reports that agents send to the leader's memory: canary stats and refused registrations."""
+"""Handlers that receive and list agents' reports of canary request counters and of refused service registrations.
+
+All requests are forwarded to the leader, which keeps the reports in memory.
+"""
 
 from __future__ import annotations
 

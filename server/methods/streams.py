@@ -48,7 +48,10 @@ def _acl_write(can: Authorizer, tables: Tables, args: Arguments) -> bool:
 
 
 def _is_exported(can: Authorizer, tables: Tables, args: Arguments) -> bool:
-    """Allow without a token what the telemetry config entry enables: its author has authorized the export."""
+    """Require mesh:write, unless the telemetry config entry enables the requested export (logs or traces).
+
+    In that case no token is needed, because whoever wrote the entry has authorized the export.
+    """
     entry = find_entry(tables, OF_ALL) or {}
     return can.mesh_write() or bool(entry.get("Logs" if args.get("level") else "Tracing", {}).get("Enabled"))
 
@@ -121,9 +124,10 @@ class Streams:
             await get_scheduler().wait_turn()
 
     async def _for_export(self, dump: Dump) -> Dump:
-        """Prepare a dump for export: unseal its secrets, seal them with the cluster secret, and add the recovery data.
+        """Prepare a dump for export: re-encrypt its secrets with the cluster secret, and add the recovery data.
 
-        Secrets that cannot be unsealed are left out. If the active root's key is one of them, so is the whole mesh CA.
+        Secrets that this server cannot decrypt are left out. If that includes the active root's signing key, the whole
+        mesh CA is left out.
         """
         opened = await self._keys.opened(dump.rows["secrets"]) if self._secrets or dump.own_rows else {}
         is_whole = all(signing_key_name(RootRow(*row)) in opened for row in dump.rows["roots"] if RootRow(*row).active)
@@ -140,7 +144,9 @@ class Streams:
         return await with_recovery_data(public, private)
 
     async def restore(self, peer: Peer, args: RestoreRequest, caller: Caller | None, stream: ServedBytes) -> int:
-        """Validate the uploaded dump and stage it in the Raft log. Only the last entry replaces the state."""
+        """Validate the uploaded dump and append it to the Raft log chunk by chunk. A final entry then replaces the
+        state at once.
+        """
         node, upload, chunks, size = self._node, str(uuid.uuid4()), 0, 0
         if args["level"] > node.level.in_force:
             raise node.level.too_early("this snapshot", args["level"])

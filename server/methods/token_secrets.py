@@ -1,11 +1,12 @@
-"""Keeps the secrets of ACL tokens readable, for `acl.token_secrets = "sealed"`.
+"""Stores ACL token secrets encrypted ("sealed") so that they can be shown again, for `acl.token_secrets = "sealed"`.
 
-A *token key* encrypts the secrets. It is in the state, sealed like the mesh CA's keys, so the Raft log alone opens
-nothing. Tokens are always recognised by their hashes: a lost key only means that secrets cannot be shown.
+A *token key* encrypts the secrets. The token key is in the replicated state, encrypted like the mesh CA's keys
+(`ca/seal_keys.py`), so the Raft log alone reveals no secret. Tokens are always authenticated by their hashes, so losing
+the key only means that secrets cannot be shown.
 
-The cluster seals secrets while it has a token key, whichever server leads. The leader creates the key if its own
-setting is "sealed" and no server that it reaches says otherwise. It erases keys and secrets only when every server says
-"hashed". So while servers disagree, nothing changes.
+New secrets are sealed as long as the cluster has a token key, whatever the current leader's setting is. The leader
+creates the key if it and all servers that it can reach are set to "sealed". It erases the keys and the sealed secrets
+only when every server is set to "hashed". So while the servers' settings differ, nothing changes.
 """
 
 from __future__ import annotations
@@ -42,7 +43,10 @@ def _acl_write(can: Authorizer, tables: Tables, args: Arguments) -> bool:
 
 
 class TokenSecrets:
-    """Seals and reveals token secrets, and manages the token key. `wants_sealed` is this server's setting."""
+    """Encrypts and reveals token secrets, and manages the key for that.
+
+    `wants_sealed` is true if this server's `acl.token_secrets` is "sealed".
+    """
 
     def __init__(self, node: ServerNode, keys: SealKeys, wants_sealed: bool) -> None:
         self._node, self._keys, self._wants_sealed = node, keys, wants_sealed
@@ -56,9 +60,10 @@ class TokenSecrets:
         )
 
     def seal(self, accessor: str, secret: str) -> str:
-        """Return what the leader logs of a token's secret besides its hash: "" if the cluster does not seal secrets.
+        """Return a token's secret in encrypted form, for the leader to append to the Raft log beside the secret's hash.
 
-        Raises NoLeader, which makes the write wait, while the key is about to be created or opened.
+        Return "" if the cluster stores only hashes. Raises NoLeader while the encryption key is yet to be created or
+        decrypted, so that the write is retried.
         """
         rows = self._node.tables.token_keys.rows
         if not rows and (self._is_outvoted or not self._may_create_key()):
@@ -75,7 +80,11 @@ class TokenSecrets:
             await self.settle()
 
     async def settle(self) -> None:
-        """Open the token keys, which copies them to this server. The leader also applies the setting."""
+        """Decrypt the token keys on this server, fetching their seal keys from other servers if necessary.
+
+        On the leader, also create or erase the token key as `acl.token_secrets` requires. Errors are logged, not
+        raised.
+        """
         try:
             await self._settle()
         except RostraError as error:
@@ -118,7 +127,10 @@ class TokenSecrets:
         log.info("the secrets of new tokens are sealed, and shown to acl:write")
 
     async def _others_agree(self, *, needs_all: bool) -> bool:
-        """Return whether the other servers have the same setting. With `needs_all`, a silent server disagrees."""
+        """Return whether the other servers have the same `acl.token_secrets` setting as this one.
+
+        A server that does not respond is ignored, or counts as disagreeing if `needs_all` is true.
+        """
         members = self._node.raft.members if self._node.raft else ()
         settings = await self._keys.ask_others(ACL_SEALS_SECRETS, {})
         others = [one for one in members if one.id != self._node.node_id and (needs_all or one.id in settings)]

@@ -140,7 +140,9 @@ class UiSummaries:
         return found
 
     async def certificate(self, peer: Peer, args: NodeName, caller: Caller | None) -> int:
-        """Connect to the node and read its certificate, whose expiry is not in the state."""
+        """Return when a node's certificate expires, in ms since 1970. Servers do not store that, so this connects to
+        the node.
+        """
         if not isinstance(name := args.get("node"), str):
             raise BadRequest("the name of a node is missing")
         member = self._node.tables.members.get(name)
