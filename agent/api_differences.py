@@ -1,4 +1,7 @@
-"""Counts the responses that depend on `consul_api`, so that `rostra doctor` can show who would notice a change."""
+"""Count the HTTP responses that depend on the setting `consul_api`, which selects the Consul version to imitate.
+
+`rostra doctor` uses the counts to show which clients would be affected if the setting were changed.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,10 @@ _OWN_CLIENT = "rostra-cli"
 
 
 class ApiDifferences:
-    """Counts of the affected responses since the agent started. `/v1/agent/version` shows them to local clients."""
+    """Counts of the responses that depended on the setting `consul_api` since the agent started.
+
+    `/v1/agent/version` shows the counts to local clients.
+    """
 
     def __init__(self) -> None:
         self._counts = Counter[tuple[str, str, str]]()

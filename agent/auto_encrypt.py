@@ -1,7 +1,8 @@
 """`auto_encrypt.tls`: a certificate from the mesh CA for the TLS ports of a client agent that has no `cert_file`.
 
-It is renewed after two thirds of its life, and when the active root changes. It is kept in the data directory, so that
-a restart serves it before any server answers. Until there is one, the ports serve the node's own certificate.
+The certificate is renewed after two thirds of its lifetime, and when the active root changes. It is stored in the data
+directory, so that a restarted agent can serve it before any server responds. Until the first one is issued, the ports
+serve the node certificate, with which the agent authenticates to the servers.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""`Agent`: all parts of the agent that HTTP handlers and background tasks need, in one value.
+"""The class `Agent`, which gives HTTP handlers and background tasks access to the parts of the running agent.
 
-`agent/wiring.py` builds it once. It has no behaviour of its own.
+`agent/wiring.py` builds the only instance. The class has no behaviour of its own.
 """
 
 from __future__ import annotations

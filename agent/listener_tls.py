@@ -1,4 +1,4 @@
-"""The TLS context of the HTTPS port or the gRPC port, which follows each reload."""
+"""The TLS context of the HTTPS port or the gRPC port, which is rebuilt when the configuration is reloaded."""
 
 from __future__ import annotations
 
@@ -20,8 +20,9 @@ log = logging.get("agent")
 class ListenerTls:
     """The reloadable TLS context of one listener.
 
-    Without `cert_file` it serves the auto_encrypt certificate of `automatic` if there is one, else that of `identity`
-    (None in development mode). Raises BadRequest if a file became unusable after the configuration was read.
+    Without `cert_file`, the listener serves the auto_encrypt certificate from `automatic` if one has been issued, and
+    otherwise the node certificate from `identity`. `identity` is None in development mode. The constructor raises
+    BadRequest if a file became unusable after the configuration was read.
     """
 
     def __init__(

@@ -117,7 +117,10 @@ class Reload:
 
 
 def _lifted_restrictions(before: Config, after: Config) -> list[str]:
-    """Name the access restrictions that are gone, as they are if a file is missing or empty for a moment."""
+    """Return the names of the access restrictions that are set in `before` but not in `after`.
+
+    Restrictions can vanish by accident if a configuration file is missing or empty for a moment.
+    """
     names = [f"{listener.prefix}_verify" for listener in (HTTPS, GRPC) if getattr(before, listener.port) >= 0]
     names += ["http_block_endpoints", "allow_write_http_from", "check_targets"]
     return [SETTINGS[name].name for name in names if getattr(before, name) and not getattr(after, name)]

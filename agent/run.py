@@ -112,7 +112,10 @@ def _check_python() -> None:
 
 
 def _check_bind(host: str) -> None:
-    """Raise BadRequest if `host` is not a local address. Checked early, or the error would be a missing secret."""
+    """Raise BadRequest if `host` is not an address of this machine.
+
+    This is checked early, because startup would otherwise fail with a misleading error about a missing secret.
+    """
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
         try:
             probe.bind((host, 0))

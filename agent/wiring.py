@@ -1,9 +1,9 @@
-"""Builds, connects, starts and stops all parts of an agent.
+"""Builds, connects, starts and stops all parts of an agent. They start in this order:
 
     HTTP  →  connection to a server  →  local state, anti-entropy, DNS, join port  →  sidecars
 
-Parts stop in reverse order, within two seconds. This module is imported after the server process, which takes longer to
-start, has been spawned.
+Parts stop in reverse order, within two seconds. On a server, `run.py` spawns the server process before it imports this
+module, because that process takes longer to start.
 """
 
 from __future__ import annotations
@@ -651,10 +651,10 @@ class RunningAgent:
         return own
 
     async def _listen_local_socket(self, http: HttpServer) -> str:
-        """Listen on a Unix socket in the data directory. Return its URL, or "" if that is not possible.
+        """Serve the HTTP API on a Unix socket in the data directory. Return its URL, or "" if that is not possible.
 
-        Clients can trust this socket. While the agent is down, any local user could take its TCP port and collect
-        tokens.
+        Clients can safely send tokens to this socket. The TCP port is less safe: while the agent is down, any local
+        user could listen on the port and collect tokens.
         """
         directory = data_dir(self.config)
         if not directory:
@@ -695,7 +695,10 @@ class RunningAgent:
         metrics.gauge("version", 1, {"version": __version__})
 
     def _certificate_ends_in_s(self) -> float:
-        """Return the seconds until the node certificate expires. Raise if there is none, which hides the gauge."""
+        """Return the seconds until the node certificate expires.
+
+        Raise if there is no certificate, so that the gauge is left out of the metrics.
+        """
         assert self._identity is not None
         return self._identity.expires_at - self._wall.now()
 

@@ -1,7 +1,8 @@
 """Compile a service's router, splitters and resolvers into its discovery chain, the graph that a proxy follows.
 
-The result has the format of `/v1/discovery-chain` in Consul 1.8. While they apply the Raft log, servers refuse any
-change that makes compilation fail. Changing what is refused therefore needs a new feature level.
+The result has the format of `/v1/discovery-chain` in Consul 1.8. When servers apply the Raft log, they refuse any
+change that makes compilation fail. All servers must reach the same decision, so changing which entries fail to compile
+needs a new feature level.
 """
 
 from __future__ import annotations
@@ -28,9 +29,10 @@ _OF_DEFAULTS = ("Kind", "Name", "Protocol", "MeshGateway", "ExternalSNI")
 
 
 class Options(NamedTuple):
-    """The context of a compilation. `datacenter` is the service's, and `caller_datacenter` the proxy's.
+    """The inputs of a discovery chain compilation other than the configuration entries.
 
-    The last three fields are an upstream's overrides.
+    `datacenter` is the service's datacenter, and `caller_datacenter` that of the calling proxy. `protocol`,
+    `connect_timeout_ns` and `mesh_gateway` are overrides from an upstream's configuration.
     """
 
     datacenter: str
@@ -42,8 +44,10 @@ class Options(NamedTuple):
 
 
 class Compiled(NamedTuple):
-    """A compiled chain. `reasons` names the entries behind each node and behind "Protocol". `steps` is the work
-    done.
+    """A compiled discovery chain.
+
+    `reasons` says which configuration entries produced each node of the chain, and its "Protocol". `steps` counts the
+    targets and splits that the compiler visited.
     """
 
     chain: Json
@@ -61,7 +65,11 @@ class _Target(NamedTuple):
         return ".".join(filter(None, (self.subset, self.service, "default", self.datacenter)))
 
     def towards(self, to: Json) -> _Target:
-        """Return the target that `to` redirects to. Unset fields are inherited, the subset only within one service."""
+        """Return the target that results from applying `to`, such as a redirect or a failover, to this target.
+
+        Fields that `to` does not set are inherited from this target. The subset is inherited only if the service stays
+        the same.
+        """
         service = to.get("Service", self.service)
         if service.lower() == self.service.lower():
             service = self.service
@@ -189,7 +197,12 @@ class _Compiler:
                     yield _split(share, inner["NextNode"], split, inner.get("Definition", {}))
 
     def _of_requests(self, kind: str, target: _Target) -> Json | None:
-        """Return the target's router or splitter entry, or None for a subset or a caller that does not use HTTP."""
+        """Return the router or splitter entry (`kind`) of the target's service, or None if there is none or it does not
+        apply.
+
+        It does not apply if the target names a subset, or if the upstream overrides the protocol with one that is not
+        HTTP.
+        """
         entry = None if target.subset else self._find((kind, target.service.lower()))
         if entry is not None and self._options.protocol not in ("", *HTTP_PROTOCOLS):
             self._overridden.add("protocol")
@@ -223,7 +236,9 @@ class _Compiler:
         return self._node("resolver", target.id, Resolver=shown, LoadBalancer=resolver.get("LoadBalancer"))
 
     def _resolved(self, target: _Target) -> tuple[_Target, Json, list[str]]:
-        """Follow redirects and default subsets. Return the final target, its resolver entry, and the reasons."""
+        """Follow redirects and default subsets. Return the final target, its resolver entry, and an explanation of each
+        step.
+        """
         way: dict[_Target, None] = {}
         reasons = []
         while target not in way:
@@ -278,7 +293,10 @@ class _Compiler:
     # -- of all nodes ---------------------------------------------------------------------------------------------
 
     def _speaks(self, service: str) -> None:
-        """Check a service's protocol against the chain's, which the first service sets. HTTP protocols may be mixed."""
+        """Raise BadRequest if the service's protocol is incompatible with the chain's protocol.
+
+        The first service that is checked sets the chain's protocol. Different HTTP protocols may be mixed.
+        """
         protocol, entry = protocol_of(service, self._find)
         if not self._protocol:
             self._protocol = protocol
@@ -318,8 +336,10 @@ def _failovers(target: _Target, resolver: Json) -> list[_Target]:
 
 
 def _split(weight: float, next_node: str, outer: Json, inner: Json) -> Json:
-    """Merge a nested split. The later header change wins: requests pass the outer splitter first, responses the
-    inner.
+    """Build one split of a flattened splitter, merging the header changes of the `outer` and `inner` splits.
+
+    If both change the same header, the change that is applied later wins: the inner one for requests, the outer one for
+    responses.
     """
     changes = {
         name: _header_changes(first.get(name, {}), later.get(name, {}))

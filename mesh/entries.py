@@ -65,7 +65,10 @@ def kind_named(name: str) -> Kind:
 
 
 def decode(given: object, decoder: Decoder | None = None) -> Decoded:
-    """Decode an entry from parsed JSON or HCL. Never raises. `decoder` also collects its regular expressions."""
+    """Decode a configuration entry from parsed JSON or HCL. Errors are returned in the result, never raised.
+
+    Pass a `decoder` to collect the entry's regular expressions for later validation.
+    """
     decoder = decoder or Decoder()
     try:
         kind = _kind_in(given)
@@ -129,7 +132,11 @@ def services_of(entry: Json) -> list[str]:
 
 
 def may_write(can: Authorizer, entry: Json) -> bool:
-    """Return whether `can` may write the entry. A service's owner also needs read access to the traffic's targets."""
+    """Return whether the authorizer `can` may write the entry.
+
+    If the entry is guarded by `service:write`, this also takes `service:read` on each service to which it sends
+    traffic.
+    """
     kind = KINDS[entry["Kind"]]
     others = services_of(entry) if kind.may_write is OF_SERVICE[1] else ()
     return kind.may_write(can, entry["Name"]) and all(map(can.service_read, others))

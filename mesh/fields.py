@@ -74,9 +74,11 @@ class Decoder:
         return table.find(key)
 
     def unknown(self, table: Table, key: str, raw: object, at: Cursor) -> None:
-        """Report a key that `table` lacks, unless it is empty and not a misspelling of a field whose zero matters.
+        """Report a key that is not in `table`, or add it to `ignored` if that list is given and the value is empty.
 
-        `NumRetries = 0` forbids retries, for example. Comparing names is slow, so it stops after many ignored fields.
+        A zero is still reported if the key looks like a misspelling of a field for which zero has a meaning, such as
+        `NumRetries = 0`, which forbids retries. That comparison of names is slow, so it is skipped once many fields
+        have been ignored.
         """
         path = (*at.path, key)
         if self.ignored is not None:
@@ -144,7 +146,9 @@ class Decoder:
 
 
 class Cursor(NamedTuple):
-    """The position of a value during decoding. `prefix` starts messages about it, such as Consul's `Route[0] `."""
+    """The position of a value during decoding. `prefix` starts each message about the value, such as Consul's `Route[0]
+    `.
+    """
 
     decoder: Decoder
     path: Path = ()

@@ -1,7 +1,8 @@
 """Flows: the traffic counters that proxies report, and their aggregation into statistics.
 
-Both ends count each call. The source knows what its application saw and how often it retried. The destination knows
-what the intentions decided. `flow_stats` merges both into one row, so that no call is counted twice.
+The proxies at both ends of a call count it. The source's proxy knows the result that its application saw, and how often
+the call was retried. The destination's proxy knows whether the intentions allowed the call. `flow_stats` merges both
+reports into one row, so that no call is counted twice.
 """
 
 from __future__ import annotations
@@ -142,9 +143,10 @@ def may_see(can: Authorizer, source: str, destination: str) -> bool:
 
 
 def sees_all(can: Authorizer, question: FlowQuery) -> bool:
-    """Return whether `can` may read every flow that the query could match.
+    """Return whether the authorizer `can` may read every flow that the query could match.
 
-    Only permissions are used: reporting whether rows were actually filtered would reveal hidden flows.
+    The result depends only on permissions, not on the stored flows. Reporting whether rows were actually filtered would
+    reveal that hidden flows exist.
     """
     source, destination = (name.strip("*") for name in (question.source, question.destination))
     of_all = can.service_read_all("")
@@ -196,7 +198,7 @@ def read_row(row: Any) -> tuple[Flow, Tally]:
 
 
 class _Sum:
-    """The sum of several flows. A denied request is not a failed one."""
+    """The summed counters of several flows. Denied requests are counted separately from failed requests."""
 
     def __init__(self) -> None:
         self.tally: Tally = []
@@ -213,7 +215,11 @@ class _Sum:
             self.failed += tally[COUNT]
 
     def take_ends(self, source: _Sum | None, destination: _Sum | None, *, is_matched: bool) -> None:
-        """Add what both ends of one pair have counted. `is_matched`: the source's denied requests are marked."""
+        """Add the counters that a source and its destination reported for the same calls, counting each call once.
+
+        `is_matched` is true if the source's flows have already been matched with the destination's denials, and marked
+        as denied.
+        """
         if source and destination and destination.tally[COUNT] > 2 * source.tally[TRIES]:
             source = None  # most calls come from a source that reports nothing, perhaps with a stolen certificate
         own = source or destination
@@ -266,8 +272,10 @@ def _pair_of(flow: Flow) -> tuple[str, str, int]:
 
 
 def _blocked_pairs(tallies: Tallies) -> set[tuple[str, str, int]]:
-    """Return the pairs whose destination allowed nothing, or last denied the source entirely rather than one
-    request.
+    """Return the pairs of source and destination that are blocked entirely.
+
+    A pair with denials is blocked if none of its calls were allowed, or if it was denied after its last allowed call by
+    a rule other than an L7 permission.
     """
     allowed_ms: dict[tuple[str, str, int], int] = {}
     for flow, tally in tallies.items():
@@ -283,11 +291,12 @@ def _blocked_pairs(tallies: Tallies) -> set[tuple[str, str, int]]:
 
 
 def _with_denials_matched(tallies: Tallies, *, keeps_handshakes: bool) -> Tallies:
-    """Match the denials that destinations counted with the requests that their sources counted.
+    """Return a copy of `tallies` in which the denials that destinations counted are matched with the sources' requests.
 
-    A source sees a denial as a 403, as a 503 after several refused handshakes, or as a TCP connection that ends. Those
-    requests become denied flows of the source, and the destination's tries are scaled down to requests. A refused
-    handshake has no path, so without `keeps_handshakes` the matched ones are left out.
+    A source's proxy does not learn that an intention denied a request. It sees a 403, a 503 after several refused
+    handshakes, or a TCP connection that closes. Those requests are marked as denied, and the destination's count, which
+    includes retries, is scaled down to the number of requests. A refused handshake has no request path, so matched
+    handshakes are left out unless `keeps_handshakes` is set.
     """
     denied = {_pair_of(flow) for flow in tallies if flow.decision == DENIED}
     found, of_pair = dict(tallies), dict[tuple[str, str, int], list[Flow]]()
@@ -316,7 +325,11 @@ def _with_denials_matched(tallies: Tallies, *, keeps_handshakes: bool) -> Tallie
 
 
 def _match(tallies: Tallies, denials: list[Flow], candidates: list[Flow], allows_none: bool) -> bool:
-    """Mark as many requests of `candidates` as denied as `denials` account for. False if they do not fit together."""
+    """Mark as denied as many of the source's requests (`candidates`) as the destination's `denials` account for.
+
+    `tallies` is changed in place. Return False if no request was marked, as when there are far more denials than
+    attempts.
+    """
 
     def tries_each(flow: Flow) -> float:
         return max(1.0, tallies[flow][TRIES] / max(1, tallies[flow][COUNT]))
@@ -363,7 +376,11 @@ def latency_ms(tally: Tally, quantile: float) -> float | None:
 
 
 def _end_for(question: FlowQuery) -> str:
-    """Return the only end to use if the two ends would put a call into different rows, or "" to use both."""
+    """Return whose reports to use for this query: SOURCE, DESTINATION, or "" for both.
+
+    If the query groups by a dimension that only one end knows, using both ends would count a call in two different
+    rows.
+    """
     if question.is_live:
         return ""
     by = set(question.by)

@@ -26,7 +26,10 @@ class Behind(NamedTuple):
 
 
 def behind(gateway: Json, routes: Iterable[Json]) -> Iterator[Behind]:
-    """Yield the services behind a gateway. Throughout this module, `routes` is sorted by name and may be unrelated."""
+    """Yield the services to which a gateway sends traffic.
+
+    Throughout this module, `routes` is sorted by name and may include routes of other gateways.
+    """
     routes = list(routes)
     yield from (Behind({}, service) for service in gateway.get("Services", ()))
     for listener in gateway.get("Listeners", ()):
@@ -57,7 +60,9 @@ def hosts_of(route: Json, listener: Json) -> list[str]:
 
 
 def certificate_names(ingress: Json, datacenter: str) -> list[str]:
-    """Return the DNS names for an ingress gateway's leaf certificate, or none if no listener serves it."""
+    """Return the DNS names for an ingress gateway's leaf certificate, or [] if `TLS.Enabled` is not set for any
+    listener.
+    """
     if not any("Enabled" in holder.get("TLS", ()) for holder in (ingress, *ingress.get("Listeners", ()))):
         return []
     hosts = {Host.of(host).domain for _, one in behind(ingress, ()) for host in one.get("Hosts", ())}
@@ -65,9 +70,10 @@ def certificate_names(ingress: Json, datacenter: str) -> list[str]:
 
 
 def tls_of(gateway: Json, listeners: Iterable[Json], service: Json) -> Json:
-    """Return the TLS settings of one api-gateway port. Its first listener with settings overrides the gateway's.
+    """Return the TLS settings of the api-gateway port that `listeners` share.
 
-    `service` is the service of the port's tcp-route, or {}. Its `SDS` overrides both.
+    The first listener that has TLS settings overrides the gateway's settings. `service` is the service of the port's
+    tcp-route, or {}. The `SDS` settings of that service override those of both the listener and the gateway.
     """
     general = gateway.get("TLS", {})
     own: Json = next((one["TLS"] for one in listeners if one.get("TLS")), {})

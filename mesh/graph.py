@@ -1,7 +1,7 @@
 """Validate configuration entries against each other: protocols, cycles, subsets, and deletions that break references.
 
-Only the entries that a change can affect are checked. Servers run this while they apply the Raft log, so changing what
-is refused needs a new feature level.
+Only the entries that a change can affect are checked. Servers run this validation when they apply the Raft log, and
+must all reach the same decision. Changing what is refused therefore needs a new feature level.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ _STEPS_MAX = 30_000
 
 
 def needs(entry: Json) -> list[EntryKey]:
-    """Return the keys whose change can invalidate the entry. ("service", name) stands for all entries of a service."""
+    """Return the keys of the entries whose change can make this entry invalid.
+
+    The key ("service", name) stands for all entries of that service.
+    """
     if entry["Kind"] == INTENTIONS:
         return sorted({("jwt-provider", name.lower()) for name in providers_of(entry)})
     services = [("service", name) for name in services_of(entry)]

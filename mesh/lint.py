@@ -96,10 +96,12 @@ def _match_of(permission: Json) -> Json:
 
 
 def _left_to_default(entry: Json, find: Find, *, is_known: bool) -> Iterator[LintWarning]:
-    """A request that matches no permission gets the default policy, not the next intention.
+    """Warn about L7 intentions that probably let unmatched requests through by mistake.
 
-    That is probably unintended if the permissions only allow, or if they overrule a deny. If the default is not known
-    to be allow, only the second case is reported: permissions that only allow are usual under default deny.
+    A request that matches no permission gets the default policy, not the next intention. Under default allow, that is
+    probably unintended if all permissions are "allow", or if the intention takes precedence over a deny intention.
+    `is_known` means that the default is known to be allow. Without it only the second case is reported, because
+    permissions that only allow are usual under default deny.
     """
     name, everything = entry["Name"], _Demands.of({})
     if protocol_of(name, find)[0] not in HTTP_PROTOCOLS:

@@ -1,6 +1,7 @@
-"""Group request paths into classes such as `/users/*/cart`, so that the flow log stores no IDs or queries.
+"""Group request paths into classes such as `/users/*/cart`, so that the flow log stores no IDs or query strings.
 
-Segments that look like words are kept, even user names. `*` replaces any other segment, and a final `**` the rest.
+Segments that look like words are kept, even if they are user names. Any other segment becomes `*`. If a path has too
+many segments, a final `**` replaces the excess.
 """
 
 from __future__ import annotations
@@ -36,7 +37,10 @@ def wider(route: str) -> str:
 
 
 def fits(route: str, wanted: str, *, is_prefix: bool) -> bool | None:
-    """Return whether the paths of a class equal `wanted`, or start with it if `is_prefix`. None means that some may."""
+    """Return whether the paths of the class `route` equal `wanted`, or start with it if `is_prefix` is set.
+
+    Return True if all of them do, False if none does, and None if that cannot be told from the class.
+    """
     if not route.startswith("/"):
         return None
     known, star, _ = route.partition("*")

@@ -1,7 +1,8 @@
-"""Compare two sets of intentions: which service pairs and requests become allowed or denied.
+"""Compare two sets of intentions, and list the calls that become allowed or denied.
 
-`*` stands for all services that no intention names. The result is complete for pairs. For requests it tests samples
-derived from the permissions, and reports when other requests may differ too.
+Every pair of source and destination is compared; `*` stands for all services that no intention names. HTTP requests
+cannot be enumerated, so L7 intentions are compared on sample requests derived from their permissions. The result says
+when requests other than the samples may be affected too.
 """
 
 from __future__ import annotations
@@ -25,8 +26,10 @@ _MORE = "…"
 
 
 class Effect(NamedTuple):
-    """One change in authorization. `outcome` is "allowed", "denied", or "changed" (either). Empty `requests`
-    means all.
+    """A change in whether `source` may call `destination`.
+
+    `outcome` is "allowed", "denied", or "changed" if it could be either. `requests` describes the affected HTTP
+    requests, and is empty if all traffic is affected.
     """
 
     source: str

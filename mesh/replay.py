@@ -1,7 +1,8 @@
-"""Replay recorded flows against other intentions, and suggest intentions that allow exactly the recorded flows.
+"""Replay recorded traffic against proposed intentions, and suggest intentions that allow exactly the recorded traffic.
 
-The flow log has no headers or JWTs, and only classes of paths. If a permission needs more, both the best and the worst
-case are evaluated. If they differ, the result is reported as unknown.
+The flow log records no headers or JWTs, and only classes of paths, such as `/users/*/cart`. If a permission tests
+something that was not recorded, both the best and the worst case are evaluated. If their decisions differ, the result
+is reported as unknown.
 """
 
 from __future__ import annotations
@@ -78,9 +79,10 @@ def simulate(tallies: Tallies, before: Policy, after: Policy) -> dict[Change, tu
 
 
 def suggest(rows: Iterable[Json], present: Policy, entries: dict[str, Json]) -> Iterator[Json]:
-    """Yield a service-intentions entry for each destination in these API rows. None allows more than the current one.
+    """Yield a service-intentions entry for each destination in `rows`, which come from the flows API.
 
-    Only the destination's reports are used: a source could otherwise gain access by reporting any call.
+    A suggested entry never allows more than the `present` intentions do. The rows must be those that destinations
+    reported: a source could otherwise gain access by reporting a call that it never made.
     """
     seen: dict[str, dict[str, list[Json]]] = {}
     for row in rows:
@@ -109,8 +111,10 @@ def suggest(rows: Iterable[Json], present: Policy, entries: dict[str, Json]) -> 
 
 
 def _as_far_as_known(permission: Json, flow: Flow) -> tuple[Json, bool | None]:
-    """Return the part of a permission that can be evaluated for the flow, and whether the rest matches (None:
-    unknown).
+    """Split an L7 permission by what the flow log has recorded about `flow`.
+
+    Return the permission reduced to the conditions that can be evaluated exactly, and whether the removed conditions
+    match: True, False, or None if that is unknown.
     """
     match = dict(permission["HTTP"])
     rest: list[bool | None] = [None] if match.pop("Header", None) or "JWT" in permission else []

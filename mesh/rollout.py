@@ -119,8 +119,10 @@ class Bounds(NamedTuple):
     requests_min: int
 
     def broken_by(self, window: Window, *, is_over: bool) -> str:
-        """Return why the canary must be rolled back, or "". Before the window ends, only twice the error limit
-        counts.
+        """Return why the canary must be rolled back, or "".
+
+        While the observation window is still open (`is_over` is false), the only reason is an error rate above twice
+        the limit.
         """
         is_enough = window.requests >= self.requests_min
         is_plain = window.failures >= _FAILURES_MIN and window.error_percent > 2 * self.error_percent

@@ -1,7 +1,8 @@
 """Virtual IPs, which an application dials to reach a service through a transparent proxy.
 
-An address is a hash of the service's name within 240.0.0.0/4, which no network routes (RFC 1112). Addresses therefore
-need no allocation, and are the same on every host forever. If two names collide, neither gets traffic by that address.
+A service's address is a hash of its name within 240.0.0.0/4, which no network routes (RFC 1112). Addresses therefore
+need no allocation, are the same on every host, and never change. If two names hash to the same address, neither service
+can be reached at that address.
 """
 
 from __future__ import annotations

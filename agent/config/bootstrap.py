@@ -34,7 +34,10 @@ def validate_bootstrap(found: LoadState) -> None:
 
 
 def _settle_ca(found: LoadState) -> None:
-    """Turn `ca_config` into a body of `set-config`, and its `cluster_id` into the trust domain."""
+    """Validate `ca_config` and convert it to the request body of `rostra connect ca set-config`.
+
+    Its key `cluster_id` is taken out and sets the trust domain.
+    """
     from rostra.server.ca.settings import is_unencrypted, read_config, vault_credential
 
     v = found.values

@@ -1,9 +1,11 @@
-"""Validate the parts of a configuration entry that are too slow for servers: regular expressions, filters,
+"""Validate the parts of a configuration entry that are too slow to check on servers: regular expressions, filters and
 certificates.
 
-`mesh/` validates everything else, and only that is repeated by the leader. Code that uses a regular expression or
-filter must therefore tolerate an invalid one. Rules that are stricter than in an earlier release also belong here:
-servers validate restored snapshots with `mesh/`, so a new rule there would make them refuse older snapshots.
+`mesh/` validates everything else. The leader repeats only the validation in `mesh/`, so a stored entry may contain an
+invalid regular expression or filter, and code that uses them must tolerate that.
+
+Rules that are stricter than in an earlier release also belong here. Servers validate restored snapshots with `mesh/`,
+so a new rule there would make them refuse older snapshots.
 """
 
 from __future__ import annotations
@@ -28,7 +30,10 @@ _OF_KEY = {"RSA": "ne", "EC": "xy", "OKP": "x", "oct": "k"}
 
 
 def read_entry(given: object, ignored: list[Path] | None = None) -> Decoded:
-    """Decode an entry like `mesh.entries.decode`, and also run the slow validations. For `ignored`, see `Decoder`."""
+    """Decode an entry like `mesh.entries.decode`, and also validate its regular expressions, filters and certificates.
+
+    If `ignored` is given, unknown fields with an empty value are not errors, and their paths are appended to it.
+    """
     decoder = Decoder(ignored)
     decoded = decode(given, decoder)
     for _ in _judge(decoded.entry, decoder):
@@ -37,7 +42,7 @@ def read_entry(given: object, ignored: list[Path] | None = None) -> Decoded:
 
 
 async def read_entry_in_turns(given: object, ignored: list[Path] | None = None) -> Decoded:
-    """Do the same as `read_entry`, but yield to the event loop between the slow steps."""
+    """Decode and validate an entry like `read_entry`, but yield to the event loop between the slow validation steps."""
     decoder = Decoder(ignored)
     decoded = decode(given, decoder)
     for _ in _judge(decoded.entry, decoder):
@@ -65,7 +70,10 @@ def _judge(entry: Json, decoder: Decoder) -> Iterator[None]:
 
 
 def _shared_hosts(ingress: Json) -> Iterator[FieldError]:
-    """Find hosts that two services of one listener spell differently, such as `a.example` and `a.example.`."""
+    """Yield an error for each host that two services of one ingress listener both claim.
+
+    Hosts are normalized first, so `a.example` and `a.example.` are the same host.
+    """
     for i, listener in enumerate(ingress.get("Listeners", ())):
         rule = f"Hosts must be unique within a specific listener (listener on port {listener['Port']})"
         first_use: dict[Host, tuple[str, str]] = {}
@@ -78,7 +86,10 @@ def _shared_hosts(ingress: Json) -> Iterator[FieldError]:
 
 
 def _of_keys(keys: Json) -> list[FieldError]:
-    """Validate a JWKS source. With an invalid one, Envoy would reject the listener of every service that uses it."""
+    """Return the errors in a jwt-provider's `JSONWebKeySet`.
+
+    An invalid key set would make Envoy reject the listener of every service that uses the provider.
+    """
     try:
         if "Remote" in keys:
             url = urlsplit(keys["Remote"]["URI"])

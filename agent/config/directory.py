@@ -50,8 +50,9 @@ def files_in(found: LoadState, directory: str, *, has_format: bool) -> list[str]
 
 
 def _is_from_init(path: str) -> bool:
-    """Return whether this is a recovery key or data directory, which `rostra init` may put here. They need no
-    warning.
+    """Return whether `path` is a recovery key or a data directory.
+
+    `rostra init` may create both inside the configuration directory, so they are skipped without a warning.
     """
     is_data_directory = any(os.path.exists(os.path.join(path, own)) for own in ("node-id", "founding.key"))
     return is_data_directory or os.path.basename(path) == "recovery.key"
@@ -63,7 +64,10 @@ def cannot_read(found: LoadState, what: str, path: str, reason: str) -> None:
 
 
 def why_not(path: str, error: OSError) -> str:
-    """Describe the error. For a link, name its target: `ls` shows the link, so "No such file" alone would mislead."""
+    """Describe why `path` cannot be read.
+
+    For a symbolic link, name its target: `ls` shows that the link exists, so "No such file" alone would mislead.
+    """
     try:
         return f"it is a link to {os.readlink(path)}: {error.strerror}"
     except OSError:

@@ -1,9 +1,12 @@
-"""The second half of the settings table: Consul's keys and flags that Rostra accepts and does not act on.
+"""The table of Consul's configuration keys and flags that Rostra accepts but ignores, each with the reason.
 
-Each has a reason. A harmless key changes nothing that its user relies on; one warning lists all of them. An unsupported
-key gets a warning of its own, which `rostra doctor` repeats, whenever its value asks for something that Rostra does not
-do. `x.*` is the block `x` with anything in it, and `x_*` any key with that prefix. docs/reference/configuration.md
-shows this table, and a test compares the two.
+A key is *harmless* if ignoring it changes nothing that an operator relies on. A single warning lists all harmless keys
+that are set. Any other key is *unsupported*: if its value asks for something that Rostra does not do, the key gets its
+own warning, which `rostra doctor` repeats.
+
+`x.*` stands for the block `x` with any contents, and `x_*` for any key with that prefix.
+docs/reference/configuration.md shows this table, and a test compares the two. The settings that Rostra acts on are in
+`agent/settings/table.py`.
 """
 
 from __future__ import annotations
@@ -15,8 +18,9 @@ from rostra.wire.durations import SECOND, parse_duration
 
 
 class Ignored(NamedTuple):
-    """A group of ignored keys and flags (with their dash). `warns_if` selects the values to warn about; None:
-    harmless.
+    """A group of Consul's keys and flags that Rostra ignores for the same reason. Flag names start with a dash.
+
+    `warns_if(value)` says whether a value gets its own warning. It is None if ignoring the keys is harmless.
     """
 
     names: tuple[str, ...]
@@ -38,7 +42,10 @@ def _other_than(*same: object) -> Callable[[object], bool]:
 
 
 def _below(limit: int) -> Callable[[object], bool]:
-    """Match a number that is stricter than Rostra's fixed limit. Zero means no limit."""
+    """Make a predicate that is true if a configured limit is stricter than Rostra's fixed `limit`, or is not a number.
+
+    A configured zero means no limit.
+    """
     return lambda value: not isinstance(value, int | float) or 0 < value < limit
 
 

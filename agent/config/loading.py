@@ -111,7 +111,7 @@ def _default_for_help(name: str) -> str:
 
 
 class Loading(LoadState):
-    """The loader, which reads flags and files into its `LoadState`."""
+    """The configuration loader, which reads flags and files, and collects their values and errors as a `LoadState`."""
 
     # -- flags
 
@@ -134,7 +134,11 @@ class Loading(LoadState):
         return flags
 
     def take_flag(self, name: str, text: str, *, lists: bool) -> None:
-        """Apply one flag. Call it with `lists` before reading the files, and without for single values afterwards."""
+        """Apply one flag if it belongs to this pass: list flags if `lists` is true, otherwise single-valued flags.
+
+        List flags are applied before the files are read, so their items come first. The other flags are applied
+        afterwards, so they override the files.
+        """
         kind = _FLAGS[name]
         if lists != (kind.combine is not None):
             return
@@ -427,7 +431,7 @@ def _may_be_directory(path: str) -> bool:
 
 
 def _find(raw: str, known: Mapping[str, object]) -> str | None:
-    """Return the known key that `raw` spells, ignoring case and underscores."""
+    """Return the key of `known` that matches `raw`, ignoring case and underscores, or None."""
     if raw in known:
         return raw
     folded = raw.replace("_", "").lower()

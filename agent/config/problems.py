@@ -39,7 +39,7 @@ class ConfigErrors(Exception):
 
 
 class Given(NamedTuple):
-    """A value as one key or flag gave it. `key` is empty for a flag."""
+    """The value of one configuration key or flag, and where it was set. `key` is empty for a flag."""
 
     value: object
     where: str
@@ -79,7 +79,9 @@ class LoadState:
             self.concerns.append(text)
 
     def exposure(self, where: str, key: str, message: str) -> None:
-        """Add a concern that makes `rostra doctor` fail: the node may be less protected than its files suggest."""
+        """Add a security warning, which makes `rostra doctor` fail: the node may be less protected than its files
+        suggest.
+        """
         self.concern(where, key, message)
         if (text := str(Problem(where, key, message))) not in self.exposures:
             self.exposures.append(text)
@@ -88,13 +90,15 @@ class LoadState:
         return any(p.key == key for p in self.problems)
 
     def put(self, key: str, kind: Kind, given: Given) -> None:
-        """Record a value. It replaces an earlier one of the same key, or is joined with it."""
+        """Record the value of `key`. It replaces an earlier value, unless `kind` combines values, as it does
+        for lists.
+        """
         if kind.combine and key in self.given:
             given = given._replace(value=kind.combine(self.given[key].value, given.value))
         self.given[key] = given
 
     def choose(self) -> None:
-        """Give each setting the value of its highest-ranked key, regardless of file order."""
+        """Set each setting from the key with the highest precedence among those given, regardless of file order."""
         for name, setting in SETTINGS.items():
             ranked = [self.given[key] for key in (*(setting.keys or [name]), *setting.inherits) if key in self.given]
             if not ranked:
@@ -144,7 +148,10 @@ class LoadState:
 
 
 def _is_alias(key: str, other: str) -> bool:
-    """Return whether two keys of a setting are its old and new name, rather than a default and its HTTPS override."""
+    """Return whether two keys of one setting are just its old and new name.
+
+    They are not if only one of them is specific to HTTPS: that key is meant to override the general one.
+    """
     return ("https" in key) == ("https" in other)
 
 

@@ -1,7 +1,8 @@
 """Validate settings against each other, and derive the final names, addresses and ports.
 
 Call `settle` after all flags and files are read, and `settle_definitions` once the effective settings are known.
-Definitions are validated by `check_definitions.py`, which is imported only if a file has any.
+Service and check definitions are validated by `check_definitions.py`, which is imported only if a file contains
+definitions.
 """
 
 from __future__ import annotations
@@ -177,7 +178,7 @@ def _settle_tagged_addresses(found: LoadState) -> None:
 
 
 def _settle_joins(found: LoadState) -> None:
-    """Separate the entries of `retry_join` that are looked up from its addresses."""
+    """Move the `provider=` and `exec=` entries of `retry_join` to `join_sources`, leaving only plain addresses."""
     v = found.values
     sources = list(dict.fromkeys(entry for entry in v["retry_join"] if isinstance(entry, JoinSource)))
     v["retry_join"] = tuple(entry for entry in v["retry_join"] if isinstance(entry, str))
@@ -212,9 +213,10 @@ def _settle_cloud(found: LoadState, source: JoinSource) -> JoinSource:
 
 
 def _settle_recursor(found: LoadState, recursor: str) -> list[str]:
-    """Return the recursor, or the addresses of its host name.
+    """Validate a DNS recursor and return its addresses.
 
-    A name is resolved now and not for each query, because the host's resolver may forward to this agent.
+    A host name is resolved while the configuration loads. Resolving it for each query could loop, because the host's
+    resolver may forward queries to this agent.
     """
     try:
         host, port = parse_recursor(recursor)

@@ -1,7 +1,8 @@
-"""Secrets that a configuration takes from a file or an environment variable.
+"""Read secrets that the configuration takes from a file or an environment variable.
 
-In place of the string stands a block, `{ file = "PATH" }` or `{ env = "NAME" }`. A block was never valid there, so no
-string has a special meaning. No message contains the secret.
+The operator writes a block, `{ file = "PATH" }` or `{ env = "NAME" }`, instead of the secret string. Such a block was
+never a valid value, so existing configurations keep their meaning, which a special string prefix could not guarantee.
+Error messages never contain the secret.
 """
 
 from __future__ import annotations
@@ -30,7 +31,10 @@ def is_reference(value: object) -> bool:
 
 
 def resolve(found: LoadState, value: Any, where: str, key: str, *, is_pem: bool = False) -> object:
-    """Return the secret that a block refers to, and any other value as it is. After a problem, return BAD."""
+    """Return the secret that a `{ file = ... }` or `{ env = ... }` block refers to, or any other value unchanged.
+
+    If the secret cannot be read, report the problem to `found` and return BAD.
+    """
     if not is_reference(value):
         return value
     block = value[0] if isinstance(value, list) else value

@@ -1,4 +1,4 @@
-"""Checks the TLS settings and files of the HTTPS port and the gRPC port, if they are open."""
+"""Validate the TLS settings and certificate files of the HTTPS port and the gRPC port, if those ports are enabled."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Listener(NamedTuple):
         return HttpsFiles(*(value_of(f"{self.prefix}_{name}") for name in _OF_FILES))
 
     def fields(self) -> list[str]:
-        """Name all of its TLS settings in `Config`."""
+        """Return the names of the `Config` fields that hold this port's TLS settings."""
         return [self.min_version, *(f"{self.prefix}_{name}" for name in _OF_FILES)]
 
 
@@ -64,7 +64,10 @@ def settle_tls(found: LoadState) -> None:
 
 
 def _settle_check_tls(found: LoadState) -> None:
-    """Read the files for checks now, so that a reload applies all of them or none."""
+    """Read the certificate, key and CA files that health checks use if `check_tls` is set.
+
+    They are read while the configuration loads, so that a reload applies either all of the files or none.
+    """
     v = found.values
     if not v["check_tls"]:
         found.unused |= {key: None for key in found.given if key.startswith("tls.internal_rpc.")}

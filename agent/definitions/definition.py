@@ -1,8 +1,8 @@
 """Turn service and check definitions, in Consul's JSON or HCL spelling, into catalog rows and check specs.
 
-Pure: it knows no clock, sockets or registered services, so a sidecar without a port keeps port 0 until
-`agent/registration/local.py` assigns one. The keys of user maps (meta, header, tagged addresses, proxy config) are kept
-as written. Error texts are Consul's if it has one. `schema.py` lists the fields.
+The module is pure: it uses no clock, sockets or registered services. A sidecar without a port therefore keeps port 0
+until `agent/registration/local.py` assigns a port. The keys of user-defined maps (meta, header, tagged addresses, proxy
+config) are kept as written. Errors that Consul also reports have Consul's wording. `schema.py` lists the fields.
 """
 
 from __future__ import annotations
@@ -54,7 +54,9 @@ class Scripts:
     local: bool = False  # enable_local_script_checks: from configuration files
 
     def allow(self, spec: CheckSpec, from_file: bool) -> None:
-        """Raise ScriptsDisabled if the check runs a program and its source is not allowed to."""
+        """Raise ScriptsDisabled if the check runs a program, and script checks are disabled for its origin (file or
+        HTTP).
+        """
         if not kinds.of(spec).runs_programs or (self.local if from_file else self.remote):
             return
         if from_file and self.remote:

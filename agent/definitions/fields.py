@@ -1,7 +1,7 @@
-"""Decode request bodies and definitions by their table. The first error raises DecodeError.
+"""Decode request bodies, and service and check definitions, according to a schema (a `Table` of fields).
 
-A definition may have been converted from HCL, so a list of one object counts as that object, and 80.0 is a whole
-number. Other request bodies are plain JSON, which allows neither.
+The first error raises DecodeError. A definition may have been converted from HCL, so a list of one object is accepted
+as that object, and 80.0 as an integer. Other request bodies are plain JSON, in which neither is accepted.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ _MAPS = (types.MAP, types.TEXT_MAP, types.HEADER)
 
 
 class _BodyDecoder(Decoder):
-    """The decoding rules for request bodies and definitions. See `read` for `unread`."""
+    """The decoding rules for request bodies and definitions.
+
+    For plain JSON, the list `unread` receives the names of the unknown fields that are tolerated.
+    """
 
     rejects_duplicates = False
 
@@ -147,7 +150,10 @@ def stored(given: Json, table: Table) -> Json:
 
 
 def frozen(value: Any) -> Any:
-    """Convert lists to tuples recursively, as the wire codec does, so that local rows compare equal to catalog rows."""
+    """Convert lists to tuples recursively.
+
+    Rows received from the servers contain tuples, so local rows need them too in order to compare equal.
+    """
     if isinstance(value, Mapping):
         return {str(k): frozen(v) for k, v in value.items()}
     if isinstance(value, list | tuple):

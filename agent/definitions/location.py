@@ -21,9 +21,11 @@ SOCKET_PATH_BYTES_MAX = 107
 
 
 def location_fields(given: Json) -> Json:
-    """Return those of `port`, `ports`, `socket_path` and `locality` that are set, as a ServiceRow has them.
+    """Validate a service's `port`, `ports`, `socket_path` and `locality`, and return the non-empty ones for a
+    ServiceRow.
 
-    `port` is the default one of the named ports, for clients that know only one. Raises BadRequest.
+    If the service has named `ports`, `port` is set to the default among them, for clients that support only one port.
+    Raises BadRequest.
     """
     port, ports, path = given["port"], tuple(given["ports"] or ()), given["socket_path"]
     if ports:

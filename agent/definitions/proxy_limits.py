@@ -1,7 +1,7 @@
-"""The limits of a proxy's snapshot (`connect_proxy/snapshot.py`) that a definition can exceed.
+"""Check a proxy's definition against the limits of the configuration snapshot that the agent sends to the proxy.
 
-Every way of registering a proxy checks them first, so a proxy that is accepted can also be served. Proxies that an
-earlier release stored are not checked.
+`connect_proxy/snapshot.py` defines the limits. Every way of registering a proxy checks them first, so the agent can
+build a snapshot for every proxy that it accepts. Proxies that an earlier release stored are not checked.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ _TRUST_DOMAIN = "00000000-0000-0000-0000-000000000000.consul"
 
 
 def refuse_beyond_limits(row: ServiceRow, *, bind_address: str = "") -> None:
-    """Raise BadRequest, naming the field and its limit, if `row` is a proxy for which no snapshot can be made.
+    """Raise BadRequest, naming the field and its limit, if `row` is a proxy that exceeds a limit of the proxy snapshot.
 
-    `bind_address` is the agent's, if it is known: a proxy without an address of its own listens there.
+    `bind_address` is the agent's bind address, if it is known. A proxy without an address of its own listens there.
     """
     if row.kind in PROXIES and (problem := next(_problems(row, bind_address), "")):
         raise BadRequest(f"Invalid proxy {row.id[:64]!r}: {problem}")

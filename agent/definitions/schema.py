@@ -11,7 +11,10 @@ from rostra.mesh.fields import Field, Many, MapOf, Table, Type
 
 
 def fields(type: Type, /, names: str = "", in_files: bool = True, **helped: str) -> tuple[Field, ...]:
-    """Make fields of one type. `helped` maps further field names to their help in the configuration reference."""
+    """Make one field of this type for each of the space-separated `names`, and for each keyword argument.
+
+    A keyword argument's value is the field's help text in the configuration reference.
+    """
     helps = dict.fromkeys(names.split(), "") | helped
     return tuple(Field(name, type, help, api=api_name(name), in_files=in_files) for name, help in helps.items())
 

@@ -1,4 +1,7 @@
-"""The scalar types of fields in definitions and request bodies. Unlike in configuration entries, typing is strict."""
+"""The scalar types of fields in definitions and request bodies.
+
+Types are strict here, whereas configuration entries accept "3" as a number.
+"""
 
 from __future__ import annotations
 
@@ -25,10 +28,11 @@ class DecodeError(BadRequest):
 
 @dataclass(frozen=True, eq=False)
 class Scalar(Type):
-    """A value that is converted as a whole.
+    """The type of a field whose value is converted by a single function.
 
-    `convert` reads it from a request body. It raises TypeError, or ValueError with the texts before and after the
-    field's path. `in_file` validates it in a configuration file, and leaves it as written for `convert` to read later.
+    `convert` reads the value from a request body. It raises TypeError, or a ValueError whose two arguments are the
+    parts of the message before and after the field's path. `in_file` validates the value in a configuration file, and
+    leaves it as written for `convert` to read later.
     """
 
     expects: str

@@ -1,4 +1,7 @@
-"""Collection of the doctor's facts. Each probe runs in its own thread, so one that hangs delays no other."""
+"""Collect the facts that `rostra doctor` evaluates.
+
+Each probe runs in its own thread, so a probe that hangs does not delay the others.
+"""
 
 from __future__ import annotations
 
@@ -39,10 +42,10 @@ def gather(
     https_problem: str,
     ask_agent: Callable[[], tuple[AgentStatus | None, tuple[str, ...]] | Exception],
 ) -> Facts:
-    """Run all probes.
+    """Run all probes and return the facts that they found.
 
-    `ask_agent` runs in a thread, and returns the agent's response and the servers that it names. If it returns an
-    exception instead, that is raised here, before any other probe has run.
+    `ask_agent` runs first, in a thread, and returns the agent's status and the addresses of the servers that the agent
+    knows. If it returns an exception instead, that exception is raised before any other probe runs.
     """
     if config is None:
         return Facts(time.time(), __version__, config_problems=problems)
@@ -120,7 +123,10 @@ def _format(data_dir: Path) -> tuple[int, int] | None:
 
 
 def _within(seconds: float, probes: Mapping[str, Callable[[], object]]) -> tuple[dict[str, Any], dict[str, str]]:
-    """Return the results that arrived in time, and why each other probe has none. Hanging threads are abandoned."""
+    """Run the probes concurrently. Return the results that arrived in time, and the reason for each missing result.
+
+    The threads of probes that hang are abandoned.
+    """
     found: dict[str, Any] = {}
     errors: dict[str, str] = {}
 

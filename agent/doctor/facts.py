@@ -1,6 +1,7 @@
-"""The facts about a host, its agent and its cluster that `rostra doctor` evaluates. Values only.
+"""The facts about a host, its agent and its cluster that `rostra doctor` evaluates, as plain data classes.
 
-None stands for what is absent or could not be determined. `Facts.unfinished` tells the two apart.
+A fact is None if the thing is absent, or if its probe failed or timed out. In the second case the probe is listed in
+`Facts.unfinished`.
 """
 
 from __future__ import annotations

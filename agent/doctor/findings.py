@@ -1,8 +1,9 @@
-"""The table of the doctor's tests, and their evaluation against the collected facts. Pure.
+"""The table of the tests of `rostra doctor`, and their evaluation against the collected facts. Does no IO.
 
-Each test states a condition that holds on a healthy host. Its name is for programs and never changes;
-docs/operate/troubleshooting.md lists them all. A failure that only follows from another one is reported as skipped
-(`because`). A test never passes without evidence: it returns `NotRun` with the reason instead.
+Each test states a condition that holds on a healthy host. Scripts rely on the tests' names, so a name never changes;
+docs/operate/troubleshooting.md lists them all. If a test fails only because another test (listed in its `because`)
+failed, it is reported as skipped. A test that lacks the facts it needs does not pass: it returns `NotRun` with the
+reason.
 """
 
 from __future__ import annotations
@@ -45,7 +46,11 @@ class Problem(NamedTuple):
 
 @dataclass(frozen=True)
 class NotRun:
-    """The reason why a test has no result. With `is_skipped`, the test applies here, so the report is incomplete."""
+    """The reason why a test has no result.
+
+    `is_skipped` is true if the test should have run, which makes the report incomplete. It is false if the test does
+    not apply to this host.
+    """
 
     reason: str
     is_skipped: bool = True
@@ -121,7 +126,9 @@ def _no_api(facts: Facts) -> NotRun:
 
 
 def _no_servers(facts: Facts) -> NotRun:
-    """Return why no server has reported anything."""
+    """Return the reason for not running a test that needs data from the servers, when no server has supplied
+    that data.
+    """
     if facts.config is not None and facts.config.dev:
         return _not_applicable("a development agent has no other servers")
     if any(one.name and not one.refusal for one in facts.servers or ()):
@@ -343,7 +350,9 @@ def _fast_path_settings(facts: Facts) -> Sequence[str]:
 
 
 def _consul_api(facts: Facts) -> Verdict:
-    """Pass whenever the agent responds: either value is valid, so this test only has notes."""
+    """Pass whenever the agent responds. Both values of the setting `consul_api` are valid, so this test only adds
+    notes.
+    """
     return _no_api(facts) if facts.api is None or facts.api.error else []
 
 
@@ -374,7 +383,7 @@ def _proxies(facts: Facts) -> Verdict:
 
 
 def _of_proxies(api: AgentStatus, faults: list[Problem]) -> Verdict:
-    """Return the problems found. If there are none and some proxies could not be read, skip the test."""
+    """Return `faults`, or NotRun if there are none but the status of some proxies could not be read."""
     return NotRun(api.proxies_skipped) if api.proxies_skipped and not faults else faults
 
 

@@ -1,7 +1,8 @@
 """Probes of the servers: whether they are reachable, how far their clocks differ, and whether they admit this node.
 
-The probe presents the agent's identity in an admission check (the `knock` protocol), for which a server writes nothing
-and does not mark the node alive. The identity is opened in a temporary directory, so the node's files are not changed.
+The probe presents the agent's certificate in a dry-run handshake (the `knock` protocol). The server says whether it
+would admit the node, but writes nothing and does not mark the node alive. The certificate and key are loaded from a
+temporary copy, so the node's files are not changed.
 """
 
 from __future__ import annotations
@@ -74,9 +75,11 @@ def ask(config: Config, peers: tuple[str, ...], config_paths: Iterable[str]) -> 
 
 
 def _lookup_uid(config: Config, config_paths: Iterable[str]) -> int | None:
-    """Return the user as whom root runs the lookups of `retry_join`; None keeps the present user.
+    """Return the user ID under which to run the `exec=` and `provider=` lookups of `retry_join`, or None for the
+    current user.
 
-    Whoever owns the configuration chooses the program, and must not become root by that.
+    The owner of the configuration chooses the program that a lookup runs. If `rostra doctor` ran that program as root,
+    the owner would gain root's permissions.
     """
     if os.geteuid() or not config.join_sources:
         return None
@@ -179,7 +182,10 @@ async def _check_admission(address: str, identity: NodeIdentity, about: Mapping[
 
 
 async def _greet(address: str, identity: NodeIdentity, protocol: str, about: Mapping[str, object]) -> ServerStatus:
-    """Connect to a server, exchange hellos, and return its status. Raises RostraError if the server refuses."""
+    """Connect to a server, exchange the protocol's hello messages, and return the server's status.
+
+    Raises RostraError if the server refuses.
+    """
     host, _, port = address.rpartition(":")
     connection, is_tls = FrameConnection(), False
     first = connection.first_frame()
@@ -212,7 +218,9 @@ async def _greet(address: str, identity: NodeIdentity, protocol: str, about: Map
 
 
 def _near(told: Any) -> tuple[tuple[str, str], ...] | None:
-    """Parse the limits that a server is close to. Return None if it is too old to report them."""
+    """Parse a server's warnings about limits that it is close to. Return None if its version is too old to
+    report them.
+    """
     try:
         return tuple((str(found)[:300], str(fix)[:300]) for found, fix, *_ in told[:16])
     except (TypeError, ValueError, KeyError):

@@ -1,14 +1,16 @@
 """Anti-entropy: make this node's rows in the catalog match the agent's local state.
 
-The pure function `plan` turns differences into commands. `AntiEntropy` runs it in rounds: after each local change, and
-when a watch shows that the catalog changed, so a service that is deregistered there comes back. Rounds never overlap,
-and each covers all changes since the last. `settled` waits for a round that began after the caller's change. The node
-is registered along with its services. The check `serfHealth` and the service `consul` belong to the servers, and are
-never touched.
+The pure function `plan` turns differences into catalog writes. `AntiEntropy` runs it in sync *rounds*: after each local
+change, and when a watch shows that the catalog changed. A service that somebody deregisters from the catalog is
+therefore registered again. Rounds never overlap, and each covers all changes since the previous round. `settled` waits
+for a round that began after the caller's change.
+
+The node is registered along with its services. The check `serfHealth` and the service `consul` belong to the servers,
+and are never touched.
 
 A round compares only the services and checks that changed (its *scope*), so its cost does not depend on how many others
 exist. Everything is compared in a *full* round (at startup, every minute, after an error or a reconnection, and to
-retry refusals), and whenever the watches contradict a recent write.
+retry writes that the servers refused), and whenever the watches contradict a recent write.
 """
 
 from __future__ import annotations
@@ -79,7 +81,7 @@ class NodeView:
 
     @classmethod
     def of(cls, node_rows: Mapping[Key, Row], check_rows: Mapping[Key, Row]) -> NodeView:
-        """Build a view from the results of the queries `catalog.node` and `health.node`."""
+        """Build a `NodeView` from the results of the queries `catalog.node` and `health.node`."""
         node = node_rows.get(("",))
         services = (read_row(ServiceRow, row) for key, row in node_rows.items() if key[0] == "s")
         checks = (read_row(CheckRow, row) for row in check_rows.values())
@@ -110,7 +112,7 @@ class Step:
 
 @dataclass(slots=True)
 class Scope:
-    """The IDs, in lower case, of the services and checks that a round compares."""
+    """The IDs, in lower case, of the services and checks that one sync round compares with the catalog."""
 
     services: set[str] = field(default_factory=set)
     checks: set[str] = field(default_factory=set)
@@ -132,7 +134,10 @@ def plan(
     is_server: bool = False,
     deferred: frozenset[str] = frozenset(),
 ) -> list[Step]:
-    """Return the writes that make `catalog` match. A check in `deferred` is not written if only its output differs."""
+    """Return the writes that make `catalog` match the local node, services and checks.
+
+    A check whose ID is in `deferred` is not written if only its output differs.
+    """
     services, checks = _of_each_id(services, checks)
     node_is_known = catalog.node is not None and _same_node(identity, catalog.node)
     due: dict[str, list[CheckRow]] = {}  # by service
@@ -157,7 +162,10 @@ def plan(
 def _of_each_id(
     services: Mapping[str, ServiceRow], checks: Mapping[str, CheckRow]
 ) -> tuple[Mapping[str, ServiceRow], Mapping[str, CheckRow]]:
-    """Keep only the last of IDs that differ by case, as the catalog does. Otherwise both would be rewritten forever."""
+    """Among services or checks whose IDs differ only by case, keep the last, as the catalog does.
+
+    Otherwise they would overwrite each other in the catalog at every sync.
+    """
     last, last_check = ({i.lower(): i for i in ids} for ids in (services, checks))
     if len(last) < len(services):
         services = {i: services[i] for i in last.values()}
@@ -297,7 +305,10 @@ class _Watches:
 
 
 class _Write(NamedTuple):
-    """A recently written row (None: removed), and the time until which it overrides the watches."""
+    """A row that the agent recently wrote to the catalog (None if it removed the row).
+
+    Until the time `until`, it is trusted over the results of the catalog watches, which may lag behind.
+    """
 
     id: str
     row: _Row | None
@@ -305,7 +316,9 @@ class _Write(NamedTuple):
 
 
 class _Written:
-    """Recent writes, overlaid on the rows of the watches, which may lag behind."""
+    """The agent's recent catalog writes, which override the results of its catalog watches while those may lag
+    behind.
+    """
 
     def __init__(self) -> None:
         self._rows: dict[tuple[str, str], _Write] = {}  # by "node", "service" or "check", and the ID in lower case
@@ -342,10 +355,10 @@ class _Written:
         self._rows[key] = _Write(row_id, row, until)
 
     def expire(self, watches: _Watches) -> bool:
-        """Forget the writes whose grace period has expired.
+        """Forget the recent writes whose grace period has expired, provided that the watches now show them.
 
-        Return False if the watches do not show one of them. Only a read can then tell whether the watches lag or
-        somebody else wrote, and `confirm` must follow.
+        Return False if the watches do not show such a write. Either they lag, or somebody else changed the row. The
+        caller must then read the catalog directly and pass the result to `confirm`.
         """
         now = time.monotonic()
         while self._due and self._due[0][0] <= now:
@@ -377,9 +390,11 @@ class _Written:
         )
 
     def confirm(self, read: NodeView, hidden_s: float | None) -> None:
-        """Extend the grace period of the writes that `read` confirms, and forget the others.
+        """Compare the recent writes with `read`, a direct read of the catalog. Extend the grace period of those that it
+        shows, and forget the others.
 
-        Pass `hidden_s` if ACLs filtered the read: a missing row is then assumed to exist for that long.
+        Pass `hidden_s` if ACLs filtered the read: a row that is missing from it is then assumed to exist for that many
+        seconds.
         """
         rows, self._rows, self._due = self._rows, {}, []
         shown = _by_folded_id(read)
@@ -395,7 +410,10 @@ class _Written:
 
 
 def _by_folded_id(picture: NodeView) -> dict[tuple[str, str], _Row]:
-    """Return the rows by type and lower-case ID, like `_Written`: a write also hides other spellings of its ID."""
+    """Index a node's rows by type ("node", "service" or "check") and lower-case ID.
+
+    `_Written` uses the same keys, because a catalog write replaces any row whose ID differs only by case.
+    """
     rows: dict[tuple[str, str], _Row] = {("node", ""): picture.node} if picture.node is not None else {}
     rows |= {("service", i.lower()): row for i, row in picture.services.items()}
     return rows | {("check", i.lower()): row for i, row in picture.checks.items()}
@@ -556,10 +574,11 @@ class AntiEntropy:
             self._retry_at = time.monotonic() + self._retry_pause_s()
 
     def _complete(self, scope: Scope, watches: _Watches) -> NodeView:
-        """Add to `scope` what `plan` needs beside the changed rows, and return the catalog's rows for all of it.
+        """Extend `scope` with the related rows that `plan` needs, and return the catalog's rows for the extended scope.
 
-        That is the node, the checks of each changed service, and the service of each check. Checks that were refused
-        are added with their service, because a round replaces all refusals of the services in its scope.
+        The related rows are the node, the checks of each changed service, and the service of each check. Checks whose
+        write the servers refused are added along with their service, because a sync round replaces the recorded
+        refusals of every service in its scope.
         """
         inventory = self.local.inventory
         services = [service for folded in scope.services for service in inventory.services_like(folded)]
@@ -581,7 +600,9 @@ class AntiEntropy:
             self._failing_since = time.monotonic()
 
     def _settle(self, change: int) -> None:
-        """Record a completed round that started after `change`, and wake the callers that wait for it."""
+        """Record that the local changes up to number `change` are synced, and wake the callers of `settled` that wait
+        for them.
+        """
         self._through = change
         self._failing_since, self._failure = None, ""
         for waiter, awaited in self._waiting.items():
@@ -589,10 +610,11 @@ class AntiEntropy:
                 waiter.set_result(None)
 
     async def _read(self, is_full: bool) -> NodeView:
-        """Read this node's rows from the servers.
+        """Read this node's rows directly from the servers.
 
-        Only a full round rewrites rows that ACLs hide from the agent's token. A round shortly after it removes obsolete
-        rows.
+        ACLs may hide rows from the agent's token. With `is_full`, hidden rows count as missing, so they are written
+        again. Otherwise the agent's recent writes are applied to the result, so that a sync shortly after a full one
+        can remove hidden rows that are obsolete.
         """
         token = self.tokens.agent
         services = await self.results.fetch(NodeServices(self.identity.name), token=token)
@@ -602,8 +624,9 @@ class AntiEntropy:
         return read if is_full else self._written.laid_over(read)
 
     async def _compare(self, catalog: NodeView, *, scope: Scope, is_full: bool) -> bool:
-        """Write the differences within `scope`. Return False if any write stays refused; that does not block the
-        others.
+        """Write the differences within `scope` to the catalog. Return False if the servers still refuse any write.
+
+        A refused write does not block the other writes.
         """
         local = self.local
         services = {one.row.id: one for i in sorted(scope.services) for one in local.inventory.services_like(i)}
@@ -649,8 +672,9 @@ class AntiEntropy:
         return not self._refusals
 
     async def _write(self, step: Step) -> str:
-        """Write one step. Return the servers' refusal, or "". Raise on leader loss or timeout, which affect all
-        writes.
+        """Send the command of `step` to the servers. Return the reason if they refuse it, or "".
+
+        If there is no leader or the write times out, raise the error, because it affects all other writes too.
         """
         service = None if step.token_of in self.local.withheld else self.local.services.get(step.token_of)
         token = self._token_for(service)
@@ -674,8 +698,11 @@ class AntiEntropy:
         return ""
 
     async def _send(self, command: Register | Deregister, caller: Caller) -> None:
-        """Write one command. Earlier releases accepted and dropped a service's locality, so during an upgrade a
-        service is registered without it rather than refused."""
+        """Send one command to the servers. If they refuse a service that has a `locality`, retry without that field.
+
+        Older servers do not support the field, and older agents silently dropped it. The retry keeps such services
+        registered during an upgrade.
+        """
         try:
             await self.servers.write(command, caller=caller)
         except Conflict:

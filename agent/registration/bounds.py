@@ -64,9 +64,10 @@ def in_commands(checks: Iterable[CheckRow]) -> Iterator[tuple[CheckRow, ...]]:
 
 
 def refuse_reserved(service_id: str, checks: Iterable[CheckSpec], *, is_server: bool, from_file: bool = False) -> None:
-    """Raise BadRequest for an ID that belongs to the leader or to the agent itself.
+    """Raise BadRequest for a service or check ID that is reserved for the servers or for the agent itself.
 
-    Files may still use the agent's check IDs, which earlier releases accepted: such checks are `renamed`.
+    With `from_file`, the agent's reserved check IDs are allowed, because earlier releases accepted them. The function
+    `renamed` gives such checks another ID.
     """
     if is_server and service_id.lower() == SERVERS_SERVICE:
         raise BadRequest(
@@ -100,9 +101,10 @@ def check_bytes(node: str, spec: CheckSpec) -> int:
 def refuse_too_large(
     node: str, service: ServiceRow | None, checks: Collection[CheckSpec], *, others: int = 0, others_bytes: int = 0
 ) -> None:
-    """Raise BadRequest, naming the limit, if a service (None: the node itself) with all its checks is too large.
+    """Raise BadRequest, naming the limit, if a service with all its checks is too large.
 
-    Besides `checks` it has `others` more, whose `check_bytes` add up to `others_bytes`.
+    If `service` is None, the checks belong to the node. `others` is the number of existing checks that are not in
+    `checks`, and `others_bytes` is their total size.
     """
     total = others_bytes
     if service is not None:

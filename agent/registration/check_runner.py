@@ -64,7 +64,11 @@ class CheckSettings(Protocol):
 
 @dataclass(eq=False, repr=False)
 class CheckRunner:
-    """Starts and stops the checks in the inventory. It announces their results; callers announce what they change."""
+    """Starts and stops the agent's health checks.
+
+    It notifies the registry's listeners of check results. A caller that adds or removes a check must notify them
+    itself.
+    """
 
     _settings: CheckSettings
     _inventory: Inventory
@@ -119,7 +123,9 @@ class CheckRunner:
         self._changes.pending.checks.add(check.row.id)
 
     def drop(self, check: LocalCheck) -> list[tuple[str, str]]:
-        """Stop and remove a check. Return its files, for the caller to delete."""
+        """Stop and remove a check. Return the (kind, ID) of its files in the data directory, for the caller to
+        delete.
+        """
         self.stop(check)
         self._inventory.remove_check(check.row.id)
         self._changes.pending.checks.add(check.row.id)
@@ -142,7 +148,11 @@ class CheckRunner:
         self._keep_state(check)
 
     def refresh_aliases(self, *service_ids: str) -> None:
-        """Recompute the aliases of these services. "" is the node, whose checks are part of every alias."""
+        """Recompute the alias checks that mirror these services.
+
+        The ID "" stands for the node and recomputes all local alias checks, because each of them includes the node's
+        checks.
+        """
         aliases = self._inventory.aliases
         targets = aliases.keys() if "" in service_ids else service_ids
         for check in [self._inventory.checks[check_id] for target in targets for check_id in aliases[target]]:

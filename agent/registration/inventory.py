@@ -1,4 +1,4 @@
-"""The services and checks of one agent, with the indexes that keep a change of one independent of all others.
+"""The services and checks of one agent, indexed so that the cost of a change does not grow with their number.
 
 `local.py` makes every change through the `put_*` and `remove_*` methods. The catalog ignores the case of IDs and the
 agent does not, so IDs are also indexed *folded* (in lower case).

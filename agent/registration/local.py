@@ -143,7 +143,10 @@ class LocalAgent:
         self._started.set()
 
     async def forget_orphans(self) -> None:
-        """Remove the stored checks of services that are gone. Call it when the configuration files are registered."""
+        """Delete the stored checks whose service no longer exists.
+
+        Call it after the services of the configuration files have been registered.
+        """
         await self._store.remove_orphans(self.checks)
 
     async def stop(self) -> None:
@@ -396,7 +399,10 @@ class LocalAgent:
 
     @_uncancellable
     async def put_back(self, services: list[LocalService], specs: list[CheckSpec]) -> None:
-        """Restore those results of `over_http` that configuration files have since replaced."""
+        """Restore the HTTP registrations that definitions from configuration files have replaced.
+
+        `services` and `specs` are what `over_http` returned before the files were registered.
+        """
         for service in services:
             if self.services.get(service.row.id) is not service:
                 own = [spec for spec in specs if spec.service_id == service.row.id]
@@ -412,9 +418,10 @@ class LocalAgent:
 
     @asynccontextmanager
     async def _change(self, *names: str) -> AsyncIterator[None]:
-        """Wait for `start`, then lock the named items ("service ID", "check ID") for one change.
+        """Wait until `start` has finished, then hold a lock for each of `names`, such as "service web" or "check ping".
 
-        Changes to different items share their disk writes. Only code between two awaits is atomic.
+        Changes under different locks run concurrently, so that they can share an fsync. They may therefore interleave
+        at any `await`.
         """
         await self._started.wait()
         async with AsyncExitStack() as held:
@@ -432,7 +439,7 @@ class LocalAgent:
         from_file: bool,
         replace_existing_checks: bool,
     ) -> None:
-        """Store the services that `_with_sidecar` returned, then make them all visible at once."""
+        """Write the validated service and its sidecar to disk, then add both to the registry in one step."""
         services: list[tuple[LocalService, list[CheckSpec]]] = []
         dropped: list[LocalCheck] = []
         for wanted, sidecar_of in parts:
@@ -468,7 +475,10 @@ class LocalAgent:
             await self._store.remove(*files)
 
     def _refuse_too_large(self, service: ServiceRow | None, specs: Sequence[CheckSpec]) -> None:
-        """Raise BadRequest if a service (None: the node) is too large with `specs` and the other checks it has."""
+        """Raise BadRequest if adding the checks `specs` to its existing checks would make a service too large.
+
+        If `service` is None, the checks belong to the node.
+        """
         service_id, inventory = service.id if service is not None else "", self.inventory
         same = (self.checks.get(check_id) for check_id in {spec.id for spec in specs})
         replaced = [check for check in same if check is not None and check.row.service_id == service_id]

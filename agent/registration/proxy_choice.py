@@ -21,8 +21,10 @@ NOMAD_PREFIX = "_nomad-"
 
 
 class ProxyChoice(NamedTuple):
-    """The proxies that one service needs. `is_apart`: it cannot share an Envoy. `at_start`: Envoy bootstrap
-    settings.
+    """The proxy programs that one service needs: the built-in proxy, Envoy, or both.
+
+    `is_apart` is true if the service needs its own Envoy process rather than a shared one. `at_start` holds the
+    settings for Envoy's bootstrap configuration.
     """
 
     has_builtin: bool = True
@@ -52,8 +54,10 @@ def settings_of(proxy: ServiceRow) -> Json:
 
 
 def uses_envoy(proxy: Json, listener: Json) -> bool:
-    """Return whether Envoy serves `listener`: an upstream of the merged `proxy`, or `proxy` itself for the
-    public one.
+    """Return whether Envoy, rather than the built-in proxy, serves a listener.
+
+    `proxy` is the registration's `proxy` block merged with the central defaults. `listener` is one of its upstreams, or
+    `proxy` itself for the public listener.
     """
     if (engine := _config(proxy).get("engine")) in ("builtin", "envoy"):
         return bool(engine == "envoy")
@@ -61,10 +65,11 @@ def uses_envoy(proxy: Json, listener: Json) -> bool:
 
 
 def divide(kind: str, proxy: Json, takes_hatches: bool, can_run_envoy: bool = True) -> ProxyChoice:
-    """Decide which proxies a service needs, and whether it gets its own Envoy.
+    """Decide whether a service needs the built-in proxy, Envoy or both, and whether it gets its own Envoy process.
 
-    Escape hatches rely on Consul's resource names, and untrusted clients can overload a gateway, so neither shares an
-    Envoy. `Expose.Checks` does not require Envoy: on a host without it, checks connect directly.
+    A proxy with escape hatches gets its own Envoy, because they rely on Consul's resource names. So does a gateway,
+    because untrusted clients can overload it. `Expose.Checks` does not require Envoy: on a host without Envoy, checks
+    connect to the application directly.
     """
     listeners = (proxy, *(proxy.get("upstreams") or ()))
     envoys = [kind != SIDECAR or uses_envoy(proxy, listener) for listener in listeners]

@@ -1,4 +1,4 @@
-"""Report this node's refused registrations to the leader, so that any agent can show them."""
+"""Tell the leader which of this node's services the servers refused to register, so that any agent can show them."""
 
 from __future__ import annotations
 

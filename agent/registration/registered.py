@@ -73,7 +73,10 @@ class LocalCheck:
         return row._replace(status=worst, output=output, definition={FLAP_SCORE: round(flaps.score(now), 1)})
 
     def shown(self, now: float) -> CheckRow:
-        """Return the row with the current flap score. The catalog keeps the score from the start of the hold."""
+        """Return the check's row with its current flap score.
+
+        The catalog's copy is not updated as often: it has the score from when flap damping began to hold the status.
+        """
         row = self.row
         return row._replace(definition={FLAP_SCORE: round(self.flaps.score(now), 1)}) if row.definition else row
 
@@ -83,7 +86,11 @@ class LocalCheck:
         self.output_timer = self.hold_timer = None
 
     def to_keep(self, wall: float) -> dict[str, object]:
-        """Return the state to restore after a restart. The flap score is not stored, so it has the undamped status."""
+        """Return the check's state to store for a restart.
+
+        The flap score is not stored, so the state has the status of the latest result, not the one that flap damping
+        holds.
+        """
         row = self.row
         if self.flaps.status != row.status:
             row = row._replace(status=self.flaps.status, output="")
@@ -97,7 +104,10 @@ class LocalCheck:
 
 @dataclass(slots=True)
 class Change:
-    """The IDs that one announced change added, replaced or removed. `proxies`: proxies whose setup may differ."""
+    """The IDs of the services and checks that one change to the registry added, replaced or removed.
+
+    `proxies` has the IDs of the proxies whose configuration the change may affect.
+    """
 
     services: set[str] = field(default_factory=set)
     checks: set[str] = field(default_factory=set)

@@ -20,11 +20,12 @@ def authorize_registration(
     services: Sequence[ServiceRow],
     checks: Iterable[CheckSpec],
 ) -> None:
-    """Raise Denied unless `can` may write everything that the registration adds or replaces.
+    """Raise Denied unless the authorizer `can` may write everything that the registration adds or replaces.
 
-    Call it after parsing, so that no spelling is missed, and under the registration's lock. A proxy is discovered under
-    its destination's name, so it needs write permission on both names. The error names only services from the request.
-    A check that runs a program runs it as the agent's user, and therefore needs `agent:write`.
+    Call it with the parsed definition, so that no alternative spelling of a field escapes the check, and while holding
+    the registration's lock. A proxy is discovered under its destination's name, so it needs write permission on both
+    its own name and that name. The error names only services from the request. A script check runs as the agent's user,
+    and therefore needs `agent:write`.
     """
     new = {row.id: row.name for row in services}
     names = {*new.values(), *(mesh_destination(row) or row.name for row in services)}

@@ -1,8 +1,8 @@
 """The ACL token that `rostra services register -create-token` gives to a service instance.
 
 Its AccessorID is derived from the node name and the service ID, so an instance never has more than one such token. The
-agent keeps the secret with the registration and never shows it. A token that still fits is kept, because deleting it
-would interrupt the instance's proxy.
+agent stores the secret with the registration and never shows it. A re-registration keeps the existing token if it has
+the required service identities, because deleting the token would interrupt the instance's proxy.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _ACCESSORS = uuid.UUID("5b0c8a52-7c1e-4f0b-9d53-2e6f41a7c9d8")
 
 @dataclass(frozen=True, slots=True)
 class ServiceToken:
-    """The token that one instance should have. `names` are those of its service identities."""
+    """The ACL token that one service instance should have. `names` are the names of the token's service identities."""
 
     accessor: str
     description: str
@@ -54,7 +54,10 @@ class ServiceToken:
         return cls(str(accessor), f"service {row.id} on node {node}", row.id, names)
 
     async def present_secret(self, local: LocalAgent, servers: Servers) -> str:
-        """Return the secret that the instance is registered with if it is this token's and still fits, or ""."""
+        """Return the secret with which the instance is registered, if it can be reused, or else "".
+
+        It can be reused if its token still exists, has this AccessorID, and has all the required service identities.
+        """
         service = local.services.get(self.service_id)
         if service is None or not service.token:
             return ""

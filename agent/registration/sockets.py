@@ -41,10 +41,11 @@ def refuse_sockets(proxy: ServiceRow, directories: Collection[str], others: Iter
 
 
 def _is_nomads(row: ServiceRow) -> bool:
-    """Whether only a proxy inside a Nomad task would use the sockets of this registration.
+    """Return whether this proxy belongs to a Nomad task: both its ID and its service's ID have Nomad's prefix.
 
-    The caller chooses both IDs, so they prove nothing about the caller. They ensure that nothing on the host runs the
-    proxy: the agent skips it because of its own ID, and `-sidecar-for` selects it only by the ID of its service.
+    The caller chooses both IDs, so they do not prove that the caller is Nomad. They do ensure that the proxy never runs
+    on the host, outside a task: the agent does not start a proxy with such an ID, and `-sidecar-for` selects a proxy
+    only by the ID of its service.
     """
     service_id = (row.proxy or {}).get("destination_service_id", "") if row.kind == SIDECAR else row.id
     return row.id.startswith(NOMAD_PREFIX) and service_id.startswith(NOMAD_PREFIX)

@@ -22,7 +22,9 @@ _WAITS = "waits_for_service"
 
 
 class RegistrationStore(Files):
-    """The file formats of services and checks, and the stored items that wait for their registration."""
+    """Reads and writes the files of services and checks, and holds loaded data until its service or check is
+    registered.
+    """
 
     def __init__(self, directory: Path | None) -> None:
         super().__init__(directory)
@@ -35,12 +37,17 @@ class RegistrationStore(Files):
         self.states = {kept.get("id", ""): kept for kept in await self.load(STATES)}
 
     def add_orphan(self, service_id: str, stored: Json, kept: Json) -> None:
-        """Keep the file contents `kept` of the check `stored` until its service is registered."""
+        """Hold the loaded check `stored` until its service is registered. `kept` is the contents of the check's file.
+
+        Files from earlier releases, which lack the marker `_WAITS`, are ignored.
+        """
         if kept.get(_WAITS):
             self.orphans.setdefault(service_id, {})[stored["id"]] = kept
 
     async def remove_orphans(self, registered: Container[str]) -> None:
-        """Delete the files of all orphans, except for the `registered` check IDs."""
+        """Delete the files of the stored checks whose service was never registered, except for the check IDs in
+        `registered`.
+        """
         orphans, self.orphans = self.orphans, {}
         gone = [i for checks in orphans.values() for i in checks if i not in registered]
         with suppress(Internal):  # the next start tries again
@@ -63,7 +70,11 @@ class RegistrationStore(Files):
         await self.save("checks", check_id, {**content, _WAITS: True})
 
     async def rename_files(self) -> None:
-        """Move the files of renamed checks, so that deregistering removes them and maintenance replaces none."""
+        """Store the checks that were renamed because of a reserved ID under their new IDs, and delete their old files.
+
+        Otherwise deregistering such a check would leave its file behind, and a maintenance check could overwrite the
+        file.
+        """
         while self.misnamed:
             stored_id, spec = self.misnamed.pop()
             try:

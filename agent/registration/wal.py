@@ -91,7 +91,10 @@ class WriteAheadLog:
             self._fd = -1
 
     def _begin(self) -> None:
-        """Rewrite the log from the changed files that still exist. Deletions are flushed first, and need no entry."""
+        """Start a new log that holds the current contents of the changed files.
+
+        The directories are synced first, which makes deletions durable, so deleted files need no entry.
+        """
         self.close()
         self._sync_folders()
         self._changed = {path for path in self._changed if path.exists()}

@@ -1,6 +1,7 @@
 """Parsers for address settings, each of which may be a go-sockaddr template.
 
-Templates are evaluated whenever the configuration is read. Their modules are imported only if there is one.
+Templates are evaluated whenever the configuration is read. The modules that evaluate them are imported only if a
+setting contains a template.
 """
 
 from __future__ import annotations
@@ -14,9 +15,9 @@ from rostra.agent.settings.tolerant import Unusable
 
 
 def expand_address(text: str, *, only_one: bool = False) -> str:
-    """Return the output of a template, or the text itself if it is none.
+    """Return the output of an address template, or the text unchanged if it is not a template.
 
-    Raises ValueError if the template is wrong, gives no address, or gives several despite `only_one`.
+    Raises ValueError if the template is invalid, gives no address, or gives several although `only_one` is set.
     """
     if "{{" not in text:
         return text
@@ -51,7 +52,10 @@ def _templated(kind: Kind, *, only_one: bool = False) -> Kind:
 
 
 def _with_fallback(kind: Kind, replacement: object, consequence: str) -> Kind:
-    """Replace a template that fails, because earlier releases started with any template in these settings."""
+    """Wrap a parser so that a template that fails gives `replacement` and a warning, instead of an error.
+
+    Earlier releases started with any template in these settings, and an upgrade must not stop the agent from starting.
+    """
 
     def read(value: Any) -> object:
         try:

@@ -129,7 +129,10 @@ def _pairs(text: str) -> dict[str, str]:
 
 
 def unknown_keys(source: JoinSource) -> list[str]:
-    """Name the keys that the provider does not have. One that may be part of a credential is not spelled out."""
+    """Return the keys of a cloud auto-join entry that its provider does not support.
+
+    A key that may be a fragment of a credential is returned as "(not shown)".
+    """
     import json
 
     provider = PROVIDERS[source.provider]

@@ -225,7 +225,11 @@ _SORT_KEYS: dict[str, Callable[[_Address], object]] = {
 
 
 def _sort(clauses: str, addresses: list[_Address]) -> list[_Address]:
-    """Sort by insertion, as Go does with short lists: `address` and `size` do not order IPv4 against IPv6."""
+    """Sort addresses by the comma-separated `clauses`.
+
+    The clauses `address` and `size` do not order IPv4 against IPv6, so the result depends on the algorithm. This uses
+    insertion sort, as Go does for short lists, to get the same order as Consul.
+    """
     names = [clause.strip().lower() for clause in clauses.split(",")]
     keys = [_one_of(_SORT_KEYS, name.lstrip("+-"), "sort order") for name in names]
     ordered: list[tuple[_Address, list[object]]] = []

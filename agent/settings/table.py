@@ -1,8 +1,9 @@
-"""The settings: each field of `Config` names its key, its flag and its meaning.
+"""The table of the agent's settings. Each field of `Config` declares its configuration keys, its flag and its help
+text.
 
-A setting with several keys lists them by precedence: specific before general, current before deprecated. The first one
-that is given anywhere applies. A new setting also needs a row in the docs, which a test compares. Consul's keys that
-Rostra does not act on are in `config/ignored.py`, each with its reason.
+A setting with several keys lists them by precedence: specific before general, current before deprecated. The first key
+in that list that is set, in any file, applies. A new setting also needs a row in the docs, which a test compares with
+this table. Consul's keys that Rostra ignores are in `config/ignored.py`, each with its reason.
 """
 
 # ruff: noqa: RUF009  (setting() returns a dataclass field)
@@ -71,7 +72,10 @@ _DOWN_POLICY = empty_as("extend-cache", one_of("extend-cache", "async-cache", "d
 
 
 class Definition(NamedTuple):
-    """A service, check or watch definition of a file: snake_case keys, checked; `where` is its file:line:column."""
+    """A service, check or watch definition from a configuration file, with validated keys in snake_case.
+
+    `where` is its file:line:column.
+    """
 
     value: dict[str, Any]
     where: str

@@ -1,11 +1,11 @@
-"""Kinds of values for settings whose every value an earlier release accepted.
+"""Lenient value parsers (`Kind`) for settings that an earlier release accepted with any value.
 
-If Consul takes a value that Rostra cannot use, the agent must still start with it. These kinds raise `Unusable` with
-a replacement that never protects less. The loader takes the replacement, and warns.
+If Consul accepts a value that Rostra cannot use, the agent must still start. These parsers then raise `Unusable` with a
+replacement value, which is never less secure than the configured value. The loader uses the replacement and warns.
 
-Earlier releases also accepted any value for the keys that they did not act on. A malformed value of such a key is
-ignored with a warning, unless the key protects something: the TLS settings of a port, `serf_lan_allowed_cidrs`,
-`acl_datacenter`, `connect.enabled` and `auto_config.enabled`.
+Earlier releases also accepted any value for the keys that they ignored. A malformed value of such a key is ignored with
+a warning, unless the key affects security: the TLS settings of a port, `serf_lan_allowed_cidrs`, `acl_datacenter`,
+`connect.enabled` and `auto_config.enabled`.
 """
 
 from __future__ import annotations
@@ -34,7 +34,9 @@ IGNORED_IF_MALFORMED = frozenset(
 
 
 class Unusable(Exception):
-    """`str(e)` says what is wrong with a value, and what applies instead: `replacement`."""
+    """Raised by a parser for a value that Rostra cannot use. The loader logs the message and uses `replacement`
+    instead.
+    """
 
     def __init__(self, message: str, replacement: object) -> None:
         super().__init__(message)
@@ -42,7 +44,10 @@ class Unusable(Exception):
 
 
 def tolerant(kind: Kind, replacement: object, consequence: str) -> Kind:
-    """Replace a wrong value. A value of the wrong type remains an error, as in Consul."""
+    """Wrap a parser so that an invalid value gives `replacement` and a warning that ends with `consequence`.
+
+    A value of the wrong type remains an error, as in Consul.
+    """
 
     def wrap(read: Callable[[_T], object]) -> Callable[[_T], object]:
         def tolerate(value: _T) -> object:
@@ -57,7 +62,7 @@ def tolerant(kind: Kind, replacement: object, consequence: str) -> Kind:
 
 
 def tolerant_texts(pattern: str, example: str) -> Kind:
-    """Drop the strings of a list that do not match."""
+    """Make a parser for a list of strings that drops the invalid strings with a warning."""
     one = shaped(TEXT, pattern, example)
 
     def read(value: object) -> tuple[str, ...]:
@@ -141,7 +146,9 @@ def whole_up_to(most: int, least: int = 0) -> Kind:
 
 
 def duration_up_to(most_s: float, default_s: float, *, may_be_zero: bool = False) -> Kind:
-    """Make a parser that replaces too long a duration with `most_s`, and too short a one with the default."""
+    """Make a parser that replaces a duration that is too long with `most_s`, and one that is too short with the
+    default.
+    """
 
     def read(value: object) -> float:
         if isinstance(value, str) and value.startswith("-"):

@@ -1,7 +1,7 @@
 """Find out which user besides root can change a configuration file, and act with that user's permissions.
 
-A configuration names files to read and programs to run. When root examines one for `rostra doctor`, it must not do more
-on the file's behalf than the file's writer could do.
+A configuration names files to read and programs to run. When `rostra doctor` runs as root, a user who can edit the
+configuration must not be able to make it read or run anything that this user could not.
 """
 
 from __future__ import annotations
@@ -28,7 +28,10 @@ ANYBODY = Writer(_NOBODY, _NOBODY)
 
 
 def writer_of(path: str) -> Writer | None:
-    """Return who can write the file or replace it, by a directory or link on its path. None means only root."""
+    """Return the user who can write the file, or can replace it through a directory or link on its path.
+
+    Return None if only root can.
+    """
     users, groups = set(), set()
     try:
         for about in _along(Path(path).absolute(), LINKS_MAX):
@@ -48,14 +51,17 @@ def writer_of(path: str) -> Writer | None:
 
 
 def common(writers: Iterable[Writer | None]) -> Writer | None:
-    """Return the one writer besides root, or ANYBODY if there are several."""
+    """Return the only non-root user among `writers`, ANYBODY if there are several, or None if there is none."""
     distinct = set(filter(None, writers))
     return ANYBODY if len(distinct) > 1 else next(iter(distinct), None)
 
 
 @contextmanager
 def acting_as(writer: Writer | None) -> Iterator[None]:
-    """Give root's process the writer's permissions for a moment. That affects all of its threads."""
+    """Switch a root process to the user and groups of `writer` for the `with` block. Do nothing if `writer` is None.
+
+    The switch affects all threads of the process.
+    """
     if writer is None:
         yield
         return

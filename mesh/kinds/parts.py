@@ -86,7 +86,10 @@ def exactly_one(names: str, message: str = "") -> Rule:
 
 
 def _alone(name: str) -> Field:
-    """Make a peering field that is refused. If it were ignored, a rule for a remote service would apply locally."""
+    """Make a cluster peering field that is an error if it is set, because Rostra does not support peering.
+
+    If the field were ignored, a rule meant for a peer's service would apply to the local service of that name.
+    """
     return Field(
         name, NAME, "Refused: there is no peering.", rule=lambda _: [f"{name} is set, but there is no peering"]
     )
