@@ -1,7 +1,9 @@
-"""The loop that runs the leader's duties, and its housekeeping of coordinates, tombstones and staged restores.
+"""The loop that runs the leader's periodic tasks (its *duties*), such as failure detection and session expiry.
 
-Each duty examines the state and proposes commands. The larger ones are `node_health.py` and `session_expiry.py`. A
-follower runs the same loop, but only reports to the leader which agents it hears.
+Each duty examines the state and proposes commands to Raft. The larger duties are in `node_health.py` and
+`session_expiry.py`. This module itself writes network coordinates, reaps tombstones and drops the chunks of abandoned
+snapshot restores. A follower runs the same loop, but only reports to the leader which agents are connected to the
+follower.
 """
 
 from __future__ import annotations
@@ -70,7 +72,10 @@ class LeaderDuties:
         ensure_roots: Callable[[], Awaitable[None]],
         duties: Iterable[Callable[[], Awaitable[None]]] = (),
     ) -> None:
-        """Run `ensure_roots` once per term and `duties` in every round. Setting `wake` starts a round early."""
+        """Set up the loop. The leader calls `ensure_roots` once per term, and each of `duties` in every round.
+
+        Setting `wake` starts a round early.
+        """
         self._node, self._wake, self.health, self.sessions = node, wake, health, sessions
         self._ensure_roots, self._duties = ensure_roots, tuple(duties)
         self._leading = False
@@ -176,7 +181,9 @@ class LeaderDuties:
                 await self._node.own_write(ReapTombstones(table=floor, below=reaped), hold_s=2)
 
     async def _drop_staged(self, now: float) -> None:
-        """Drop an abandoned staged restore, which would otherwise stay in every server's memory."""
+        """Drop the uploaded chunks of an abandoned snapshot restore, which would otherwise stay in every server's
+        memory.
+        """
         newest = next(reversed(self._node.store.tables.staged.rows), None)
         if newest != self._staged[0]:
             self._staged = newest, now

@@ -1,12 +1,12 @@
-"""The failure detector: which nodes are suspect, who probes them and how often, and when they have failed (ADR 11).
+"""The failure detector: decides which nodes are suspect, who probes them how often, and when they have failed (ADR 11).
 
-It is pure. The caller supplies the time and the servers' reports, and carries out the plans (`node_health.py`,
-`probing.py`). In each round it passes all members to `look`, in slices of any size, and then calls `plan` once.
+A node that no server has heard from recently is *suspect*, and is queued for a *trial*: a series of ROUNDS rounds of
+probes. The node has failed if it responds to none of them. The trial is repeated once if its result is in doubt: many
+nodes are silent, the node's host is still up, or the leader has stalled.
 
-    heard --silent--> suspect --its turn--> on trial --ROUNDS of probes, no response--> failed
-
-A *trial* is a series of probes. It is repeated once if its verdict is in doubt: many nodes are silent, the host is up,
-or the leader has stalled.
+The detector does no I/O. The caller (`node_health.py`) supplies the time and the servers' reports, and has `probing.py`
+send the probes. Periodically the caller passes all members to `look`, in batches of any size, and then calls `plan`
+once.
 """
 
 from __future__ import annotations
@@ -56,9 +56,10 @@ Node = tuple[str, str]
 
 
 class Round(NamedTuple):
-    """One round of probes of `member`: by the leader, and by one agent of each server in `through`.
+    """One round of probes of `member`: a direct probe by the leader, and an indirect probe per server in `through`.
 
-    `is_late` means that the verdict is near, so it matters whether the host is up.
+    Each of those servers asks one of its agents to probe. `is_late` means that the member is about to be declared
+    failed, so the leader also checks whether the member's host is up.
     """
 
     member: MemberRow
@@ -67,7 +68,9 @@ class Round(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """The probes to start and the nodes to fail. `too_many` is the number of suspects if that is implausibly large, or
+    """The probes to start and the nodes to mark as failed.
+
+    `too_many` is the number of suspects if there are so many that a network problem is the likely cause, and otherwise
     0.
     """
 
@@ -122,26 +125,28 @@ class FailureDetector:
         self._reported[server] = now, last if now - last > MISSED_S else lost
 
     def heard(self, node: Node, at: float, server: str = "") -> None:
-        """Record that a node was alive at a time. `server` is the follower that heard it, or "" if both share a
-        host.
+        """Record that `node` was alive at time `at`.
+
+        `server` is the ID of the follower that reported the node. It is "" if the leader heard the node itself, or if
+        the node is a server.
         """
         if at > self.heard_at.get(node, -math.inf):
             self.heard_at[node], self._via[node] = at, server
 
     def answered(self, node: Node, now: float) -> None:
-        """Record a response to a probe.
+        """Record that `node` responded to a probe.
 
-        If many nodes are silent, this one is looking for a server and gets time to do so. Probing them all repeatedly
-        would use the CPU that they need to reconnect.
+        If many nodes are silent, a node that responds is probably looking for a server to connect to, so it gets a
+        grace period. Probing all such nodes repeatedly would use the CPU time that they need to reconnect.
         """
         self.heard(node, now)
         if self._is_crowded:
             self._seeking[node] = now
 
     def host_is_up(self, node: Node) -> None:
-        """Record that a suspect's host is up, so its agent may be starved or restarting.
+        """Record that a suspect's host is up, so its agent may only be short of CPU or restarting.
 
-        This is ignored early in a trial, when a dead agent's socket may still linger.
+        The call is ignored during the first rounds of probes, when a dead agent's socket may still be open.
         """
         if (suspect := self._trials.get(node)) is not None and suspect.is_late:
             suspect.is_host_up = True
@@ -154,7 +159,7 @@ class FailureDetector:
             known.pop(node, None)
 
     def keep_only(self, members: Sequence[MemberRow]) -> None:
-        """Forget nodes that are no longer members, once there are many of them."""
+        """Forget the nodes that are not in `members`, but only once many such nodes have accumulated."""
         if len(self.heard_at) + len(self._expected) > 3 * len(members) + 64:
             for node in (self.heard_at.keys() | self._expected.keys()) - {(m.name, m.key_hash) for m in members}:
                 self.forget(node)
@@ -192,8 +197,10 @@ class FailureDetector:
         return alive
 
     def _excused_until(self, node: Node, fleet: int, now: float) -> float:
-        """Return when a silent node's grace period ends. It may be restarting, new to this leader, or changing
-        servers.
+        """Return the time until which a silent node is not suspected.
+
+        A node gets this grace period if it announced a restart, is new to this leader, or is reconnecting to another
+        server.
         """
         last, until = self.heard_at.get(node, -math.inf), -math.inf
         announced = self._restarting.get(node[1])
@@ -211,7 +218,8 @@ class FailureDetector:
     def plan(self, alive: int, servers: Sequence[str], now: float) -> Plan:
         """Return the probes to start and the nodes that have failed.
 
-        `alive` is the total from `look`, and `servers` are the ids of the servers whose agents can probe indirectly.
+        `alive` is the number of alive members, summed over the calls of `look`. `servers` are the IDs of the servers
+        whose agents can probe indirectly.
         """
         self._restarting = {key: since for key, since in self._restarting.items() if now < since + RESTART_S}
         too_many = self.suspects if self.suspects > max(1, alive * SUSPECTS_MAX_SHARE) else 0

@@ -1,7 +1,8 @@
-"""The health guard's timer: the leader logs which instance losses have left the window (`state/health_guard.py`).
+"""The timer of the health guard, which keeps some instances in results when too many of a service fail at once.
 
-Every server records when it first saw each loss, so a new leader holds no instance longer than the previous one would
-have.
+The guard (`state/health_guard.py`) counts the instance failures (*losses*) within a time window. When losses become
+older than the window, the leader appends a command to the Raft log that expires them. Every server records when it
+first saw each loss, so a change of leader does not delay the expiry.
 """
 
 from __future__ import annotations
@@ -25,14 +26,16 @@ TELL_EVERY_S = 10.0
 
 
 class Ages:
-    """Tracks the age of losses on this server's clock. A loss may expire late, but never early."""
+    """Tracks the age of instance failures (losses) on this server's clock. A loss may expire late, but never early."""
 
     def __init__(self) -> None:
         self._seen: deque[tuple[float, int]] = deque()  # (when, the newest loss then), oldest first
         self._newest = self._over = 0
 
     def due(self, store: Store, now: float) -> AgeLosses | None:
-        """Return the command that expires the losses older than the window, or None if there are none."""
+        """Return the command that expires the instance failures older than the health guard's window, or None if none
+        are.
+        """
         losses, seen = store.tables.losses_by_age, self._seen
         if losses and losses[-1][0] > self._newest:
             self._newest = losses[-1][0]

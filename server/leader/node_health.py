@@ -1,7 +1,7 @@
 """Keeps each node's member status and serfHealth check current, and removes nodes that leave or are revoked.
 
-Followers report which agents they hear. The leader feeds those reports to `failure_detector.py` and writes its
-verdicts to the Raft log.
+Each follower reports to the leader when it last heard from each of its agents. The leader passes those reports to
+`failure_detector.py`, and writes the resulting status changes to the Raft log.
 """
 
 from __future__ import annotations
@@ -54,14 +54,15 @@ def serf_health(alive: bool) -> dict[str, str]:
 
 
 def is_unused(member: MemberRow) -> bool:
-    """Return whether a name was enrolled but never used. A real agent reports its trust anchors right after
-    enrolling.
+    """Return whether a client node enrolled its name but never ran as an agent.
+
+    A real agent reports which CA certificates it trusts (`member.anchors`) right after enrolling.
     """
     return member.role == "client" and not member.voter and not member.anchors
 
 
 class NodeHealth:
-    """The health of all nodes, as this server reports it to the leader or, as the leader, decides it."""
+    """Tracks which nodes are alive. A follower reports its connected agents; the leader decides each node's status."""
 
     def __init__(
         self,
@@ -75,10 +76,11 @@ class NodeHealth:
         remove_server: Callable[[str], Awaitable[object]],
         is_leaving: Callable[[str], bool],
     ) -> None:
-        """Take `wake`, which asks the duty loop for another round, and the sources of evidence.
+        """Store the callbacks that this class needs.
 
-        `sessions` is `Agents.ages`, `start_round` starts `Probing.carry_out`, and `has_agent` tells whether an agent
-        has ever run on this host.
+        `wake` makes the leader's task loop run again early. `sessions` (`Agents.ages`) lists the connected agents and
+        the seconds since each was heard. `start_round` starts a round of probes (`Probing.carry_out`). `has_agent`
+        tells whether an agent has ever run on this host.
         """
         self._node, self._wake, self._sessions, self._probe = node, wake, sessions, probe
         self._remove_server, self._is_leaving = remove_server, is_leaving
@@ -96,7 +98,7 @@ class NodeHealth:
         self._refused_until: dict[str, float] = {}  # by member name
 
     def became_leader(self, now: float) -> None:
-        """Discard what was learned in an earlier term, and start the grace period."""
+        """Discard what was learned in an earlier term, and start the grace period in which agents may reconnect."""
         self._looked_at = 0
         self._liveness.begin(now)
         self._followers.clear()
@@ -111,10 +113,10 @@ class NodeHealth:
         self.heard_ago((node, 0.0) for node in nodes)
 
     def heard_ago(self, ages: Iterable[tuple[Node, float]], server_id: str = "") -> None:
-        """Record how many seconds ago this server, or the follower `server_id`, heard each node's agent.
+        """Record how many seconds ago this server, or the follower `server_id`, heard from each node's agent.
 
-        The key is "" for the agent on a server's own host, and in reports of older versions. An agent whose key does
-        not own the name is ignored.
+        Each item of `ages` is ((node name, key hash), seconds). The key hash is "" for the agent on a server's own
+        host, and in reports from older versions. An item is ignored if its node name is bound to another key.
         """
         now = self._node.clock()
         members = self._node.store.tables.members.rows
@@ -155,8 +157,9 @@ class NodeHealth:
         log.info("node force-left", node=name, pruned=prune)
 
     async def revoke(self, name: str) -> None:
-        """Revoke a node's key, whether it is alive or not, and delete the token from its join. Raises NotFound or
-        Conflict.
+        """Revoke a node's key, even if the node is alive, and delete the ACL token that its agent got when it joined.
+
+        Raises NotFound or Conflict.
         """
         node = self._node
         member = node.store.tables.members.get(name)
@@ -176,7 +179,7 @@ class NodeHealth:
     async def leave(self, name: str, key_hash: str) -> None:
         """Remove a node that is leaving gracefully. Idempotent. Raises Conflict for a server that the quorum needs.
 
-        The last voter is not removed, because its disk holds the cluster.
+        The last voter is not removed, because it has the only copy of the cluster's data.
         """
         node = self._node
         member = node.store.tables.members.get(name)
@@ -189,7 +192,9 @@ class NodeHealth:
         log.info("node has left", node=name)
 
     def expect_restart(self, key_hash: str) -> None:
-        """Give a node's agent time to restart, which on a busy host takes longer than the failure detector allows."""
+        """Give a node's agent a grace period to restart. On a busy host, a restart can outlast the failure detection
+        time.
+        """
         self._liveness.expect_restart(key_hash, self._node.clock())
 
     async def _take_out(self, member: MemberRow, *, prune: bool) -> None:
@@ -262,10 +267,10 @@ class NodeHealth:
         return server_id == self._node.node_id or ((peer := self._node.peer(server_id)) is not None and peer.open)
 
     def _hear_servers(self) -> None:
-        """Feed the servers' own liveness to the failure detector.
+        """Tell the failure detector which server processes are reachable.
 
-        A server's node is alive if its agent is. The server process stands in only on a host where no agent has ever
-        run.
+        Normally a server's node counts as alive only if the agent on that host is alive. If no agent has ever run on
+        the host, a reachable server process is enough.
         """
         node = self._node
         for server in node.raft.members if node.raft is not None else ():
@@ -296,8 +301,8 @@ class NodeHealth:
 
     @contextlib.contextmanager
     def _refusals_of(self, member: MemberRow) -> Iterator[None]:
-        """Log a refused write about one node, such as a name conflict in the catalog, so that it stops no other
-        duty.
+        """Catch and log a refused write about `member`, such as a name conflict, so that the leader's other tasks
+        continue.
         """
         try:
             yield
@@ -342,7 +347,9 @@ class NodeHealth:
         return check is not None and check.status == "passing"
 
     async def _judge(self, alive: int) -> None:
-        """Start probes of suspects in the background, and fail the nodes whose trial has ended."""
+        """Start probes of suspect nodes in the background, and mark as failed the nodes that answered none of their
+        probes.
+        """
         node = self._node
         servers = [one for one, (_, has_witnesses) in self._followers.items() if has_witnesses and self._is_up(one)]
         plan = self._liveness.plan(alive, [node.node_id, *servers], node.clock())
@@ -427,9 +434,10 @@ class NodeHealth:
         await self._node.own_write(ForgetNode(name=member.name), hold_s=2)
 
     async def remove_restored_nodes(self, now: float) -> None:
-        """Deregister the nodes of a restored snapshot that are not members.
+        """After a snapshot restore, deregister the catalog nodes that are not members of this cluster.
 
-        Nothing monitors them, so their services would pass forever. Nodes without serfHealth are external and are kept.
+        No agent runs their checks, so their services would stay passing forever. Nodes without a serfHealth check are
+        external nodes and are kept.
         """
         tables = self._node.store.tables
         replaced = tables.replaced.rows.get("", 0)

@@ -1,9 +1,10 @@
-"""Carries out a round of probes: the leader's own, and indirect ones by agents that may reach what it cannot.
+"""Probes nodes that may have failed: directly from the leader, and indirectly through agents.
 
-Some agents keep a stream open to their server and act as its indirect probers (*witnesses*). Only the leader orders
-probes, only of members, and through the servers. A prober returns the suspect's signature or nothing
-(`runtime/tls/liveness_proof.py`). So it can neither vouch for a dead node nor accuse a live one, and nobody learns what
-else listens at an address. `failure_detector.py` makes the decisions.
+An agent may reach a node that the leader cannot. So some agents keep a stream open to their server and act as its
+indirect probers (*witnesses*). Only the leader requests probes, only of members, and always through the servers. A
+prober returns either a signature by the probed node or nothing (`runtime/tls/liveness_proof.py`). So a prober cannot
+make a dead node look alive or a live node look dead, and probes cannot be used to scan other ports.
+`failure_detector.py` decides which nodes to probe.
 """
 
 from __future__ import annotations
@@ -30,9 +31,10 @@ from rostra.wire.rpc import ServedBytes
 
 
 class Probing:
-    """Direct and indirect probes, with their RPC methods in `table`.
+    """Sends direct and indirect probes. `table` holds the RPC methods for indirect probes.
 
-    `is_heard` tells whether an agent is alive, because a network partition ends no stream.
+    `is_heard(peer)` tells whether a probing agent was heard from recently. Its open stream does not show that, because
+    a stream stays open during a network partition.
     """
 
     def __init__(
@@ -91,7 +93,9 @@ class Probing:
         return server and await PROBE_INDIRECTLY.call(server, {"name": member.name, "nonce": nonce})
 
     async def ask(self, peer: Peer, args: ProbeRequest, caller: Caller | None) -> bytes:
-        """Have one of this server's probers probe a member. Return the member's proof, or b""."""
+        """Have an agent of this server probe a member. Return the member's signed proof of liveness, or b"" if there is
+        none.
+        """
         if peer.role != "server":
             raise Denied("only servers may request a probe")
         member, nonce = self._node.store.tables.members.get(args["name"]), args["nonce"]
@@ -121,8 +125,9 @@ class Probing:
             self._awaited.pop((witness, nonce), None)
 
     async def orders(self, peer: Peer, args: NoArguments, caller: Caller | None, stream: ServedBytes) -> Done:
-        """Stream probe orders, [address, port, key hash, nonce], to an agent. Ends at once if there are enough
-        probers.
+        """Stream probe requests, [address, port, key hash, nonce], to an agent that offers to probe other nodes.
+
+        The stream ends at once if this server has enough probing agents.
         """
         if not self._rota.add(peer.name):
             return ()
@@ -136,7 +141,7 @@ class Probing:
         return ()
 
     async def proof(self, peer: Peer, args: ProbeProof, caller: Caller | None) -> Done:
-        """Accept the proof that a prober received. A proof that was not requested from that prober is dropped."""
+        """Accept the signed proof of liveness that an agent got from a probed node. An unrequested proof is dropped."""
         proof = args["proof"]
         if type(proof) is not bytes or len(proof) > PROOF_BYTES_MAX:
             raise BadRequest(f"a proof has {PROOF_BYTES_MAX} bytes at most")

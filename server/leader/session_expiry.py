@@ -26,16 +26,17 @@ def plan_expired(sessions: Iterable[SessionRow], seen: Mapping[str, float], now:
 
 
 class SessionExpiry:
-    """The leader's session timers. `wake` asks the duty loop for another round."""
+    """The leader's session TTL timers. `wake` makes the leader's task loop run again early."""
 
     def __init__(self, node: ServerNode, wake: Callable[[], None]) -> None:
         self._node, self._wake = node, wake
         self._renewed: dict[str, None] = {}
 
     def renew(self, session_id: str) -> SessionRow | None:
-        """Restart a session's timer, and return its row or None. The next round replicates the renewal.
+        """Restart a session's TTL timer and return the session's row, or None if the session does not exist.
 
-        The caller must have confirmed the leader's lease.
+        `log_renewals` later writes the renewal to the Raft log. The caller must have checked that this server holds the
+        leader lease.
         """
         if not self._node.is_leader:
             raise NoLeader
@@ -62,7 +63,7 @@ class SessionExpiry:
         return cast(LockState, {**about, "ends_in_ms": ends_in_ms, "closed_ms": closed_ms})
 
     async def log_renewals(self) -> None:
-        """Write the renewals since the last round to the Raft log."""
+        """Write the session renewals since the previous call to the Raft log."""
         if self._renewed:
             ids, self._renewed = tuple(self._renewed), {}
             await self._node.own_write(RenewSessions(ids=ids), hold_s=2)

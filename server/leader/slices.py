@@ -1,4 +1,4 @@
-"""Limits that keep each step of a leader duty short, however large the cluster is."""
+"""Batch sizes that keep the leader's periodic tasks from blocking the event loop, however large the cluster is."""
 
 from __future__ import annotations
 

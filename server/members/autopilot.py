@@ -1,9 +1,9 @@
 """Autopilot: the leader tracks the servers' health, promotes stable learners and removes dead servers.
 
-`is_healthy`, `update_health` and `plan` are pure: they turn observations of the servers into health and next steps.
-`Autopilot` runs them periodically, and carries out the steps through the roster, one configuration change at a time.
-Rules and names follow Consul's, with one difference: a dead voter is not removed while that would gain nothing, so a
-server that merely restarts can vote again at once.
+`is_healthy`, `update_health` and `plan` are pure functions that compute each server's health and the next steps.
+`Autopilot` calls them periodically, and carries out the steps through `roster.py`, one Raft configuration change at a
+time. Rules and names follow Consul's, with one difference: a dead voter is removed only if that shrinks the quorum or a
+new server needs its name. So a server that merely restarts usually keeps its vote.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ def plan(
     now: float,
     invited: Collection[str] = (),
 ) -> list[Step]:
-    """Return the next steps, most useful first. The roster checks each again before carrying it out.
+    """Return the promotions, removals and admissions to carry out, in that order. `Roster` validates each step again.
 
     `invited` holds the key hashes of nodes that joined with a server join token.
     """
@@ -163,8 +163,9 @@ def was_removed(waiting: Waiting, row: MemberRow | None) -> bool:
 
 
 def is_returning(waiting: Waiting, row: MemberRow | None) -> bool:
-    """Return whether autopilot removed this server while it was dead. One that an operator removed has status
-    "left".
+    """Return whether the waiting server is a former member that autopilot removed while it was dead.
+
+    Such a server's row has the status "failed", whereas removal by an operator sets "left".
     """
     return (
         row is not None

@@ -1,19 +1,19 @@
-"""Bootstrap: empty servers form exactly one cluster despite crashes and lost messages, or ask to join an existing one.
+"""Bootstrap: servers without data form exactly one cluster despite crashes and lost messages, or join an existing one.
 
-Servers exchange hellos until `expect` empty servers see each other. The one with the lowest node id proposes the
-cluster (its id and members). A proposal is *committed* once every member has stored it on disk, and any server that
-learns this may announce it. A member never retracts its response: it holds a proposal until that is known to be dead,
-or refuses it permanently. So a proposal cannot be both complete and dead, and a server is never in two clusters:
+Servers exchange hello messages until `bootstrap_expect` empty servers see each other. The server with the lowest node
+id then proposes a cluster (an id and a member list). Each member either stores the proposal on disk or refuses it
+permanently. The proposal is *committed* once every member has stored it, and any server that learns this may announce
+it. A member discards a stored proposal only when it can never be committed. So a server is never in two clusters:
 
-    empty ──prepare──► holds P ──all members hold P──► committed (permanent; read from disk at each start)
+    empty ──prepare──► stores P ──all members store P──► committed (permanent; read from disk at each start)
       ▲                   │
       └──a member refused P permanently, or is in another cluster──┘
 
-An empty server that sees an existing cluster never bootstraps one. It repeats a join request ("bootstrap.join", see
-`roster.py`) until that cluster's configuration includes it. It then stores that configuration as committed.
+An empty server that sees an existing cluster never bootstraps another. It repeats a join request ("bootstrap.join", see
+`roster.py`) until that cluster's Raft configuration includes it, and then stores that configuration as committed.
 
-`BootstrapProtocol` (bootstrap_protocol.py) makes the decisions and is pure; `Bootstrap` owns the file, the RPCs and the
-clock. `server/run.py` calls `run`, and the RPC dispatcher calls `handle`. TLS has already authenticated the peers.
+`BootstrapProtocol` (bootstrap_protocol.py) makes the decisions and does no I/O; `Bootstrap` owns the file, the RPCs and
+the clock. `server/run.py` calls `run`, and the RPC dispatcher calls `handle`. TLS has already authenticated the peers.
 """
 
 import asyncio
@@ -139,7 +139,9 @@ class Bootstrap:
         return self._protocol.hello()
 
     def join_request(self) -> dict[str, object]:
-        """Return the arguments of a join request, which also serves to check that this server is still a member."""
+        """Return the arguments of a join request. A member also sends this request, to check that it has not been
+        removed.
+        """
         return self._protocol.join_request()
 
     def handle(self, kind: str, args: Mapping[str, object], peer_key_hash: str) -> dict[str, object]:
@@ -199,7 +201,9 @@ class Bootstrap:
         return membership
 
     def _settle(self, all_tried: bool) -> BootstrapPlan:
-        """Plan repeatedly until the plan has nothing more to store."""
+        """Compute the next plan and store its state on disk, repeating until the state is stable. Return the
+        last plan.
+        """
         protocol = self._protocol
         if protocol.update_visible(self._now()):
             self._schedule_hellos()
@@ -270,7 +274,10 @@ class Bootstrap:
                 state.due = -1.0
 
     async def _announce_commit(self, membership: Membership, call: Ask, tasks: Tasks) -> None:
-        """Announce the commit, which saves the others a round. A server that misses it learns from the next hello."""
+        """Tell the other members that the proposed cluster is committed, so that they need not wait for the next hello.
+
+        A server that misses the announcement learns of the commit from that hello.
+        """
         protocol = self._protocol
 
         async def tell(member: ServerInfo) -> None:
@@ -286,9 +293,7 @@ class Bootstrap:
             await asyncio.wait([tasks.start(f"commit {m.name}", tell(m)) for m in others], timeout=0.5)
 
     def _addresses(self, given: Iterable[str]) -> list[str]:
-        """Return the addresses to send hellos to: the candidates, the known peers, and the servers that those
-        report.
-        """
+        """Return the addresses to send hellos to: `given`, the known peers, and the servers that those peers know."""
         peers = list(self._protocol.peers.values())
         heard = [p.address or p.info.host_port for p in peers]
         covered = {p.info.host_port for p in peers if p.address}

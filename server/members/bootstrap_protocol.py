@@ -1,6 +1,6 @@
-"""The pure bootstrap protocol: which server proposes a cluster, how each responds, and when it is committed.
+"""The decisions of the bootstrap protocol: which server proposes a cluster, how the others respond, and when to commit.
 
-`bootstrap.py` explains the rules, and owns the file, the RPCs and the clock.
+This module does no I/O. `bootstrap.py` explains the rules, and owns the file, the RPCs and the clock.
 """
 
 import math
@@ -88,7 +88,11 @@ class BootstrapPlan:
 
 
 class BootstrapProtocol:
-    """The bootstrap decisions of one server. It changes only its view of its peers; the owner sets `stored`."""
+    """Makes the bootstrap decisions of one server, without I/O.
+
+    It keeps track of the peers in memory. Its methods return the state to persist; the caller writes that state to disk
+    and then assigns it to `stored`.
+    """
 
     def __init__(
         self,
@@ -174,7 +178,9 @@ class BootstrapProtocol:
         return any(m is not None and m.cluster_id == cluster_id for m in (self.stored.prepared, self.stored.committed))
 
     def update_visible(self, now: float) -> bool:
-        """Update the set of visible servers. Return True if it changed, so that the others should be told."""
+        """Update the set of servers that responded recently. Return True if it changed, so the caller should tell the
+        peers.
+        """
         sees = frozenset(k for k, p in self.peers.items() if self._is_fresh(p, now))
         changed = sees != self._sees
         self._sees = sees
@@ -405,7 +411,7 @@ class BootstrapProtocol:
         return BootstrapPlan(replace(self.stored, prepared=proposal), (), tuple(remarks))
 
     def _obstacles(self, now: float) -> tuple[list[Remark], bool]:
-        """Return the problems to tell an operator about, and whether this server may propose in spite of them."""
+        """Return the problems to log for the operator, and whether this server may still propose a cluster."""
         remarks: list[Remark] = []
         may_propose = True
 

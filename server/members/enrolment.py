@@ -1,10 +1,11 @@
-"""Binds each node name to a key. Every agent's hello is checked here before any request is served.
+"""Enrolment: binds each node name to the node's key. Every connecting agent is checked here before it is served.
 
-The Raft log binds a name to the first key that presents it. `enrolment_problem` predicts a refusal, so that a node that
-keeps retrying writes nothing. A name passes to another key only when its holder is gone: it has failed, is connected to
-no server, and does not respond to a probe. A join token for that exact name skips the wait, unless the holder proves to
-be alive (`displace_holder`). Anyone with `encrypt` may enrol, so new names are rate limited (`EnrolmentLimiter`) and
-unused names are capped. The endpoint, `methods/join.py` and `roster.py` call this module.
+The Raft log binds a name to the first key that presents it. `enrolment_problem` checks in advance whether the state
+machine would refuse the binding, so that a node that keeps retrying adds no log entries. A name passes to another key
+only when its current holder has failed, is connected to no server, and does not respond to a probe. A node with a join
+token for that exact name need not wait for the holder to fail, unless the holder proves to be alive
+(`displace_holder`). Anyone who knows the `encrypt` key may enrol, so new names are rate limited (`EnrolmentLimiter`)
+and the number of unused names is capped. The RPC endpoint, `methods/join.py` and `roster.py` call this module.
 """
 
 from __future__ import annotations
@@ -93,9 +94,10 @@ class Enrolment:
         self._refused: dict[tuple[str, str], tuple[float, str]] = {}
 
     async def enrol(self, peer: Peer, *, gone: str = "") -> None:
-        """Bind a node's name to its key on first sight, and refuse any other key. Raises Conflict or NoLeader.
+        """Bind a new node name to the peer's key, or check an existing binding. Raises Conflict or NoLeader.
 
-        `gone` is the key hash of a holder that `displace_holder` has displaced; that holder is not probed again.
+        `gone` is the key hash of the name's previous holder, if `displace_holder` has just marked that node as failed.
+        That node is not probed again.
         """
         s, about = self._settings, self._about(peer)
         if peer.local:
@@ -174,8 +176,9 @@ class Enrolment:
         return None if known is None or known.key_hash == peer.key_hash or known.voter else known
 
     async def _why_it_stays(self, known: MemberRow, peer: Peer) -> str:
-        """Return why the name's holder must not be displaced, or "": it is alive, or the new node would be refused
-        anyway.
+        """Return why `peer` may not take over the node name of `known`, or "" if it may.
+
+        It may not if `known` is alive, or if `peer` conflicts with another live node.
         """
         if where := await self._sign_of_life(known, SILENT_S):  # a host without power leaves connections open
             return _in_use(known, where)
@@ -230,10 +233,10 @@ class Enrolment:
         self._unused += 1
 
     async def _sign_of_life(self, member: MemberRow, within_s: float = math.inf) -> str:
-        """Return evidence that the name's holder is alive, or "".
+        """Return a phrase that says how `member` is known to be alive, or "" if there is no sign of life.
 
-        A failed node can be alive: its agent may have stalled, or its server may be unable to reach the leader. A
-        connection is evidence if it was used in the last `within_s` seconds.
+        A node that is marked failed can still be alive: its agent may have stalled, or its server may be unable to
+        reach the leader. A connection to a server counts only if it was used in the last `within_s` seconds.
         """
         if self._holds(member.name, member.key_hash, within_s):
             return f"has a connection to server {self._node.name}"
@@ -279,8 +282,9 @@ class Enrolment:
 
 
 def enrolment_problem(tables: Tables, name: str, node_id: str, key_hash: str) -> str:
-    """Return why the state machine would refuse this name and node id, or "". This keeps refusals out of the
-    Raft log.
+    """Return why the state machine would refuse this name and node id, or "".
+
+    Checking first keeps commands that would be refused out of the Raft log.
     """
     known = tables.members.get(name)
     if known is not None and known.key_hash != key_hash and (known.voter or known.status == "alive"):

@@ -1,10 +1,10 @@
-"""Records each incarnation (start) of a server, to detect a data directory that is partly lost or outdated.
+"""Records each start (*incarnation*) of a server, to detect a data directory that is partly lost or outdated.
 
-A server's votes and acknowledgements are in its Raft log, and other servers rely on them. So it stores a record beside
-its key (`tls/lived.json`) with its identity, its recent processes, and the journal position up to which everything is
-on disk. A copy is beside the log (`server/lived.json`), so each part of the directory vouches for the other. The server
-refuses to start if a recorded part is missing, or if the journal ends before the recorded position. It updates the
-position every few seconds and when it stops.
+Other servers rely on the votes and acknowledged entries in this server's journal (its Raft log on disk). So the server
+keeps a record in `tls/lived.json`, beside its key. The record has the server's identity, a random ID for each recent
+start, and the position up to which the journal is durable. A copy is in `server/lived.json`, beside the journal, so
+that the loss of either subdirectory is noticed. The server refuses to start if a recorded part is missing, or if the
+journal ends before the recorded position. The position is updated every few seconds and at shutdown.
 
 If the whole directory is an old copy, only the other servers can detect that (`raft/peer_history.py`).
 """
@@ -36,7 +36,7 @@ FORMAT = 1
 
 @dataclass(frozen=True, slots=True)
 class IncarnationRecord:
-    """The content of `lived.json`. The journal was on disk up to `place`."""
+    """The content of `lived.json`: a server's identity, its starts, and the durable end of its journal (`place`)."""
 
     cluster_id: str
     node_id: str
@@ -44,17 +44,19 @@ class IncarnationRecord:
     key_hash: str
     starts: int = 0
     place: Position = START_POSITION
-    lineage: tuple[str, ...] = ()  # random ids of the server's latest processes
+    lineage: tuple[str, ...] = ()  # a random id for each of the server's latest starts
 
 
 class Incarnation:
-    """The incarnation records of one data directory, as the running process reads and updates them."""
+    """Holds this server's record of its starts and its durable journal position, and writes both copies of
+    `lived.json`.
+    """
 
     def __init__(self, directory: Path, record: IncarnationRecord | None) -> None:
         self._beside_key, self._beside_log = paths(directory)
         self._record = record
         self._writing = threading.Lock()  # the final write at a stop can overlap an earlier one
-        #: The number of this start, and the ids of the latest processes, ending with this one.
+        #: The number of this start, and the ids of the latest starts, ending with this one.
         self.starts = 1 + (record.starts if record is not None else 0)
         previous = record.lineage if record is not None else ()
         self.lineage = (*previous, uuid.uuid4().hex[:12])[-LINEAGE_MAX:]
@@ -84,15 +86,15 @@ class Incarnation:
 
 
 def paths(directory: Path) -> tuple[Path, Path]:
-    """Return the paths of both records: beside the key, and beside the Raft log."""
+    """Return the paths of the two copies of `lived.json`: beside the node key, and beside the Raft log."""
     return directory / "tls" / FILE_NAME, directory / "server" / FILE_NAME
 
 
 def read_incarnation(directory: Path, stored: Stored, *, has_log: bool) -> Incarnation:
-    """Read the records of earlier incarnations and check the data directory against them. Changes nothing.
+    """Read the records of this server's earlier starts, and check the data directory against them. Changes nothing.
 
-    `stored` is the content of bootstrap.json, and `has_log` tells whether a journal exists. Raises UnusableData if a
-    part of the directory is missing, outdated or another server's.
+    `stored` is the content of bootstrap.json, and `has_log` tells whether a Raft log exists on disk. Raises
+    UnusableData if a part of the directory is missing, is outdated or belongs to another server.
     """
     beside_key, beside_log = paths(directory)
     first, first_wrong = _read(beside_key)
@@ -129,7 +131,7 @@ def read_incarnation(directory: Path, stored: Stored, *, has_log: bool) -> Incar
 
 
 def _check_parts(directory: Path, record: IncarnationRecord, stored: Stored, has_log: bool) -> None:
-    """Check that every part that the record names exists and matches it."""
+    """Raise UnusableData unless bootstrap.json, the Raft log, the node id and the node key exist and match `record`."""
 
     def refuse(what: str, problem: str) -> UnusableData:
         return UnusableData(
@@ -153,7 +155,10 @@ def _check_parts(directory: Path, record: IncarnationRecord, stored: Stored, has
 
 
 def _check_identity(directory: Path, cluster: Membership | None) -> None:
-    """Check, for a directory without records, that its node id and key belong to one member of its cluster."""
+    """Raise UnusableData unless the directory's node id and key belong to the same member of `cluster`.
+
+    This is the check for a directory without `lived.json`.
+    """
     if cluster is None:
         return
 
@@ -202,7 +207,10 @@ def recovery_hint(node_id: str, name: str, directory: Path) -> str:
 
 
 def accept(directory: Path, place: Position) -> None:
-    """Lower the recorded positions to `place`, after an operator has accepted the data loss. Raises OSError."""
+    """Lower the journal position in both `lived.json` files to `place`, after an operator has accepted the data loss.
+
+    Raises OSError.
+    """
     for path in paths(directory):
         record = _read(path)[0]
         if record is not None and record.place > place:
@@ -210,7 +218,7 @@ def accept(directory: Path, place: Position) -> None:
 
 
 def noted_places(directory: Path) -> list[Position]:
-    """Return the journal positions in the records."""
+    """Return the durable journal position that each readable copy of `lived.json` records."""
     notes = [_read(path)[0] for path in paths(directory)]
     return [record.place for record in notes if record is not None]
 

@@ -1,11 +1,11 @@
-"""Lets a server prove that it is one to a server whose Raft configuration is too old to include it.
+"""Lets a server prove that it belongs to the cluster, to a peer whose Raft configuration is too old to list it.
 
 A server that was down while the others were replaced may find none of the servers that it knows. A node certificate
-proves an identity, but not that the node is a server. Only current and past servers hold the cluster CA's key, which is
-in the Raft log. So a server presents its configuration with a proof made with that key and bound to its own TLS key,
-which makes the proof useless to anyone else. While the receiver has no leader, it accepts Raft messages from the sender
-(`RaftLog.introduce`) but does not count its vote: only the log decides membership. The functions are pure; `roster.py`
-and `rediscovery.py` call them.
+proves an identity, but not that the node is a server. Only current and past servers hold the cluster CA's private key,
+which is in the Raft log. So a server sends an *introduction*: its Raft configuration and an HMAC made with the CA key.
+The HMAC covers the sender's TLS key, so no other node can replay it. While the receiver has no leader, it then accepts
+the sender's Raft messages (`RaftLog.introduce`) but does not count its vote, because only the Raft log decides
+membership. The functions are pure; `roster.py` and `rediscovery.py` call them.
 """
 
 from __future__ import annotations
@@ -19,14 +19,18 @@ _PURPOSE = "rostra: this key is a server's, 1"
 
 
 def introduce(membership: Membership, key_hash: str, ca_key_pem: str) -> dict[str, object]:
-    """Return {membership, proof}, which the server with this key adds to its "bootstrap.join" request."""
+    """Return the fields {membership, proof} with which the server that has `key_hash` proves that it is a server.
+
+    The server adds them to its "bootstrap.join" request.
+    """
     return {"membership": dump_membership(membership), "proof": _proof(membership.cluster_id, key_hash, ca_key_pem)}
 
 
 def introduced(
     message: Mapping[str, object], key_hash: str, *, me: str, cluster_id: str, ca_key_pem: str
 ) -> Membership | None:
-    """Verify an introduction from the server with the TLS-verified `key_hash`, and return its membership.
+    """Verify that the sender of `message`, with the TLS-verified `key_hash`, is a server. Return the membership it
+    sent.
 
     Return None if the proof is invalid, or if the membership lacks the sender or `me` (a key hash). Raises BadRequest
     for a malformed membership.

@@ -1,12 +1,13 @@
 """Finds the cluster again after this server or others have changed address, and detects this server's removal.
 
-A server is identified by its key, so one that starts with a new address tells the leader. A server without a leader
-queries the addresses in its configuration, those of `retry_join`, and those that other servers were heard from. The
-responses tell it where the servers are, which belong to the cluster, and whether it still does. A server that has a
-leader but cannot reach a member does the same periodically, because both may have moved.
+A server is identified by its key, so a server that starts with a new address only has to report that address to the
+leader. A server without a leader queries the addresses in its Raft configuration, the `retry_join` addresses, and the
+addresses from which other servers have contacted it. The responses give the current members and their addresses, and
+show whether this server is still a member. A server that has a leader but cannot reach some member also queries
+periodically, because both servers may have moved.
 
-A request or response is trusted only if it comes from a key that this server already accepts, or from one that proves
-to be a server's (`introduction.py`). Addresses are only hints.
+A request or response is trusted only if its sender's key is already accepted, or if the sender proves that it is a
+server (`introduction.py`). Addresses are only hints.
 """
 
 from __future__ import annotations
@@ -40,9 +41,9 @@ SEARCH_EVERY_S = 5.0
 
 
 class Rediscovery:
-    """The rediscovery loop of one server.
+    """The loop in which a server reports its own new address and searches for servers that it cannot reach.
 
-    `ask` calls a bootstrap verb on the server at an address, and `join_request` returns the arguments for that call.
+    `ask` sends a bootstrap RPC to the server at an address, and `join_request` returns the arguments for that RPC.
     `moved` and `accept_introduction` are the methods of `Roster`. `introduce` makes Raft accept messages from
     additional servers.
     """
@@ -109,8 +110,8 @@ class Rediscovery:
         return now - self._follows_since > SETTLED_S
 
     def misses_others(self) -> bool:
-        """Return whether the leader or a member has been out of reach for ALONE_S, so that more addresses would
-        help.
+        """Return whether the leader or another server has been unreachable for ALONE_S, and so may have a new
+        address.
         """
         return self._now() - self._all_reachable_at > ALONE_S
 

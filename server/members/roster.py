@@ -1,9 +1,9 @@
 """Changes to the cluster's list of servers: admission, promotion, address changes and removal.
 
-Only the leader changes the list, one change at a time. A new server repeats a join request ("bootstrap.join"), and
-learns only who leads until an operator admits it. It is identified by its TLS-verified key. The list itself is the Raft
-configuration (`raft/configuration.py`); `sync_rows` keeps the member rows in the state, and the names that they own, in
-step with it. The RPC dispatcher, RPC methods and `autopilot.py` call this module.
+The list is the Raft configuration (`raft/configuration.py`). Only the leader changes it, one change at a time. A new
+server, identified by its TLS-verified key, repeats a join request ("bootstrap.join"). Until it is admitted, the
+responses tell it only which server is the leader. `sync_rows` updates the state store's member rows, which reserve the
+servers' node names, to match the configuration. The RPC dispatcher, RPC methods and `autopilot.py` call this module.
 """
 
 from __future__ import annotations
@@ -182,14 +182,18 @@ class Roster:
         }
 
     def introduction(self) -> dict[str, object]:
-        """Return this server's introduction (`introduction.py`), for a peer that may not know it yet."""
+        """Return this server's member list and its proof of being a server (`introduction.py`), or {} if it has none
+        yet.
+
+        They are sent to a peer whose Raft configuration may not list this server.
+        """
         raft, ca_key_pem = self._node.raft, self._node.store.secret(CLUSTER_CA_KEY)
         if raft is None or not ca_key_pem:
             return {}
         return introduce(self._membership(raft), self._hello()["key_hash"], ca_key_pem)
 
     def accept_introduction(self, sender: ServerInfo, message: Mapping[str, object], key_hash: str) -> bool:
-        """Verify the introduction of the server with `key_hash`, and accept the servers that it lists.
+        """Verify the sender's proof of being a server, and accept Raft messages from the servers that `message` lists.
 
         Call this only while there is no leader. Return whether the proof was valid. Raises BadRequest.
         """
@@ -383,7 +387,7 @@ class Roster:
         return member
 
     async def remove_dead(self, node_id: str) -> None:
-        """Remove a dead server for autopilot. Unlike one that an operator removed, it may rejoin by itself."""
+        """Remove a dead server for autopilot. Unlike a server that an operator removed, it may rejoin automatically."""
         raft = self._leading()
         member = find(raft.members, node_id=node_id)
         self._check_removal(raft, member)
@@ -459,13 +463,16 @@ class Roster:
             self._versions[server_id] = version
 
     def note_serf_port(self, server_id: str, hello: Mapping[str, object]) -> None:
-        """Remember the LAN port of that server's agent. Older servers do not announce it."""
+        """Record the LAN port of the agent on the host of server `server_id`. Older servers do not announce the
+        port.
+        """
         if type(port := hello.get("serf_port")) is int and 0 < port < 65536:
             self._serf_ports[server_id] = port
 
     async def sync_rows(self) -> None:
-        """Update the member rows so that server names belong to exactly the committed configuration. Raises
-        NoLeader.
+        """Update the member rows so that exactly the servers in the committed Raft configuration are marked as such.
+
+        Raises NoLeader.
         """
         raft, rows = self._leading(), self._node.store.tables.members
         if not raft.members_committed or not self._node.store.cluster_id:
@@ -530,8 +537,8 @@ class Roster:
     # -- what operators see ---------------------------------------------------------------------------------------
 
     def _membership(self, raft: RaftLog) -> Membership:
-        """Return the membership with each server's last known address, because the requester may not know that it
-        moved.
+        """Return the membership with each server's last known address, which may be newer than the Raft
+        configuration's.
         """
         infos = [
             ServerInfo(m.id, m.name, *self._where(m), m.key_hash, self._node.datacenter, m.suffrage)

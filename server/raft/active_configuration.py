@@ -1,8 +1,8 @@
-"""Tracks the member list that applies: the newest in this server's log, committed or not (Raft §4.1).
+"""Tracks the Raft configuration in force: the newest member list in this server's log, committed or not (Raft §4.1).
 
-Each list is stored with the index of its entry, so that a truncation restores the previous list, and a snapshot gets
-the list of its index. H21: pysyncobj would use its constructor's list until entries are applied, which allows two
-different majorities.
+Each list is stored with the index of its log entry. So truncating the log restores the previous list, and a snapshot
+can store the list that applied at its index. pysyncobj alone would use the list given to its constructor until entries
+are applied, which allows two disjoint majorities (hazard H21 in docs/internals/raft.md).
 """
 
 from __future__ import annotations
@@ -33,16 +33,17 @@ class Membership:
         return self._lists[-1][0]
 
     def heard(self, *, is_settled: bool) -> Members:
-        """Return the members, plus the non-members whose messages are accepted but whose votes are ignored.
+        """Return the servers whose messages are accepted: the members, and some non-members whose votes are ignored.
 
-        These are the introduced servers, and the members of the previous list until the current one is committed
-        (`is_settled`): it may be rolled back, and then only they can tell this server.
+        The non-members are the servers passed to `introduce`, and the members of the previous list until the current
+        list is committed (`is_settled`). An uncommitted list may be rolled back, and then only the previous members can
+        tell this server so.
         """
         before = () if is_settled else self._lists[-2:][0][1]  # the current list if there is no previous one
         return _latest((*self._introduced, *before, *self.members))
 
     def introduce(self, introduced: Members) -> None:
-        """Add to the introduced servers. An empty argument forgets all of them."""
+        """Add non-member servers whose messages are accepted. An empty argument forgets all such servers."""
         self._introduced = _latest((*self._introduced, *introduced))[-MEMBERS_MAX:] if introduced else ()
 
     def appended(self, entries: Iterable[Entry]) -> None:
@@ -52,7 +53,7 @@ class Membership:
             self.on_change()
 
     def truncated(self, first: int) -> None:
-        """Drop the lists in the entries from `first` on."""
+        """Drop the member lists whose log entries have index `first` or higher, because the log was truncated there."""
         if self._lists[-1][0] >= first and len(self._lists) > 1:
             while self._lists[-1][0] >= first and len(self._lists) > 1:
                 self._lists.pop()

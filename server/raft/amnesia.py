@@ -1,7 +1,8 @@
 """Amnesia detection: a server that has lost acknowledged entries is ignored, and told to stop.
 
-The first message on each connection lists the sender's incarnations, and `peer_history.py` checks it. While this server
-is the leader, it records what each follower acknowledges, for the same check.
+The first message on each connection lists the sender's recent starts and its last durable log index. `peer_history.py`
+compares that message with what this server knows about the sender. For that comparison, the leader also records which
+entries each follower has acknowledged.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ log = logging.get("raft")
 
 
 class AmnesiaDetector:
-    """Checks peers for lost data. Calls `on_log_lost(reason)` if a member reports that this server has lost some."""
+    """Detects peers that have lost data. Calls `on_log_lost(reason)` if a member reports that this server lost data."""
 
     def __init__(
         self,
@@ -34,7 +35,9 @@ class AmnesiaDetector:
         self.lost: set[str] = set()  # peers that have lost data; their messages are ignored
 
     def on_message(self, peer_id: str, message: Message) -> None:
-        """Handle a peer's incarnations ("lived"), or its report that this server has lost data ("outlived")."""
+        """Handle a peer's list of its recent starts ("lived"), or its report that this server has lost data
+        ("outlived").
+        """
         member = self._links.links[peer_id].member
         if message["type"] == "outlived":
             if peer_id in self._replication.followers:  # only a member may stop this server

@@ -1,7 +1,8 @@
 """Applies committed entries in log order, and wakes the tasks that wait for an index.
 
-The work is sliced to keep turns of the loop short, so an entry may be partly applied between two turns. Snapshots are
-taken and installed only between entries. Any exception here ends the process (H8, H16).
+Entries are applied in short time slices so that the event loop stays responsive. An entry is a batch of proposals, and
+may be only partly applied at the end of a slice. Snapshots are taken and installed only between entries. Any exception
+here ends the process (hazards H8 and H16 in docs/internals/raft.md).
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ APPLY_TURN_S, APPLY_SLICE = 0.001, 4
 
 
 class Applier:
-    """Applies entries to the state machine.
+    """Applies committed entries to the state machine.
 
-    `apply(proposals)` returns one result for each, or fewer if the next proposal is half done and must be passed again.
-    `members_committed(index)` is called for each member list. `perf` is a clock in seconds; `schedule()` requests a
-    turn.
+    `apply(proposals)` returns one result per finished proposal. If it returns fewer results than it got proposals, the
+    first unfinished proposal is partly applied and must be passed again. `members_committed(index)` is called for each
+    configuration entry. `perf` is a clock in seconds, and `schedule()` asks the Raft driver to run again.
     """
 
     def __init__(
@@ -54,7 +55,7 @@ class Applier:
         return self._partly is None
 
     def run(self) -> None:
-        """Apply committed entries for about APPLY_TURN_S; the next turn of the loop takes the rest."""
+        """Apply committed entries for about APPLY_TURN_S seconds, and schedule another call if entries remain."""
         syncobj = self._syncobj
         if self._snapshots.holds_apply:  # its end schedules another turn
             return

@@ -1,8 +1,8 @@
 """The member list (Raft's configuration): its encoding in the log, and which changes are allowed.
 
-A MEMBERSHIP entry holds the whole list, and applies as soon as it is in a server's log, committed or not (Raft §4.1). A
-change needs the previous one to be committed, and affects at most one voter, so that any majorities of the old and the
-new list overlap.
+A MEMBERSHIP entry holds the whole list, and takes effect as soon as it is in a server's log, committed or not (Raft
+§4.1). A change may start only after the previous change is committed, and may add or remove at most one voter. So every
+majority of the old list overlaps every majority of the new list.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Membership changes on the leader: when one may start, and waiting for its commit.
+"""Membership changes on the leader: checks that a change may start, appends it, and reports when it is committed.
 
-`configuration.py` says which changes are allowed, and `active_configuration.py` which list applies.
+`configuration.py` defines which changes are allowed, and `active_configuration.py` tracks which member list is in
+force.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Drives the Raft layer in turns: tick pysyncobj, append proposals, send messages, start a sync, answer reads.
+"""The main loop of the Raft layer. One iteration of it is called a *turn*.
 
-A turn runs after each message, proposal, completed sync and connection change, and on a timer.
+A turn ticks pysyncobj, appends proposals to the log, sends messages, starts a disk sync and answers confirmed reads. A
+turn runs after each message, proposal, completed sync and connection change, and on a timer.
 """
 
 from __future__ import annotations
@@ -44,7 +45,9 @@ class _Counters:
 
 @dataclass(eq=False)
 class Driver:
-    """Owns the order of work in a turn, and the timers that start one. `perf` is a clock in seconds."""
+    """Runs each iteration (turn) of the Raft main loop, and owns the timers that start turns. `perf` is a clock in
+    seconds.
+    """
 
     run_state: RunState
     turns: Turns
@@ -130,8 +133,10 @@ class Driver:
         self.snapshots.take_if_due()
 
     def _has_room(self) -> bool:
-        """Return whether the next batch may be appended: the last is committed, apply keeps up, and the log has
-        room.
+        """Return whether the leader may append another batch of proposals.
+
+        It may if all entries are committed, few are unapplied, the log is not full, and no leadership transfer is in
+        progress.
         """
         commit = self.syncobj.commit_index()
         return (
@@ -160,7 +165,7 @@ class Driver:
             self.syncobj.step_down()
 
     def announce_commit(self) -> None:
-        """Send a delayed commit index now, because a follower is waiting for it."""
+        """Send the new commit index now instead of after the usual delay, because a follower is waiting for it."""
         if self._notice is not None:
             self._notice.cancel()
             self._send_commit()

@@ -1,9 +1,9 @@
-"""Election rules that pysyncobj lacks: pre-vote, leader stickiness, and one vote per voter.
+"""Election rules that pysyncobj lacks: pre-vote, leader stickiness, and counting each voter only once.
 
 Let T be the shortest election timeout. A server that heard from the leader less than STICKINESS × T ago votes for no
 one, not even itself. The leader's lease lasts LEASE × T from when it *sent* a message that a majority acknowledged.
 LEASE < STICKINESS, and the clocks keep running during a suspend, so no other leader exists while a lease is valid. A
-restarted server does not know when it last heard a leader, so it counts from its start.
+restarted server does not know when it last heard from a leader, so it uses its start time instead.
 """
 
 from __future__ import annotations
@@ -86,8 +86,9 @@ class Elections:
         return self._clock() - self._heard_ns < self._sticky_ns
 
     def leader_link_lost(self) -> None:
-        """Campaign as soon as stickiness allows, staggered by rank, because the leader's process has probably
-        exited.
+        """Schedule an early election, because the connection to the leader broke and its process has probably exited.
+
+        The election starts when leader stickiness ends, plus a delay that differs for each voter to avoid split votes.
         """
         sticky_s = max(0.0, self._timing.election_min_s * STICKINESS - self.heard_age_s())
         wait_s = sticky_s + 0.002 + self._rank(self._node_id) * RANK_S + self._chance.random() * RANK_S / 2
@@ -175,7 +176,11 @@ class Elections:
     # -- votes
 
     def accepts_request_vote(self, message: Message) -> bool:
-        """Return whether pysyncobj may see this vote request. The candidate may be missing from our outdated list."""
+        """Return whether to pass this vote request on to pysyncobj, or drop it because the current leader is still
+        valid.
+
+        The candidate need not be in this server's member list, which may be outdated.
+        """
         if message["transfer"]:  # the leader has given up its lease for this election
             return True
         if self._syncobj.is_leader():
@@ -183,7 +188,10 @@ class Elections:
         return not self.is_sticky()
 
     def accepts_vote(self, peer_id: str, message: Message) -> bool:
-        """Return whether this is a voter's first vote in this term. H18: pysyncobj counts votes, not voters."""
+        """Return whether to count this vote: it is for the current term, and is the first from the voter `peer_id`.
+
+        pysyncobj would count a duplicate vote twice (hazard H18).
+        """
         vote = (message["term"], peer_id)
         if message["term"] != self._syncobj.term() or peer_id not in self._voters or vote in self._votes:
             return False

@@ -1,4 +1,8 @@
-"""Fail-stop (H8): an exception may leave pysyncobj, the journal and the state half changed, so it ends the process."""
+"""Ends the process on any unexpected exception in the Raft layer (fail-stop).
+
+Such an exception may leave pysyncobj, the log on disk and the state machine partly updated, so continuing is unsafe
+(hazard H8 in docs/internals/raft.md).
+"""
 
 from __future__ import annotations
 
@@ -39,7 +43,9 @@ P = ParamSpec("P")
 
 
 def or_stop(method: Callable[Concatenate[Part, P], None]) -> Callable[Concatenate[Part, P], None]:
-    """Make an exception in the method stop the process. BadMessage passes through: it only closes the peer's link."""
+    """Decorate a method so that an exception stops the process. BadMessage is re-raised, to close the peer's
+    connection.
+    """
 
     @wraps(method)
     def run(self: Part, /, *args: P.args, **kwargs: P.kwargs) -> None:

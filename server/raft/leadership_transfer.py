@@ -1,7 +1,8 @@
 """Leadership transfer: the leader tells another voter, the transferee, to start an election at once.
 
-The offer goes only to a server that has every entry, and no entries are appended meanwhile. After an offer, another
-leader may be elected at any moment, so the lease is void until the transferee has declined.
+That TimeoutNow message (the *offer*) is sent only when the transferee has every entry, and the leader appends no
+entries during the transfer. After an offer, another leader may be elected at any moment, so the leader lease is invalid
+until the transferee has declined.
 """
 
 from __future__ import annotations
@@ -51,10 +52,11 @@ class LeadershipTransfer:
             raise Timeout(f"leadership was offered to {transferee}, which did not take it")
 
     def are_declined(self) -> bool:
-        """Return whether all offers were declined, so that none can still cause an election.
+        """Return whether every TimeoutNow message (offer of leadership) was declined, so that none can still cause an
+        election.
 
-        Messages on a link are ordered, and a candidate does not respond in the old term. So a transferee has declined
-        once it responds, in this term, to a message that was sent after the offer.
+        Messages on a connection are ordered, and a candidate does not respond in the old term. So a transferee has
+        declined once it responds, in this term, to a message that was sent after the offer.
         """
         for transferee, (term, round_) in list(self.offers.items()):
             follower = self._replication.followers.get(transferee)

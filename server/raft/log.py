@@ -1,7 +1,8 @@
-"""The replicated log as the rest of the server sees it: propose bytes, and every server applies them in order.
+"""`RaftLog`, the Raft layer's interface to the server: a proposal is a byte string that every server applies in order.
 
-Everything runs on one event loop. A disk error, an exception from `apply` or a contradiction in the log stops the
-process through `fail_stop`. `RaftLog` builds the parts that `__init__.py` lists, and delegates to them.
+Everything runs on one event loop. A disk error, an exception from the state machine or a violated Raft invariant stops
+the process through the `fail_stop` callback. `RaftLog` builds the components that `__init__.py` lists, and delegates to
+them.
 """
 
 from __future__ import annotations
@@ -52,16 +53,16 @@ T = TypeVar("T")
 class RaftLog:
     """One server's replica of the Raft log.
 
-    - `members` applies unless the log or a snapshot has a member list.
+    - `members` is the initial member list. A list in the log or in a snapshot overrides it.
     - `dial(member)` returns an authenticated connection.
-    - `on_role_change(is_leader, leader_id, term)` and `on_members(members)` run on the loop.
-    - `on_opened()` runs when the journal exists on disk, before any message is sent.
-    - `starts` counts this server's starts from 1, and `lineage` names its latest processes, this one last.
-    - `reached` is a journal position that was once durable. `on_position(position)` reports newer ones on the loop,
-      periodically and at the end of `stop`.
+    - `on_role_change(is_leader, leader_id, term)` and `on_members(members)` run on the event loop.
+    - `on_opened()` runs when the journal (the log on disk) exists, before any message is sent.
+    - `starts` counts this server's starts from 1. `lineage` has the IDs of its latest starts, the current one last.
+    - `reached` is a journal position that was durable in an earlier run. `on_position(position)` reports newer
+      positions on the event loop, periodically and at the end of `stop`.
     - Without `directory` and `disk` (`-dev`, a single server), nothing is persisted, not even the vote.
-    - `fail_stop(reason)` must end the process (exit status 70). `on_log_lost(reason)` must end it for good (78):
-      other servers know that this one has lost entries that it acknowledged.
+    - `fail_stop(reason)` must end the process (exit status 70). `on_log_lost(reason)` must end it without a restart
+      (status 78), because other servers know that this server has lost entries that it acknowledged.
     - The simulator passes its own `clock` (ns), `perf` (s) and `chance`.
     """
 
@@ -107,7 +108,7 @@ class RaftLog:
     # -- start and stop
 
     async def start(self) -> None:
-        """Open the log, and wait until the entries known to be committed are applied, and a sole voter is leader.
+        """Open the log and apply the entries known to be committed. A sole voter also waits until it is the leader.
 
         Raises DamagedJournal or NewerFormat (exit status 78).
         """
@@ -166,7 +167,9 @@ class RaftLog:
             self._membership.appended(journal.entry(i) for i in range(first, journal.last_index + 1))
 
     def _build_parts(self) -> None:
-        """Build each part after those that it uses, and then connect the callbacks that point the other way."""
+        """Build the components in dependency order, and then set the callbacks from earlier components to later
+        ones.
+        """
         journal, links, snapshots, membership = self._journal, self._links, self._snapshots, self._membership
         node_id, timing, clock, turns = self._node_id, self._timing, self._clock, self._turns
         send, deliver = links.post, links._onMessageReceived
@@ -291,9 +294,10 @@ class RaftLog:
     # -- writing
 
     def propose_for(self, outcome: Outcome, entry: bytes) -> None:
-        """Propose `entry`, and give `outcome` the result of applying it. That happens mid-apply, so it must be quick.
+        """Propose `entry`, and complete `outcome` with the result of applying it.
 
-        It fails with NoLeader (never applied), Timeout (outcome unknown) or TooLarge.
+        `outcome` is called while entries are being applied, so it must return quickly. It may instead get the exception
+        NoLeader (never applied), Timeout (result unknown) or TooLarge.
         """
         if not self.run_state.is_running or not self._syncobj.is_leader():
             outcome.set_exception(NoLeader())
@@ -330,8 +334,9 @@ class RaftLog:
     def change_members(self, new: Members) -> asyncio.Future[None]:
         """Replace the member list, and return a future that completes when the change is committed.
 
-        It fails with NoLeader (not done) or Timeout (outcome unknown). BadRequest and Conflict refuse a change of
-        several voters, of the leader itself, or before the previous change is committed.
+        The future fails with NoLeader (not done) or Timeout (outcome unknown). It fails with BadRequest or Conflict if
+        `new` is invalid, changes several voters or removes the leader's own vote, or if the previous change is not
+        committed yet.
         """
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         try:
@@ -377,14 +382,19 @@ class RaftLog:
         return transferee
 
     async def copied(self, capture: Iterator[T | None]) -> Iterator[T | None]:
-        """Advance `capture` until it has copied the tables, and return the rest of it. Apply pauses meanwhile."""
+        """Advance the snapshot generator `capture` until it has copied the state tables, and return an iterator of the
+        rest.
+
+        No entries are applied during the copy.
+        """
         return await self._snapshots.copied(capture)
 
     def introduce(self, introduced: Members) -> None:
-        """Accept messages, but not votes, from more servers, because this server's member list may be outdated.
+        """Accept messages, but not votes, from these additional servers, because this server's member list may be
+        outdated.
 
-        A server that was down during a membership change could otherwise not hear the new leader. Calls add up; an
-        empty argument forgets all introduced servers.
+        Otherwise a server that was down during a membership change could not hear from the new leader. Each call adds
+        to the accepted servers; an empty argument forgets all that were added.
         """
         known = self.accepted_peers
         self._membership.introduce(introduced)

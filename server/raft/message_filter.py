@@ -1,8 +1,9 @@
 """The message filter between the network and pysyncobj, which keeps pysyncobj from losing acknowledged writes.
 
 pysyncobj assumes that messages are fresh, ordered, unique and of the current term. The filter drops stale messages, and
-rewrites appends so that only a real conflict truncates the log. It clamps commit indexes to the prefix that is known to
-match, and adds the term and round to responses. It does no I/O.
+rewrites AppendEntries so that only a real conflict truncates the log. It limits a received commit index to the part of
+the log that is known to match the leader's. To each response it adds the term and the heartbeat round that is being
+answered. It does no I/O.
 """
 
 from __future__ import annotations
@@ -114,7 +115,11 @@ class MessageFilter:
         return any(member.id == peer_id and member.votes for member in self._membership.members)
 
     def _only_conflicts(self, message: Message) -> Message:
-        """Remove the entries that we already have from an append. H2: pysyncobj always truncates after `prevLogIdx`."""
+        """Return an AppendEntries message without the entries that this server already has.
+
+        pysyncobj always truncates the log after `prevLogIdx`, so a repeated message would delete acknowledged entries
+        (hazard H2).
+        """
         journal = self._journal
         first, last = journal.first_index, journal.last_index
         prev, entries = message["prevLogIdx"], message["entries"]
@@ -193,15 +198,15 @@ class MessageFilter:
             self._syncobj.adopt_term(message["term"])
 
     def _reply_stale(self, peer_id: str) -> None:
-        """Tell a peer with an outdated term the current one. pysyncobj would not respond."""
+        """Send the current term to a peer whose term is outdated. pysyncobj would not respond to that peer."""
         self._send(peer_id, {"type": "stale", "term": self._syncobj.term()})
 
     # -- out
 
     def rewrite(self, message: Message) -> tuple[Message, bool]:
-        """Return pysyncobj's message in wire form, and whether the leader needs an immediate sign of life.
+        """Return an outgoing pysyncobj message in wire form, and whether the leader needs an immediate sign of life.
 
-        It does if the append that is being handled had no new entries.
+        The flag is True for the response to an AppendEntries that had no new entries, such as a heartbeat.
         """
         message = self.outbound(message)
         return message, message["type"] == "next_node_idx" and not self._is_news

@@ -19,7 +19,7 @@ _INT_MAX = 1 << 62
 
 SNAPSHOT_ID_CHARS_MAX = 200
 TEXT_CHARS_MAX = 300
-#: Maximum number of processes in a "lived" message, and maximum length of a name.
+#: Maximum number of start IDs in a "lived" message, and maximum length of an ID.
 LINEAGE_MAX, PROCESS_CHARS_MAX = 64, 64
 
 _FIELDS: dict[str, tuple[int, dict[str, type]]] = {
@@ -52,8 +52,8 @@ _FIELDS: dict[str, tuple[int, dict[str, type]]] = {
     ),
     # Follower → leader: the next chunk must begin at `offset`; `done`: everything up to `index` is durable.
     "snapshot_answer": (12, {"term": int, "r": int, "id": str, "index": int, "offset": int, "done": bool}),
-    # The first message on each connection, in both directions: the sender's number of starts, the names of its latest
-    # processes (the current one last), and its last durable entry.
+    # The first message on each connection, in both directions: the sender's number of starts, the IDs of its latest
+    # starts (the current one last), and its last durable entry.
     "lived": (13, {"starts": int, "lineage": tuple, "last_index": int}),
     # The response to "lived" if its sender has lost data that it acknowledged.
     "outlived": (14, {"reason": str}),
@@ -115,7 +115,9 @@ def decode(cluster_id: str, payload: bytes) -> Message | None:
 
 
 def _check_entries(message: Message) -> None:
-    """Check that indexes are consecutive from `prevLogIdx`, and that terms neither fall nor exceed the message's."""
+    """Check that the entries' indexes follow `prevLogIdx`, and that their terms never fall or exceed the message's
+    term.
+    """
     index, term = message["prevLogIdx"], message["prevLogTerm"]
     for entry in message["entries"]:
         if type(entry) is not tuple or len(entry) != 3 or type(entry[0]) is not bytes or not entry[0]:

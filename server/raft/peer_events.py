@@ -27,7 +27,11 @@ _RESPONSES = frozenset({"next_node_idx", "snapshot_answer"})
 
 @dataclass(eq=False)
 class PeerEvents:
-    """Handles the events of `Links` and `Membership`. `starts` and `lineage` are as for `RaftLog`."""
+    """Handles incoming messages, connection changes and membership changes.
+
+    `starts` counts this server's starts, and `lineage` has the IDs of the latest ones. Both are sent on each new
+    connection.
+    """
 
     run_state: RunState
     turns: Turns

@@ -1,9 +1,10 @@
-"""The incarnations and acknowledgements of the other servers, which reveal a server that has lost data.
+"""Remembers the other servers' starts and acknowledged entries, to detect a server that has lost data.
 
-On each connection, a server lists its latest processes (`server/members/incarnation.py`) and its last durable entry. If
-it omits a process that was seen here, it runs on a restored older copy, however often it has restarted since. If its
-log ends before an entry that it acknowledged, it has lost entries. Processes are stored on disk, acknowledgements only
-in memory. A server that is removed from the cluster is forgotten.
+A server gives each of its starts a random ID (`server/members/incarnation.py`). On each connection it sends its latest
+start IDs and its last durable log index. If the start ID that this server saw last is missing, the peer is running on
+an older copy of its data directory, however often it has restarted since. If the peer's log ends before an entry that
+it acknowledged, it has lost entries. Start IDs are stored on disk, acknowledgements only in memory. A server that is
+removed from the cluster is forgotten.
 """
 
 from __future__ import annotations
@@ -22,11 +23,11 @@ FORMAT = 1
 
 
 class PeerHistory:
-    """The history of each peer, by the hash of its key."""
+    """Each peer's last seen start and highest acknowledged log index, by the hash of the peer's key."""
 
     def __init__(self, disk: Disk | None) -> None:
         self._disk = disk
-        self._seen: dict[str, tuple[int, str]] = {}  # (number of starts, name of the last process)
+        self._seen: dict[str, tuple[int, str]] = {}  # (number of starts, ID of the last start)
         self._acknowledged: dict[str, int] = {}
         self._is_writing = self._is_due = False
         if disk is not None:
@@ -38,10 +39,13 @@ class PeerHistory:
             self._acknowledged[key_hash] = index
 
     def problem(self, key_hash: str, message: Message) -> str:
-        """Check a "lived" message. Return the evidence of lost data, or record the incarnation and return ""."""
+        """Check a peer's report of its starts and last log index (a "lived" message) for signs of lost data.
+
+        Return a description of the loss. If there is none, record the peer's current start and return "".
+        """
         starts, lineage = message["starts"], message["lineage"]
         seen_starts, seen_process = self._seen.get(key_hash, (0, ""))
-        # If this server was down for long, the process that it saw last may be too old to be listed.
+        # If this server was down for long, the start that it saw last may be too old to be listed.
         if seen_process not in lineage and seen_starts > starts - len(lineage):
             return f"its data records {starts} starts, but not the one seen here as number {seen_starts}"
         acknowledged = self._acknowledged.get(key_hash, 0)

@@ -1,8 +1,8 @@
-"""All file access of `server/raft/`: one directory, as the journal and the snapshots need it.
+"""File access for the Raft journal and snapshots, which share one directory. All of `server/raft/` goes through here.
 
-`Disk` is the interface, `DirectoryDisk` the real implementation, and the simulator has another. Slow work runs in a
-*lane*, a dedicated thread, and its outcome is delivered on the loop. A failed sync is never retried: what was lost is
-unknown, so the owner must stop the process (fsyncgate).
+`Disk` is the interface and `DirectoryDisk` the real implementation; the simulator has another. Slow operations run in a
+*lane*, a dedicated thread, and their results are delivered on the event loop. A failed fsync is never retried, because
+it is unknown which writes were lost (fsyncgate). The caller must stop the process instead.
 """
 
 from __future__ import annotations
@@ -70,7 +70,10 @@ class Disk(Protocol):
 
     def sync_directory(self) -> None: ...
     def submit(self, lane: str, work: Callable[[], object], done: Done) -> None:
-        """Run `work` in its lane; `done` is called on the loop (before `submit` returns, where the disk is inline)."""
+        """Run `work` on the worker thread named `lane`, and then call `done` on the event loop.
+
+        A disk in inline mode has no threads, and calls both before `submit` returns.
+        """
 
     def close(self) -> None:
         """Wait for the submitted work, and unlock the directory. Blocks."""
@@ -199,7 +202,7 @@ class DirectoryDisk:
 
 
 class _Lane(threading.Thread):
-    """A worker thread. Each batch passes through it, and an executor would cost as much as a short write."""
+    """A worker thread for disk jobs. It replaces an executor, whose overhead per job is as long as a short write."""
 
     def __init__(self, name: str) -> None:
         super().__init__(name=f"raft-{name}", daemon=True)
