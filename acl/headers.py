@@ -1,8 +1,8 @@
-"""Header tests of HTTP permissions, and what they mean for a header that a request repeats.
+"""Match request headers against the header tests of L7 intentions, including headers that a request repeats.
 
-Applications read the first value of a repeated header, or the last, or all of them joined. So a test applies to each
-value and to the joined value: one match is enough for a deny, and an allow needs all to match.
-agent/xds/headers.py makes Envoy do the same.
+Applications read the first value of a repeated header, or the last, or all of them joined. So a test is applied to each
+value and to the joined value. A deny permission matches if any of these passes the test, and an allow permission only
+if all do. `agent/xds/headers.py` configures Envoy to do the same.
 """
 
 from __future__ import annotations
@@ -75,7 +75,10 @@ def values_of(name: str, lines: Sequence[str]) -> tuple[str, set[str]]:
 
 
 def header_matches(test: Mapping[str, object], lines: Sequence[str], is_deny: bool) -> bool:
-    """Return True if a deny's or an allow's test matches these header lines. Raises BadRequest for a slow Regex."""
+    """Return True if a header's lines match `test`. `is_deny` says whether the test belongs to a deny permission.
+
+    Raises BadRequest if the test's regular expression is too expensive to evaluate.
+    """
     if not lines or "Present" in test:
         return bool(lines) != ("Invert" in test)
     joined, values = values_of(canonical_name(str(test["Name"])), lines)

@@ -1,8 +1,9 @@
-"""Decide by intentions whether a source service may connect to a destination. Proxies and the API share this code.
+"""Decide from intentions whether a source service may connect to a destination. Proxies and the API share this code.
 
-Destinations are case-insensitive, like the catalog's services: a deny for `DB` protects `db`. A source must match its
-certificate exactly. (Measured: Consul 1.8.7's check and authorize do the same.) The more specific intention wins, by
-destination before source: 9 exact→exact, 8 *→exact, 6 exact→*, 5 *→*. A deny wins a tie.
+Destinations are case-insensitive, like the catalog's services: a deny for `DB` protects `db`. A source name must match
+the name in the client's certificate exactly. (Consul 1.8.7's check and authorize endpoints were measured to do the
+same.) The intention with the highest precedence wins. For source→destination, that is 9 for exact→exact, 8 for *→exact,
+6 for exact→* and 5 for *→*. A deny wins a tie.
 """
 
 from __future__ import annotations

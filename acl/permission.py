@@ -1,9 +1,9 @@
 """L7 intentions: authorize one HTTP request by its path, method, headers and JWT claims.
 
-intention.py finds the deciding intention. Its permissions, which are maps as in a service-intentions entry, are tried
+`intention.py` finds the deciding intention. Its permissions, which are maps as in a service-intentions entry, are tried
 in order, and the first match applies. If none matches, the default policy decides, not the next intention. Applications
-interpret `//`, `..`, `%2F` and `;` differently, so a request is allowed only if every reading of its path is.
-headers.py does the same for repeated headers.
+interpret `//`, `..`, `%2F` and `;` differently, so a request is allowed only if every possible interpretation
+("reading") of its path is allowed. `headers.py` does the same for repeated headers.
 """
 
 from __future__ import annotations
@@ -35,8 +35,9 @@ class HttpIntention(NamedTuple):
 
 
 class HttpRequest(NamedTuple):
-    """A request to authorize. `headers` and `tokens` (verified JWT payloads) are keyed by lower-case name and
-    provider.
+    """A request to authorize.
+
+    `headers` is keyed by lower-case header name. `tokens` has the verified JWT payloads, by lower-case provider name.
     """
 
     method: str = "GET"
@@ -46,10 +47,12 @@ class HttpRequest(NamedTuple):
 
 
 class Verdict(NamedTuple):
-    """The decision about a request. `winner` is None if the default policy decided; `path` is the deciding reading.
+    """The decision about a request.
 
-    `passed` says why each earlier permission did not match; the next one, if any, decided. `refusal` says why the
-    request was denied before any permission was tried.
+    `winner` is the matching intention, or None if there is none. `path` is the interpretation of the request's path
+    that led to the decision. `passed` says, for each permission before the first match, why it did not match. `refusal`
+    is set if the request was denied without a matching permission, as for a missing JWT or an ambiguous path, and says
+    why.
     """
 
     allowed: bool
@@ -60,12 +63,19 @@ class Verdict(NamedTuple):
 
 
 def connection_action(action: str, jwt: Json) -> str:
-    """Return the action for whole connections. With L7 rules it is deny, for proxies that cannot inspect requests."""
+    """Return an intention's action at the connection level.
+
+    An intention with L7 rules yields "deny", so that a proxy that cannot inspect requests fails closed.
+    """
     return "allow" if action == "allow" and not jwt else "deny"
 
 
 def written_action(action: str, permissions: Sequence[Json], jwt: Json) -> str:
-    """Return the action as the user wrote it: "" for an intention with permissions. A plain deny never has `jwt`."""
+    """Return the action that the user wrote, given the stored `action` from `connection_action`.
+
+    That is "" for an intention with permissions. It is "allow" if `jwt` is set, because a deny intention is never
+    stored with a JWT requirement.
+    """
     return "" if permissions else "allow" if jwt else action
 
 
@@ -154,9 +164,9 @@ def plain_path(path: str) -> str:
 
 
 def readings(target: str) -> list[str]:
-    """Return each normalized path that an application might read from a target, the usual one first.
+    """Return each normalized path that an application might derive from a request target, the usual one first.
 
-    Raises BadRequest.
+    Raises BadRequest if the path is not absolute, is too long, or has too many interpretations.
     """
     path = target.partition("?")[0]
     if not path.startswith("/") or len(path) > _PATH_CHARS_MAX:

@@ -1,8 +1,8 @@
 """`PolicyAuthorizer`: the `Authorizer` that evaluates the ACL rules of a token.
 
-An exact-name rule decides; otherwise the longest prefix rule; otherwise the default policy. Of two rules for the same
-name the stronger wins (deny, write, list, read), so order does not matter. Names that are case-insensitive in the
-registry are so here too: a deny for `DB` protects `db`.
+A rule for the exact name applies first, then the rule with the longest matching prefix, then the default policy. Of two
+rules for the same name, the stronger wins (deny over write over list over read), so the order of rules does not matter.
+Names that are case-insensitive in the catalog are also case-insensitive in rules: a deny for `DB` protects `db`.
 """
 
 from __future__ import annotations
@@ -77,10 +77,10 @@ def _may_all(verb: str, resource: str) -> Callable[..., bool]:
 
 @dataclass(frozen=True, slots=True)
 class PolicyAuthorizer:
-    """The permissions of a set of ACL rules. Equal authorizers allow the same.
+    """The permissions that a set of ACL rules grants. Two authorizers that compare equal grant the same permissions.
 
-    `default_allow` applies if no rule matches, but never to the `acl` resource. With `lists_keys`, listing keys needs
-    the level `list`; otherwise it needs no permission and shows the readable keys.
+    `default_allow` applies if no rule matches, but never to the `acl` resource. With `lists_keys`, listing KV keys
+    needs the policy level `list`. Without it, any caller may list, and sees only the keys that it may read.
     """
 
     grants: frozenset[Grant]
@@ -96,7 +96,7 @@ class PolicyAuthorizer:
             names.lengths = tuple(sorted({len(prefix) for prefix in names.prefixes}, reverse=True))
 
     def decides(self, resource: str, name: str = "") -> Grant | None:
-        """Return the rule that decides about a name, or None if the default policy does."""
+        """Return the rule that applies to the named resource, or None if the default policy applies."""
         names = self._of.get(resource)
         found = None if names is None else names.decides(name.lower() if resource in _FOLDED else name)
         return self.decides("operator") if found is None and resource in _OF_OPERATORS else found

@@ -28,10 +28,10 @@ class _RecordingAuthorizer:
 
 
 def refusal(who: str, can: Authorizer, allowed: Callable[[Authorizer], bool], asked: str) -> str:
-    """Return the "Permission denied" message for the check `allowed`, which `can` failed.
+    """Return the "Permission denied" message for a request for which `allowed(can)` was False.
 
     `who` names the caller, such as "anonymous token". A resource's name is revealed only if it occurs in `asked`, the
-    text of the request, because the caller may not be allowed to know it.
+    text of the request, because the caller may not be allowed to know that name.
     """
     recorder = _RecordingAuthorizer(can)
     if allowed(recorder) or recorder.refused is None:  # no rule could allow it, or it was just granted

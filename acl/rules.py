@@ -1,12 +1,13 @@
-"""Reads the rules of an ACL policy: what they grant, and which parts have no effect.
+"""Read the rules of an ACL policy: find what they grant, and which parts have no effect.
 
     service "web" { policy = "write" intentions = "read" }
     key_prefix "" { policy = "read" }
     operator = "read"
 
 The language is Consul's (https://developer.hashicorp.com/consul/docs/secure/acl/rule). Keywords ignore case, repeated
-blocks all apply, and unknown keywords grant nothing (see `Rules.remarks`). Unlike in Consul, a deny always applies.
-The input is plain data: a block is a mapping, or a tuple of mappings as `parse_entries` of `wire/hcl.py` returns it.
+blocks all apply, and unknown keywords grant nothing (see `Rules.remarks`). Unlike in Consul, a deny is never lost,
+however it is capitalized and whatever repeats the same setting. The input is already parsed: a block is a mapping, or a
+tuple of mappings as `parse_entries` of `wire/hcl.py` returns it.
 """
 
 from __future__ import annotations
@@ -76,9 +77,10 @@ class _Entry(NamedTuple):
 
 
 def read_rules(rules: Block, *, is_stored: bool = False) -> Rules:
-    """Return what these rules grant. Raises BadRule.
+    """Return what these rules grant. Raises BadRule for an invalid rule, unless `is_stored` is set.
 
-    `is_stored`: skip what is invalid instead. An earlier version ignored it, and the other rules must still apply.
+    `is_stored` is for a policy that is already in the state: its invalid rules are skipped. An earlier version may have
+    accepted the policy by ignoring them, and its valid rules must still apply.
     """
     reader = _Reader(is_stored)
     reader.read(rules)
@@ -157,7 +159,9 @@ class _Reader:
         return service._replace(resource="intention", level=level)
 
     def _level(self, entries: Sequence[_Entry], what: str, of: str) -> str:
-        """Return the level that these entries set, as written, or "". A deny wins; otherwise the last entry does."""
+        """Return the policy level that these entries set, as written, or "". A deny wins; otherwise the last entry
+        wins.
+        """
         valid = [entry for entry in entries if entry.value in (None, "") or _is_level(entry.value, what)]
         if entries and (not valid or valid[-1] is not entries[-1]):
             self._refuse(entries[-1], _invalid_level(what, f"{_shown(entries[-1].value)}{of}"))
@@ -171,7 +175,7 @@ class _Reader:
         return level
 
     def _keyword(self, written: str, known: Sequence[str]) -> str:
-        """Return the known keyword that was written in any case, or ""."""
+        """Return the keyword in `known` that equals `written` when case is ignored, or ""."""
         keyword = written.lower().replace("\N{LATIN SMALL LETTER LONG S}", "s")  # as Go folds case
         if keyword not in known:
             return ""
@@ -179,7 +183,7 @@ class _Reader:
         return keyword
 
     def _blocks(self, entry: _Entry, error: str) -> Iterator[Block]:
-        """Yield the block, or each block of the list, that is the entry's value."""
+        """Yield the blocks in an entry's value, which is one block or a list of blocks."""
         for value in entry.value if isinstance(entry.value, list) else [entry.value]:
             if isinstance(value, Mapping | tuple):
                 yield value

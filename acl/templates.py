@@ -1,6 +1,7 @@
-"""ACL rules derived from a name: service identities, node identities and templated policies.
+"""The ACL rules of service identities, node identities and templated policies.
 
-`service` and `node` are the identities of Consul's tokens and roles. The others are its templated policies
+Each is a template that is filled in with a name. The templates `service` and `node` are the service and node identities
+of Consul's tokens and roles. The `builtin/` templates are Consul's templated policies
 (https://developer.hashicorp.com/consul/docs/secure/acl/policy), some of which take no name.
 """
 

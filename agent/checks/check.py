@@ -1,6 +1,6 @@
 """Check results: status thresholds, the aggregate status of a service, and output truncation.
 
-Pure: `agent/registration/check_runner.py` passes in the results of probes, and owns the timers.
+This module does no I/O. `agent/registration/check_runner.py` passes in the results of probes, and owns the timers.
 """
 
 from __future__ import annotations
@@ -58,7 +58,10 @@ def expired_output(last_output: str) -> str:
 
 
 def cap_reported(output: str, bytes_max: int, *, remark_bytes: int = 0) -> str:
-    """Truncate output to its first `bytes_max` bytes, unless it is at most `remark_bytes` too long."""
+    """Truncate `output` to `bytes_max` bytes, and append a note that says so.
+
+    Output that exceeds the limit by at most `remark_bytes` is returned unchanged.
+    """
     raw = output.encode()
     if len(raw) <= bytes_max + remark_bytes:
         return output
@@ -66,7 +69,7 @@ def cap_reported(output: str, bytes_max: int, *, remark_bytes: int = 0) -> str:
 
 
 def cap_captured(tail: bytes, total: int) -> str:
-    """Decode the `tail` of a script's output, with a note if it is less than all `total` bytes."""
+    """Decode `tail`, the end of a script's output of `total` bytes. Prepend a note if the output was truncated."""
     text = tail.decode(errors="replace")
     return text if total <= len(tail) else f"Captured {len(tail)} of {total} bytes\n...\n{text}"
 

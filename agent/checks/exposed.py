@@ -1,8 +1,8 @@
-"""`Expose.Checks`: run a service's HTTP and gRPC checks through listeners of its Envoy.
+"""`Expose.Checks`: run a service's HTTP and gRPC checks through listeners of its Envoy sidecar.
 
-This reaches applications that only their proxy can reach. `agent/proxycfg/envoy_snapshots.py` declares which checks an
-Envoy exposes, and `agent/registration/check_runner.py` looks up where to send each probe. Checks over TLS are not
-exposed, and connect directly.
+The agent can thus check an application that is reachable only through its proxy. `agent/proxycfg/envoy_snapshots.py`
+declares which checks an Envoy exposes, and `agent/registration/check_runner.py` looks up where to send each probe.
+Checks over TLS are not exposed, and connect directly.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ _GRPC_HEALTH = "/grpc.health.v1.Health/Check"
 
 
 class ExposedChecks:
-    """Gives each exposed check a port of the range `ports`, which it keeps while it is among `registered`."""
+    """Assigns each exposed check a listener port from the range `ports`.
+
+    A check keeps its port for as long as its ID is in `registered`.
+    """
 
     def __init__(
         self, ports: tuple[int, int], registered: Container[str], is_taken: Callable[[str, int], bool]
@@ -37,9 +40,10 @@ class ExposedChecks:
         reserved: Container[int],
         problem: Callable[[str], object],
     ) -> Iterator[dict[str, object]]:
-        """Yield the paths that `proxy` has to serve at `host`. From then on these checks go through them.
+        """Expose the checks in `specs` through `proxy`, which listens on `host`, and yield an expose path for each.
 
-        No check gets or keeps one of the `reserved` ports.
+        From then on, these checks are sent to the proxy's listeners. No check gets or keeps one of the `reserved`
+        ports. If no port is free for a check, `problem` is called with a message.
         """
         _, exposed = self._served[proxy] = host, set()
         for spec in specs:

@@ -1,8 +1,9 @@
-"""Flap damping: hold a flapping check at its worst status until it is stable.
+"""Flap damping: keep reporting a flapping check's worst status until the check is stable.
 
-Each change for the worse adds 1 to the check's score, which halves every two minutes. A hold starts above one score and
-ends at a lower one. Failures are thus never delayed, recoveries are delayed by at most two minutes, and few changes
-reach the Raft log. Pure: `agent/registration/check_runner.py` passes in the results and the time, and owns the timer.
+Each change for the worse adds 1 to the check's score, which halves every two minutes. The status is held from when the
+score exceeds HELD_ABOVE until it has decayed to FREE_AT. Failures are thus never delayed, recoveries are delayed by at
+most two minutes, and few changes reach the Raft log. This module does no I/O: `agent/registration/check_runner.py`
+passes in the results and the time, and owns the timer.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class Flaps:
         return now < self.held_until
 
     def observe(self, status: str, now: float) -> str:
-        """Record a result, and return the status to report during a hold."""
+        """Record a result, and return the status to report if the check is being damped (see `is_held`)."""
         was_held, has_fallen = self.is_held(now), _rank(status) > _rank(self.status)
         if self.status == self._worst:
             self._worst_at = now

@@ -22,7 +22,10 @@ Probe = Callable[[CheckSpec, Targets], Awaitable[Result]]
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """One check type. `probe` runs once per interval. Without one, results come from TTL updates or other checks."""
+    """One check type.
+
+    `probe` runs once per interval. TTL and alias checks have no probe: their results come from updates or other checks.
+    """
 
     name: str
     asked_by: tuple[str, ...]  # any of these fields selects the type

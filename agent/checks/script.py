@@ -1,8 +1,8 @@
 """The script check: exit status 0 is passing, 1 is warning, and anything else is critical. No shell is involved.
 
-The script runs under `wrapper.py`, so that it dies with the agent. A socket pair connects the agent and the wrapper: it
-carries the result, and closing it kills the script. The wrapper is started from a worker thread, because spawning a
-process would block the event loop too long.
+The script runs under `wrapper.py`, so that it dies with the agent. The wrapper sends the result over a socket pair, and
+kills the script when the agent's end of that socket closes. The wrapper is started from a worker thread, because
+spawning a process would block the event loop too long.
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
-"""ACL policies, roles and tokens in the state. The package `acl/` decides what they allow.
+"""ACL policies, roles and tokens in the replicated state. The package `acl/` decides what they allow.
 
-The state stores a keyed hash of each token's secret. The leader computes it before logging, so no Raft log has the
-secret. If the cluster seals secrets (`server/methods/token_secrets.py`), the leader adds an encrypted copy, which no
-query reads. A policy is stored as text; authorizers are built on demand, outside the state. Any change of a token's
-permissions invalidates PERMISSIONS_KEY, and with it the results cached for tokens.
+The state stores a keyed hash of each token's secret. The leader computes the hash before it appends the command to the
+Raft log, so the log never contains the secret. If the cluster is set to keep secrets
+(`server/methods/token_secrets.py`), the leader adds an encrypted ("sealed") copy, which no query reads. A policy is
+stored as text; authorizers are built on demand, outside the state. Any change of a token's permissions invalidates the
+watch key PERMISSIONS_KEY, so that cached query results are not served under outdated permissions.
 """
 
 from __future__ import annotations
@@ -90,7 +91,9 @@ AclObject = TypeVar("AclObject", PolicyRow, RoleRow, TokenRow)
 
 
 class TokenKeyRow(NamedTuple):
-    """A key that encrypts the secrets of tokens. It is itself sealed, as the keys of the mesh CA are."""
+    """A key that encrypts the secrets of tokens. The key is itself stored encrypted, like the mesh CA's private
+    keys.
+    """
 
     id: str
     sealed: str
@@ -149,7 +152,8 @@ def _everything(level: str) -> str:
 class BootstrapAcls:
     """Create the first management token. This needs no permission, and works only once.
 
-    To repeat it, an operator writes the last bootstrap's index into a file on the leader; `reset` is that index.
+    To bootstrap again, an operator writes the last bootstrap's index into the file `acl-bootstrap-reset` on the leader.
+    The leader copies that index into `reset`.
     """
 
     kind: ClassVar[str] = "acl.bootstrap"
@@ -194,9 +198,9 @@ class BootstrapAcls:
 class SetPolicy:
     """Create or replace a policy. `policy` has the fields of PolicyRow by name, without id and indexes.
 
-    `id` is chosen before logging. If `exists` is set, the policy must exist and is replaced. `needs_new_parser` means
-    that servers of feature level 3 would parse the rules differently and could miss a deny; its only effect is to keep
-    the command out of their Raft log.
+    `id` is generated before the command enters the Raft log. If `exists` is set, the policy must exist and is replaced.
+    `needs_new_parser` marks rules that servers of feature level 3 would parse differently, possibly missing a deny.
+    `apply` ignores that flag: setting it only makes the command require feature level 4.
     """
 
     kind: ClassVar[str] = "acl.set-policy"
@@ -234,7 +238,7 @@ class SetPolicy:
 
 @dataclass(frozen=True, slots=True)
 class DeletePolicy:
-    """Delete a policy. Tokens and roles that link to it remain, without it."""
+    """Delete a policy. Tokens and roles that link to the policy remain, but lose its permissions."""
 
     kind: ClassVar[str] = "acl.delete-policy"
     since: ClassVar[int] = 3
@@ -292,7 +296,7 @@ class SetRole:
 
 @dataclass(frozen=True, slots=True)
 class DeleteRole:
-    """Delete a role. Tokens that link to it remain, without it."""
+    """Delete a role. Tokens that link to the role remain, but lose its permissions."""
 
     kind: ClassVar[str] = "acl.delete-role"
     since: ClassVar[int] = 3
@@ -312,10 +316,11 @@ class DeleteRole:
 
 @dataclass(frozen=True, slots=True)
 class SetToken:
-    """Create or replace a token. `secret` is a new token's secret; `ttl_ms` is 0 if it never expires.
+    """Create or replace a token. `secret` is a new token's secret; `ttl_ms` is 0 if the token never expires.
 
-    With `ttl_ms`, `token` may also give the exact `expires_ms`, which leaders of earlier versions ignore. An update may
-    repeat the token's `secret`: that seals a secret that was only hashed. The leader sets `sealed`.
+    With `ttl_ms`, `token` may also give the exact `expires_ms`, which leaders of earlier versions ignore. The leader
+    sets `sealed`, the encrypted copy of the secret. An update may repeat the token's `secret`, to add an encrypted copy
+    to a token that so far has only a hash.
     """
 
     kind: ClassVar[str] = "acl.set-token"
@@ -333,9 +338,10 @@ class SetToken:
         return can.acl_write()
 
     def check_secrets_stay_private(self, leader: Leader) -> None:
-        """Refuse a new token that would make an AccessorID, which is shown in lists and logs, a token's secret.
+        """Refuse a new token whose secret is an existing AccessorID, or whose AccessorID is an existing secret.
 
-        The leader calls this for clients' writes only, so that a secret from the configuration always works.
+        AccessorIDs are shown in lists and logs, so either case would reveal a secret. The leader calls this for
+        clients' writes only, so that a secret from the configuration always works.
         """
         if self.exists:
             return
@@ -405,7 +411,7 @@ class DeleteToken:
 
 @dataclass(frozen=True, slots=True)
 class DeleteTokens(ServerCommand):
-    """Delete expired or logged-out tokens in one batch, because each deletion invalidates the agents' caches."""
+    """Delete expired or logged-out tokens in one batch, so that the agents' caches are invalidated only once."""
 
     kind: ClassVar[str] = "acl.delete-tokens"
     since: ClassVar[int] = 3
@@ -419,7 +425,10 @@ class DeleteTokens(ServerCommand):
 
 @dataclass(frozen=True, slots=True)
 class AddTokenKey(ServerCommand):
-    """Add a key for the secrets of tokens. While there is one, the leader seals the secret of each new token."""
+    """Add a key for encrypting token secrets.
+
+    While such a key exists, the leader stores an encrypted copy of each new token's secret.
+    """
 
     kind: ClassVar[str] = "acl.add-token-key"
     since: ClassVar[int] = 4
@@ -432,7 +441,7 @@ class AddTokenKey(ServerCommand):
 
 @dataclass(frozen=True, slots=True)
 class EraseTokenSecrets(ServerCommand):
-    """Remove all sealed secrets and their keys. The tokens keep working, by their hashes."""
+    """Remove all encrypted token secrets and their keys. The tokens keep working, because their hashes remain."""
 
     kind: ClassVar[str] = "acl.erase-token-secrets"
     since: ClassVar[int] = 4
@@ -445,9 +454,9 @@ class EraseTokenSecrets(ServerCommand):
 
 
 class AclQuery(UnfilteredQuery):
-    """A query for ACL objects of one type: all of them, unless one of its fields narrows the answer.
+    """The base class of queries for ACL objects of one type. A query returns all of them, unless it has a filter set.
 
-    Older servers ignore the fields and send all objects, so the caller filters the rows, too.
+    Older servers ignore the filter fields and send all objects, so the caller must also filter the rows.
     """
 
     __slots__ = ()
@@ -608,7 +617,10 @@ class AclResource(
 
 
 def permissions_changed(tx: Tx, *, permissions: bool = True) -> None:
-    """Invalidate the ACL queries. Set `permissions` if an existing token's permissions may have changed."""
+    """Invalidate the results of ACL queries.
+
+    Unless `permissions` is False, also announce that an existing token's permissions may have changed.
+    """
     tx.invalidate("table:acl")
     if permissions:
         tx.invalidate(PERMISSIONS_KEY)
@@ -616,13 +628,13 @@ def permissions_changed(tx: Tx, *, permissions: bool = True) -> None:
 
 
 def delete_token(tx: Tx, accessor: str) -> bool:
-    """Remove a token and its sealed secret. Return whether there was one."""
+    """Remove a token and its encrypted secret. Return True if the token existed."""
     tx.delete(tx.tables.token_secrets, accessor)
     return tx.delete(tx.tables.tokens, accessor) is not None
 
 
 def _keep_secret(tx: Tx, accessor: str, sealed: str) -> None:
-    """Store a sealed secret, unless its token key was erased after the leader sealed it."""
+    """Store a token's encrypted secret, unless the key that the leader encrypted it with has been erased since."""
     if sealed and sealed.partition(":")[0] in tx.tables.token_keys.rows:
         tx.put(tx.tables.token_secrets, accessor, TokenSecretRow(accessor, sealed))
 
@@ -649,7 +661,8 @@ def _check_index(old: PolicyRow | RoleRow | TokenRow | None, cas: int | None) ->
 def _as_result(tables: Tables, row: TokenRow) -> WireRow[TokenRow]:
     """Return a token without its hash, and with only the fields of the cluster's current feature level.
 
-    Results are part of the state, so servers of every version must compute the same one.
+    A command's result is stored in the replicated state for deduplication, so servers of every version must compute the
+    same result.
     """
     return wire_row(row._replace(hash=""), tables.tokens.width)
 
@@ -678,7 +691,11 @@ def _row(
 
 
 def _check_identities(given: Mapping[str, object]) -> None:
-    """Validate a token's or role's identities before logging: later versions may know more. Raises BadRequest."""
+    """Validate the identities and templated policies of a token or role. Raises BadRequest.
+
+    This runs on the leader and not in `apply`, because later versions may know more templates, and `apply` must behave
+    the same in every version.
+    """
     identities = decode_row(RoleRow, {"identities": given.get("identities", ())}, "role", id="", name="").identities
     for template, name, _ in identities:
         if problem := templates.problem(template, name):

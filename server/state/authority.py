@@ -1,6 +1,7 @@
-"""The mesh CA as one value, the command that replaces it, and the nodes' reports of the roots that they trust.
+"""The mesh CA's state as one value (`Authority`), and each node's report of the roots that it trusts.
 
-`server/ca/rotation.py` computes the next value. The state only guards the replacement with a compare-and-set.
+`server/ca/rotation.py` computes the CA's next state, and the command `SetAuthority` stores it as a whole. The state
+machine has no rotation logic: it only guards that replacement with a compare-and-set.
 """
 
 from __future__ import annotations
@@ -26,7 +27,11 @@ HOLDERS_MAX = 64
 
 
 class RotationRow(NamedTuple):
-    """The state of a root rotation. `next_id` is distributed but not signing yet; the next three fields describe it."""
+    """The state of a root rotation.
+
+    `next_id` is the ID of the new root, which is being distributed but does not sign yet. `config`, `cross_pem` and
+    `is_paused` describe the pending switch to that root.
+    """
 
     next_id: str = ""
     config: dict[str, Any] = {}  # the configuration that takes effect with the next root
@@ -47,7 +52,7 @@ class FormerRow(NamedTuple):
 
 
 class Holder(NamedTuple):
-    """The trust bundle and leaf of one agent, proxy or native service."""
+    """The roots that one agent, proxy or Connect-native service trusts, and the root of its own leaf certificate."""
 
     name: str  # the id of a service; "" is the agent
     trusts: tuple[str, ...] = ()  # IDs of the roots in its trust bundle
@@ -56,7 +61,10 @@ class Holder(NamedTuple):
 
 
 class BundlesRow(NamedTuple):
-    """A node's latest report of its trust bundles. `edition` identifies the roots it knew then: see `edition_of`."""
+    """A node's latest report of its trust bundles.
+
+    `edition` is the version of the set of roots that the node knew when it reported: see `edition_of`.
+    """
 
     node: str
     edition: int
@@ -65,7 +73,11 @@ class BundlesRow(NamedTuple):
 
 @dataclass(frozen=True)
 class Authority:
-    """The whole mesh CA. Current and previous roots are keyed by id; secrets by name, in the form that is logged."""
+    """The whole state of the mesh CA.
+
+    `roots` and `formers` (previous roots) are keyed by root ID. `secrets` is keyed by name, and has each secret in the
+    form in which the Raft log stores it.
+    """
 
     roots: dict[str, RootRow] = field(default_factory=dict)
     config: dict[str, Any] = field(default_factory=dict)
@@ -97,18 +109,24 @@ def authority_of(tables: Tables) -> Authority:
 
 
 def edition_of(roots: dict[str, RootRow]) -> int:
-    """Return an identifier that changes when a root is added or activated, which makes earlier reports stale."""
+    """Return the version of the set of roots, which changes when a root is added or activated.
+
+    A node's report for an earlier version is stale.
+    """
     return max((root.modify_index for root in roots.values()), default=0)
 
 
 def signing_key_name(root: RootRow) -> str:
-    """Return the name of the secret that signs leaves under a root. A root of version 0.1 has no intermediate."""
+    """Return the name of the private key that signs leaf certificates under `root`.
+
+    That is the intermediate's key, or the root's own if it has no intermediate, as in release 0.1.
+    """
     return (INTERMEDIATE_KEY if root.intermediates_pem else ROOT_KEY) + root.id
 
 
 @dataclass(frozen=True, slots=True)
 class SetAuthority(ServerCommand):
-    """Replace the mesh CA, which was read at index `cas`. Raises Conflict if it has changed since."""
+    """Replace the whole mesh CA. Raises Conflict if the CA has changed since it was read at index `cas`."""
 
     kind: ClassVar[str] = "ca.set"
     since: ClassVar[int] = 3

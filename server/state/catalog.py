@@ -1,8 +1,9 @@
 """The catalog: nodes, their services and their checks, changed by `Register` and `Deregister`.
 
-Registration is idempotent: an unchanged one moves no index. A change to a node or a node check invalidates every
-service on that node, because health results join all three. Node and service names, and service and check IDs, are
-case-insensitive. A node keeps its first spelling; an ID takes that of its last registration.
+Registration is idempotent: if it changes nothing, no ModifyIndex advances. A change to a node or a node check
+invalidates the queries for every service on that node, because health results join node, service and checks. Node and
+service names, and service and check IDs, are case-insensitive. A node name keeps the letter case of its first
+registration, and an ID takes the letter case of its latest.
 """
 
 from __future__ import annotations
@@ -39,7 +40,8 @@ class Register:
     """Atomically create or update a node, optionally with one service and any number of checks.
 
     `service` and `checks` are maps of the fields of ServiceRow and CheckRow by name, without node and indexes. `cas` is
-    the modify_index that the row from `registered` must have, or 0 if that row must not exist.
+    the modify_index that the existing row must have, or 0 if the row must not exist. It applies to the first check if
+    there is one, else to the service, else to the node.
     """
 
     kind: ClassVar[str] = "catalog.register"
@@ -57,10 +59,12 @@ class Register:
     locality: Annotated[dict[str, str], Since(4)] = field(default_factory=dict)  # of the node
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
-        """Require node:write to change a node, also on the node whose ID it takes.
+        """Return True if the caller has the permissions for this registration.
 
-        Changing a service or its checks needs service:write on its old and new names. A reserved check ID needs
-        node:write, unless it is reserved for the check's own service.
+        Changing a node needs node:write. If the node ID belongs to a node of another name, node:write on that node is
+        needed too. Changing a service or its checks needs service:write on the service's old and new names. A check ID
+        for which `is_reserved` is true needs node:write, unless it is the maintenance or proxy check of the check's own
+        service.
         """
         node = tables.node_name(self.node)
         if (self._changes_node(tables.nodes.get(node)) or self._names_node_checks()) and not can.node_write(node):
@@ -111,13 +115,17 @@ class Register:
 
     @property
     def ids(self) -> tuple[str | None, str | None]:
-        """Return the (service ID, check ID) of the registration's subject: its first check, else service, else node."""
+        """Return the (service ID, check ID) that `cas` applies to.
+
+        That is (None, ID of the first check) if there are checks, else (service ID, None), or (None, None) for only a
+        node.
+        """
         described = self.checks[0] if self.checks else self.service or {}
         given_id = described.get("id") or described.get("name")
         return (None, given_id) if self.checks else (given_id, None)
 
     def registered(self, tables: Tables) -> NodeRow | ServiceRow | CheckRow | None:
-        """Return the existing row of the registration's subject, if any."""
+        """Return the existing row of the first check, else of the service, else of the node (see `ids`), or None."""
         return find(tables, self.node, *self.ids)
 
     def apply(self, tx: Tx) -> bool:
@@ -177,9 +185,10 @@ class Register:
 
 @dataclass(frozen=True, slots=True)
 class Deregister:
-    """Deregister a check, a service with its checks, or a whole node. The result is True even if it does not exist.
+    """Deregister a check, a service with its checks, or a whole node.
 
-    With `cas`, it must exist and have this modify_index.
+    The result is True even if the target does not exist. With `cas`, the result is False unless the target exists and
+    has this modify_index.
     """
 
     kind: ClassVar[str] = "catalog.deregister"
@@ -240,7 +249,10 @@ class Nodes(PublicQuery):
 
 @dataclass(frozen=True, slots=True)
 class ServiceNames(PublicQuery):
-    """Query {service name: (the sorted tags of all its instances,)}. An older server always includes the tags."""
+    """Query {service name: (the sorted tags of all its instances,)}.
+
+    If `with_tags` is False the tags are empty, but an older server ignores that field and includes them.
+    """
 
     kind: ClassVar[str] = "catalog.services"
     with_tags: bool = True
@@ -333,7 +345,7 @@ class Services(PublicQuery):
 
 
 class ServiceName:
-    """The instances of one service name, counted by tag."""
+    """The number of instances of one service, in total and per tag."""
 
     __slots__ = ("_row", "count", "tags")
 
@@ -377,7 +389,7 @@ class CatalogResource(
         self.has_watch_keys("services", service=self.instances_of, connect=self.meshed_for)
 
     def set_check_status(self, tx: Tx, key: Pair, status: str, output: str) -> None:
-        """Change an existing check. The caller ends the sessions that rely on it."""
+        """Set an existing check's status and output. If it turns critical, the caller must end its sessions."""
         old = tx.tables.checks.rows[key]
         row = old._replace(status=status, output=output, modify_index=tx.index)
         tx.put(tx.tables.checks, key, row)
@@ -397,7 +409,7 @@ class CatalogResource(
         return [*([key] if key in self.services.rows else ()), *self.other_services(key)]
 
     def other_services(self, key: Pair) -> Sequence[Pair]:
-        """Return the keys of the service `key` in other letter cases. There are almost never any."""
+        """Return the keys of the services that differ from `key` only in the ID's letter case. There are rarely any."""
         return other_spellings(self.services.rows, self.odd_services, key)
 
     def _node_changed(self, name: str, old: NodeRow | None, new: NodeRow | None) -> None:
@@ -466,13 +478,15 @@ class CatalogResource(
 
 
 def is_reserved(check_id: str) -> bool:
-    """Return True if the agent or the leader gives this check ID a meaning. Case is ignored."""
+    """Return True if this is the ID of a built-in check: serfHealth, maintenance, or proxy problems. Case is
+    ignored.
+    """
     folded = check_id.lower()
     return folded == SERF_HEALTH.lower() or is_maintenance(folded) or folded.startswith(PROXY_PROBLEM)
 
 
 def _is_reserved_for(check_id: str, service_id: str) -> bool:
-    """Return True if an agent writes this reserved check with that service's token."""
+    """Return True if `check_id` is a built-in check of this service, which an agent writes with the service's token."""
     own = (SERVICE_MAINTENANCE + service_id, PROXY_PROBLEM + service_id, f"{PROXY_PROBLEM}{service_id}-sidecar-proxy")
     return check_id.lower() in map(str.lower, own)
 
@@ -485,7 +499,10 @@ def mesh_destination(row: ServiceRow) -> str:
 
 
 def other_spellings(rows: Mapping[Pair, object], odd: dict[Pair, list[Pair]], key: Pair) -> Sequence[Pair]:
-    """Return the keys of `rows` that differ from (node, id) only in the ID's case. For `odd`, see `note_odd`."""
+    """Return the keys of `rows` that differ from `key`, a (node, ID) pair, only in the ID's letter case.
+
+    `odd` is the index of IDs with capital letters that `note_odd` maintains.
+    """
     name = key[1]
     folded = name.lower()
     if folded == name:
@@ -497,7 +514,10 @@ def other_spellings(rows: Mapping[Pair, object], odd: dict[Pair, list[Pair]], ke
 def note_odd(
     odd: dict[Pair, list[Pair]], key: Pair, change: Callable[[dict[Pair, list[Pair]], Pair, Pair], None]
 ) -> None:
-    """Add an ID with capital letters to the index by (node, folded id), or remove it."""
+    """Update `odd`, which maps (node, lower-case ID) to the keys whose ID has capital letters.
+
+    `change` is `add` or `take`, to add or remove `key`. A key whose ID is all lower case is ignored.
+    """
     folded = key[1].lower()
     if folded != key[1]:
         change(odd, (key[0], folded), key)
@@ -562,7 +582,7 @@ def put_service(tx: Tx, fields: dict[str, Any]) -> None:
 
 
 def put_check(tx: Tx, fields: dict[str, Any]) -> None:
-    """Create or change a check; a critical one ends the sessions that rely on it."""
+    """Create or change a check. If it is critical, end the sessions that depend on it."""
     tables = tx.tables
     rows = tables.checks.rows
     key = (fields["node"], fields["id"])
@@ -606,7 +626,7 @@ def remove_check(tx: Tx, node: str, check_id: str) -> None:
 
 
 def remove_service(tx: Tx, node: str, service_id: str) -> None:
-    """Remove an instance that exists, and its checks."""
+    """Remove an existing service instance and its checks."""
     tables = tx.tables
     for check in tables.checks_for((node, service_id)):
         remove_check(tx, node, check.id)
@@ -623,7 +643,7 @@ def remove_service(tx: Tx, node: str, service_id: str) -> None:
 
 
 def remove_node(tx: Tx, node: str) -> None:
-    """Remove a node that exists, with everything on it."""
+    """Remove an existing node with its services, checks, sessions and coordinate."""
     tables = tx.tables
     for service_id in list(tables.services_on.get(node, ())):
         remove_service(tx, node, service_id)
@@ -648,7 +668,7 @@ def invalidate_instance(tx: Tx, row: ServiceRow) -> None:
 
 
 def invalidate_service(tx: Tx, row: ServiceRow) -> None:
-    """Invalidate the watch keys for a change of the service itself, not only of its node or checks."""
+    """Invalidate the queries that list service rows without health: the node's services, and all services."""
     tx.invalidate("node:" + row.node.lower(), ("s", row.id))
     if tx.tables.level >= SERVICES_SINCE:
         tx.invalidate("table:services", (row.node, row.id))
@@ -679,16 +699,20 @@ def invalidate_instances_on(tx: Tx, node: str) -> None:
 
 
 def _tags_under(tables: Tables, name: str, tags: Iterable[str]) -> set[str] | None:
-    """Return those of `tags` that some instance of the service has, or None if it has no instance.
+    """Return those of `tags` that some instance of the service has, or None if the service has no instance.
 
-    Given the tags of all added, changed and removed instances, the result changes exactly if `ServiceNames` does.
+    Callers pass the tags of the instances that a write touches, and compare the results from before and after the
+    write. The two differ exactly if the service's row in `ServiceNames` has changed.
     """
     found = tables.service_names.get(name)
     return None if found is None else found.tags.keys() & tags
 
 
 def _is_up(tables: Tables, node: str) -> bool:
-    """Return True if a healthy node has the name. A node that is not probed cannot defend its name."""
+    """Return True if the node is alive, so that a node with another ID may not take its name.
+
+    A node without a serfHealth check, such as an external node, never counts as alive.
+    """
     checks = [tables.checks.rows[key] for key in tables.checks_like(node, SERF_HEALTH)]
     member = tables.members.get(node)
     return any(check.status != "critical" for check in checks) and (member is None or member.status == "alive")

@@ -1,7 +1,8 @@
 """The cluster's own state: its identity, its members and their keys, its feature level, and tombstone reaping.
 
-Only servers propose these commands. A node name belongs to the first key that enrolled under it, until the node has
-failed, left or been forgotten. A voting server keeps its name until it is removed from the replicated member list.
+Only servers propose the commands of this module. Each node has a key pair. A node name belongs to the first key that
+joined under it, until that node has failed, left or been forgotten. A voting server keeps its name until it is removed
+from the Raft configuration.
 """
 
 from __future__ import annotations
@@ -28,7 +29,10 @@ ROLES = ("server", "client")
 
 @dataclass(frozen=True, slots=True)
 class Bootstrap(ServerCommand):
-    """Create the cluster: the first command of every log. Each of `members` is (node id, name, address, key hash)."""
+    """Create the cluster. This is the first command in a cluster's Raft log.
+
+    Each of `members` is a founding server's (node id, name, address, key hash).
+    """
 
     kind: ClassVar[str] = "cluster.bootstrap"
     cluster_id: str
@@ -170,9 +174,10 @@ class ForgetNode(ServerCommand):
 
 @dataclass(frozen=True, slots=True)
 class NodeReports(ServerCommand):
-    """Store the members' reports of themselves: (name, version, hashes of their trust anchors).
+    """Store what members report about themselves.
 
-    `issuers` has, for each report, the hash of the CA that issued the node's current certificate.
+    Each of `reports` is (node name, software version, hashes of the CA certificates that the node trusts). `issuers`
+    has, for each report, the hash of the CA that issued the node's current certificate.
     """
 
     kind: ClassVar[str] = "cluster.node-reports"
@@ -189,7 +194,10 @@ class NodeReports(ServerCommand):
 
 @dataclass(frozen=True, slots=True)
 class StateHash(ServerCommand):
-    """Log the leader's history checksum at `index` (see `Store.checkpoint`). Each store reports if its own differs."""
+    """Replicate the leader's checksum of all changes up to `index` (see `Store.checkpoint`).
+
+    Each server compares it with its own checksum, and reports a difference, which means that the states have diverged.
+    """
 
     kind: ClassVar[str] = "cluster.state-hash"
     index: int
@@ -202,7 +210,11 @@ class StateHash(ServerCommand):
 
 @dataclass(frozen=True, slots=True)
 class ReapTombstones(ServerCommand):
-    """Drop the tombstones below an index. It becomes the floor for absent things, so that no index decreases."""
+    """Drop the tombstones of `table` whose index is less than `below`.
+
+    From then on, a query for something that does not exist reports at least `below` as its index, so that the index of
+    a result never decreases.
+    """
 
     kind: ClassVar[str] = "cluster.reap-tombstones"
     table: str
@@ -232,9 +244,10 @@ class ReapTombstones(ServerCommand):
 
 @dataclass(frozen=True, slots=True)
 class RaiseLevel(ServerCommand):
-    """Raise the cluster's feature level, so that the log may hold commands that need it. The level never decreases.
+    """Raise the cluster's feature level, which enables the commands that need it. The level never decreases.
 
-    This is the only command proposed above the current level, and only once every server announces support for it.
+    The leader proposes this only once every server has announced support for the new level. It is the only command that
+    may be proposed while it needs a higher level than the current one.
     """
 
     kind: ClassVar[str] = "cluster.raise-level"
@@ -306,7 +319,10 @@ class ClusterResource(
         return row.level if row is not None else FIRST_LEVEL
 
     def members_like(self, name: str, key_hash: str, node_id: str) -> list[MemberRow]:
-        """Return the members with this name in any case, this key or this id. A match across fields counts too."""
+        """Return the members that have this name (ignoring case), this key hash or this node ID.
+
+        The three share one index, so a member whose name equals `node_id`, for example, is also returned.
+        """
         names = {one for mark in (name.lower(), key_hash, node_id) for one in self._marked.get(mark, ())}
         return [row for row in map(self.members.get, sorted(names)) if row is not None]
 

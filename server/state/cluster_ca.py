@@ -1,9 +1,9 @@
 """The cluster CA, which issues node certificates, and the steps of its rotation.
 
-First the new CA is distributed. Once every node trusts it, it issues each node a new certificate. Once all nodes
-present one, the previous CA is no longer trusted; a node that was offline throughout must join again.
-`server/ca/cluster_ca_rotation.py` drives the steps. The CA derived from `encrypt` is trusted too, until an operator
-drops it.
+First the new CA's certificate is distributed. Once every node trusts it, the new CA issues each node a new certificate.
+Once all nodes present their new certificates, the previous CA is no longer trusted; a node that was offline throughout
+must join again. `server/ca/cluster_ca_rotation.py` drives the steps. The CA that is derived from the shared `encrypt`
+secret is trusted too, until an operator switches that off (`TrustSecret`).
 """
 
 from __future__ import annotations
@@ -24,7 +24,11 @@ WATCH_KEY = "table:cluster-ca"
 
 
 class ClusterCaRow(NamedTuple):
-    """The state of a rotation: `next_pem` is trusted but not yet used, `former_pem` no longer used. Never both."""
+    """The state of a cluster CA rotation.
+
+    `next_pem` is the new CA while it is trusted but does not issue certificates yet. `former_pem` is the previous CA
+    while it is still trusted but no longer issues certificates. At most one of the two is set.
+    """
 
     next_pem: str = ""
     former_pem: str = ""
@@ -33,7 +37,7 @@ class ClusterCaRow(NamedTuple):
 
 
 class TrustRow(NamedTuple):
-    """The CAs of the cluster: `ca_pem` issues node certificates, and all `anchors` are trusted."""
+    """The CAs of the cluster: `ca_pem` issues node certificates, and `anchors` lists every trusted CA certificate."""
 
     ca_pem: str
     anchors: tuple[str, ...]
@@ -54,7 +58,7 @@ def is_trusted(tables: Tables, ca_key: bytes) -> bool:
 
 
 def hash_of(ca_pem: str) -> str:
-    """Return a certificate's hex SHA-256, by which nodes name it in their reports."""
+    """Return a CA certificate's SHA-256 in hex. Nodes use this hash to report which CAs they trust."""
     return hashlib.sha256(_der(ca_pem)).hexdigest()
 
 
@@ -95,9 +99,10 @@ class BeginClusterCa(ServerCommand):
 
 @dataclass(frozen=True, slots=True)
 class GoOnWithClusterCa(ServerCommand):
-    """Advance the rotation by one step, unless another server already did.
+    """Advance the cluster CA rotation by one step, unless that step was already taken.
 
-    `used` means that the new CA already issues certificates, so this step drops the previous CA.
+    If `used` is False, the new CA starts to issue certificates. If it is True, the new CA already does so, and the
+    previous CA is dropped.
     """
 
     kind: ClassVar[str] = "cluster-ca.go-on"
@@ -125,7 +130,10 @@ class GoOnWithClusterCa(ServerCommand):
 
 @dataclass(frozen=True, slots=True)
 class TrustSecret(ServerCommand):
-    """Set whether nodes may join with `encrypt`. It can be switched off once no node needs it."""
+    """Set whether nodes may join with the shared `encrypt` secret.
+
+    Switching it off raises Conflict while any member has no certificate from the cluster CA yet.
+    """
 
     kind: ClassVar[str] = "cluster-ca.trust-secret"
     since: ClassVar[int] = 3
@@ -149,7 +157,10 @@ def _put(tx: Tx, row: ClusterCaRow) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Trust(PublicQuery, UnfilteredQuery):
-    """Query {"": TrustRow}: the CAs that nodes must trust. It is public, since every TLS handshake shows as much."""
+    """Query {"": TrustRow}: the CAs that nodes must trust.
+
+    It needs no permission, because TLS handshakes reveal the CA certificates anyway.
+    """
 
     kind: ClassVar[str] = "cluster-ca.trust"
 

@@ -1,7 +1,7 @@
-"""The decoders of every command and query that a resource declares.
+"""The lists of all commands and queries of the state machine, and their decoders.
 
-Only servers propose `ServerCommand` commands, which concern the cluster itself. Agents may send the others,
-`EDGE_COMMANDS`.
+Only servers may propose a `ServerCommand`, which concerns the cluster itself. `EDGE_COMMANDS` lists the other commands,
+which agents may send.
 """
 
 from __future__ import annotations

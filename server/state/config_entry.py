@@ -1,7 +1,8 @@
 """Storage of config entries, with which operators describe the mesh. The package `mesh/` defines their contents.
 
-One command writes and deletes any number of entries, and is refused as a whole if they would be inconsistent. A
-service-intentions entry is a view of the rows of intention.py: its own row has only the fields outside `Sources`.
+One command writes and deletes any number of entries, and is refused as a whole if the resulting entries would be
+inconsistent. A service-intentions entry is assembled when it is read: its `Sources` come from the intentions table
+(`intention.py`), and only its other fields are stored here.
 """
 
 from __future__ import annotations
@@ -48,7 +49,11 @@ class ChangeEntries:
     cas: dict[str, int] | None = None
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
-        """Check the entries' names first, so that an unauthorized caller cannot make the leader decode them."""
+        """Return True if the caller may write all the entries.
+
+        Permissions on the names are checked first, so that an unauthorized caller cannot make the leader decode
+        entries.
+        """
         named = [(str(entry.get("Kind")), str(entry.get("Name"))) for entry in self.writes]
         named += map(_named, (*self.deletes, *(self.cas or ())))
         if not named:
@@ -158,11 +163,11 @@ class ChainEntries(PublicQuery):
 
 @dataclass(frozen=True, slots=True)
 class ProxyEntries(UnfilteredQuery):
-    """Query {(kind, lower-case name): ConfigEntryRow} of the entries, besides chains, that configure a proxy or
-    gateway.
+    """Query {(kind, lower-case name): ConfigEntryRow} of the entries that configure a proxy or gateway of `service`.
 
-    `providers` are the jwt-providers that its intentions name. A gateway gets its routes and its certificates with
-    their private keys, so the caller must be allowed to act as that service.
+    `ChainEntries` supplies the entries of discovery chains separately. `providers` names the jwt-providers that the
+    service's intentions use. A gateway's result includes its routes, and its certificates with their private keys, so
+    the caller needs service:write on `service`.
     """
 
     kind: ClassVar[str] = "config.proxy"
@@ -190,7 +195,7 @@ class ProxyEntries(UnfilteredQuery):
 
 
 class ConfigEntryResource(Resource, commands=(ChangeEntries,), queries=(ConfigEntries, ChainEntries, ProxyEntries)):
-    """The table of config entries, and an index of the entries that a change can break."""
+    """The table of config entries, with indexes by name, by kind, and by the entries that each one depends on."""
 
     def declare(self) -> None:
         self.entries_named: dict[str, list[EntryKey]] = {}
@@ -219,7 +224,7 @@ def checked(given: Json) -> Json:
 
 
 def entry_row(tables: Tables, key: EntryKey) -> ConfigEntryRow | None:
-    """Return an entry's row as users see it."""
+    """Return an entry's row as the API shows it, or None. A service-intentions entry gets its `Sources` added."""
     row = tables.entries.get(key)
     if key[0] != INTENTIONS:
         return row
@@ -235,7 +240,7 @@ def entry_row(tables: Tables, key: EntryKey) -> ConfigEntryRow | None:
 
 
 def find_entry(tables: Tables, key: EntryKey) -> Json | None:
-    """Return an entry as it is stored: service-intentions lack their sources."""
+    """Return an entry as it is stored, or None. A stored service-intentions entry has no `Sources`."""
     row = tables.entries.get(key)
     return row.entry if row else None
 
@@ -251,7 +256,7 @@ def gateway_named(tables: Tables, name: str) -> Json | None:
 
 
 def all_entries(tables: Tables) -> dict[EntryKey, Json]:
-    """Return all entries as users see them."""
+    """Return all entries as the API shows them: service-intentions entries include their `Sources`."""
     keys = [*tables.entries.rows, *((INTENTIONS, destination) for destination in tables.intentions_for)]
     return {key: row.entry for key in keys if (row := entry_row(tables, key))}
 

@@ -1,8 +1,9 @@
 """Write deduplication: each client's results are kept until it acknowledges them, so that retries are idempotent.
 
-A client numbers its writes, and sends with each the lowest number whose result it may still ask for. Results are
-dropped by that number, never by time. The client that wrote least recently is evicted first. This is replicated state,
-included in snapshots. `Store` (`store.py`) looks up each entry here before it applies the entry.
+A client gives its writes sequence numbers. With each write it also sends the lowest sequence number that it may still
+retry, which acknowledges all earlier results. Results are dropped on that acknowledgement, never by age. If there are
+too many clients, the one that wrote least recently is evicted. This table is replicated state, included in snapshots.
+`Store` (`store.py`) looks up each Raft log entry here before applying it.
 """
 
 from __future__ import annotations
@@ -42,8 +43,9 @@ class Clients:
         self._newest: Client | None = None
 
     def refusal(self, client: Client | None, sequence: int, first: int) -> Result | None:
-        """Return the error for a write that has no stored result but must not be applied, or None if the write
-        is new.
+        """Check a write that has no stored result. Return None if it may be applied, or else an error result.
+
+        A write is refused if its result was already acknowledged, or if the client has too many unacknowledged writes.
         """
         known = client.first if client is not None else first
         if sequence < known:

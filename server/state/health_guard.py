@@ -1,9 +1,10 @@
-"""The health guard's settings and tables, and the commands that end its holds.
+"""The settings, tables and commands of the health guard, which limits how fast a service can lose instances.
 
-A *loss* is an instance that failed within the current window. The guard *holds* an instance by showing it as passing;
-`health_guard_decision.py` decides which. The leader expires losses older than the window
-(`server/leader/health_guard.py`), and an operator can release holds earlier. Derived counters make a decision cost the
-same for 5 instances as for 5,000.
+A *loss* is an instance that failed within the current time window. If a service has too many losses, the guard *holds*
+further failing instances: queries still show them as passing. `health_guard_decision.py` decides which instances are
+held. The leader expires losses older than the window (`server/leader/health_guard.py`), and an operator can release
+held instances earlier. The tables keep counters per service, so that the cost of a decision does not grow with the
+number of instances.
 """
 
 from __future__ import annotations
@@ -33,7 +34,10 @@ SETTINGS_KEY = ("",)
 
 @dataclass(frozen=True, slots=True)
 class SetGuard:
-    """Change the given health guard settings. Existing holds last until the new window is over."""
+    """Change the given health guard settings.
+
+    Failed instances that the guard already shows as passing stay so until the new window is over.
+    """
 
     kind: ClassVar[str] = "guard.set"
     since: ClassVar[int] = GUARD_SINCE
@@ -74,7 +78,7 @@ class SetGuard:
 
 @dataclass(frozen=True, slots=True)
 class ReleaseGuard:
-    """Release held instances, so that their failing checks take effect, and restart the window.
+    """Stop showing failed instances as passing, and forget the recent failures, which restarts the guard's window.
 
     `service` limits this to one service and its sidecars; "" means all services.
     """
@@ -106,7 +110,11 @@ class ReleaseGuard:
 
 @dataclass(frozen=True, slots=True)
 class AgeLosses(ServerCommand):
-    """Expire the losses up to this index: held instances are released, and the other losses no longer count."""
+    """Expire the instance failures that the health guard recorded up to the index `through`.
+
+    An instance that was still shown as passing is now shown as failing, and counts against the limit for another
+    window. The other failures no longer count.
+    """
 
     kind: ClassVar[str] = "guard.age"
     since: ClassVar[int] = GUARD_SINCE
@@ -133,7 +141,10 @@ def _show_truth(tx: Tx, key: Pair) -> None:
 
 @dataclass(frozen=True, slots=True)
 class GuardState:
-    """Query {("",): GuardRow, (node, service id): LossRow of each instance that is held}."""
+    """Query the health guard's settings, and the failed instances that it shows as passing.
+
+    The result is {("",): GuardRow, (node, service id): LossRow}.
+    """
 
     kind: ClassVar[str] = "guard.state"
 
@@ -155,7 +166,10 @@ class GuardState:
 
 
 class GuardResource(Resource, commands=(SetGuard, ReleaseGuard, AgeLosses), queries=(GuardState,)):
-    """The health guard's tables. They follow the catalog and health tables, so they are declared after those."""
+    """The health guard's tables.
+
+    They hook into changes of the service and check tables, so this resource must be declared after those.
+    """
 
     checks: Table[Pair, CheckRow]
     services: Table[Pair, ServiceRow]

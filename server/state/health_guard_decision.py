@@ -1,8 +1,10 @@
-"""The health guard's decision: whether an instance that just failed a check is removed from results, or held.
+"""Decide whether an instance that just failed a check is shown as failing, or is *held*: still shown as passing.
 
-`catalog.py` calls this on each change of a check or an instance, `health.py` asks what to show, and `health_guard.py`
-has the tables. A loss is a row that lasts one window. It has an index but no time: the leader decides when it expires.
-Checks keep their true status, which still ends sessions. Only instance rows show a held instance as passing.
+The health guard holds instances when too many of one service fail within a time window. Each failure is recorded as a
+`LossRow`, which has an index but no timestamp: the leader decides when its window is over. The checks keep their true
+status, so a critical check still ends sessions. Only queries for service instances show a held instance as passing.
+`catalog.py` calls this module on each change of a check or an instance, `health.py` uses it to build results, and
+`health_guard.py` has the tables.
 """
 
 from __future__ import annotations
@@ -24,7 +26,10 @@ EVENTS_MAX = 16
 
 
 class GuardRow(NamedTuple):
-    """The health guard's settings: per `window_ms`, a service may lose `percent` of its instances, or `at_least`."""
+    """The health guard's settings.
+
+    Within `window_ms`, a service may lose `percent` of its instances or `at_least` instances, whichever is more.
+    """
 
     percent: int = 50
     at_least: int = 3
@@ -36,7 +41,11 @@ class GuardRow(NamedTuple):
 
 
 class LossRow(NamedTuple):
-    """An instance that passed until `modify_index`. A held one counts as lost from the end of its hold."""
+    """An instance that failed recently, at `modify_index`.
+
+    `is_held` means that the health guard still shows the instance as passing. When that hold expires, `modify_index` is
+    reset, and the failure counts against the service's limit for another window.
+    """
 
     node: str
     service_id: str
@@ -49,7 +58,10 @@ DEFAULTS = GuardRow()
 
 
 def check_changed(tx: Tx, old: CheckRow | None, new: CheckRow | None) -> None:
-    """Update the losses after a check changed from `old` to `new`. The caller invalidates the affected instances."""
+    """Update the health guard's record of failed instances after a check changed from `old` to `new`.
+
+    The caller must invalidate the queries for the affected instances.
+    """
     tables = tx.tables
     if old is not None and new is not None and _has_failed(old, new):
         if tables.level >= GUARD_SINCE:
@@ -64,14 +76,18 @@ def check_changed(tx: Tx, old: CheckRow | None, new: CheckRow | None) -> None:
 
 
 def forget_loss(tx: Tx, key: Pair) -> None:
-    """Drop the loss of an instance that passes again or was removed on purpose."""
+    """Forget the recorded failure of an instance that passes again or was removed on purpose."""
     loss = tx.delete(tx.tables.losses, key)
     if loss is not None and loss.is_held:
         tx.invalidate("table:guard", key)
 
 
 def as_last_good(checks: tuple[CheckRow, ...]) -> tuple[CheckRow, ...]:
-    """Return a held instance's checks, shown as passing, because many clients evaluate `Status` themselves."""
+    """Return these checks with the status passing, and each true status under GUARDED in the check's definition.
+
+    The checks of an instance that the guard holds must look passing, because many clients filter by `Status`
+    themselves.
+    """
     return tuple(
         check
         if check.status == "passing"
@@ -112,7 +128,10 @@ def _lose(tx: Tx, keys: Iterable[Pair]) -> None:
 
 
 def _announce(tx: Tx, names: list[str]) -> None:
-    """Fire one event per command about new holds, with a line for each service that fits."""
+    """Fire a user event that lists the services whose failed instances the guard has begun to show as passing.
+
+    One command fires at most one event. Its payload has one service name per line, as many as fit.
+    """
     tables = tx.tables
     tx.put(tables.guard_trips, "", tables.guard_trips.get("", 0) + len(names))
     ours = sorted(key for key, row in tables.events.rows.items() if row.name == EVENT_NAME)

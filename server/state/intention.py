@@ -1,8 +1,8 @@
 """Storage of intentions, which say which service may connect to which. There is one per (source, destination).
 
-Either name may be "*". Names are unique regardless of case: a second intention that differs only by case is refused or
-replaces the first. The spelling is kept, because sources match case-sensitively. `acl.intention` decides which
-intention wins, for the proxies and the API alike.
+Either name may be "*". Pairs are unique regardless of case: a second intention that differs only by case replaces the
+first, or is refused if it has another ID. Names are stored in the case in which they were written, because sources
+match case-sensitively. `acl/intention.py` decides which intention wins, for the proxies and the API alike.
 """
 
 from __future__ import annotations
@@ -55,8 +55,9 @@ def _source_chars(intention: IntentionRow | SetIntention) -> int:
 class SetIntention:
     """Create or update the intention of a source and destination, and return its id.
 
-    An existing `id` updates that intention, even if it was another pair's. With any other `id`, the pair must be free.
-    Without an `id`, the pair's intention is replaced.
+    If `id` names an existing intention, that intention is updated, even if its source or destination changes. With an
+    `id`, Conflict is raised if another intention has this source and destination. Without an `id`, any intention of
+    this source and destination is replaced.
     """
 
     kind: ClassVar[str] = "intention.set"
@@ -71,7 +72,7 @@ class SetIntention:
     drain_ms: Annotated[int, Since(3)] = 0
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
-        """Require write permission on the destination, and on that of the intention with this ID, which is replaced."""
+        """Require intention write permission on the destination, and on the previous destination if `id` exists."""
         former = (destination for _, destination in tables.intentions_by_id.get(self.id, ()))
         return all(can.intention_write(destination) for destination in (self.destination, *former))
 
@@ -104,10 +105,11 @@ class SetIntention:
         return replace(self, permissions=entry["Sources"][0].get("Permissions", ()))
 
     def _refuse_too_many(self, tables: Tables) -> None:
-        """Enforce the size limits of a destination's intentions, which form one entry that each of its proxies
-        receives.
+        """Raise BadRequest if this write would exceed the size limits of the destination's intentions.
 
-        Version 0.1 logged any number, so `apply` cannot refuse them. A change that adds nothing always passes.
+        The limits exist because each proxy of the destination receives all of its intentions. The leader checks them
+        before proposing, and `apply` does not, because Raft logs of release 0.1 may exceed them. A change that adds
+        nothing always passes.
         """
         rows, pairs = tables.intentions.rows, tables.intentions_for.get(self.destination.lower(), ())
         replaced = {*tables.intentions_like(self.source, self.destination), *tables.intentions_by_id.get(self.id, ())}
@@ -172,10 +174,10 @@ class SetIntention:
 
 @dataclass(frozen=True, slots=True)
 class DeleteIntention:
-    """Delete the intention with exactly this spelling. The result is True even if it does not exist.
+    """Delete the intention with exactly these names, case included. The result is True even if it does not exist.
 
-    The caller looks up the spelling first. It can thus delete the previous spelling after an update that changed only
-    the letter case, in a cluster with older servers.
+    The caller looks up the stored names first. The match is exact because, after an update that changed only the letter
+    case, an older server has both spellings, and the caller must be able to delete just the previous one.
     """
 
     kind: ClassVar[str] = "intention.delete"
@@ -194,9 +196,9 @@ class DeleteIntention:
 
 @dataclass(frozen=True, slots=True)
 class Intentions(PublicQuery):
-    """Query {(source, destination): IntentionRow} of all intentions.
+    """Query {(source, destination): IntentionRow} of all intentions, or of those that match `id`, `pair` or `source`.
 
-    One of the fields may narrow the answer. Older servers ignore them, so the caller filters the rows, too.
+    Older servers ignore these filters, so the caller must also filter the rows.
     """
 
     kind: ClassVar[str] = "intention.list"
@@ -289,7 +291,9 @@ class IntentionResource(Resource, commands=(SetIntention, DeleteIntention), quer
         self.spelling["intention"] = str.lower
 
     def intentions_like(self, source: str, destination: str) -> list[Pair]:
-        """Return the intentions of this source and destination in any case, the exact spelling first."""
+        """Return the keys of the intentions with this source and destination, ignoring case. An exact match comes
+        first.
+        """
         key = (source, destination)
         return sorted(self.intentions_by_fold.get((source.lower(), destination.lower()), ()), key=lambda k: k != key)
 
@@ -322,7 +326,10 @@ def duplicate(row: IntentionRow) -> str:
 
 
 def invalidate_entry(tx: Tx, destination: str) -> None:
-    """Record that a (lower-case) destination's service-intentions entry changed, or lost its last source."""
+    """Invalidate the queries for the service-intentions entry of `destination`, which must be in lower case.
+
+    If the destination has no intentions left, also delete the entry.
+    """
     key = (INTENTIONS, destination)
     tx.invalidate("intention:" + destination, key)
     tx.invalidate("table:intentions", key)

@@ -1,7 +1,8 @@
 """Join tokens: each admits a limited number of new nodes until it expires.
 
-The state stores only the certificate of a token's own CA, which must sign a new node's certificate, and never its
-secret. A use is counted per node key, not per address or request, so the same key may retry.
+Each token has its own CA, and a new node proves that it knows the token with a certificate signed by that CA. The state
+stores only the CA's certificate, never the token's secret. Uses are counted per node key, not per address or request,
+so a node can retry without using up the token.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ GETTING_MS = 60_000
 
 
 def of_agent(name: str, token_id: str = "") -> str:
-    """Return the description of the ACL token that a joining agent receives; without an id, its prefix."""
+    """Return the description of the ACL token that the agent of node `name` receives when it joins.
+
+    Without `token_id`, return the prefix that all such descriptions for this node share.
+    """
     return f"agent of {name}, by join token {token_id}"
 
 
@@ -74,7 +78,10 @@ class SetJoinToken(ServerCommand):
 
 @dataclass(frozen=True, slots=True)
 class UseJoinToken(ServerCommand):
-    """Record that a node with this key and name joins by the token. The same key may repeat this until it expires."""
+    """Record that a node with this key and name joins with the token.
+
+    Until the token expires, the same node may repeat this without consuming another use.
+    """
 
     kind: ClassVar[str] = "join-token.use"
     since: ClassVar[int] = 3
@@ -95,7 +102,10 @@ class UseJoinToken(ServerCommand):
 
 
 def in_use(tables: Tables, token_id: str, key_hash: str, now_ms: int) -> JoinTokenRow | None:
-    """Return the token without the uses in which this key failed to bind a name within GETTING_MS."""
+    """Return the join token's row without the abandoned uses of this node key, or None if there is no such token.
+
+    A use is abandoned if, after GETTING_MS, the key is not a member under the name that it asked for.
+    """
     row: JoinTokenRow | None = tables.join_tokens.get(token_id)
     if row is None:
         return None

@@ -1,7 +1,8 @@
 """The KV store, with compare-and-set and locks.
 
-A lock is a session's ID in a row, which only `acquire` and `release` change. `lock_index` counts how often the key was
-newly acquired. A plain write ignores the lock. Writing an unchanged value moves no index.
+A key is locked while its row has a session's ID, which `acquire` sets and `release` clears. `lock_index` counts how
+often the key was newly acquired. Locks are advisory: a plain write succeeds and leaves the lock in place. Writing an
+unchanged value does not advance the key's ModifyIndex.
 """
 
 from __future__ import annotations
@@ -44,7 +45,10 @@ class SetKey:
         return can.key_write(self.key)
 
     def before_log(self, leader: Leader) -> SetKey:
-        """Turn an acquire during a lock delay into a no-op. It is still logged, so that retries get the same result."""
+        """Turn an acquire during a lock delay into a command that fails without changing anything.
+
+        That command still goes through the Raft log, so that a retry gets the same result.
+        """
         return delayed(self.key) if self.acquire and leader.is_lock_delayed(self.key) else self
 
     def apply(self, tx: Tx) -> bool:
@@ -234,10 +238,12 @@ class KVResource(Resource, commands=(SetKey, DeleteKey, DeleteTree), queries=(Ge
         return self.kv_names.irange(first, end, (inclusive, False))  # type: ignore[no-any-return]
 
     def prefix_index(self, prefix: str, keys: list[str]) -> int:
-        """Return the index of everything under `prefix`, whose existing keys are `keys`. It never decreases.
+        """Return the X-Consul-Index of a listing of `prefix`, whose existing keys are `keys`. It never decreases.
 
-        A directory has a stored index. Any other prefix has the highest index of its rows and tombstones or, if there
-        are many, that of its directory. That is never below the exact index, which only a newer change brings back.
+        For a directory (a prefix that ends in "/"), the index is stored. For any other prefix, it is the highest index
+        of the matching rows and tombstones. If too many keys match, the index of the enclosing directory is used
+        instead, which may be higher. Returning to the exact index takes a deletion under the prefix, whose index is
+        higher still.
         """
         directory = directory_of(prefix)
         if directory == prefix or len(keys) > EXACT_PREFIX_KEYS_MAX:
@@ -330,7 +336,7 @@ def write_row(tx: Tx, row: KVRow, old: KVRow | None) -> None:
 
 
 def remove_row(tx: Tx, key: str, ending: Ending = DELETED) -> None:
-    """Delete an existing row and leave a tombstone. If it is locked, `ending` says why the hold ends."""
+    """Delete an existing row and leave a tombstone. If the key is locked, record `ending` in the lock history."""
     tables = tx.tables
     tx.put(tables.tombstones, key, tx.index)
     old = tx.delete(tables.kv, key)

@@ -1,8 +1,8 @@
-"""Lock history for operators: who has held a key's lock since when, and why the previous hold ended.
+"""Lock history for operators: since when a key's lock has been held, and why the previous holder lost it.
 
-No command depends on it: the lock itself is the session in the key's row (`kv.py`). The newest 1,024 ended holds are
-kept, also of deleted keys. Servers of the first release lack these tables, so nothing is recorded until all are
-upgraded.
+A *hold* is the period during which one session has a lock. The history is only informational: the lock itself is the
+session ID in the key's row (`kv.py`). The newest 1,024 ended holds are kept, even for deleted keys. Servers of the
+first release lack these tables, so nothing is recorded until all servers are upgraded.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ PAST_HOLDS_KEPT = 1024
 
 
 class HoldRow(NamedTuple):
-    """The start of a lock's current hold."""
+    """When the current holder of a lock acquired it."""
 
     key: str
     since_index: int
@@ -28,10 +28,11 @@ class HoldRow(NamedTuple):
 
 
 class Ending(NamedTuple):
-    """The reason why a session's hold on a lock ended.
+    """The reason why a session lost a lock.
 
-    `why` is released, deleted (the key), destroyed, expired (the session), check-critical, check-gone or node-gone.
-    `about` is that check's id. `lock_delay_ms` is how long the lock cannot be acquired.
+    `why` is "released", "deleted" (the key was), "destroyed" or "expired" (the session was), "check-critical",
+    "check-gone" or "node-gone". For the two check reasons, `about` is the check's ID. `lock_delay_ms` is how long the
+    lock cannot be acquired afterwards.
     """
 
     why: str
@@ -43,7 +44,7 @@ DELETED = Ending("deleted")
 
 
 class PastHoldRow(NamedTuple):
-    """A lock's previous hold. `since_index` is 0 if its start was not recorded."""
+    """Who last held a lock, for how long, and why that ended. `since_index` is 0 if the start was not recorded."""
 
     key: str
     session: str
@@ -59,7 +60,7 @@ class PastHoldRow(NamedTuple):
 
 
 class LockResource(Resource):
-    """The current and previous holds of locks, by key."""
+    """The tables of each lock's current and previous holder, by KV key."""
 
     def declare(self) -> None:
         self.past_holds_by_age: SortedList = SortedList()  # (index of the end, key)
@@ -82,7 +83,11 @@ def begin_hold(tx: Tx, key: str) -> None:
 
 
 def end_hold(tx: Tx, key: str, session_id: str, ending: Ending) -> None:
-    """Record that a session has lost the lock on `key`. The session still exists, except in some restored states."""
+    """Record that a session has lost the lock on `key`.
+
+    Call this before the session is deleted, so that its name and node are recorded. After a restore, the session may
+    already be missing.
+    """
     tables = tx.tables
     if tables.level < SINCE_LEVEL:
         return

@@ -1,6 +1,7 @@
-"""Recent changes of nodes, instances, health, intentions and config entries, for operators.
+"""A list of recent changes to nodes, instances, health, intentions and config entries, for operators.
 
-They are not replicated. Each server records them while it applies the log, so it knows only those after its snapshot.
+The list is not replicated. Each server builds its own while it applies the Raft log, so the list has no changes from
+before the snapshot that the server started from.
 """
 
 from __future__ import annotations
@@ -16,8 +17,10 @@ TABLES = frozenset(("nodes", "services", "checks", "intentions", "config-entries
 
 
 class Change(NamedTuple):
-    """One recent change. `kind` is node, instance, check or an entry's kind; `what` added, changed, removed or a
-    status.
+    """One recent change.
+
+    `kind` is "node", "instance", "check" or a config entry kind. `what` is "added", "changed", "removed", or a check's
+    new status.
     """
 
     at_ms: int

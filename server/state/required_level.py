@@ -1,6 +1,6 @@
-"""The minimum feature level of each command and field.
+"""The minimum cluster feature level that each command, and each of its fields, requires.
 
-It is separate from `commands.py`, whose decoders an agent does not need.
+This module is separate from `commands.py`, so that an agent can import it without building that module's decoders.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""The building blocks of a resource: tables of rows, and the indexes of watch keys.
+"""The base classes of the replicated state: `Table` and `Resource`.
 
-Each resource's file has a `Resource` subclass that declares its tables, watch keys, commands and queries. `Tables`
-combines them all. A table is a dict of immutable rows, changed only by `Table.put` and `Table.remove`, which also
-update derived data. Snapshots hold only rows; derived data is rebuilt while loading.
+A resource is one area of the state, such as KV or sessions. Its module has a `Resource` subclass that declares its
+tables, commands, queries and watch keys (the names under which changes are tracked for blocking queries). `Tables`
+combines all resources. A table is a dict of immutable rows, changed only by `Table.put` and `Table.remove`, which also
+update derived data such as lookup indexes. Snapshots hold only rows; derived data is rebuilt while loading.
 """
 
 from __future__ import annotations
@@ -52,8 +53,9 @@ class Table(Generic[K, R]):
     ) -> None:
         """Declare a table.
 
-        `stays` marks the table, or the keys for which it returns True, as the cluster's own: backups omit those rows
-        and a restore keeps them. `part` is one of PARTS, or "" if the table is always restored.
+        `stays` marks rows that describe the cluster itself, such as its members: backups omit them, and a restore
+        leaves them in place. It is True for the whole table, or a function that selects keys. `part` is the group in
+        PARTS that an operator can exclude from a restore, or "" if the table is always restored.
         """
         if (make is None) != (key is None):
             raise TypeError(
@@ -97,15 +99,18 @@ class Table(Generic[K, R]):
         return old
 
     def of_users(self) -> dict[K, R]:
-        """Return the rows that a backup includes: all but the cluster's own."""
+        """Return the rows that a backup includes: all except those that `stays` marks as describing the cluster
+        itself.
+        """
         stays = self.stays
         if callable(stays):
             return {key: row for key, row in self.rows.items() if not stays(key)}
         return {} if stays else self.rows
 
     def take_over(self, other: Table[K, R], *, wholly: bool) -> None:
-        """Take the cluster's own rows from `other`, or with `wholly` replace all rows. `other` is unusable
-        afterwards.
+        """Move the rows that survive a restore (see `stays`) from `other` into this table.
+
+        With `wholly`, replace all rows of this table with those of `other`. `other` is unusable afterwards.
         """
         stays = self.stays
         if wholly or stays is True:
@@ -144,11 +149,11 @@ class Deletions(NamedTuple):
 
 
 class Resource:
-    """The base class of a resource of the state. `Tables` inherits from all resources.
+    """The base class of one area of the state, such as KV or sessions. `Tables` inherits from all resources.
 
-    A watch key such as `session:<id>` has the index of the last change to what it names. The leader reaps the watch
-    keys of deleted things after a while. A thing without a watch key has the index of its *floor*, which reaping
-    raises.
+    For each watch key, such as `session:<id>`, the state records the index of the last change to that object. The
+    leader reaps the records of deleted objects after a while. An object without a record reports the *floor* of its
+    type, a minimum index that reaping raises, so that a blocking query's index never decreases.
     """
 
     #: The resource's own commands and queries, and those of its base classes.
@@ -187,7 +192,11 @@ class Resource:
         """Create this resource's tables, in loading order, and its derived data."""
 
     def has_watch_keys(self, floor: str, **families: Container[str]) -> None:
-        """Give each thing its own watch key. `families` maps each watch key prefix to the names that exist."""
+        """Track the index of the last change per object, under watch keys of the form `<prefix>:<name>`.
+
+        `families` maps each prefix to the container of the names that exist. The watch key of a name that no longer
+        exists is a tombstone. `floor` names the minimum index that is raised when these tombstones are reaped.
+        """
         gone: SortedList = SortedList()
         rows = self.watch_keys.rows
 
@@ -226,7 +235,7 @@ class Resource:
                 self.record_change(spelled, index)
 
     def _load_floors(self, rows: Iterable[tuple[str, int]]) -> None:
-        """Load the floors, skipping those that no resource declares any more."""
+        """Load each object type's minimum index from a snapshot, skipping types that no resource declares any more."""
         for floor, index in rows:
             if floor in self.deletions:
                 self.floors.put(floor, index)
@@ -261,7 +270,7 @@ def move(groups: dict[K, list[R]], item: R, before: K | None, after: K | None) -
 
 
 def regroup(groups: dict[str, dict[K, None]], item: K, before: Iterable[str], after: Iterable[str]) -> None:
-    """Move `item` from the groups `before` to the groups `after`. These groups keep the order in which items came."""
+    """Move `item` from the groups `before` to the groups `after`. Each group keeps its items in insertion order."""
     before, after = set(before), set(after)
     for name in before - after:
         del groups[name][item]

@@ -1,9 +1,10 @@
 """Snapshot restore through the Raft log: chunks are staged one by one, and a final entry replaces the state.
 
-Staged chunks are ordinary rows, included in snapshots and log replay, so no server can lack one. Each server builds the
-new tables while it applies the chunks, so the final entry only swaps them in. The cluster's own rows stay: its servers,
-nodes, their keys and the deduplication table. So does each of PARTS that the snapshot lacks. The index continues above
-those of both states, so no result's index decreases.
+Staged chunks are ordinary rows, included in Raft snapshots and log replay, so every server has all of them. Each server
+builds the new tables while it applies the chunks, so the final entry only swaps them in. The rows that describe the
+cluster itself are kept: its members, their keys and the deduplication table. The current ACL, CA or operator tables
+(PARTS) are also kept if the snapshot has none. The new index is higher than those of both the old state and the
+snapshot, so that a blocking query's index never decreases.
 """
 
 from __future__ import annotations
@@ -33,7 +34,10 @@ class StageState(ServerCommand):
     chunk: bytes
 
     def apply(self, tx: Tx) -> bool:
-        """Return False, and discard all staged chunks, if the chunk is unreadable. Raises Conflict or BadRequest."""
+        """Return True if the chunk was staged. If it is unreadable, discard all staged chunks and return False.
+
+        Raises Conflict if the chunk is out of sequence, and BadRequest if there are too many chunks.
+        """
         tables = tx.tables
         if self.number == 0:
             _drop_staged(tx)
@@ -94,8 +98,9 @@ class DropStagedState(ServerCommand):
 def take_over(new: Tables, old: Tables) -> None:
     """Move the rows that survive a restore from `old` into `new`. `old` is unusable afterwards.
 
-    These are the cluster's own rows, and each of PARTS that `new` lacks because it was left out or is newer than the
-    snapshot. A node that is in both keeps its current id, under which its agent registers it.
+    These are the rows that describe the cluster itself, and each group of tables in PARTS that is empty in `new`,
+    because the operator excluded it or the snapshot predates it. A node that is in both states keeps its current node
+    ID, because its agent goes on registering with that ID.
     """
     there = {table.part for table in new.all if table.rows}
     for old_table, new_table in zip(old.all, new.all):
@@ -116,7 +121,7 @@ def _drop_staged(tx: Tx) -> None:
 
 
 class ReplacementResource(Resource, commands=(StageState, ReplaceState, DropStagedState)):
-    """The staged chunks of a restore, and the index of the last restore, which is the floor of all results."""
+    """The staged chunks of a restore, and the index of the last restore, which is the minimum index of every query."""
 
     def declare(self) -> None:
         self.staged: Table[tuple[str, int], bytes] = Table("staged", load=self._load_staged, stays=True)

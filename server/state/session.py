@@ -1,10 +1,11 @@
-"""Sessions, which hold locks. A session belongs to a node, and ends with the node, with its checks or on request.
+"""Sessions, which hold locks.
 
-When a session ends, its prepared queries are deleted. Its keys are released or deleted, and cannot be acquired for
-`lock_delay_ms`; the leader enforces that by its own clock, before logging. The leader also tracks TTLs: it proposes
-`ExpireSession` with the index of the last renewal it saw, and a later renewal makes that a no-op. A check of type
-`session` follows the sessions on its node that have its `SessionName`: it passes when one is created, and becomes
-critical when one ends.
+A session belongs to a node. It ends when the node is removed, when one of its checks fails or is removed, when its TTL
+expires, or on request. Its prepared queries are then deleted. Its keys are released or deleted, and cannot be acquired
+for `lock_delay_ms`; the leader enforces that by its own clock, before it appends an acquire to the Raft log. The leader
+also tracks TTLs: it proposes `ExpireSession` with the index of the last renewal it saw, and the command does nothing if
+the session was renewed since. A check of type `session` mirrors the sessions on its node that have its `SessionName`:
+it passes when such a session is created, and becomes critical when one ends.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ SESSION_CHECKS_SINCE = 4
 
 @dataclass(frozen=True, slots=True)
 class CreateSession:
-    """Create a session. `id` is chosen before logging. The node and the checks must exist, and no check be critical."""
+    """Create a session. The node and the checks must exist, and none of the checks may be critical.
+
+    `id` is generated before the command enters the Raft log.
+    """
 
     kind: ClassVar[str] = "session.create"
     id: str
@@ -222,18 +226,21 @@ def _needed_checks(row: SessionRow) -> set[str]:
 
 
 def seen_index(tables: Tables, session_id: str) -> int | None:
-    """Return the index of a session's creation or last logged renewal, or None if it does not exist."""
+    """Return the index of a session's last replicated renewal, or else of its creation. None if it does not exist."""
     row = tables.sessions.get(session_id)
     return None if row is None else tables.renewals.get(session_id, row.create_index)
 
 
 def _checks_following(tables: Tables, node: str, name: str) -> list[str]:
-    """Return the IDs of the checks on `node` that follow sessions of this name."""
+    """Return the IDs of the checks of type `session` on `node` whose `SessionName` is `name`."""
     return list(tables.session_checks.get((node, name), ())) if tables.level >= SESSION_CHECKS_SINCE else []
 
 
 def end_session(tx: Tx, session_id: str, ending: Ending) -> None:
-    """End a session if it exists, fail the checks that follow it, and end the sessions that rely on those."""
+    """End a session if it exists.
+
+    The checks of type `session` that name it become critical, which in turn ends the sessions that depend on them.
+    """
     tables, due = tx.tables, [(session_id, ending)]
     for one, why in due:  # the list grows; recursion would limit the length of such a chain
         if (row := tables.sessions.get(one)) is None:
@@ -248,7 +255,7 @@ def end_session(tx: Tx, session_id: str, ending: Ending) -> None:
 
 
 def _remove(tx: Tx, session_id: str, ending: Ending) -> None:
-    """Remove a session that exists, with its queries; release or delete what it holds."""
+    """Remove an existing session and its prepared queries, and release or delete the keys that it has locked."""
     tables = tx.tables
     row = tables.sessions.rows[session_id]
     ending = ending._replace(lock_delay_ms=row.lock_delay_ms)

@@ -1,10 +1,11 @@
 """Serialize a store into snapshot chunks, and load it back.
 
-`capture` first copies the tables; rows are immutable, so copying references suffices. It yields None for each step of
-that, and no entry may be applied before the first chunk. Then it packs the copy, a limited amount of work per chunk.
-Rows have the fields of the current feature level, so all servers can read them. `dump` does the same for the users'
-data only, which `restore.py` can restore elsewhere. `Loader` builds a new store from the chunks, and rebuilds derived
-data. A chunk is a msgpack array:
+The generator `capture` first copies the tables in small steps, and yields None after each step. Rows are immutable, so
+copying references suffices. No log entry may be applied until the first chunk is yielded. `capture` then encodes the
+copy, one small chunk at a time. Rows have only the fields of the current feature level, so all servers can read them.
+`dump` makes a backup in the same way, but omits the rows that describe the cluster itself, so that `restore.py` can
+restore it into another cluster. `Loader` builds a new store from the chunks, and rebuilds derived data. Each chunk is a
+msgpack array, and they come in this order:
 
     ["state", format, index, history]  [table, rows]…  ["clients", [[id, first, used, [sequence, result…]]…]]…  ["end"]
 """
@@ -47,7 +48,10 @@ class State(Protocol):
 
 
 def capture(store: State) -> Iterator[bytes | None]:
-    """Yield the chunks of a snapshot of the store as of the first step, with None for each copying step."""
+    """Yield None after each step of copying the store, and then the chunks of the snapshot.
+
+    No log entry may be applied until the first chunk is yielded.
+    """
     index, history = store.index, store.history
     copies = yield from _copied(store, lambda table: table.rows)
     clients: list[tuple[str, int, int, list[object]]] = []
@@ -71,7 +75,7 @@ def capture(store: State) -> Iterator[bytes | None]:
 
 @dataclass(frozen=True, slots=True)
 class Dump:
-    """A backup of the users' data at `index`. Rows are immutable, so it yields the same chunks each time."""
+    """A backup of the users' data at `index`. Rows are immutable, so `chunks` yields the same bytes on every call."""
 
     index: int
     history: int
@@ -87,7 +91,10 @@ class Dump:
 
 
 def dump(store: State) -> Iterator[Dump | None]:
-    """Copy the state in steps like `capture`, but without the cluster's own rows."""
+    """Copy the state for a backup. Yield None after each step, and finally the `Dump`.
+
+    The rows that describe the cluster itself, such as its members, are not part of the dump's chunks.
+    """
     index, history = store.index, store.history
     rows = dict((yield from _copied(store, lambda table: table.of_users())))
     own = (yield from _copied(store, _own_rows)) if store.tables.recovery_key.rows else []
@@ -121,14 +128,17 @@ def _copied(
 
 
 def _used_up(rows: list[R]) -> Iterator[R]:
-    """Yield the items while removing them from the list: freeing 200,000 at once takes 5 ms."""
+    """Yield the items while removing them from the list, so that they are freed gradually.
+
+    Freeing 200,000 rows at once would block the event loop for 5 ms.
+    """
     rows.reverse()
     while rows:
         yield rows.pop()
 
 
 def _parts(clients: Iterator[tuple[str, int, int, list[object]]]) -> Iterator[tuple[str, int, int, list[object]]]:
-    """Split clients into parts of at most CHUNK_ROWS results, each with the client's id."""
+    """Split each client's deduplication record into parts of at most CHUNK_ROWS results, each with the client's id."""
     for client_id, first, used, results in clients:
         for at in range(0, max(1, len(results)), 2 * CHUNK_ROWS):
             yield client_id, first, used, results[at : at + 2 * CHUNK_ROWS]
@@ -190,6 +200,9 @@ class Loader:
 
 
 def _known(table: Table[K, R], rows: Sequence[Sequence[object]]) -> Sequence[Sequence[object]]:
-    """Drop the row fields of newer versions. This version supports the cluster's level, so they hold defaults."""
+    """Drop the trailing row fields that only a newer version knows.
+
+    Nothing is lost: such fields need a higher feature level than the cluster has, so they hold their defaults.
+    """
     known = len(getattr(table.make, "_fields", ()))
     return [row[:known] for row in rows] if known and rows and len(rows[0]) > known else rows

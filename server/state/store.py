@@ -1,8 +1,8 @@
-"""The deterministic state machine: it applies log entries and evaluates queries. Equal logs give equal stores.
+"""The deterministic state machine: it applies Raft log entries and evaluates queries.
 
-The server's event loop calls `apply_all` with encoded entries in log order. It raises only if the process must stop: a
-refused command is an ordinary result. `evaluate` runs a query on the current state. Nothing here uses a clock,
-randomness or I/O; `snapshot.py` serializes a store.
+Servers that apply the same log reach the same state. The server's event loop calls `apply_all` with encoded entries in
+log order. `apply_all` raises only if the process must stop: a refused command is an ordinary result. `evaluate` runs a
+query on the current state. Nothing here uses a clock, randomness or I/O; `snapshot.py` serializes a store.
 """
 
 from __future__ import annotations
@@ -53,8 +53,9 @@ Invalidations = tuple[int, tuple[tuple[str, Key | None], ...], tuple[str, ...]]
 class Evaluation(Generic[R]):
     """A query in progress: the keys are computed at once and the rows in steps, so as not to block the event loop.
 
-    The state may change between steps. A deleted row is skipped, and a changed row is returned as it is now. The owner
-    follows the invalidations of `watch_keys` and evaluates those keys again with `query.row(view, key)`.
+    The state may change between steps. A deleted row is skipped, and a changed row is returned as it is now. To keep
+    the result current, the caller watches for invalidations of `watch_keys`, and reads each invalidated row again with
+    `query.row(view, key)`.
     """
 
     __slots__ = ("_at", "_can", "watch_keys", "hides", "index", "keys", "query", "view")
@@ -121,11 +122,12 @@ class Store:
     # -- writing --------------------------------------------------------------------------------------------------
 
     def apply_all(self, entries: Sequence[bytes]) -> tuple[list[Result], list[Invalidations], list[tuple[Any, ...]]]:
-        """Apply log entries in order. Return their results, their invalidations and their effects.
+        """Apply log entries in order. Return their results, the watch keys they invalidated, and their side effects.
 
-        Fewer results than entries mean that the next entry is partly applied: let the event loop run, then pass it
-        again. Meanwhile `is_partly_applied` is True: do not read the state. Raises only errors that must stop the
-        process (UnknownEntry, MemoryError, ...).
+        A large command is applied in steps. If there are fewer results than entries, the first entry without a result
+        is only partly applied: let the event loop run, then call again starting with that entry. Meanwhile
+        `is_partly_applied` is True, and the state must not be read. Raises only errors that must stop the process
+        (UnknownEntry, MemoryError, ...).
         """
         apply = self._apply
         results: list[Result] = []
@@ -163,7 +165,7 @@ class Store:
             self._expected[data] = known
 
     def expect_nothing(self) -> None:
-        """Clear the cache of proposed entries, which may now never be applied."""
+        """Clear the cache that `expect` fills. Call this when the proposed entries may never be committed."""
         self._expected.clear()
 
     def _apply(self, data: bytes) -> Result | None:
@@ -287,7 +289,9 @@ class Store:
         tx.keys.clear()
 
     def _real_effects(self, effects: list[tuple[Any, ...]]) -> Iterator[tuple[object, ...]]:
-        """Yield a command's effects. A logged history checksum is yielded only if this store's own differs."""
+        """Yield a command's side effects. Replace a "state-hash" with "state-differs" on a mismatch, and else
+        drop it.
+        """
         for effect in effects:
             if effect[0] == "state-hash":
                 _, index, theirs = effect
@@ -313,7 +317,10 @@ class Store:
         return Evaluation(query, View(self.tables), can)
 
     def invalidated_since(self, index: int) -> frozenset[int] | None:
-        """Return the hashes of the watch keys invalidated after `index`, or None if unknown (invalidate everything)."""
+        """Return the hashes of the watch keys invalidated after `index`.
+
+        Return None if the recorded history does not cover `index`. The caller must then treat everything as changed.
+        """
         if index > self.index or index < self._ring_after:
             return None
         watch_keys: set[str] = set()
@@ -337,9 +344,12 @@ class Store:
         return seen_index(self.tables, session_id)
 
     def reapable(self, floor: str, below: int, at_most: int) -> int:
-        """Return the `below` for a `ReapTombstones` of the oldest tombstones, or 0 if none is older than `below`.
+        """Return the index up to which the next `ReapTombstones` should reap, or 0 if no tombstone is older than
+        `below`.
 
-        It covers about `at_most` tombstones: those of one index, such as a deleted tree, are reaped together.
+        `floor` names the group of tombstones. The result is at most `below`, and covers about the oldest `at_most`
+        tombstones. It can cover more, because tombstones with the same index, as from a deleted tree, are reaped
+        together.
         """
         deletions = self.tables.deletions[floor].oldest()
         first = next(deletions, None)
@@ -363,9 +373,10 @@ class Store:
         return int.from_bytes(digest.digest(), "big")
 
     def checkpoint(self) -> StateHash | None:
-        """Return the command that logs this server's history checksum at the latest checkpoint, if there is one.
+        """Return a `StateHash` command with this server's latest recorded checksum of applied changes, or None.
 
-        The upper 16 bits identify the row layout: versions with different layouts do not compare checksums.
+        A checksum is recorded every CHECKPOINT_ENTRIES entries. Its upper 16 bits identify the row layout, so that
+        servers whose versions have different layouts skip the comparison.
         """
         if not self._checkpoints:
             return None
@@ -390,11 +401,13 @@ class Store:
     # -- snapshots ------------------------------------------------------------------------------------------------
 
     def capture(self) -> Iterator[bytes | None]:
-        """Yield a snapshot of the state as of the first step, in chunks; see `snapshot.py`."""
+        """Yield None for each step of copying the state, and then the snapshot's chunks; see `snapshot.py`."""
         return snapshot.capture(self)
 
     def adopt(self, loaded: snapshot.Loader) -> None:
-        """Replace the state with a loaded snapshot. Existing views and evaluations keep showing the previous state."""
+        """Replace the state with a loaded snapshot. Queries that are already in progress keep reading the previous
+        state.
+        """
         self.tables, self.clients = loaded.tables, loaded.clients
         self.index, self.history = loaded.index, loaded.history
         self._tx = Tx(self.tables)

@@ -1,8 +1,9 @@
-"""`Tx`, through which commands write with undo, and `View`, which records the watch keys that a query reads.
+"""How commands and queries access the state: `Tx` for writes, and `View` for reads.
 
-A command changes rows only through `Tx.put` and `Tx.delete`, and names the affected watch keys with `Tx.invalidate`. No
-change is visible before the command has finished; if it raises, all changes are rolled back. Indexes move only at
-commit.
+A command changes rows only through `Tx.put` and `Tx.delete`. With `Tx.invalidate` it names the watch keys that it
+affects, and `View` records the watch keys that a query depends on; a match tells a blocking query that its result may
+have changed. No change is visible before the command has finished; if it raises, all changes are rolled back. The
+indexes of watch keys advance only when the command commits.
 """
 
 from __future__ import annotations
@@ -29,11 +30,12 @@ PART_ROWS = 256
 
 
 class Leader(Protocol):
-    """The leader's knowledge outside the state, passed to a command's `before_log(leader)`.
+    """What a command's `before_log(leader)` hook may ask of the leader, such as the time or a secret's hash.
 
-    `before_log` returns the command to log: itself, or one of the same kind with the leader's decisions filled in. A
-    transaction calls it on each part. Validation that may change between versions, such as of auth method types,
-    belongs there too, because `apply` must behave the same in every version.
+    The leader calls `before_log` before it appends a command to the Raft log. The hook returns the command to append:
+    the same one, or a copy with the leader's decisions filled in. A transaction calls the hook of each of its
+    operations. Validation that may change between versions, such as of auth method types, also belongs in the hook,
+    because `apply` must behave the same in every version.
     """
 
     @property
@@ -54,7 +56,7 @@ class Leader(Protocol):
 
 
 class ServerCommand:
-    """A command about the cluster itself: servers propose it, and never agents."""
+    """The base class of commands about the cluster itself, which only servers may propose."""
 
     __slots__ = ()
     servers_only: ClassVar[bool] = True
@@ -138,11 +140,16 @@ class Tx:
         return old
 
     def invalidate(self, watch_key: str, key: Key | None = None) -> None:
-        """Invalidate the results that depend on `watch_key`: only their row `key`, or all rows if it is None."""
+        """Mark the query results that depend on `watch_key` as changed: only the row `key`, or all rows if it
+        is None.
+        """
         self.invalidated.append((watch_key, key))
 
     def effect(self, *effect: object) -> None:
-        """Record a side effect for each server's timers. Effects are not part of the state."""
+        """Record a side effect, such as starting a session's TTL timer, for the server to carry out after the commit.
+
+        Effects are not part of the replicated state.
+        """
         self.effects.append(effect)
 
     def become(self, tables: Tables, index: int) -> None:
@@ -164,7 +171,10 @@ class Tx:
 
 
 class View:
-    """The state that one query evaluation sees. `watch_keys` and `index` are complete after `query.keys(view)`."""
+    """A query's read access to the tables, which records what the result depends on.
+
+    `watch_keys` and the result's `index` are complete once `query.keys(view)` has returned.
+    """
 
     __slots__ = ("watch_keys", "index", "tables")
 
@@ -191,7 +201,10 @@ class View:
 
 
 def watch_key_index(tables: Tables, watch_key: str) -> int:
-    """Return the index of the last change to `watch_key`, or its floor if none is recorded."""
+    """Return the index of the last change to `watch_key`.
+
+    If no change is recorded, as for a reaped tombstone, return the index that the key's resource derives for it.
+    """
     index = tables.watch_keys.rows.get(watch_key)
     if index is not None:
         return index

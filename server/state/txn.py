@@ -1,9 +1,9 @@
 """Transactions: several operations (parts) applied atomically as one command.
 
-A part is a command (`kv.py`, `catalog.py`) or a *look*: a read, optionally with a condition. Each part sees the changes
-of the earlier ones. If one fails, the rest still run, so that all errors are reported; then everything is rolled back.
-A transaction of only looks bypasses the log, through the RPC method `txn.read`. One that writes needs the permission
-for every part. One that only reads omits what the caller may not read.
+A part is a write (`kv.py`, `catalog.py`) or a *look*: a read, optionally with a condition. Each part sees the changes
+of the earlier ones. If a part fails, the rest still run, so that all errors are reported; then everything is rolled
+back. A transaction that writes needs permission for every part. A read-only transaction bypasses the Raft log, through
+the RPC method `txn.read`, and omits the rows that the caller may not read.
 """
 
 from __future__ import annotations
@@ -136,11 +136,11 @@ _PARTS = Vocabulary((SetKey, DeleteKey, DeleteTree, Register, Deregister, *LOOKS
 
 @dataclass(frozen=True, slots=True)
 class Transact:
-    """Apply all parts in order, or none. Each part is (kind, fields).
+    """Apply all operations of a transaction in order, or none of them. Each of `parts` is (kind, fields).
 
     `is_aborted` means that the agent has already refused another operation of the request. The parts then run only to
-    report their own errors and are always rolled back. The outcome has an additional error, at the position after the
-    last part. `is_large` marks more than SMALL_PARTS_MAX parts, which older servers refuse.
+    report their own errors and are always rolled back, and the outcome has an additional error at the position after
+    the last part. `is_large` must be set if there are more than SMALL_PARTS_MAX parts, which older servers refuse.
     """
 
     kind: ClassVar[str] = "txn.apply"
@@ -292,12 +292,14 @@ def _at_level(row: Any, tables: Tables) -> Any:
 
 
 def _is_released(tx: Tx, key: str) -> bool:
-    """Return True if an earlier part ended the session that held `key`, which starts its lock delay."""
+    """Return True if an earlier operation of the transaction ended the session that held `key`, starting a lock
+    delay.
+    """
     return any(what == "lock-released" and rest[0] == key and rest[1] for what, *rest in tx.effects)
 
 
 def _refusal(part: Any) -> str:
-    """Return the error for a command whose result is only False."""
+    """Return the error message for an operation that returned False, as after a failed compare-and-set or lock."""
     match part:
         case SetKey(cas=at) if at == NEVER:
             return f'failed to lock key "{part.key}" due to lock delay'

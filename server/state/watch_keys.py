@@ -1,10 +1,13 @@
-"""Watch keys: the names of what a query's result depends on, and of what a command invalidates.
+"""Watch keys: the names that connect writes to the blocking queries that they affect.
+
+A query records the watch keys that its result depends on, and a command invalidates those of the data it changes:
 
     kv:<key>  kvdir:<directory>  service:<name>  connect:<destination>  node:<name>  session:<id>
     intention:<destination>  config:<name of entries>
     table:<what a list shows>, such as table:nodes, table:service-names, table:ca
 
-Node and service names are case-insensitive, so their watch keys are in lower case. Agents see only 64-bit hashes.
+Node and service names are case-insensitive, so their watch keys are in lower case. Agents receive only 64-bit hashes of
+watch keys.
 """
 
 from __future__ import annotations
@@ -22,7 +25,8 @@ _secret = b""
 def hide_watch_keys(secret: bytes) -> None:
     """Salt the watch key hashes with `secret`. Call this once per process, before the first hash is computed.
 
-    An agent only compares hashes from one connection. Without the salt it could guess which keys are written.
+    Without a salt, an agent could hash guessed names to learn which keys are being written. Servers need not share the
+    salt, because an agent only compares hashes that it received over the same connection.
     """
     global _secret
     _secret = secret
