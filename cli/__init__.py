@@ -8,6 +8,7 @@ arguments.py   data given as `@FILE`, `-` or literally; `runtime/inputs.py` read
 commands/      one module for each top-level command
 jobs/          programs that `watch`, `lock` and `exec` run
 
-`rostra.agent` is imported only inside functions, apart from the table of watch types: for the programs' help, for
-`validate`, and for the definitions of `services register`. Everything else comes from the agent over HTTP.
+Commands get their data from the agent over HTTP. A few also need code from `rostra.agent`, for example to print the
+agent's help, to run `validate`, or to parse the files of `services register`. They import that code inside functions,
+so that other commands do not load it. Only the table of watch types is imported at module level.
 """

@@ -312,7 +312,7 @@ def client_for(flags: Mapping[str, Any]) -> Client:
 
 
 def _token_hint(flags: Mapping[str, Any], file: str) -> str:
-    """Name only ways to give a token that take precedence over the source that was used."""
+    """Return the hint for 403 errors. It names only ways to give a token that override the token now in use."""
     if file:
         return f"the token file in use is {file}; give another with -token-file"
     if flags["token"]:

@@ -1,4 +1,4 @@
-"""Shapes of the API's JSON that several functions of the CLI read. Each lists only the fields that are read."""
+"""Types of the API responses that several CLI functions read. Each type lists only the fields that the CLI uses."""
 
 from typing import NotRequired, TypedDict
 
@@ -25,7 +25,7 @@ class Member(TypedDict):
 
 
 class CaBundle(TypedDict):
-    """A set of mesh roots, and the nodes that trust exactly these."""
+    """A set of mesh root certificates, and the nodes that trust exactly that set."""
 
     Roots: list[str]
     Count: int

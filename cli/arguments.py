@@ -9,19 +9,19 @@ from rostra.runtime import inputs
 
 
 def bytes_argument(argument: str, bytes_max: int) -> bytes:
-    """Return the data unchanged. Raises InputError."""
+    """Return the data that an argument gives, as unchanged bytes. Raises InputError."""
     file = _file(argument)
     return os.fsencode(argument) if file is None else inputs.read_bytes(file, bytes_max)
 
 
 def text_argument(argument: str, chars_max: int = inputs.TEXT_CHARS_MAX) -> str:
-    """Return the data as text. Raises InputError."""
+    """Return the data that an argument gives, as text. Raises InputError."""
     file = _file(argument)
     return inputs.decode_text(os.fsencode(argument)) if file is None else inputs.read_text(file, chars_max)
 
 
 def json_argument(argument: str, chars_max: int = inputs.TEXT_CHARS_MAX) -> Any:
-    """Return the value of the data, which is JSON. Raises InputError."""
+    """Parse the data that an argument gives as JSON. Raises InputError."""
     return inputs.parse_json(text_argument(argument, chars_max), _file(argument) or "")
 
 

@@ -35,9 +35,9 @@ class Flag(NamedTuple):
 
 
 def unsupported(names: str, reason: str, kind: str = "text", *, accepts: str = "") -> tuple[Flag, ...]:
-    """Declare flags of Consul that Rostra cannot honour. `reason` also says what to use instead.
+    """Declare Consul flags that Rostra does not support. `reason` explains why, and what to use instead.
 
-    They are refused by name, unless their value asks for nothing: it is empty, false, zero or `accepts`.
+    Using such a flag is an error that names the flag, unless its value is empty, false, zero or equal to `accepts`.
     """
     text = f'Only "{accepts}" is supported' if accepts else "Not supported"
     return tuple(Flag(name, f"{text}: {reason}.", kind, accepts or None, refusal=reason) for name in names.split())
@@ -179,7 +179,7 @@ def parse(argv: Sequence[str], command: Command) -> Call:
 def _split(
     argv: Sequence[str], command: Command, find: Callable[[str], Flag | None]
 ) -> tuple[list[tuple[str, str | None]], list[str], str]:
-    """Separate the flags from the arguments. The third result warns of an argument that looks like a flag."""
+    """Separate the flags from the arguments. Also return a warning if an argument looks like a flag."""
 
     def is_switch(name: str) -> bool | None:
         flag = find(name)

@@ -19,7 +19,7 @@ _JSON_STATUSES = {OK: "healthy", NOTE: "healthy", FAIL: "fault", SKIP: "unknown"
 
 
 class Result(NamedTuple):
-    """The result of one test. `found` is what it saw, or why it did not run."""
+    """The result of one test. `found` says what the test observed, or why it did not run."""
 
     status: str
     name: str

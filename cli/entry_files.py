@@ -31,7 +31,7 @@ _FILE_CHARS_MAX = 1 << 20
 
 
 class Written(NamedTuple):
-    """An entry, and the file that has it."""
+    """A configuration entry, and the file that defines it."""
 
     entry: Json
     document: Document
@@ -98,7 +98,7 @@ def read_cluster(client: Client, kinds: Iterable[str]) -> tuple[dict[EntryKey, J
 
 
 def decoded(shown: Json) -> Json:
-    """Decode an entry from the API. Raises Failed if this version would lose parts of it."""
+    """Decode an entry from the API. Raises Failed if the entry has parts that this version of Rostra cannot read."""
     entry, faults = decode(shown)
     for fault in faults:
         if fault.is_decoding:
@@ -126,7 +126,7 @@ def owner_of(entry: Json) -> str:
 
 
 def applied(call: Call, wanted: dict[EntryKey, Json], present: dict[EntryKey, Json]) -> dict[EntryKey, Json]:
-    """Return the entries that would exist after `config apply` with these files and the OWNERSHIP flags."""
+    """Return the entries that would exist after `config apply` of `wanted`, given -owner, -prune and -force."""
     is_directory = len(call.args) == 1 and os.path.isdir(call.args[0])
     owner = call["owner"] or (os.path.basename(os.path.abspath(call.args[0])) if is_directory else "")
     if call["prune"] and not owner:

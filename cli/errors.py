@@ -14,7 +14,7 @@ class UsageError(Exception):
 
 
 class Failed(Exception):
-    """The command was understood and did not work; `status` is the exit status.
+    """The command line was valid, but the command failed. `status` is the exit status.
 
     `message` is printed as one line, unless it comes from `output.joined`.
     """

@@ -63,7 +63,7 @@ def synopsis(flag: Flag) -> str:
 
 
 def description(flag: Flag) -> str:
-    """Return a flag's help, and add whether it can be repeated and its default, unless the help mentions them."""
+    """Return a flag's help text, with its default and whether it is repeatable appended unless the text has them."""
     text = flag.help
     if flag.refusal:
         return text

@@ -1,10 +1,9 @@
-"""The output layer: all that a command prints passes through here, and is escaped here.
+"""The output layer, which escapes and prints everything that a command writes.
 
-Names, tags, keys and error messages are chosen by other people. `say` and `note` therefore print each argument as one
-line, with its control characters and line breaks made visible. Text of several lines comes from `columns`, `as_json`,
-`joined` or `block`, which return `Escaped`. No other module of the CLI uses `sys.stdout` or `sys.stderr`.
-
-Tables have Consul's layout, so that scripts which cut columns keep working.
+Names, tags, keys and error messages are untrusted input. `say` and `note` therefore print each argument as one line,
+with its control characters and line breaks made visible. Text of several lines comes from `columns`, `as_json`,
+`joined` or `block`, which return `Escaped`. No other module of the CLI uses `sys.stdout` or `sys.stderr`. Tables have
+Consul's layout, so that scripts which cut columns keep working.
 """
 
 from __future__ import annotations
@@ -91,7 +90,7 @@ def wide_columns(rows: Sequence[tuple[str, str]]) -> Escaped:
 
 
 def as_json(value: object, indent: int | str | None = None, *, ensure_ascii: bool = False) -> Escaped:
-    """Format a value as JSON, in which control characters are JSON escapes; with `ensure_ascii`, all but ASCII are."""
+    """Format a value as JSON, escaping control characters and, with `ensure_ascii`, all non-ASCII characters."""
     import json
 
     return json_text(json.dumps(value, indent=indent, ensure_ascii=ensure_ascii))
@@ -188,9 +187,9 @@ def _output_error(error: OSError) -> OutputError:
 
 @contextmanager
 def despite_output_errors() -> Iterator[None]:
-    """Let a command that must not stop halfway finish, although its output can no longer be written.
+    """Defer stdout write errors until the block ends, for a command that must not stop halfway.
 
-    Afterwards, a closed pipe causes a warning, and any other error raises OutputError.
+    At the end of the block, a closed pipe causes a warning, and any other error raises OutputError.
     """
     global _deferred
     errors: list[OSError] = []
@@ -207,9 +206,9 @@ def despite_output_errors() -> Iterator[None]:
 
 
 def open_standard_files() -> None:
-    """Open /dev/null for each standard file that is closed, so that no file opened later takes its number.
+    """Open /dev/null in place of a closed stdin, stdout or stderr, so that no later file gets that descriptor.
 
-    Output is UTF-8, like paths and names, whatever PYTHONIOENCODING says.
+    Also set the output encoding to UTF-8, like that of paths and names, regardless of PYTHONIOENCODING.
     """
     while (fd := os.open(os.devnull, os.O_RDWR)) < 3:
         os.set_inheritable(fd, True)

@@ -1,7 +1,7 @@
-"""Progress of a CA rotation, for `connect ca rotate` and `operator cluster-ca rotate`.
+"""Progress output of a CA rotation, for `connect ca rotate` and `operator cluster-ca rotate`.
 
-A healthy rotation takes a few seconds, during which every node is briefly behind. Nodes are therefore only counted at
-first, and named once a step has lasted for a while. No line is printed twice.
+A healthy rotation takes a few seconds, during which every node is briefly pending. The output therefore shows only a
+count at first, and names the pending nodes once a step has lasted for a while. No line is printed twice.
 """
 
 from __future__ import annotations
@@ -15,16 +15,19 @@ POLLS_BEFORE_WARNING = 30
 
 
 class RotationProgress:
-    """Follows the polls of one rotation."""
+    """The progress display of one CA rotation, updated after each poll of the rotation's status."""
 
     def __init__(self, counted: str) -> None:
-        """`counted` names what a step waits for, such as "nodes"."""
+        """Create the display. `counted` is the plural noun for what a step waits for, such as "nodes"."""
         self._counted = counted
         self._step, self._polls, self._total = "", 0, 0
         self._printed: set[str] = set()
 
     def poll(self, step: str, pending: int) -> bool:
-        """Print `step` if it is new, and show how many are done. Return whether it is time to name the others."""
+        """Print `step` if it is new, and show how many nodes have completed it.
+
+        Return whether the step has taken so long that the caller should list the pending nodes by name.
+        """
         if step != self._step:
             self._step, self._polls, self._total = step, 0, 0
             self.print_once([step])

@@ -1,4 +1,4 @@
-"""Track the connections that a native service has accepted, so that a later deny can close them."""
+"""Track the connections that a Connect-native service has accepted, so that a later deny intention can close them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,11 @@ T = TypeVar("T")
 
 
 class Callers:
-    """A thread-safe set of accepted connections. `authorize(uri)` asks the agent about a caller; raises AgentError."""
+    """A thread-safe set of accepted connections.
+
+    The callback `authorize(uri)` asks the agent whether the caller with that SPIFFE URI is allowed. It may raise
+    AgentError.
+    """
 
     def __init__(self, authorize: Callable[[str], Any]) -> None:
         self._authorize = authorize

@@ -1,8 +1,9 @@
 """A Connect-native service: its certificates, the authorization of its callers, and connections to its upstreams.
 
-It uses the local agent through Consul's endpoints for native applications. A thread keeps the leaf and roots current.
-It also reauthorizes the callers of `accept` and `start_server`, and closes the connections of those that are now
-denied, or all of them if the servers refuse the token.
+The service uses Consul's endpoints for native applications on the local agent. A background thread keeps the leaf
+certificate and the roots current. The same thread reauthorizes the connections accepted through `accept` and
+`start_server`, and closes those whose source is now denied. If the servers refuse the service's token, the thread
+closes all of these connections.
 """
 
 from __future__ import annotations
@@ -104,7 +105,10 @@ class Service:
     # -- with sockets ---------------------------------------------------------------------------------------------
 
     def accept(self, accepted: socket.socket) -> tuple[ssl.SSLSocket, str]:
-        """Secure and authorize a socket. Return it with the caller's service, or close it and raise OSError."""
+        """Do the TLS handshake on an accepted socket, and authorize the peer.
+
+        Return the TLS socket and the name of the calling service. On failure, close the socket and raise OSError.
+        """
         timeout_s = accepted.gettimeout()
         accepted.settimeout(HANDSHAKE_S)
         secure = self.ssl_context().wrap_socket(accepted, server_side=True)
@@ -118,7 +122,10 @@ class Service:
             raise
 
     def dial(self, upstream: str, timeout_s: float = HANDSHAKE_S) -> ssl.SSLSocket:
-        """Connect to a healthy instance. Raises Refused. If the upstream denies the call, it closes the connection."""
+        """Open a TLS connection to a healthy instance of `upstream`. Raises Refused if no instance can be reached.
+
+        If intentions deny the connection, the upstream closes it after the handshake.
+        """
         problem = "it has no healthy instance in the mesh"
         for address in self._instances(upstream):
             secure = None
@@ -138,7 +145,9 @@ class Service:
     # -- with asyncio ---------------------------------------------------------------------------------------------
 
     async def start_server(self, handler: Handler, host: str, port: int) -> asyncio.Server:
-        """Start an asyncio server. `handler` gets only authorized connections; each is closed when it returns."""
+        """Start an asyncio server that calls `handler` for each authorized connection, and closes the connection
+        afterwards.
+        """
 
         async def admit(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             with closing(writer):

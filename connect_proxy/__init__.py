@@ -7,5 +7,6 @@
     loop         a single-threaded epoll event loop     admin, log      /stats, and the process log
     xds/         the entry point that starts Envoy
 
-It imports neither agent nor server, nor any large library: it starts in a tenth of a second and stays below 30 MB.
+A snapshot is the proxy's whole configuration at one time. The proxy imports neither the agent, the server nor any large
+library, so it starts in a tenth of a second and stays below 30 MB.
 """

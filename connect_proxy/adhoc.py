@@ -1,8 +1,9 @@
 """An ad hoc proxy for an unregistered service, for development: `-service web -upstream db:9191`.
 
-The snapshot is built here by polling the agent's ordinary endpoints (leaf, roots, healthy proxies, intentions) every
-two seconds. A registered sidecar instead gets it whole and without delay (`source.AgentSource`). While the servers
-refuse the token, the proxy is closed, because it could not learn of a deny.
+The proxy builds its own configuration snapshot, by polling the agent's ordinary endpoints (leaf, roots, healthy
+proxies, intentions) every two seconds. A registered sidecar instead receives complete snapshots from the agent without
+delay (`source.AgentSource`). While the servers refuse its token, the proxy serves no connections, because it could not
+learn of a new deny intention.
 """
 
 from __future__ import annotations

@@ -74,7 +74,9 @@ class Balancer:
         self._reach = list(accumulate(t.endpoint.weight if heavy else 1 for t in self.targets))
 
     def pick(self, now_s: float, tried: Collection[Target] = (), source: str = "") -> Target | None:
-        """Return the endpoint to try next, or None if all were tried. It counts as active until `released`."""
+        """Return the endpoint to try next, or None if all were tried. The connection adds to its load until
+        `released`.
+        """
         policy = self._balancing.policy
         if policy in ("round_robin", "source_hash"):
 
@@ -106,7 +108,11 @@ class Balancer:
         target.active -= 1
 
     def _eject(self, target: Target, rule: Ejection, now_s: float) -> None:
-        """Eject a failing endpoint. At least one may always be ejected, but never the last one."""
+        """Eject a failing endpoint if `rule` calls for it.
+
+        The rule's percentage limit always allows one ejected endpoint, but the last available endpoint is never
+        ejected.
+        """
         if target.failures < rule.failures or target.rests_until > now_s or self._random() * 100 >= rule.chance_percent:
             return
         count = len(self.targets)
@@ -120,9 +126,10 @@ class Balancer:
         return [t for t in self.targets if t.endpoint.weight] or self.targets
 
     def _in_turn(self, is_fit: Callable[[Target], bool]) -> Iterator[Target]:
-        """Yield endpoints in weighted round robin, earliest deadline first. A pick adds the inverse of the weight.
+        """Yield endpoints in weighted round robin order, with earliest-deadline-first scheduling.
 
-        A skipped endpoint loses a whole round, so that a heavy one in backoff does not block the others.
+        Each pick moves the endpoint's deadline by 1/weight. The deadline of an unfit endpoint moves by a whole round,
+        so that an endpoint with a high weight does not block the others while it is in backoff.
         """
         if not self._turns:
             weighty = set(self._weighty())
@@ -156,7 +163,10 @@ class Balancer:
         return best
 
     def _least_tired(self, tried: Collection[Target]) -> Target | None:
-        """Return the best untried endpoint when the policy found none: by end of backoff, nonzero weight, then load."""
+        """Return the best untried endpoint, as a fallback when the policy found none.
+
+        Prefer the earliest end of backoff, then a nonzero weight, then the lowest load.
+        """
         candidates = [t for t in self.targets if t not in tried]
         return min(candidates, key=lambda t: (t.rests_until, t.endpoint.weight == 0, _load(t)), default=None)
 
@@ -166,6 +176,9 @@ def _load(target: Target) -> float:
 
 
 def _distance(source: str, endpoint: Endpoint) -> float:
-    """Return the rendezvous hash distance. It is exponential, so an endpoint wins in proportion to its weight."""
+    """Return the rendezvous hash distance between a source and an endpoint. The nearest endpoint is picked.
+
+    Distances are exponentially distributed, so each endpoint gets a share of the sources in proportion to its weight.
+    """
     digest = blake2b(f"{source} {endpoint.address} {endpoint.port}".encode(), digest_size=6).digest()
     return -math.log((int.from_bytes(digest) + 1) / 2**48) / (endpoint.weight or 1)

@@ -1,7 +1,8 @@
-"""Report the built-in proxy's connections and bytes, by peer service, to the flow log of its host.
+"""Report the built-in proxy's connection and byte counts, by peer service, to the agent's flow log.
 
-A connection is counted when it starts relaying or fails, and its latency is the time until then. The loop only adds to
-counters. A thread sends them to the agent once a second; while the agent is down they accumulate, up to a limit.
+A connection is counted when it starts relaying or fails, and its latency is the time from accept until that moment. The
+event loop only increments counters. A separate thread sends the counters to the agent once a second. While the agent is
+down, they accumulate up to a limit.
 """
 
 from __future__ import annotations
@@ -29,7 +30,11 @@ _Counted = dict[tuple[Edge, str, int], list[int]]
 
 
 class Flows:
-    """One proxy's flow counters, used on the loop. The owner sets `tell(body)`, which sends a report from a thread."""
+    """One proxy's flow counters, updated on the event loop.
+
+    The creator sets `tell` to a function that sends a report to the agent. That function is called from a separate
+    thread.
+    """
 
     def __init__(self, loop: Loop, links: dict[Policy, Link]) -> None:
         self._loop, self._links = loop, links

@@ -1,14 +1,17 @@
-"""Hot restart: a new proxy process takes over the ports of an old one without refusing or losing a connection.
+"""Hot restart: a new proxy process takes over the ports of an old process without refusing or losing a connection.
 
-The new process asks the old one to share its ports (SIGUSR1), listens beside it, and has the kernel steer every new
-connection to itself. Then it tells the old one to retire (SIGUSR2), which accepts its backlog, closes its listeners,
-and exits after its last connection. If the new process never gets that far, the old one keeps serving.
+The new process asks the old process to share its ports (SIGUSR1), listens on the same ports, and has the kernel steer
+every new connection to the new sockets. Then it sends SIGUSR2. The old process accepts the connections in its backlog,
+closes its listeners, and exits after its last connection. If the new process fails before SIGUSR2, the old process
+keeps serving.
 
 Sockets share a port when all have SO_REUSEPORT, which takes effect as soon as it is set (socket(7)). The kernel numbers
-them in the order in which they listened. A BPF filter selects one by number; if there is none, the kernel chooses.
+the sockets in the order in which they listened. A BPF filter selects a socket by number; if no socket has that number,
+the kernel chooses.
 
-A listener moves between this proxy and Envoy in the same way (`agent/envoy/handover.py`). There the snapshot says when
-to SHARE, RELEASE or JOIN, and this proxy attaches the filter in both directions.
+A listener moves between this proxy and Envoy in the same way (`agent/envoy/handover.py`). In that case the agent
+announces each step (SHARE, RELEASE or JOIN) in the proxy's configuration snapshot, and this proxy attaches the BPF
+filter whichever way the listener moves.
 """
 
 from __future__ import annotations
@@ -38,7 +41,10 @@ def share(sock: socket.socket, is_shared: bool = True) -> None:
 
 
 def give_to(sock: socket.socket, user_id: int) -> None:
-    """Change the socket's owner. Only one user's sockets can share a port, and Envoy has its own. Raises OSError."""
+    """Change the user who owns the socket. Raises OSError.
+
+    Sockets can share a port only if the same user owns them, and Envoy runs as a different user.
+    """
     if os.fstat(sock.fileno()).st_uid != user_id:
         os.fchown(sock.fileno(), user_id, -1)
 

@@ -1,8 +1,8 @@
-"""Authorize inbound connections: the policy of the public listener. No I/O.
+"""Authorize inbound connections to the public listener. This module does no I/O.
 
-A peer is identified by the SPIFFE URI of its verified certificate. It must be a service of our trust domain, and
-`acl.intention` evaluates the intentions, as on the servers. Open connections are reauthorized with each new snapshot
-(`Inbound.decide`), so that a deny closes them.
+A peer is identified by the SPIFFE URI of its verified certificate, and must be a service of our trust domain.
+`acl.intention` evaluates the intentions, as on the servers. Open connections are reauthorized with each new
+configuration snapshot (`Inbound.decide`), so that a new deny intention closes them.
 """
 
 from __future__ import annotations
@@ -106,7 +106,11 @@ class Inbound:
         return not 0 < self._snapshot.inbound_connections_max <= admitted
 
     def local(self, port_name: str = "") -> Dial | None:
-        """Return the application's address, or None if it has none. `port_name` is the server name of a named port."""
+        """Return the application's address, or None if there is none.
+
+        `port_name` is the SNI with which the peer selected one of the application's named ports, or "" for the main
+        port.
+        """
         local, timeout_s = self._snapshot.local, self._snapshot.local_connect_timeout_ms / 1000
         if local is None:
             return None
@@ -122,9 +126,10 @@ Refused = Callable[[PeerCertificate, str, Decision | None], None]
 
 @dataclass(slots=True, eq=False)
 class InboundConnections:
-    """The connections to the public listener, keyed by their policy objects, and the current rules.
+    """The connections to the public listener, keyed by their policy objects, and the current authorization rules.
 
-    The rules are those of the newest snapshot, so a deny that arrives during a handshake applies.
+    The rules come from the newest snapshot, so a deny intention that arrives during a handshake applies to that
+    connection.
     """
 
     refused: Refused

@@ -1,8 +1,8 @@
 """The proxy's process log, in the agent's format: `2026-01-01T00:00:00.000Z [INFO]  proxy: message: key=value`.
 
 The proxy starts often and must stay small, so it imports neither structlog nor logging. Events that an untrusted client
-can cause (a denied connection, garbage on the public port) are rate limited by `limited` to one line a second per event
-and subject, with the number suppressed. So nobody can fill the disk from outside.
+can cause (a denied connection, garbage on the public port) go through `Log.limited`, so that such a client cannot fill
+the disk. That method writes at most one line a second per event and subject, and reports how many lines it suppressed.
 """
 
 from __future__ import annotations

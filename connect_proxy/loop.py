@@ -1,8 +1,9 @@
 """The proxy's event loop: one thread and one epoll, with fair scheduling.
 
-Sockets are registered once, edge-triggered, for all events, so pausing a reader costs no system call. A reader with
-more than one chunk calls `again` and continues in the next iteration, after all others. TLS handshake steps cost a
-third of a millisecond each, so they go through `later_slow`, which runs a few per iteration. Other threads only `post`.
+Sockets are registered once, edge-triggered, for all events, so pausing a reader costs no system call. A handler that
+has more than one chunk to read calls `again`, and continues in the next iteration, after all other handlers. TLS
+handshake steps cost a third of a millisecond each, so they are queued with `later_slow`, and only a few run per
+iteration. Other threads hand work to the loop with `post`.
 """
 
 from __future__ import annotations
@@ -56,7 +57,10 @@ class Loop:
         self.add(self._wake, self._woken, LEVEL)
 
     def add(self, fd: int, handler: Callable[[int], None], events: int = EDGE) -> None:
-        """Register a handler from the next iteration on: current events may be of a closed socket with this number."""
+        """Register a handler for `fd`, starting with the next iteration.
+
+        Events of the current iteration may still belong to a closed socket that had the same descriptor number.
+        """
         self._added[fd] = handler
         if events == LEVEL:
             self._level.add(fd)
@@ -74,7 +78,7 @@ class Loop:
         self._added.pop(fd, None)
 
     def call_later(self, delay_s: float, callback: Callable[[], None]) -> None:
-        """Schedule a callback. It cannot be cancelled, so use this only for rare events."""
+        """Schedule a callback after a delay. The timer cannot be cancelled, so use this only for rare events."""
         heapq.heappush(self._timers, (time.monotonic() + delay_s, next(self._order), callback))
 
     def expect(self, who: Waits, within_s: float) -> None:

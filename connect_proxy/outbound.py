@@ -1,8 +1,8 @@
-"""Route outbound connections: the policy of an upstream's listener. No I/O.
+"""Route outbound connections from an upstream's listener to the upstream's endpoints. This module does no I/O.
 
 The balancer picks an endpoint for each connection. If the endpoint is unreachable, fails its handshake or has the wrong
-identity, it is backed off and the next is tried, up to ATTEMPTS_MAX. The peer's verified certificate must have the
-identity that the snapshot names for this upstream, compared case-insensitively.
+identity, it goes into backoff and the next endpoint is tried, up to ATTEMPTS_MAX attempts. The peer's verified
+certificate must have the identity that the proxy's configuration gives for this upstream, compared case-insensitively.
 """
 
 from __future__ import annotations
@@ -64,7 +64,11 @@ class Outbound:
 
 @dataclass(slots=True, eq=False)
 class OutboundPolicy:
-    """The `session.Policy` of one outbound connection. `failed_at` logs a failure, with None if no endpoint exists."""
+    """The `session.Policy` of one outbound connection.
+
+    The callback `_failed_at(outbound, endpoint, reason)` logs a failure. Its `endpoint` is None if the upstream has no
+    endpoints.
+    """
 
     dials_first = True
     _outbound: Outbound

@@ -1,7 +1,7 @@
-"""Sampled records of closed connections, from which the agent makes spans and access log lines.
+"""Sampled records of closed connections, from which the agent makes trace spans and access log lines.
 
-They are sent with the reports of `flows.py`. The proxy has one sampling rate; each record carries its random draw, so
-that the agent can sample spans at a lower rate than log lines.
+The records are sent with the reports of `flows.py`. The proxy samples at a single rate. Each record carries the random
+number that selected it, so that the agent can apply a lower sampling rate to spans than to log lines.
 """
 
 from __future__ import annotations
@@ -39,7 +39,10 @@ class Records:
         self.waiting.append((policy.edge, policy.dials_first, link.has_relayed, texts, numbers))
 
     def report(self, count_max: int) -> dict[str, Any]:
-        """Return the oldest records as a report, in the sending thread. They stay queued until `told` confirms them."""
+        """Return up to `count_max` of the oldest records as a report. Called from the thread that sends reports.
+
+        The records stay queued until `told` confirms that they were sent.
+        """
         rows = [self.waiting[i] for i in range(min(count_max, len(self.waiting)))]
         return {"Records": rows, "Lost": self._lost - self._lost_told} if rows else {}
 

@@ -1,9 +1,12 @@
-"""The I/O of one proxied connection: performs its session's actions, and copies bytes between its two sockets.
+"""The I/O of one proxied connection, called a link.
 
-`up` is from the application into the mesh (encrypted), `down` the other way. A chunk is read only after the previous
-one was sent, so a slow reader holds at most one chunk per direction and then fills the sender's TCP window. All links
-share the proxy's scratch buffers, because the loop has one thread. Decrypted data is passed on or kept here, never left
-inside the TLS channel, as its `finish` requires.
+A `Link` performs the actions that the connection's state machine (`session.py`) returns, and copies bytes between the
+connection's two sockets. `up` is the direction from the application into the mesh (encrypted), and `down` is the
+reverse. A chunk is read only after the previous chunk was sent. A slow receiver therefore makes the proxy buffer at
+most one chunk per direction, and TCP flow control then slows the sender.
+
+All links share the proxy's scratch buffers, because the event loop has one thread. Decrypted data is sent on or
+buffered in the link, and never left inside the `TlsChannel`, because `TlsChannel.finish` requires that.
 """
 
 from __future__ import annotations
@@ -63,7 +66,7 @@ def tune(sock: socket.socket) -> None:
 
 
 class Owner(Protocol):
-    """The part of `serve.Proxy` that a link uses."""
+    """The part of `serve.Proxy` that a `Link` uses."""
 
     loop: Loop
     scratch: memoryview
@@ -147,7 +150,10 @@ class Link:
 
     @property
     def grown_bytes(self) -> int:
-        """Return how much the chunks have grown, which goes back to the budget of `Proxy.larger_chunk` on close."""
+        """Return by how many bytes this connection's two read chunks exceed their initial size.
+
+        When the connection closes, these bytes return to the budget of `Proxy.larger_chunk`.
+        """
         return self._up_chunk + self._down_chunk - 2 * CHUNK_FIRST_BYTES
 
     @property
@@ -160,7 +166,7 @@ class Link:
         self._perform(self.session.broken(reason))
 
     def abandon(self) -> None:
-        """Make the proxy forget this link, as a last resort when `close` has failed."""
+        """Make the proxy forget this connection, as a last resort when `close` has failed."""
         self._proxy.link_closed(self, "internal")
 
     @property

@@ -1,7 +1,9 @@
-"""`rostra connect proxy`: parse flags, handle signals, and connect the snapshot source to the proxy.
+"""`rostra connect proxy`: parse flags, handle signals, and start the proxy and the thread that fetches its
+configuration.
 
-It runs as the agent's child (with `-lifeline-fd` it dies with the agent) or as its own unit, which needs only the
-agent's HTTP address. Exit status: 0 after SIGTERM or SIGINT; 1, with a one-line reason, if it cannot start.
+The proxy runs either as a child of the agent or as its own systemd unit. As a child with `-lifeline-fd`, it exits when
+the agent closes that pipe or dies. As a unit, it needs only the agent's HTTP address. The exit status is 0 after
+SIGTERM or SIGINT, and 1, with a one-line reason, if the proxy cannot start.
 """
 
 from __future__ import annotations
@@ -73,7 +75,7 @@ class UsageError(Exception):
 
 @dataclass(slots=True)
 class Options:
-    """The command line. Each field is a flag; one whose default is a number takes a number."""
+    """The parsed command line. Each field is a flag. A flag takes a number if the field's default is a number."""
 
     sidecar_for: str = ""
     proxy_id: str = ""
@@ -165,7 +167,7 @@ def _check(options: Options) -> None:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run the proxy until a signal arrives or the lifeline closes. Return the exit status."""
+    """Run the proxy until a signal arrives or the parent closes the `-lifeline-fd` pipe. Return the exit status."""
     try:
         options = parse_options(sys.argv[1:] if argv is None else argv, dict(os.environ))
         if options.help:

@@ -1,9 +1,9 @@
-"""The running proxy: its listeners and connections, and how a new snapshot changes them.
+"""The running proxy: its listeners and connections, and how a new configuration snapshot changes them.
 
-Everything runs on one thread (`loop`). All configuration enters through `apply`, which keeps what did not change: a new
-endpoint or intention touches no listener and no connection. Only a newly denied source loses its open connections,
-after its intention's drain time; all do if the proxy's token is refused. Old connections keep the certificates they
-began with; new ones get the new leaf and roots.
+Everything runs on one thread (`loop`). All configuration enters through `apply`, which keeps whatever did not change: a
+new endpoint or intention restarts no listener. Open connections are closed in two cases. If their source is newly
+denied, they are closed after the intention's drain time. If the proxy's token is refused, all connections are closed.
+Open connections keep the certificates that they started with, and new connections use the new leaf and roots.
 """
 
 from __future__ import annotations
@@ -103,7 +103,11 @@ class Process:
         self._connections_max = connections_allowed()
 
     def has_room_for(self, proxy: Proxy) -> bool:
-        """Return whether the proxy may open a connection. Half the descriptors are split equally, half are pooled."""
+        """Return whether `proxy` may open another connection.
+
+        Half of the process's connection limit is divided equally among its proxies. The other half is a pool that any
+        proxy can use.
+        """
         share = self._connections_max // (2 * len(self.proxies))
         if len(proxy.links) < share or len(self.proxies) == 1:
             return True
@@ -125,7 +129,9 @@ class Process:
 
 
 class Proxy:
-    """All listeners and connections of one proxy. Methods are for the loop's thread unless they say otherwise."""
+    """All listeners and connections of one proxy. Call its methods on the event loop's thread unless they say
+    otherwise.
+    """
 
     def __init__(
         self,
@@ -138,9 +144,10 @@ class Proxy:
         process: Process | None = None,
         ended: Callable[[], None] | None = None,
     ) -> None:
-        """Create a proxy. In a hot restart, `succeeded` is called once, when it listens on all its ports.
+        """Create a proxy. In a hot restart, `succeeded` is called once, when the proxy listens on all its ports.
 
-        A proxy in a shared process is given that `process`, and calls `ended` instead of stopping the loop.
+        If several proxies share one process, `process` is their shared state, and the proxy calls `ended` when it is
+        done instead of stopping the event loop.
         """
         self.log = log
         self.wall_s = wall_s
@@ -201,7 +208,10 @@ class Proxy:
         self.loop.post(lambda: self.apply(snapshot))
 
     def uses(self, snapshot: ProxySnapshot) -> bool:
-        """Return whether a posted snapshot is in effect. Call from another thread. Raises queue.Empty on timeout."""
+        """Return whether a snapshot passed to `post_snapshot` is in effect. Raises queue.Empty on timeout.
+
+        Call this from a thread other than the event loop's.
+        """
         answer: SimpleQueue[bool] = SimpleQueue()
         self.loop.post(lambda: answer.put(self.snapshot is snapshot))
         return answer.get(timeout=_OBEY_S)
@@ -219,7 +229,11 @@ class Proxy:
         return of_listeners(self._public, self._outbounds.values(), self.links.values(), self.loop.now) | {"": own}
 
     def _connections(self, order: dict[str, Any]) -> list[dict[str, object]]:
-        """List the connections that match `Source` and `Destination`, summed by peer. With `End`, close them."""
+        """List the connections that match the `Source` and `Destination` of the agent's command `order`, summed by
+        peer.
+
+        If the command has `End` set, also close these connections.
+        """
         own = self.snapshot.service if self.snapshot else ""
         wanted = [order.get(end, "").lower() for end in ("Source", "Destination")]
         rows: dict[tuple[str, ...], Counter[str]] = {}
@@ -333,7 +347,7 @@ class Proxy:
         self.listening()
 
     def _end_drain(self, key: tuple[str, Address], stats: ConnectionStats) -> None:
-        """Close the remaining connections of a listener that Envoy has taken over: they bypass Envoy's routes."""
+        """Close the remaining connections of a listener that Envoy has taken over, as they bypass Envoy's routes."""
         if key not in self._listeners and (left := [link for link in self.links.values() if link.stats is stats]):
             self.log.info("connections closed after the handover to Envoy", listener=key[0], connections=len(left))
             for link in left:
@@ -428,7 +442,9 @@ class Proxy:
     # -- what links tell ----------------------------------------------------------------------------------------------
 
     def larger_chunk(self, size: int) -> int:
-        """Return the next chunk size for a link that has filled a chunk of `size`: double, within the limits."""
+        """Return the next chunk size for a connection whose read filled a chunk of `size`: double that, within the
+        limits.
+        """
         if size >= CHUNK_BYTES_MAX or self._process.grown_bytes + size > GROWN_BYTES_MAX:
             return size
         self._process.grown_bytes += size
@@ -496,7 +512,7 @@ class Proxy:
             self._ended()
 
     def _watch_idle(self) -> None:
-        """Close links that have moved no bytes in two consecutive checks. Runs twice per idle timeout."""
+        """Close connections that have moved no bytes in two consecutive checks. Runs twice per idle timeout."""
         self.loop.call_later(self._limits.idle_timeout_s / 2, self._watch_idle)
         for link in list(self.links.values()):
             if not link.is_relaying:
@@ -514,8 +530,9 @@ class Listener:
     def __init__(
         self, proxy: Proxy, key: tuple[str, Address], accept: Accept, fix: str, stats: ConnectionStats, handover: str
     ) -> None:
-        """Start listening. `fix` names the setting to change if the address is in use. Its connections share
-        `stats`.
+        """Start listening. The listener's connections are counted in `stats`.
+
+        `fix` names the setting to change if the address is in use.
         """
         self.key, self.stats, self.handover = key, stats, handover
         self.bound = ""
@@ -542,7 +559,10 @@ class Listener:
             share(self._socket, is_shared or bool(self.handover))
 
     def hand_over(self, handover: str) -> None:
-        """Follow the agent's next step in moving this listener to or from Envoy; "" when it is not moving."""
+        """Perform the step `handover` (see `hot_restart.py`) of moving this listener to or from Envoy.
+
+        `handover` is "" if the listener is not being moved.
+        """
         if handover != self.handover:
             self.handover = handover
             if self._socket is not None and not self._inode:

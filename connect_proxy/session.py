@@ -29,7 +29,7 @@ class State(Enum):
 
 
 class Side(Enum):
-    """PLAIN is the application's connection, SECURE the other proxy's."""
+    """The two sockets of a proxied connection: PLAIN leads to the application, and SECURE to the peer proxy."""
 
     PLAIN = "plain"
     SECURE = "secure"
@@ -177,7 +177,10 @@ class ProxiedConnection:
         return self._dial(reason)
 
     def offer_refused(self, at: Dial) -> tuple[Action, ...]:
-        """Redial with a wider TLS offer after the peer refused the first. This is not a failure of the peer."""
+        """Redial after the peer refused the offered TLS key exchange group, now offering all groups.
+
+        This does not count as a failure of the endpoint.
+        """
         if self.state is not State.CONNECTED:
             return _NONE
         self.state = State.ACCEPTED
@@ -202,7 +205,7 @@ class ProxiedConnection:
         return _NONE
 
     def broken(self, reason: str) -> tuple[Action, ...]:
-        """Abort the connection after a reset, truncation, protocol error, timeout or new deny."""
+        """Abort the connection after a reset, truncation, protocol error, timeout or new deny intention."""
         return self._close(reason) if self.state is not State.CLOSED else _NONE
 
     def _dial(self, reason_if_none: str) -> tuple[Action, ...]:

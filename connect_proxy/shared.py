@@ -22,7 +22,10 @@ HOT_RESTART_S: Final = 60.0
 
 
 class SharedProxies:
-    """All proxies of a shared process, with the lifecycle methods of `Proxy`. `client_for` creates an agent client."""
+    """All proxies of a shared process, with the same lifecycle methods as `Proxy`.
+
+    The callback `client_for` creates the agent client for a proxy's token.
+    """
 
     def __init__(
         self,

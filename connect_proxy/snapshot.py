@@ -58,7 +58,10 @@ class SnapshotError(ValueError):
 
 
 class Scalar:
-    """A validator for a JSON scalar. Every validator has `read` for the JSON value and `check` for the field's."""
+    """A validator for a JSON scalar.
+
+    Every validator has two methods: `read` converts a JSON value to a field value, and `check` validates a field value.
+    """
 
     def __init__(self, kind: type) -> None:
         self._kind = kind
@@ -243,9 +246,10 @@ def write(part: Part) -> dict[str, object]:
 
 @dataclass(frozen=True, slots=True)
 class Address(Part):
-    """A TCP address. Port 0 means 'any free port' where it is bound, and 'there is none' where it is dialled.
+    """A TCP address, or a Unix socket if `path` is set.
 
-    With a `path` it is that Unix socket instead, and `mode` its permissions if it is bound.
+    In an address to listen on, port 0 means any free port, and `mode` gives the permissions of a Unix socket. In an
+    address to dial, port 0 means that there is nothing to connect to.
     """
 
     host: Annotated[str, "Address", NAME]
@@ -266,7 +270,7 @@ class NamedPort(Part):
 
 
 def port_server_name(name: str) -> str:
-    """Return the TLS server name of a named port. It holds a digest, as the name may not be a valid DNS label."""
+    """Return the SNI for a named port. It contains a digest, as the port's name may not be a valid DNS label."""
     return "p" + hashlib.sha256(name.lower().encode()).hexdigest()[:32] + PORT_SUFFIX
 
 
@@ -298,7 +302,7 @@ class Rule(Part):
 
 @dataclass(frozen=True, slots=True)
 class Endpoint(Part):
-    """Another proxy's public listener. Weight 0 is used only when every other endpoint is out."""
+    """Another proxy's public listener. An endpoint with weight 0 is used only if no other endpoint is available."""
 
     address: Annotated[str, "Address", NAME]
     port: Annotated[int, "Port", Whole(1, 65535)]
@@ -315,7 +319,11 @@ class Balancing(Part):
 
 @dataclass(frozen=True, slots=True)
 class Ejection(Part):
-    """Outlier detection: consecutive `failures` eject an endpoint for `first_ms` times its number of ejections."""
+    """Outlier detection settings.
+
+    After `failures` consecutive failures, an endpoint is ejected for `first_ms` multiplied by the number of its
+    ejections.
+    """
 
     failures: Annotated[int, "Failures", COUNT] = 5
     chance_percent: Annotated[int, "ChancePercent", Whole(0, 100)] = 100
@@ -354,7 +362,9 @@ class Upstream(Part):
 
 @dataclass(frozen=True, slots=True)
 class ProxySnapshot(Part):
-    """A proxy's configuration. `public` is None if it is outbound only, and `local` if it has no application."""
+    """A proxy's configuration. `public` is None for an outbound-only proxy, and `local` is None if it has no
+    application.
+    """
 
     proxy_id: Annotated[str, "ProxyID", NAME]
     service: Annotated[str, "Service", NAME]

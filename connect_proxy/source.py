@@ -1,9 +1,12 @@
-"""Fetch snapshots from the local agent by blocking queries in a separate thread (or from a file, for tests).
+"""Fetch the proxy's configuration snapshots from the local agent (or from a file, for tests), in a separate thread.
 
-The agent responds when the snapshot's hash differs from ours. While it is down, the proxy keeps its last snapshot and
-logs one line for the outage and one for the recovery. If a token is refused, the agent sends a snapshot that closes the
-proxy. Responses are read by the HTTP checks' small parser: http.client would import the email package, and aiohttp all
-of asyncio. Host names in a snapshot are resolved here, because the proxy's loop must not block.
+The thread sends blocking queries, which the agent answers when the snapshot's hash differs from the hash in the query.
+While the agent is down, the proxy keeps its last snapshot, and logs one line for the outage and one for the recovery.
+If the proxy's token is refused, the agent sends a snapshot that closes all listeners and connections.
+
+Responses are read with the small parser of the HTTP health checks, because http.client would import the email package,
+and aiohttp all of asyncio. Host names in a snapshot are resolved in this thread, because the proxy's event loop must
+not block.
 """
 
 from __future__ import annotations
@@ -221,8 +224,9 @@ class AgentSource(Source):
     ) -> None:
         """Create a source for `proxy_id` or `sidecar_for`. `read_token` is called after a 403, as tokens may rotate.
 
-        `obey` runs an agent's command and returns its report: see `agent/proxycfg/proxy_commands.py`. `uses` returns
-        whether the proxy has applied a snapshot: a CA rotation waits until the agent hears that.
+        `obey` runs a command from the agent and returns its report: see `agent/proxycfg/proxy_commands.py`. `uses`
+        returns whether the proxy has applied a snapshot. The source reports that to the agent, because a CA rotation
+        waits until proxies have applied their new certificates.
         """
         super().__init__(log, use)
         self._client, self._teller = client, copy.copy(client)  # the first is busy long-polling
@@ -236,7 +240,9 @@ class AgentSource(Source):
         self._is_gone = False  # the last response was 404
 
     def tell_flows(self, body: dict[str, object]) -> None:
-        """Send a flow report. Only one thread besides the source's may call this. Raises AgentError."""
+        """Send a flow report to the agent. Raises AgentError. Only one thread besides the polling thread may
+        call this.
+        """
         self._teller.token = self._client.token
         self._teller.ask("PUT", f"/v1/agent/connect/flows/{quote(self._proxy_id, safe='')}", body)
 
@@ -380,9 +386,10 @@ def none_text(service_id: str) -> str:
 def with_addresses(
     snapshot: ProxySnapshot, resolve: Callable[[str], str], refused: Callable[[str], None]
 ) -> ProxySnapshot:
-    """Return the snapshot with every host name to bind or dial resolved to an address.
+    """Return the snapshot with all host names of listeners and dial targets resolved to IP addresses.
 
-    Addresses that its `targets` forbid are removed, and `refused` is called with the reason.
+    Addresses that `snapshot.targets` does not allow the proxy to dial are removed, and `refused` is called with the
+    reason.
     """
     known: dict[str, str] = {"localhost": "127.0.0.1"}
     targets = Targets(snapshot.targets)

@@ -1,6 +1,7 @@
-"""Per-listener stats since startup. The agent requests them and exports them under Envoy's names.
+"""Per-listener stats since startup. The agent requests them and exports them under Envoy's metric names.
 
-A link adds its bytes when it closes, and open links are read only for a report, so relaying pays nothing for stats.
+A connection adds its byte counts to the stats when it closes. The counts of open connections are read only when a
+report is built, so the stats add no cost to relaying.
 """
 
 from __future__ import annotations

@@ -1,9 +1,11 @@
 """The proxy's TLS without sockets: bytes in and bytes out, over `ssl.MemoryBIO`.
 
-asyncio's and uvloop's transports can neither half-close nor resume a session, so the proxy drives SSLObject itself.
-Each direction ends with its own close_notify while the other continues, as in TCP. The caller must `feed` everything it
-reads and then `decrypt` all plaintext: `finish` relies on nothing being left inside. `TlsContexts` holds one generation
-of leaf and roots; when they change a new one is made, and open connections keep theirs.
+The TLS transports of asyncio and uvloop can neither half-close nor resume a session, so the proxy drives SSLObject
+itself. Each direction ends with its own close_notify while the other continues, as in TCP. The caller must `feed` all
+bytes that it reads and then `decrypt` all plaintext, because `finish` requires that no input is left buffered.
+
+`TlsContexts` holds one leaf certificate and set of roots. When these change, a new `TlsContexts` is created, and open
+connections keep the old one.
 """
 
 from __future__ import annotations
@@ -73,14 +75,17 @@ class TlsContexts:
             self._client.set_ecdh_curve(GROUP)
 
     def offer_more(self, refused: TlsChannel) -> bool:
-        """Offer all key exchange groups from now on. Return whether the `refused` channel had offered fewer."""
+        """Offer all key exchange groups from now on.
+
+        Return whether `refused`, the channel whose handshake the peer rejected, had offered fewer groups.
+        """
         if self._made_of is not None:
             self._client, self._made_of = tls_context(ssl.PROTOCOL_TLS_CLIENT, *self._made_of), None
             self._sessions.clear()  # each belongs to its context
         return not refused.is_of(self._client)
 
     def require_sni(self, is_required: bool, *, has_ports: bool = False) -> None:
-        """Set whether callers must send SNI. With `has_ports` it is read anyway, as it may select a named port."""
+        """Set whether peers must send SNI. With `has_ports`, SNI is always read, as it may select a named port."""
         read = partial(_read_server_name, is_required, self._port_names)
         self._server.sni_callback = read if is_required or has_ports else None
 
@@ -92,7 +97,10 @@ class TlsContexts:
         return TlsChannel(self._server, server_side=True)
 
     def accepted(self, host: str, is_resumed: bool) -> None:
-        """Record whether a handshake from `host` was resumed, which decides whether its next ones get tickets."""
+        """Record whether a handshake from `host` was resumed.
+
+        A host is issued session tickets only in a full handshake and the few handshakes that follow it.
+        """
         due = self._tickets_due
         if not is_resumed:
             if len(due) >= _HOSTS_KNOWN_MAX and host not in due:
@@ -126,8 +134,9 @@ class TlsContexts:
     def peer_certificate(self, channel: TlsChannel, now_s: float) -> PeerCertificate:
         """Return the peer's verified certificate. Raises TlsError if it is missing or has expired at `now_s`.
 
-        OpenSSL verifies the chain only in full handshakes, and a resumed session carries the first one's certificate,
-        so the expiry is checked here every time. Roots cannot change under a session: new roots make new contexts.
+        OpenSSL verifies the chain only in full handshakes, and a resumed session reuses the certificate of its first
+        handshake, so the expiry is checked here every time. The chain needs no second check: new roots create new
+        contexts, which cannot resume old sessions.
         """
         der = channel.certificate_der()
         if der is None:
@@ -172,7 +181,7 @@ class TlsChannel:
         return self._object.context is context
 
     def value_in(self, by_object: Mapping[object, str]) -> str | None:
-        """Return the value that a callback of the context stored for this channel."""
+        """Return this channel's entry in `by_object`, a map keyed by SSLObject that a TLS callback has filled."""
         return by_object.get(self._object)
 
     def feed(self, data: memoryview | bytes) -> None:
@@ -270,7 +279,7 @@ def tls_context(protocol: int, leaf: Leaf, roots: tuple[str, ...]) -> ssl.SSLCon
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.check_hostname = False  # peers are known by their SPIFFE URI, which the caller compares
     context.verify_mode = ssl.CERT_REQUIRED
-    # Any listed certificate is an anchor, self-signed or not, as it is for Go's peers.
+    # Every listed certificate is a trust anchor, self-signed or not, as it is for peers written in Go.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     context.options |= ssl.OP_NO_COMPRESSION | ssl.OP_NO_RENEGOTIATION
     try:

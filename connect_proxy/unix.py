@@ -1,7 +1,8 @@
 """Unix sockets of the built-in proxy: connecting to an application, and listening for an upstream.
 
-The application may write to the socket's directory, and the proxy may have more permissions than the application. So
-a symbolic link in the place of a socket is never followed, and only a socket is ever replaced.
+The application may be able to write to the socket's directory, and the proxy may have more permissions than the
+application. To keep the application from abusing those permissions, the proxy never follows a symbolic link at a
+socket's path, and never replaces a file that is not a socket.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from contextlib import contextmanager, suppress
 
 
 def connect(sock: socket.socket, path: str) -> int:
-    """Connect to the socket at `path`, and return 0 or the errno. A missing socket refuses, as a closed port does."""
+    """Connect to the socket at `path`, and return 0 or the errno. A missing socket gives ECONNREFUSED."""
     try:
         with _pinned(path) as pinned:
             return sock.connect_ex(pinned)
@@ -27,9 +28,10 @@ def connect(sock: socket.socket, path: str) -> int:
 
 
 def listen(sock: socket.socket, path: str, mode: int, backlog: int, *, takes_over: bool) -> int:
-    """Listen at `path`, and return the inode for `remove`. The socket appears there at once, with its mode.
+    """Listen at `path`, and return the socket's inode for `remove`. Raises OSError.
 
-    It replaces a socket on which nobody listens, or with `takes_over` any socket. Raises OSError.
+    The socket file appears atomically, with `mode` already set. An existing socket is replaced if no process listens on
+    it, or if `takes_over` is set.
     """
     with suppress(FileNotFoundError), _pinned(path) as pinned, socket.socket(socket.AF_UNIX) as probe:
         probe.setblocking(False)
@@ -60,7 +62,10 @@ def remove(path: str, inode: int) -> None:
 
 @contextmanager
 def _pinned(path: str) -> Iterator[str]:
-    """Yield a name for the socket that is at `path` now. Raises OSError if something else is there."""
+    """Yield a /proc/self/fd path that keeps referring to the socket now at `path`, even if `path` is replaced.
+
+    Raises OSError if `path` is not a socket.
+    """
     descriptor = os.open(path, os.O_PATH | os.O_NOFOLLOW)
     try:
         if not stat.S_ISSOCK(os.fstat(descriptor).st_mode):

@@ -1,1 +1,5 @@
-"""The commands of the CLI. A module named after a top-level command has its `COMMANDS`; the others support those."""
+"""The commands of the CLI.
+
+A module that is named after a top-level command declares that command's subcommands in `COMMANDS`. The remaining
+modules hold helpers and further subcommands.
+"""

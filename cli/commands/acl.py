@@ -166,7 +166,10 @@ def _given(call: Call, kind: str) -> Json:
 
 
 def _links(call: Call, prefix: str = "") -> dict[str, list[Json]]:
-    """Return the lists that flags name, by their field in the API. `prefix` selects flags such as -append-role-id."""
+    """Return the policies, roles, identities and templated policies that the flags give, keyed by API field.
+
+    `prefix` selects a family of flags: with "append-", -append-role-id is read instead of -role-id.
+    """
 
     def values(flag: str) -> list[str]:
         return list(call.flags.get(prefix + flag) or ())
@@ -185,7 +188,7 @@ def _links(call: Call, prefix: str = "") -> dict[str, list[Json]]:
 
 
 def _templated_policies(templates: list[str], variables: list[str]) -> list[Json]:
-    """Give each -var, in order, to the next template that takes a name."""
+    """Build the API's list of templated policies. The -var values go, in order, to the templates that take a name."""
     from rostra.acl.templates import problem
 
     names, found = [_variable(one) for one in variables], []
@@ -261,7 +264,10 @@ def _update(call: Call, kind: str) -> None:
 
 
 def _merged_lists(call: Call, kind: str) -> set[str]:
-    """Return the lists that flags add to instead of replacing. As in Consul, only a role merges by default."""
+    """Return the names of the list fields that an update appends to instead of replacing.
+
+    As in Consul, only a role's lists are merged by default.
+    """
     if kind == "role" and not call["no-merge"]:
         replaces = call["replace-templated-policy"] or call["replace-templated-policy-file"]
         return set(_PERMISSION_LISTS) - ({"TemplatedPolicies"} if replaces else set())
@@ -269,7 +275,7 @@ def _merged_lists(call: Call, kind: str) -> set[str]:
 
 
 def _cleared_fields(call: Call, kind: str) -> tuple[str, ...]:
-    """Return the fields that do not keep their stored value when no flag sets them."""
+    """Return the fields that an update clears unless a flag gives them a value."""
     has_description = "description" in call.given  # even an empty one
     if call["no-merge"]:
         cleared = (*_PERMISSION_LISTS, "Datacenters", "Rules")
@@ -278,7 +284,10 @@ def _cleared_fields(call: Call, kind: str) -> tuple[str, ...]:
 
 
 def _merge(old: list[Json], new: list[Json]) -> list[Json]:
-    """Add links. A service identity or templated policy replaces the one of the same name, and so its datacenters."""
+    """Merge two lists of policies, roles or identities of a token or role.
+
+    An item in `new` replaces the item of the same name in `old`, including that item's datacenters.
+    """
 
     def key(link: Json) -> str:
         named = {name: value for name, value in link.items() if name not in ("Datacenters", "TemplateVariables")}

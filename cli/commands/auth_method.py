@@ -1,4 +1,6 @@
-"""`rostra acl auth-method` and `rostra acl binding-rule`: configure logins and the permissions that they get."""
+"""`rostra acl auth-method` and `rostra acl binding-rule`: configure how clients log in, and which permissions the
+resulting tokens get.
+"""
 
 from __future__ import annotations
 

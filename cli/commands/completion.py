@@ -1,6 +1,7 @@
 """`rostra completion bash|zsh|fish` and `-autocomplete-install`: shell completion.
 
-Each shell runs `rostra completion words LINE` on every Tab, so they all share one table of commands.
+On every Tab, the shell runs `rostra completion words LINE` to get the candidates. The completion scripts therefore need
+no list of commands of their own.
 """
 
 from __future__ import annotations

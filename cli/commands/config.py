@@ -82,7 +82,7 @@ def _apply(call: Call) -> None:
 
 
 def _send(call: Call, method: str, where: str, body: Json | None, query: Query | None = None) -> HttpReply:
-    """Make a change. A validation error is shown by its text alone: the API sends it as 500, as Consul does."""
+    """Send a write request. A validation error is shown without its HTTP status, which is 500 as in Consul."""
     answer = call.client.request(method, where, query, b"" if body is None else json.dumps(body).encode())
     if answer.status in (400, 500) and answer.headers.get("X-Rostra-Outcome") == "refused":
         raise Failed(joined(answer.text.splitlines(), "\n  "))

@@ -1,7 +1,8 @@
 """Conversion of a Consul agent's services and checks to a Rostra configuration file.
 
-Consul's API lists services, but not how their checks are run. Checks from files are read from its DebugConfig, and
-checks registered over HTTP from its data directory, which root may read.
+Consul's API lists services in full, but omits the definitions of checks. Checks from configuration files are therefore
+read from the agent's DebugConfig. Checks that were registered over HTTP are read from the agent's data directory, which
+the root user can read.
 """
 
 from __future__ import annotations
@@ -35,9 +36,10 @@ class Taken(NamedTuple):
 
 
 def definitions(source: Client, besides: Container[str] = (), *, takes_over: bool) -> Taken:
-    """Convert all services and checks, except those whose IDs are in `besides`.
+    """Convert a Consul agent's services and checks, except those whose IDs are in `besides`.
 
-    `takes_over` means that Consul's agent is about to stop. Until then, results that only it has are polled from it.
+    `takes_over` means that Consul's agent is about to stop, so all checks move to Rostra. Without it, the checks that
+    only Consul's agent can run stay there, and Rostra polls that agent for a service's results.
     """
     from rostra.agent.definitions import schema
 
@@ -108,7 +110,7 @@ def _service(row: Json, sidecar: Json | None, schema: Any) -> Json:
 
 
 def _parent(row: Json, services: Mapping[str, Json]) -> bool:
-    """Return whether a service is the sidecar of another one here, and is converted together with it."""
+    """Return whether `row` is the sidecar of a service in `services`, and so is converted as part of that service."""
     return row["ID"].endswith(_SIDECAR) and row["ID"].removesuffix(_SIDECAR) in services
 
 
@@ -205,7 +207,7 @@ def in_file(value: Mapping[str, Any], table: Any) -> Json:
 
 
 def defined_besides(file: str) -> set[str]:
-    """Return the IDs of the services and checks that other files in this file's directory define. Raises Failed."""
+    """Return the IDs of the services and checks defined by the other files in the same directory. Raises Failed."""
     from rostra.agent import config
 
     directory = os.path.dirname(os.path.abspath(file))

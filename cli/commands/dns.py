@@ -1,7 +1,8 @@
-"""`rostra dns setup|explain`: makes the host's resolver forward the cluster's domain, and only that, to the agent.
+"""`rostra dns setup|explain`: makes the host's resolver forward only the cluster's domain to the agent.
 
-`RESOLVERS` has the configuration for each resolver; the role `rostra_dns` runs this command. Nothing is written until
-the agent has responded. If applications cannot resolve a name afterwards, the previous file is restored.
+`RESOLVERS` has the configuration for each supported resolver. The Ansible role `rostra_dns` runs this command. Nothing
+is written until the agent has responded. If applications cannot resolve a name after the change, the resolver's
+previous configuration file is restored.
 """
 
 from __future__ import annotations
@@ -28,7 +29,11 @@ _DOMAIN = re.compile(r"[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*")
 
 
 class Resolver(NamedTuple):
-    """A resolver's configuration file. Its text is `once`, then `each` per domain. The command `check` validates it."""
+    """How to configure one kind of DNS resolver.
+
+    The text of `file` is the template `once`, followed by the template `each` for every domain. `check` is the command
+    that validates the file.
+    """
 
     file: str
     once: str

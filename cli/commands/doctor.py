@@ -1,6 +1,6 @@
 """`rostra doctor`: tests this host, and says how to fix each problem. The agent need not be running.
 
-`agent/doctor/` has the tests. Here is what only the CLI can do: ask the agent over HTTP, and tell the findings.
+The tests are in `agent/doctor/`. This module queries the agent over HTTP and prints the findings.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ def _show(findings: list[Finding], results: list[Result]) -> None:
 
 
 def _ask_agent(config: Config, flags: Mapping[str, Any]) -> tuple[AgentStatus | None, tuple[str, ...]]:
-    """Return the agent's status and the servers that it names. The status is None if the agent's address is unknown."""
+    """Return the agent's status and the Raft peers. The status is None if the agent's address is unknown."""
     from rostra.agent.doctor.facts import AgentStatus
 
     client = _client(config, flags)
@@ -142,9 +142,9 @@ def _ask_agent(config: Config, flags: Mapping[str, Any]) -> tuple[AgentStatus | 
 
 
 def _client(config: Config, flags: Mapping[str, Any]) -> Client | None:
-    """Return a client for the agent of this configuration, through its socket if possible.
+    """Return a client for the agent that `config` describes, through the agent's Unix socket if possible.
 
-    CONSUL_HTTP_ADDR often names a server for other commands, so only -http-addr overrides the socket.
+    CONSUL_HTTP_ADDR often points to a server, for use by other commands, so only -http-addr overrides the socket.
     """
     from rostra.agent.cluster.node_settings import api_socket
     from rostra.agent.doctor.host import http_address, listens
@@ -188,7 +188,11 @@ def _tokens(config: Config) -> Tokens:
 
 
 def _with_permissions(api: AgentStatus, config: Config, client: Client, tokens: Tokens) -> AgentStatus:
-    """Add whether the servers know the agent's token, and which permissions it and the services' tokens lack."""
+    """Return `api` with the results of checking the ACL tokens.
+
+    The results are whether the servers know the agent's token, and which write permissions the agent's token and the
+    services' tokens lack.
+    """
     if not api.leader:
         return api._replace(tokens_skipped="the cluster has no leader")
     wanted = [(tokens.agent, "node", config.node_name)]

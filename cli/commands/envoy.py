@@ -133,7 +133,9 @@ def _bootstrap(call: Call, proxy: Json, features: tuple[str, ...] = ()) -> objec
 
 
 def _host_of(address: str) -> str:
-    """Return the name that the agent's certificate must have. A Unix socket has none: only the CA is verified."""
+    """Return the host name to expect in the agent's certificate. For a Unix socket it is "": only the CA is
+    verified.
+    """
     return "" if address.startswith("unix://") else urlsplit("//" + address.split("//")[-1]).hostname or ""
 
 

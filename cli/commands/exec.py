@@ -1,6 +1,7 @@
 """`rostra exec`: runs a command on many nodes at once and shows their output, with the protocol of `consul exec`.
 
-An event notifies the nodes. The job and its results are KV keys (`jobs/remote_job.py`).
+A user event notifies the nodes of the job. The job and its results are stored in the KV store (see
+`jobs/remote_job.py`).
 """
 
 from __future__ import annotations
@@ -111,7 +112,7 @@ class _Answers:
         return bool(keys)
 
     def _nodes(self) -> float:
-        """Return the number of live nodes, or infinity if unknown. Once that many have finished, waiting ends."""
+        """Return the number of live nodes, or infinity if unknown. `collect` stops when all have finished."""
         try:
             members = self._client.get(path("agent", "members"))
         except Failed:

@@ -31,7 +31,10 @@ def _service(call: Call) -> int:
 
 
 def _refused(call: Call, name: str) -> list[dict[str, str]]:
-    """Return the instances that agents have registered and the servers refuse. Older agents do not report them."""
+    """Return the instances that are registered with an agent but were rejected by the servers.
+
+    Older agents do not report such instances.
+    """
     names = [name, f"{name}-sidecar-proxy"] if call["connect"] else [name]
     where = path("internal", "refused-registrations")
     return [one for each in names for one in call.client.find(where, {"name": each}) or ()]

@@ -50,7 +50,7 @@ def _name(call: Call, flag: str) -> str:
 
 
 def _add_service(call: Call, entry: Json, name: str) -> None:
-    """Add the service to the listener on -port. A service that is there keeps all its settings except its hosts."""
+    """Add the service to the listener on -port. If it is already there, only its hosts are replaced."""
     listeners = entry["Listeners"] = entry.get("Listeners") or []
     listener = next((one for one in listeners if one["Port"] == call["port"]), None)
     if listener is None:

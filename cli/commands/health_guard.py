@@ -1,4 +1,7 @@
-"""`rostra operator guard`: configures the health guard, and shows or releases the failing instances that it holds."""
+"""`rostra operator guard`: configures the health guard, and shows or releases the instances that it holds.
+
+The health guard keeps failing instances in service discovery when too many instances of a service fail at once.
+"""
 
 from __future__ import annotations
 

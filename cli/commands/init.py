@@ -1,7 +1,7 @@
-"""`rostra init`: bootstraps a cluster with ACLs on this host, or joins this host to an existing one.
+"""`rostra init`: bootstraps a cluster with ACLs on this host, or joins this host to an existing cluster.
 
-It writes one configuration file and fills the data directory. To bootstrap, it runs the agent until the first tokens
-are created. It should be run by the user who will run the agent.
+The command writes one configuration file and initializes the data directory. To bootstrap, it runs the agent until the
+first tokens are created. Run the command as the user who will run the agent.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def _init(call: Call) -> int:
 
 
 def _check_writable(directory: Path) -> None:
-    """Fail before anything is written, and before a join token is used up."""
+    """Check write access early, so that a failure comes before any file is written or a join token is used up."""
     present = next(each for each in (directory, *directory.absolute().parents) if each.exists())
     if not os.access(present, os.W_OK | os.X_OK):
         raise Failed(f"{present}: this user may not write there; run rostra init as the user who will run the agent")
@@ -235,7 +235,10 @@ def _load(file: Path) -> Config:
 
 
 def _client_of(call: Call, config: Config) -> Client:
-    """Return a client without a token for this node's agent. CONSUL_HTTP_ADDR may well name another node's."""
+    """Return a client without a token for this node's agent.
+
+    The address in `config` takes precedence over CONSUL_HTTP_ADDR, which may point to another node.
+    """
     host = next(iter(config.http_addrs or config.client_addrs), "")
     if call["http-addr"] or not host or (config.http_port <= 0 and not host.startswith("unix://")):
         return call.client.with_token("")

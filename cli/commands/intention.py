@@ -1,7 +1,8 @@
-"""`rostra intention create|get|check|match|delete|list`: which service may connect to which.
+"""`rostra intention create|get|check|match|delete|list`: manages which service may connect to which.
 
-An intention is named by its source and destination (`/v1/connect/intentions/exact`) or by its ID. Consul before 1.9
-does not know the exact path and takes "exact" for an ID. Such an agent is asked through the list and the ID instead.
+An intention is addressed by its source and destination (`/v1/connect/intentions/exact`) or by its ID. Consul before 1.9
+lacks that endpoint and treats "exact" as an ID. With such an agent, the command finds the intention in the list of all
+intentions, and then addresses it by ID.
 """
 
 from __future__ import annotations
@@ -198,7 +199,7 @@ def _knows_exact(client: Client) -> bool:
 
 
 def _is_source(first: str) -> bool:
-    """Tell whether the first argument names a service, so that the second is a destination, and not an ID or a file."""
+    """Return whether the first argument is a source service, rather than an intention ID or a file."""
     return not re.fullmatch(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|-|.*\.json", first)
 
 

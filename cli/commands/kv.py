@@ -161,9 +161,10 @@ def _exists(call: Call, key: str) -> bool:
 
 
 def _key(call: Call, *, is_read: bool = True, optional: bool = False) -> str:
-    """Return the key that was named, or with `optional` the prefix.
+    """Return the key from the command's first argument. With `optional`, the argument is a prefix and may be empty.
 
-    As in Consul, a leading slash is dropped, unless a transaction has stored a key of exactly that name.
+    As in Consul, a leading slash is dropped, unless a key of exactly that name exists (a transaction can create such a
+    key).
     """
     key = call.args[0] if call.args else ""
     if is_read and key.startswith("/") and (optional or not _exists(call, key)):

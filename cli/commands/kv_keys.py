@@ -79,7 +79,10 @@ def _by_path_or_transaction(key: str, by_path: Callable[[], T], by_transaction: 
 
 
 def _transact(client: Client, verb: str, key: str, *, unless: str = "", **fields: object) -> list[KvEntry] | None:
-    """Return the entries that one operation gives, or None if its error ends with `unless`. Raises ApiError."""
+    """Run one KV operation as a transaction, and return the resulting entries.
+
+    Return None if the operation fails with a message that ends with `unless`. Any other failure raises ApiError.
+    """
     body = json.dumps([{"KV": {"Verb": verb, "Key": key, **fields}}], ensure_ascii=False).encode()
     try:
         answer = client.put(path("txn"), body)

@@ -1,7 +1,8 @@
 """`rostra lock`: runs a program while holding a lock or semaphore that is compatible with `consul lock`.
 
-The main thread waits for the program. A second thread renews the session and monitors the lock. If the lock is lost, it
-reports that through a pipe, and the program is terminated. The lock is released only after the program has exited.
+The main thread waits for the program. A second thread renews the session and monitors the lock. If the lock is lost,
+the second thread notifies the main thread through a pipe, and the program is terminated. The lock is released only
+after the program has exited.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`rostra logout`: deletes the request's own token, which a login created."""
+"""`rostra logout`: deletes the ACL token in use, which must have been created by a login."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""`rostra mesh check SERVICE`: tests each step from a service of this host to its upstreams, up to the first failure.
+"""`rostra mesh check SERVICE`: tests each step from a service on this host to its upstreams, up to the first failure.
 
-It reads the state of each step from the agent, and then sends real traffic (`mesh_probes.py`, `mesh_gateway.py`).
+The command reads the state of each step from the agent, and then sends real traffic (`mesh_probes.py`,
+`mesh_gateway.py`).
 """
 
 from __future__ import annotations
@@ -29,7 +30,11 @@ _OTHER_TOKEN = "set CONSUL_HTTP_TOKEN to the service's token or to a management 
 
 
 class _Check(NamedTuple):
-    """The check of one proxy. `only`: the upstream to test, or "". `no_probe`: why it may send no traffic, if so."""
+    """The inputs for checking one proxy.
+
+    `only` is the one upstream to test, or "" for all. `no_probe` is None if test traffic may be sent; otherwise it is
+    the skipped result that gives the reason.
+    """
 
     call: Call
     proxy: Json
@@ -85,7 +90,7 @@ def _results(call: Call, name: str, only: str) -> Iterator[Result]:
 
 
 def _guarded(name: str, results: Iterable[Result]) -> Iterator[Result]:
-    """Turn a request that the agent refuses into a result: skipped for lack of a permission, otherwise failed."""
+    """Yield `results`, and turn an API error into a final result: skipped for a 403, otherwise failed."""
     try:
         yield from results
     except ApiError as error:
@@ -165,7 +170,11 @@ def _allowed(call: Call, *permissions: tuple[str, str, str]) -> list[bool]:
 
 
 def _why_no_probe(call: Call, service: str, may_write: bool) -> Result | None:
-    """Return why no test traffic may be sent, or None. It carries the service's identity, so it needs service:write."""
+    """Return a skipped result if no test traffic may be sent, or None if it may.
+
+    Test traffic passes through the proxy with the service's identity, so the token needs service:write. The agent must
+    also run on this host.
+    """
     from rostra.cli.commands.mesh_probes import is_on_this_host
 
     if not may_write:
@@ -197,7 +206,10 @@ def _health(check: _Check) -> Result:
 
 
 def _traces(received: int, continued: int, begun: int) -> Result:
-    """Test trace propagation by comparing recent totals, because a proxy cannot tell which request caused a call."""
+    """Test whether the application propagates trace headers.
+
+    A proxy cannot tell which incoming request caused an outgoing call, so the test compares recent totals.
+    """
     found = f"{received} sampled requests received; {continued} outgoing calls continued a trace, {begun} started one"
     if not continued and min(received, begun) >= _TRACES_MIN:
         return Result(FAIL, "traces", found, "the application must copy traceparent and tracestate to its calls")
@@ -267,7 +279,7 @@ def _of_gateway(check: _Check) -> Iterator[Result]:
 
 
 def _to_service(check: _Check, name: str, targets: set[str]) -> Iterator[Result]:
-    """Test the way from a gateway to a service. Adds the services that its chain leads to to `targets`."""
+    """Test a gateway's path to the service `name`. Add the services that its discovery chain targets to `targets`."""
     chain = check.call.client.get(path("discovery-chain", name))["Chain"]
     targets.update(target["Service"].lower() for target in chain["Targets"].values())
     yield from _of_chain(check, name, chain)
@@ -345,8 +357,9 @@ def _intention(check: _Check, destination: str, protocol: str) -> Iterator[Resul
 
 
 def healthy(call: Call, target: Json) -> int:
-    """Count the healthy instances of a discovery chain target. Without any in the mesh, count its terminating
-    gateways.
+    """Count the healthy instances of a discovery chain target.
+
+    If the service has no instance in the mesh, count the healthy instances of the terminating gateways that serve it.
     """
     client, service, subset = call.client, target["Service"], target["Subset"]
     rows = client.get(path("health", "connect", service), {"filter": subset.get("Filter")})
@@ -385,7 +398,10 @@ def _through_listener(check: _Check, upstream: Json, chain: Json, service: str) 
 
 
 def _instances(call: Call, services: Iterable[str]) -> int:
-    """Count the sidecars of these services, healthy or not. 0 if some are hidden by ACLs or behind a gateway."""
+    """Count the sidecars of these services, healthy or not.
+
+    Return 0 if the number is unknown, because ACLs hide some sidecars or a service is behind a gateway.
+    """
     total = 0
     for service in services:
         rows = call.client.get(path("health", "connect", service))

@@ -1,4 +1,7 @@
-"""`rostra mesh stat|top|edges|routes|tap` and `rostra intention simulate|suggest`: reports from the flow log."""
+"""`rostra mesh stat|top|edges|routes|tap` and `rostra intention simulate|suggest`.
+
+These commands report from the flow log, the record of the traffic that proxies have seen between services.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Chooses the test traffic for a gateway from the resources that its Envoy has received, and sends it."""
+"""Test traffic for gateways in `rostra mesh check`.
+
+The requests are derived from the listeners, routes and clusters that the gateway's Envoy has received.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +19,10 @@ _ANY_LABEL = "mesh-check"
 
 
 def probe(proxy: Json, resources: Json, path: str, services: set[str], only: bool, roots_pem: str) -> Iterator[Result]:
-    """Test every listener. `path` is the user's choice, or "".
+    """Test every listener of a gateway. `path` is the request path that the user gave, or "".
 
-    `services` are those behind the gateway, in lower case. With `only`, routes to other services are not tested.
+    `services` has the lowercase names of the services behind the gateway. With `only`, routes to other services are not
+    tested.
     """
     is_supervised = "envoy" in proxy["Engines"]
     planned = [
@@ -60,7 +64,10 @@ def _has_endpoints(resources: Json, service: str) -> bool:
 
 
 def _requests(listener: Json, resources: Json, path: str, services: set[str]) -> list[tuple[Request, str]]:
-    """Return one request for each host and destination service of a listener. The service is "" without a route."""
+    """Return a (request, service) pair for each host and destination service of a listener.
+
+    A listener without routes gives a single pair, whose service is "".
+    """
     chains, found = listener.get("filter_chains", ()), dict[tuple[str, str], Request]()
     uses_tls = any("transport_socket" in chain for chain in chains)
     timeouts = {one["name"]: float(one.get("connect_timeout", "5s").rstrip("s")) for one in resources["clusters"]}
@@ -80,9 +87,11 @@ def _requests(listener: Json, resources: Json, path: str, services: set[str]) ->
 
 
 def _paths(routes: list[Json], chosen: str) -> list[tuple[str, str]]:
-    """Return paths with the cluster of their route: the prefixes that need no other condition, shortest first.
+    """Return the request paths to test, each with the cluster that it is routed to.
 
-    A route with an exact path may trigger an action, so it is only requested if the user gives that path.
+    If the user has given a path (`chosen`), only that path is returned. Otherwise the paths are the route prefixes that
+    have no header or query condition, shortest first, or "/" if there are none. Exact-path routes are left out, because
+    requesting such a path may trigger an action.
     """
     forwarding = [(one["match"], cluster) for one in routes for cluster in _clusters(one.get("route", {}))[:1]]
     plain = [(m["prefix"], c) for m, c in forwarding if "prefix" in m and not {"headers", "query_parameters"} & {*m}]

@@ -1,8 +1,8 @@
-"""The real traffic of `rostra mesh check`: a TLS handshake, an idle TCP connection, or one GET request.
+"""The test traffic of `rostra mesh check`: a TLS handshake, an idle TCP connection, or one GET request.
 
-The CLI opens these connections itself, so a caller cannot make the agent connect anywhere. It connects only to a
-listener on this host and, if the agent runs the proxy, only if a proxy process owns that listener. It sends no
-credentials, no request body and no data on a TCP connection, and it follows no redirect.
+The CLI opens these connections itself, so that an API client cannot use the check to make the agent connect anywhere.
+The CLI connects only to listeners on this host. If the agent runs the proxy, a proxy process must also own the
+listener. A test sends no credentials, no request body and no data on a plain TCP connection, and follows no redirect.
 """
 
 from __future__ import annotations
@@ -33,7 +33,9 @@ _SEE_PROXY = "see `rostra proxy status` and the agent's log"
 
 
 class Listener(NamedTuple):
-    """A TCP address, or the `path` of a Unix socket. `is_supervised`: the agent runs the proxy that should own it."""
+    """A listener's TCP address, or the `path` of its Unix socket. `is_supervised` is true if the agent runs its
+    proxy.
+    """
 
     host: str = ""
     port: int = 0
@@ -45,9 +47,10 @@ class Listener(NamedTuple):
 
 
 class Request(NamedTuple):
-    """A test request. Without `path`, the connection only has to outlast `attempts` times `connect_timeout_s`.
+    """A test request: an HTTP GET of `path`, or an idle TCP connection if `path` is empty.
 
-    `is_chosen`: the user gave the path, so a refusal of it is a failure and not a reason to try another.
+    The TCP test passes if the connection stays open for `attempts` times `connect_timeout_s`. `is_chosen` means that
+    the user gave the path. A refused request then counts as a failure, rather than as a reason to try another path.
     """
 
     path: str = ""
@@ -79,7 +82,10 @@ def application(at: Listener) -> Result:
 
 
 def mesh_handshake(name: str, at: Listener, roots_pem: str, service: str, server_name: str) -> Result:
-    """Verify the certificate that a listener shows to the mesh. It forwards no data without a client certificate."""
+    """Do a TLS handshake with a mesh listener, and verify its certificate.
+
+    No client certificate is sent, so the proxy forwards nothing to the application.
+    """
     if problem := _listener_problem(name, at):
         return problem
     context = client_context(ca_pem=roots_pem)
@@ -104,7 +110,9 @@ def mesh_handshake(name: str, at: Listener, roots_pem: str, service: str, server
 
 
 def send(name: str, at: Listener, request: Request, destination: str) -> Result:
-    """Send `request` through a listener. `destination` is the service behind it, for the fix."""
+    """Send `request` through a listener. `destination` is the service behind the listener, named in the
+    suggested fix.
+    """
     if problem := _listener_problem(name, at):
         return problem
     fix, step = f"run `rostra mesh check {destination}` on a host of that service", f"the connection to {at}"
@@ -130,8 +138,9 @@ def send(name: str, at: Listener, request: Request, destination: str) -> Result:
 
 
 def _hold_open(name: str, connection: socket.socket, at: Listener, request: Request, fix: str) -> Result:
-    """Test that a TCP connection stays open. A proxy accepts it first, and closes it if all connection attempts
-    fail.
+    """Test that a TCP connection stays open.
+
+    A proxy accepts the connection before it dials the upstream, and closes it if all dial attempts fail.
     """
     gives_up_s = request.attempts * request.connect_timeout_s
     wait_s = min(gives_up_s + 1, SILENCE_S)
@@ -178,7 +187,7 @@ def _judge(name: str, found: str, status: int, headers: HTTPMessage, request: Re
 
 
 def _listener_problem(name: str, at: Listener) -> Result | None:
-    """Return a result unless a proxy listens at this address, on this host."""
+    """Return None if a proxy on this host listens at `at`, or else a failed or skipped result that says why not."""
     from rostra.agent.doctor.host import foreign_program
 
     pid = _owner(at)
@@ -194,7 +203,7 @@ def _listener_problem(name: str, at: Listener) -> Result | None:
 
 
 def _owner(at: Listener) -> int | None:
-    """Return the process that listens there: 0 if this user may not know, None if there is none."""
+    """Return the PID of the process that listens at `at`: 0 if this user may not see it, None if nothing listens."""
     from rostra.agent.doctor.host import listeners
 
     if at.path:

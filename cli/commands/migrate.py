@@ -73,7 +73,7 @@ def _cluster(call: Call) -> int:
 def _sync(
     resource: Resource[Listed, Value], copied: dict[str, str], call: Call, until: float, *, deletes: bool
 ) -> Pass:
-    """Copy the differences of a resource, then compare again, so that the report shows the actual state."""
+    """Copy the objects of a resource that differ, then compare again, so that the report shows the actual state."""
     if call["preview"] or not resource.is_copied:
         return _compare(resource, copied, until)
     first = _compare(resource, copied, until, writes=True, deletes=deletes, prunes=call["prune"])
@@ -93,9 +93,9 @@ def _compare(
     deletes: bool = False,
     prunes: bool = False,
 ) -> Pass:
-    """Compare a resource in both clusters, and optionally write and delete to match Consul.
+    """Compare a resource in both clusters, and optionally write and delete objects in Rostra to match Consul.
 
-    `copied` maps each name to the digest of the last value that both clusters had, and is updated.
+    `copied` maps each object's name to the digest of the last value that both clusters had. It is updated in place.
     """
     try:
         there = resource.listed(resource.source)
@@ -145,7 +145,10 @@ def _compare(
 def _why_kept(
     resource: Resource[Listed, Value], gone: dict[str, Listed], copied: dict[str, str], *, deletes: bool
 ) -> dict[str, str]:
-    """Return, by name, why copied objects that Consul no longer has must not be deleted here."""
+    """Return the objects in `gone` that must not be deleted from Rostra, as a map from name to reason.
+
+    `gone` has the objects that were copied earlier and that Consul no longer lists.
+    """
     if not deletes:
         return dict.fromkeys(gone, "was deleted in Consul, and is still here")
     if gone and may_miss(resource.source):
@@ -228,7 +231,7 @@ def _check(call: Call) -> int:
 
 
 def _source(call: Call) -> Client:
-    """Create the client for Consul from the -from flags only. The environment's address and secrets are Rostra's."""
+    """Create the client for Consul from the -from flags only, because the environment variables are for Rostra."""
     if not call["from"]:
         raise Failed("-from is missing: give the address of a Consul agent, such as http://127.0.0.1:8500")
     tls = {name: call[f"from-{flag}"] or "" for name, flag in _TLS.items()}

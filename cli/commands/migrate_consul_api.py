@@ -1,4 +1,7 @@
-"""Chooses `consul_api` for `rostra migrate`, by the version of the Consul that it reads."""
+"""Chooses the `consul_api` setting for `rostra migrate`, from the version of the source Consul cluster.
+
+The setting selects the Consul version whose API behaviour a Rostra agent follows.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from rostra.runtime.consul_version import CURRENT, consul_api_for, default_consu
 
 
 def closest_to(agent: Client) -> str | None:
-    """Return the value that is closest to this agent's version, or None if the token may not read the version."""
+    """Return the `consul_api` value closest to the agent's version, or None if the token may not read the version."""
     try:
         return consul_api_for(str(agent.get(path("agent", "self")).get("Config", {}).get("Version", "")))
     except ApiError:
@@ -17,7 +20,10 @@ def closest_to(agent: Client) -> str | None:
 
 
 def setting_for(source: Client, file: str) -> dict[str, str]:
-    """Return what `migrate agent` adds to `file`: nothing if the default fits or a file beside it has the setting."""
+    """Return the `consul_api` setting that `migrate agent` adds to `file`.
+
+    The result is empty if the default value fits, or if another file in the same directory has the setting.
+    """
     value = closest_to(source)
     is_needed = value == CURRENT or value != default_consul_api()
     return {"consul_api": value} if value and is_needed and not (file and _is_set_beside(file)) else {}
@@ -34,7 +40,7 @@ def _is_set_beside(file: str) -> bool:
 
 
 def advice(source: Client, target: Client) -> list[str]:
-    """Return a line for the operator if the target agent answers as another version of Consul than the source."""
+    """Return a hint for the operator if the target agent's `consul_api` does not match the source's Consul version."""
     wanted, present = closest_to(source), closest_to(target)
     if None in (wanted, present) or wanted == present:
         return []

@@ -1,7 +1,8 @@
-"""The record of what the last `rostra migrate cluster` copied. It shows which side has changed since.
+"""The record of the objects that the last `rostra migrate cluster` copied.
 
-Without it, a token that was revoked in Consul would stay valid here, and a key that a client has written here would get
-Consul's older value again. The file holds only names and hashes.
+The next run uses the record to tell whether an object has since changed in Consul or in Rostra. Without the record, a
+token that was revoked in Consul would stay valid in Rostra, and a key that a client has written in Rostra would be
+overwritten with Consul's older value. The file holds only names and hashes.
 """
 
 from __future__ import annotations
@@ -19,7 +20,10 @@ _CHARS_MAX = 512 << 20
 
 
 class Record:
-    """The digests of copied objects, as `of[resource][name]`. A file from other clusters is ignored. Raises Failed."""
+    """The digests of copied objects, as `of[resource][name]`, loaded from `file`.
+
+    A file that was written for another pair of clusters is ignored. Raises Failed if the file cannot be read.
+    """
 
     def __init__(self, file: str, sides: list[str]) -> None:
         self._file, self._sides = file, sides

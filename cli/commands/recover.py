@@ -1,7 +1,7 @@
-"""`rostra recover`: restores quorum after losing a majority of the servers. It reads data directories offline.
+"""`rostra recover`: restores quorum after the loss of a majority of the servers, from their data directories, offline.
 
-The work is done in `server/recovery/`: disk.py reads and writes the directories, plan.py compares and decides, and
-report.py formats the result.
+The implementation is in `server/recovery/`: disk.py reads and writes the directories, plan.py compares them and plans
+the recovery, and report.py formats the result.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """`rostra recover rebuild`: sets up the first server of a lost cluster from a snapshot and the recovery key.
 
-Everything is checked before anything is written. `server/backup/rebuild.py` builds the state and fills the data
-directory; this module settles the configuration, and makes sure that no server of the cluster still runs.
+All checks run before any file is written. `server/backup/rebuild.py` builds the state and writes the data directory.
+This module loads or creates the server's configuration, and makes sure that no server of the cluster is still running.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""`rostra recovery-key create|status`: the key with which a cluster can be rebuilt from a snapshot.
+"""`rostra recovery-key create|status`: manages the key with which a cluster can be rebuilt from a snapshot.
 
-The key is generated in this process. Its file is on disk before the servers learn its public half, so the cluster never
-has a key that nobody holds.
+The CLI generates the key pair, and writes the key file to disk before it sends the public key to the servers. The
+cluster therefore never uses a recovery key whose private key was not saved.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def read_key(name: str) -> RecoveryKey:
 
 
 def create_key(client: Client, file: Path, *, replace: bool = False) -> dict[str, str]:
-    """Write a new key to `file`, make it the cluster's, and return its status. Raises Failed."""
+    """Write a new recovery key to `file`, register it with the cluster, and return its status. Raises Failed."""
     from rostra.runtime.recovery_key import RecoveryKey
 
     current = client.get(_PATH)

@@ -1,8 +1,9 @@
 """`rostra connect redirect-traffic`: installs the nftables rules that send connections to a transparent proxy.
 
-Each proxy has its own table, for IPv4 and IPv6. Trial rules apply while the set `trial` has its element, which the
-kernel expires after a minute. Then the confirmed rules, if any, apply again. So a lockout ends without any process
-running.
+Each proxy has its own table, for IPv4 and IPv6. New rules can be installed on trial, in case they lock the operator
+out. Trial rules apply only while the nftables set `trial` is not empty, and the kernel expires that set's only element
+after a minute. The previously confirmed rules, if any, then apply again. A lockout therefore ends even if no process is
+running to undo it.
 """
 
 from __future__ import annotations
@@ -43,8 +44,10 @@ WantedBy=multi-user.target
 
 
 class Redirect(NamedTuple):
-    """Validated redirection settings. If set, `users` and `service_port` limit what is redirected. `other_…` are
-    excluded.
+    """Validated redirection settings.
+
+    If set, `users` and `service_port` restrict redirection to those users and that port. The `other_…` fields list the
+    users, ports and networks that are never redirected.
     """
 
     outbound_port: int
@@ -58,8 +61,10 @@ class Redirect(NamedTuple):
 
 
 def ruleset(how: Redirect, trial_s: int) -> str:
-    """Return the rules as one nft transaction. With `trial_s` 0 they replace all rules; a trial replaces only a
-    trial.
+    """Return the rules as one nft transaction.
+
+    If `trial_s` is 0, the rules replace all of the proxy's rules. Otherwise they apply for `trial_s` seconds, and
+    replace only earlier trial rules.
     """
     table = _table(how.outbound_port)
     of, lines = f"inet {table}", [] if trial_s else [_removal(table)]

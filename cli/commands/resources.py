@@ -1,7 +1,8 @@
-"""The resources that `rostra migrate cluster` copies from Consul, in dependency order.
+"""The resources (kinds of objects) that `rostra migrate cluster` copies from Consul, in dependency order.
 
-Both clusters are read through the same API. A resource maps names that are the same in both to normalized values, which
-omit empty fields and the IDs and indexes that each cluster assigns itself.
+Both clusters are read through the same HTTP API. Objects are matched by a name that is the same in both clusters, and
+compared by their normalized values. A normalized value omits empty fields, and the IDs and indexes that each cluster
+assigns itself.
 """
 
 from __future__ import annotations
@@ -199,9 +200,10 @@ class AuthMethods(Resource[Json, Json]):
 
 
 class BindingRules(Resource[list[Json], list[Json]]):
-    """Binding rules, grouped by method and by what they grant, because each cluster assigns its own rule IDs.
+    """Binding rules, grouped by auth method and by what they grant, because each cluster assigns its own rule IDs.
 
-    So a selector that was narrowed in Consul replaces the wider one here, and is not added beside it.
+    If a rule's selector is narrowed in Consul, the rule therefore replaces the wider rule in Rostra instead of being
+    added to it.
     """
 
     name = "binding rules"
@@ -356,7 +358,10 @@ def _check(row: Json) -> Json:
 
 
 class JwtRequirements(Resource[Json, Json]):
-    """The `JWT` of each service-intentions entry, by destination. It arrives before the intentions that it limits."""
+    """The `JWT` field of each service-intentions entry, by destination.
+
+    It is copied before the intentions, so that they never apply without their JWT requirement.
+    """
 
     name = "JWT requirements"
     is_linked = True
@@ -391,7 +396,10 @@ def _sources(entry: Json) -> list[Json]:
 
 
 def _is_foreign(intention: Json) -> bool:
-    """Return whether the source is in another cluster. A copy would apply to the local service of that name."""
+    """Return whether an intention's source is in another cluster.
+
+    A copy of such an intention would apply to the local service of the same name.
+    """
     return bool(intention.get("SourcePeer") or intention.get("SourceSamenessGroup"))
 
 
@@ -438,13 +446,16 @@ class ConfigEntries(Resource[Json, Json]):
         self._kinds = _ENTRY_KINDS
 
     def listed(self, client: Client) -> dict[str, Json]:
-        """List the source first. Kinds that its version lacks are not listed here either, so -prune spares them."""
+        """List a cluster's configuration entries. Call this for Consul first.
+
+        Kinds that Consul's version lacks are then left out of Rostra's list too, so that -prune does not delete them.
+        """
         by_kind = {kind: _entries(client, kind) for kind in self._kinds}
         self._kinds = [kind for kind, entries in by_kind.items() if entries is not None]
         return {title(one): one for entries in by_kind.values() for one in entries or ()}
 
     def load(self, client: Client, some: Mapping[str, Json]) -> dict[str, Json]:
-        """Decode the entries. An invalid one stays as Consul has it, so that its write is refused with the errors."""
+        """Decode the entries. An invalid entry is kept unchanged, so that writing it reports its errors."""
         decoded = {name: decode(one) for name, one in some.items()}
         return {name: some[name] if faults else entry for name, (entry, faults) in decoded.items()}
 
@@ -464,7 +475,7 @@ class ConfigEntries(Resource[Json, Json]):
 
 
 def _entries(client: Client, kind: str) -> list[Json] | None:
-    """Return the entries of a kind without what a cluster adds to them, or None if this version lacks the kind."""
+    """Return the entries of a kind without the fields that a cluster adds, or None if the cluster lacks the kind."""
     try:
         rows = client.get(path("config", kind)) or ()
     except ApiError as e:
@@ -511,7 +522,9 @@ def _query(row: Json) -> Json:
 
 
 class AgentServices(ExternalNodes):
-    """Services of agents. They are only compared: `rostra migrate agent` moves them, on each host."""
+    """Services registered with agents. They are compared but not copied: `rostra migrate agent` moves them on each
+    host.
+    """
 
     name = "agents' services"
     can_prune = is_copied = False
@@ -579,7 +592,7 @@ def left_behind(source: Client, target: Client, locked: set[str]) -> Iterator[st
 
 
 def may_miss(source: Client) -> bool:
-    """Return whether the Consul token might not read everything. Consul's lists omit such objects silently."""
+    """Return whether the Consul token may be unable to read some objects, which Consul's lists silently omit."""
     try:
         links = source.get(path("acl", "token", "self")).get("Policies") or ()
     except ApiError as e:

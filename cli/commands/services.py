@@ -74,7 +74,10 @@ def _why_unhealthy(call: Call, node: str, service_id: str) -> str:
 
 
 def _check_token_can_be_created(call: Call, service: Mapping[str, object]) -> None:
-    """Fail before anything is changed. An older agent would ignore the request and store the caller's own token."""
+    """Raise Failed unless the agent supports -create-token for this service. The check changes nothing.
+
+    An older agent would ignore the option, and store the caller's own token with the service.
+    """
     with failing(f"Error registering service {service['Name']!r}"):
         try:
             answer = call.client.put(path("agent", "service", "register", "preview"), service, {"create-token": "1"})

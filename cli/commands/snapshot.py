@@ -44,7 +44,9 @@ def _save(call: Call) -> None:
 
 
 def _with_appended(call: Call, file: Path) -> Path:
-    """Insert what -append-filename names before the file's extension, in Consul's order."""
+    """Insert the values that -append-filename selects (version, dc, node, status, in that order) before the
+    extension.
+    """
     wanted = set(filter(None, call["append-filename"].split(",")))
     if not wanted or not file.name:
         return file
@@ -101,7 +103,7 @@ def _verified(call: Call) -> Saved:
 
 
 def opened_with_key(call: Call) -> Saved:
-    """Return the snapshot that the argument names, with what the key of -recovery-key decrypts. Raises Failed."""
+    """Open the snapshot file in the first argument, and decrypt its secrets with -recovery-key. Raises Failed."""
     from rostra.server.backup.verify import open_with_key
 
     key = read_key(call["recovery-key"])

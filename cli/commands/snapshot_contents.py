@@ -1,7 +1,8 @@
 """The contents of a snapshot as `snapshot decode` and `snapshot inspect` print them.
 
-Records have Consul's type names. Their fields are those of Rostra's rows in CamelCase, which for keys are Consul's too.
-A size counts the bytes of a record's strings and values, without the overhead of the file's encoding.
+Each row of Rostra's state becomes a record with Consul's type name. The record's fields are the row's fields in
+CamelCase; for KV entries, these match Consul's field names. A record's size counts the bytes of its strings and values,
+without the overhead of the file's encoding.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""`rostra tls`: creates a CA and certificates for HTTPS, with Consul's file names. Traffic between nodes needs none.
+"""`rostra tls`: creates a CA and certificates for HTTPS, with Consul's file names.
 
-`seal` and `unseal` encrypt a secret for one node, so that whoever carries it there cannot read it.
+Traffic between nodes does not need these certificates. `seal` encrypts a secret for one node and `unseal` decrypts it
+on that node, so that whoever delivers the secret cannot read it.
 """
 
 from __future__ import annotations

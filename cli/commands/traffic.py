@@ -101,7 +101,11 @@ def _shift(call: Call) -> int:
 
 
 def _beginning(call: Call, splitter: _Splitter, subset: str, goal: float) -> tuple[list[Json], list[Json]]:
-    """Validate a shift. Return the splits whose proportions it keeps, and those that a rollback restores."""
+    """Validate a traffic shift, and return two lists of splits.
+
+    The first list gives the proportions in which the remaining traffic is divided. The second is restored by a
+    rollback.
+    """
     service, source = splitter.service, call["from"]
     resolver = call.client.find(path("config", "service-resolver", service)) or {}
     if not resolver:

@@ -1,7 +1,7 @@
 """`rostra troubleshoot proxy|upstreams|ports`: Consul's diagnostic commands.
 
-Consul asks an Envoy's admin port. Rostra asks the agent, which knows all proxies of its host, so `proxy` runs
-`rostra mesh check`, and `upstreams` lists what that can check.
+Consul's commands query an Envoy's admin port. Rostra's query the agent, which knows all proxies on its host. `proxy`
+runs `rostra mesh check`, and `upstreams` lists the upstreams that can be checked.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _CONNECT_S = 5.0
 
 
 def _upstreams_here(call: Call) -> list[tuple[str, dict[str, Any]]]:
-    """Return each explicit upstream with the ID of its proxy: of the service that was named, or of the whole host."""
+    """Return (proxy ID, upstream) for each explicit upstream of the named service, or of all proxies on the host."""
     found = []
     for proxy in proxies_of(call.client, *call.args):
         settings = call.client.get(path("agent", "service", proxy["ID"])).get("Proxy") or {}
@@ -91,7 +91,7 @@ def _ports(call: Call) -> int:
 
 
 def _connect(host: str, port: int) -> str:
-    """Return why no connection can be opened, or ""."""
+    """Try to open a connection. Return the reason if that fails, or ""."""
     try:
         socket.create_connection((host, port), _CONNECT_S).close()
     except (OSError, UnicodeError) as e:

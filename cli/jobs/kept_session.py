@@ -1,4 +1,4 @@
-"""The lock session with which a command holds keys while it runs."""
+"""A Consul session with a TTL, which a command uses to hold KV keys for as long as it runs."""
 
 from __future__ import annotations
 

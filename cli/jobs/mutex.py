@@ -40,8 +40,9 @@ class Lock:
         self.key = below(prefix, ".lock")
 
     def read(self, index: int, wait_s: float, **how: str) -> tuple[list[KvEntry], int]:
-        """Return the lock's entries and their index, blocking until it exceeds `index` or `wait_s` is over. Raises
-        Failed.
+        """Return the lock's KV entries and the query index. Raises Failed.
+
+        This is a blocking query: it waits up to `wait_s` for the index to exceed `index`.
         """
         return _rows(self.client, self.key, {**how, **_waiting(index, wait_s)})
 
@@ -50,7 +51,9 @@ class Lock:
         return any(row.get("Session") == self.session.id for row in rows)
 
     def take(self, rows: list[KvEntry]) -> bool | None:
-        """Try to acquire the lock. Return True on success, None if it is held, False to retry after `retry_s`."""
+        """Try to acquire the lock. Return True on success, None if a session holds it, or False to retry after
+        `retry_s`.
+        """
         if rows and rows[0]["Flags"] != LOCK_FLAGS:
             raise Failed(f"{self.key} exists and is not a lock; for a semaphore, give -n")
         if rows and rows[0].get("Session"):
@@ -115,7 +118,7 @@ class Semaphore:
         return set(state["Holders"]) & _sessions(rows)
 
     def _write(self, rows: list[KvEntry], holders: set[str]) -> bool:
-        """Store the holders with check-and-set. Return False if the key has changed since `rows`."""
+        """Store the holders with check-and-set. Return False if the key has changed since `rows` were read."""
         lock = _row(rows, self.key)
         value = json.dumps({"Limit": self.limit, "Holders": dict.fromkeys(sorted(holders), True)}).encode()
         return _put(self.client, self.key, value, cas=lock["ModifyIndex"] if lock else 0, flags=SEMAPHORE_FLAGS)
@@ -162,5 +165,5 @@ def _put(client: Client, key: str, value: bytes, **query: str | int) -> bool:
 
 
 def _delete(client: Client, row: KvEntry) -> bool:
-    """Delete a key with check-and-set. Return False if it has changed since `row`."""
+    """Delete a key with check-and-set. Return False if the key has changed since `row` was read."""
     return client.put(key_path(row["Key"]), None, {"cas": row["ModifyIndex"]}, method="DELETE").text == "true"

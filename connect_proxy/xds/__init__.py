@@ -1,1 +1,4 @@
-"""Only the entry point `program.py`, whose name cannot change. Everything else about Envoy is in `agent/`."""
+"""Holds only `program.py`, the entry point that starts Envoy, whose module name must not change.
+
+All other Envoy code is in `agent/`.
+"""

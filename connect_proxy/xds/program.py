@@ -1,7 +1,7 @@
 """The entry point that starts Envoy. This module's name must not change.
 
-An upgrade reloads `rostra connect proxies` without restarting it, so the process of an earlier release starts Envoy
-by running this module of the new one.
+An upgrade reloads the proxy supervisor (`rostra connect proxies`) without restarting it. A supervisor of the previous
+release therefore starts Envoy by running this module, by name, from the new release.
 """
 
 import sys
