@@ -1,7 +1,8 @@
-"""Resolves a request's token to an authorizer, for the endpoints that the agent serves itself.
+"""Resolves a request's ACL token to an authorizer, for the endpoints that the agent serves itself.
 
-The agent asks the servers once per token and caches the result. A barrier before each request reports changed
-permissions, which invalidates the cache. While no server responds, `acl.down_policy` decides.
+The agent asks the servers once per token and caches the result. Before each request it runs a read barrier: a round
+trip to a server, whose reply says whether any permissions have changed. If they have, the cache is cleared. While no
+server responds, `acl.down_policy` decides.
 """
 
 from __future__ import annotations
@@ -36,7 +37,10 @@ class Known(NamedTuple):
 
 class AgentAuthorizers:
     def __init__(self, servers: Servers, down_policy: str = "extend-cache") -> None:
-        """While no server responds, a `down_policy` of "deny" or "allow" decides all requests; others use the cache."""
+        """`down_policy` applies while no server responds.
+
+        "deny" denies every request and "allow" allows every request. Any other value uses the cached permissions.
+        """
         self._servers, self._down_policy = servers, down_policy
         self._known: dict[str, Known] = {}  # by token
         self._is_old = False  # the cached permissions may be outdated
@@ -84,10 +88,11 @@ class AgentAuthorizers:
 def with_recovery_token(
     authorize: Callable[[Caller], Awaitable[Known]], node: str, token: Callable[[], str]
 ) -> Callable[[Caller], Awaitable[Known]]:
-    """Grant `agent:write` on this node, and `node:read`, to `acl.tokens.agent_recovery` without the servers.
+    """Wrap `authorize` so that the agent recovery token works even while no server responds.
 
-    The servers are asked first, because many configurations give this key the secret of a management token, which must
-    keep its permissions.
+    `token()` returns the value of `acl.tokens.agent_recovery`. That token gets `agent:write` on this node, and
+    `node:read`. The servers are still asked first, because many configurations use the secret of a management token as
+    the recovery token, and a management token must keep its permissions.
     """
     grants = frozenset({Grant("agent", node, False, "write"), Grant("node", "", True, "read")})
     recovery = Known(PolicyAuthorizer(grants, False, False), "the agent recovery token")

@@ -1,12 +1,18 @@
-"""The result cache, through which the HTTP API, DNS and proxy configuration read. A query runs once per change.
+"""The agent's cache of query results, which the HTTP API, DNS and proxy configuration all read from.
 
-`Results.fetch` returns rows that are fresh for a consistency mode: after a barrier, it reuses the cached entry unless
-one of its watch keys was invalidated, and otherwise shares one read among all callers. `Results.live` returns a shared
-watch, kept current by row deltas. Both are a `RowSet`, which renders views. Each row is encoded once and each body is
-joined once per change, in slices that do not block the event loop.
+A query runs on a server again only after its data has changed. Each result lists its watch keys, which identify the
+data that the query read. A read barrier is a round trip to a server that returns the index that a read must reflect,
+and the watch keys that were invalidated since the previous barrier.
 
-`Results.cached` returns a watch for `?cached` reads. A watch learns of a revoked permission shortly after the write was
-acknowledged, so with ACLs it is used only after a barrier has shown that permissions are unchanged.
+- `Results.fetch` runs a barrier, and reuses the cached result if none of its watch keys was invalidated. Otherwise
+  all concurrent callers share one new read.
+- `Results.live` returns a shared watch, which the server keeps current by sending the changed rows.
+- `Results.cached` returns such a watch for `?cached` reads. A watch learns of a revoked permission only shortly after
+  the revocation was acknowledged. With ACLs, it is therefore used only after a barrier has shown that permissions are
+  unchanged.
+
+Cached results and watches are both a `RowSet`, which also caches the response bodies that are rendered from its rows.
+Each row is encoded once and each body is assembled once per change, in time slices that do not block the event loop.
 """
 
 from __future__ import annotations
@@ -60,11 +66,13 @@ _CacheKey = tuple[Query[object], bytes]  # the query, and the hash of the token
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Rendering:
-    """A recipe for turning rows into a body. Equal `shape`s share encoded rows, and equal `key`s share the body.
+    """A recipe for turning rows into a response body.
 
-    `encode(key, row)` is called once per row, shape and change; an empty fragment omits the row. A `shape` of None
-    shares nothing. `keep(key, row)` filters rows, according to `rules`. `join` gets the non-empty fragments of the kept
-    rows, in key order.
+    `keep(key, row)` filters the rows, according to `rules`. `encode(key, row)` returns a row's fragment of the body; an
+    empty fragment omits the row. `join` builds the body from the remaining fragments, in key order.
+
+    Renderings with an equal `key` share the body. Renderings with an equal `shape` share the fragments, so a row is
+    encoded once per shape and change. If `shape` is None, fragments are not shared.
     """
 
     shape: Any
@@ -94,7 +102,7 @@ class _ViewState:
 
 
 class RowSet(Generic[R]):
-    """Rows in key order, at one index, with their rendered views."""
+    """The rows of a query result at one index, in key order, and the cached response bodies rendered from them."""
 
     def __init__(self) -> None:
         self.rows: dict[Key, WireRow[R]] = {}
@@ -106,12 +114,15 @@ class RowSet(Generic[R]):
         self._views: dict[Hashable, _ViewState] = {}
 
     def rendered(self, view: Rendering) -> Rendered | None:
-        """Return the view's body if it is already up to date, else None."""
+        """Return the cached body for the rendering `view`, or None if it is missing or outdated."""
         state = self._views.get(view.key)
         return state.rendered if state is not None and state.version == self.version else None
 
     async def render(self, view: Rendering) -> tuple[Rendered, int]:
-        """Return the view's body and its index. Concurrent callers share the work."""
+        """Render the rows as `view` specifies, and return the body and the index of the rows.
+
+        Concurrent callers with the same rendering share one encoding task.
+        """
         while True:
             state = self._views.get(view.key)
             if state is None:
@@ -271,11 +282,15 @@ class Live(RowSet[R]):
 
     @property
     def is_confirmed(self) -> bool:
-        """True if no barrier has reported changed permissions since the watch began or `confirm` succeeded."""
+        """True if the token's permissions are not known to have changed since the watch began or was last confirmed."""
         return self._permissions_version == self._results.permissions_version
 
     def confirm(self, entry: Entry[object]) -> bool:
-        """Confirm the watch if its rows equal `entry`, a fresh read with the same token. Return `is_confirmed`."""
+        """Confirm that the token may still see the watch's rows after a change of permissions. Return `is_confirmed`.
+
+        `entry` is a fresh read of the same query with the same token. The watch is confirmed if both have the same
+        rows.
+        """
         if entry.permissions_version > self._permissions_version and (self.hides, self.rows) == (
             entry.hides,
             entry.rows,
@@ -326,9 +341,10 @@ class Live(RowSet[R]):
         return moved
 
     def on_change(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Register a callback, which keeps the watch alive. Return a function that removes it.
+        """Register a callback, and return a function that removes it. The watch stays open while it has a callback.
 
-        It is called after the first result or error, after each change, and when a `refusal` begins or ends.
+        The callback is called after the first result or error, after each change, and when the servers begin or cease
+        to refuse the watch's token.
         """
         handle = object()
         self._callbacks[handle] = callback
@@ -462,7 +478,10 @@ class Live(RowSet[R]):
             self._loop.call_soon(self._wake)
 
     def _wake(self) -> None:
-        """Resume one batch of the waiters that are behind, and schedule the next batch for the next iteration."""
+        """Resume one batch of the waiters that have not seen the latest version.
+
+        If more are waiting, schedule the next batch for the next iteration of the event loop.
+        """
         heaviest = max((len(s.rendered.body) for s in self._views.values() if s.rendered), default=0)
         batch = max(1, min(WAKE_BATCH, WAKE_BYTES // (heaviest + 1)))
         behind = (w for w, seen in self._waiters.items() if (seen != self.version or self.error) and not w.done())
@@ -481,7 +500,10 @@ class Live(RowSet[R]):
 
 
 class Moment:
-    """A marker of a watch's state. It is `valid` while the watch is unchanged and connected; checking counts as use."""
+    """A marker for testing later whether a watch has changed.
+
+    `valid` is true while the watch is unchanged and connected. Reading `valid` also resets the watch's idle timeout.
+    """
 
     __slots__ = ("_has_acls", "_live", "_shown")
 
@@ -509,7 +531,7 @@ def _resolve(waiter: asyncio.Future[bool], value: bool) -> None:
 
 @dataclass(slots=True, eq=False)
 class _Read:
-    """A read in flight. Requests whose barrier it satisfies may share it."""
+    """A read in flight. Another request may share it if that request needs no index newer than `min_index`."""
 
     min_index: int
     permissions_version: int
@@ -557,7 +579,7 @@ class Results:
     async def fetch_with_barrier(
         self, query: Query[R], *, mode: Mode = "default", token: str = ""
     ) -> tuple[Entry[R], Barrier]:
-        """Return what `fetch` returns, and the barrier with the server's leader status."""
+        """Return the same rows as `fetch`, together with the barrier reply, which has the server's leader status."""
         barrier = self.last_barrier = await self.servers.barrier(mode)
         key = (query, self._token_key(token))
         entry = self._entries.get(key)

@@ -1,7 +1,8 @@
-"""A program that prints the addresses of a cloud's instances with a tag. `discovery.py` runs it.
+"""A program that prints the addresses of the cloud instances that have a given tag. `discovery.py` runs it.
 
-Its argument is the provider, and its standard input the entry's keys as JSON. On failure it prints one line and exits
-with 1. That line has only the error's type and code, because the text of an SDK's error may quote credentials.
+Its argument names the cloud provider. It reads the `key=value` settings of the `retry_join` entry from standard input,
+as JSON. On failure it prints one line and exits with status 1. That line has only the error's type and code, because
+the text of an SDK's error may quote credentials.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ PACKAGES = {"aws": "boto3", "gce": "google-api-python-client", "azure": "azure-i
 
 
 class Incomplete(Exception):
-    """A key is missing that cannot be found otherwise."""
+    """The `retry_join` entry lacks a required setting, such as the region, and the environment does not supply it."""
 
 
 def aws(keys: dict[str, str]) -> Iterator[str]:

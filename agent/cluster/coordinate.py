@@ -1,7 +1,8 @@
 """Computes this node's network coordinate from its round-trip time to each server (docs/internals/adr/0021).
 
-Nearby nodes have similar distances to every server. The kernel measures the time during a TCP handshake, so a busy
-agent does not distort it, and no data is sent. The servers write only changed coordinates to the Raft log.
+Nodes that are near each other have similar round-trip times to every server, and so get similar coordinates. The kernel
+measures each round trip during a TCP handshake, so a busy agent does not distort the result, and no data is sent. The
+servers append a coordinate to the Raft log only if it has changed.
 """
 
 from __future__ import annotations
@@ -69,9 +70,11 @@ class CoordinateUpdater:
 
 
 def located(ways_s: list[float], before: Coordinate | None) -> Coordinate:
-    """Return the coordinate for these round-trip times to the servers, or `before` if it has hardly moved.
+    """Return the coordinate for the round-trip times `ways_s`, or `before` if the coordinate has hardly moved.
 
-    Two servers differ by their distance in two dimensions, hence the square root. Unreachable servers are ignored.
+    Each server is one dimension, which is 0 if the server is unreachable. The coordinates of two servers differ by
+    their round-trip time in both of their dimensions. Each time is therefore divided by √2, so that the distance
+    between the two coordinates equals the round-trip time.
     """
     reached = [0.0 if math.isinf(way_s) else round(way_s / math.sqrt(2), 7) for way_s in ways_s]
     vec = (*reached, *(0.0,) * (DIMENSIONS - len(reached)))

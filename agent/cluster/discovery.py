@@ -1,8 +1,9 @@
-"""Looks up the `exec=` and `provider=` entries of `retry_join`.
+"""Looks up server addresses for the `exec=` and `provider=` entries of `retry_join`.
 
-Each lookup is a child process that prints addresses. That holds for clouds too (`clouds.py`): their SDKs are large,
-block, and cannot be cancelled. Lookups run only while the agent searches for servers, at intervals that double up to
-`retry_interval`. A failure keeps the previous addresses, and is logged once until its reason changes.
+Each lookup runs a child process that prints addresses. Cloud lookups (`clouds.py`) use a child process too, because
+cloud SDKs are large, block, and cannot be cancelled. Lookups run only while the agent searches for servers, at
+intervals that double up to `retry_interval`. After a failed lookup, the previous addresses stay in use. A failure is
+logged only if its reason differs from the previous one.
 """
 
 from __future__ import annotations
@@ -87,7 +88,11 @@ class Discovery:
 
 
 async def look_up(source: JoinSource, timeout_s: float = LOOKUP_S, *, uid: int | None = None) -> list[str]:
-    """Return at least one address. Root may give `uid` to run the lookup as that user. Raises LookupFailed."""
+    """Run the lookup of one `retry_join` entry, and return its addresses. Raises LookupFailed if it finds none or
+    fails.
+
+    A caller that runs as root may pass `uid` to run the lookup as that user.
+    """
     details = source.details.reveal()
     # Credentials go through standard input, because every user can read a command line.
     command, given = ((*CLOUD_COMMAND, source.provider), details) if source.provider else (json.loads(details), "")

@@ -1,8 +1,8 @@
-"""Obtains and renews a client agent's node certificate, and reports which CAs the node trusts.
+"""Obtains and renews a client agent's node certificate, and reports to the servers which CAs the node trusts.
 
-The cluster secret only lets a node enrol. After that the node presents a certificate of the cluster CA and trusts that
-CA, so the secret can be rotated or removed. On a server, the server process renews the certificate, and the agent only
-reloads it (`follow_server_certificate`).
+A node needs the cluster's shared secret only to enrol, that is, to get its first certificate from the cluster CA. After
+that, the node presents its certificate and trusts the CA, so the secret can be rotated or removed. On a server node,
+the separate server process renews the certificate, and the agent only reloads it (`follow_server_certificate`).
 """
 
 from __future__ import annotations
@@ -117,8 +117,9 @@ class Certificate:
         await self._servers.call(NODE_REPORT_ANCHORS, {"anchors": identity.anchor_hashes, "issuer": identity.issuer})
 
     async def _fall_back(self) -> None:
-        """Fall back to the secret if the certificate has expired (the clock may have jumped) and no server
-        accepts it.
+        """If the certificate has expired and no server is connected, go back to authenticating with the shared secret.
+
+        This can happen after the clock has jumped.
         """
         if self._identity.is_enrolled and self._wall.now() >= self._identity.renew_at and not self._servers.connected:
             try:
@@ -138,7 +139,7 @@ class Certificate:
 
 
 async def _told(servers: Servers) -> AsyncIterator[TrustRow]:
-    """Yield the CAs that nodes must trust, now and after each change. Stop if the server is too old for this."""
+    """Yield the CAs that nodes must trust, now and after each change. Stop if the server does not support the query."""
     try:
         async for delta in servers.watch(Trust()):
             for _, row in delta.rows:

@@ -1,7 +1,9 @@
 """Indirect probes: this agent probes nodes that the leader cannot reach (`server/leader/probing.py`).
 
-Requests come only from the agent's server. The agent starts TLS, continues only if the suspected node's key answers,
-and returns that node's signature. It reports nothing else, not even a failure, so it cannot be used as a scanner.
+Probe requests come only from the server that the agent is connected to. The agent opens a TLS connection to the
+suspected node, and continues only if the peer has that node's key. The node signs a nonce, and the agent returns the
+signature to the server. The agent reports nothing else, not even a failure, so that it cannot be used as a port
+scanner.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""`Servers`, the interface through which the agent reaches the servers, and the values that cross it.
+"""`Servers`, the interface through which the agent reaches the servers, and the types of its results.
 
-`agent/cluster/server_link.py` implements it over RPC; tests implement it over a plain `Store`.
+`agent/cluster/server_link.py` implements the interface over RPC; tests implement it directly on a state `Store`.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ R = TypeVar("R", covariant=True)
 
 @dataclass(frozen=True, slots=True)
 class ReadAnswer(Generic[R]):
-    """One evaluation of a query. `rows` come in any order; `watch_keys` are the 64-bit hashes of its read set.
+    """The result of running a query once. `rows` come in any order.
 
-    `hides`: there are rows that the token may not see.
+    `watch_keys` are 64-bit hashes that identify the data that the query read. `hides` is true if ACLs hid some rows.
     """
 
     index: int
@@ -37,7 +37,7 @@ class ReadAnswer(Generic[R]):
 
 @dataclass(frozen=True, slots=True)
 class Barrier:
-    """A server's reply to a barrier: the index that a read must reflect, and the server's leader status."""
+    """A server's reply to a read barrier: the index that a following read must reflect, and the leader status."""
 
     index: int
     known_leader: bool
@@ -46,10 +46,11 @@ class Barrier:
 
 @dataclass(frozen=True, slots=True)
 class Delta(Generic[R]):
-    """One message of a watch. `full` starts a complete result that replaces all rows; `done` is False if more follows.
+    """One message of a watch: the rows that changed, in any order, and the keys of the removed rows.
 
-    Rows come in any order. `hides` (with `full` and `done`): ACLs hid some rows. `is_resumed` (with `full`): the server
-    sent only the rows that differ from those of the previous connection.
+    `full` marks the start of a complete result, which replaces all rows. `done` is False if the update continues in the
+    next message. In the last message of a complete result, `hides` is true if ACLs hid some rows. In the first,
+    `is_resumed` is true if the server sent only the rows that differ from those received before a reconnect.
     """
 
     index: int
@@ -67,18 +68,19 @@ class Servers(Protocol):
         """Apply `command` exactly once, even across leader changes, and return its result. Raises RostraError."""
 
     def begin_write(self, kind: str, args: Mapping[str, object], caller: Caller, outcome: Outcome) -> bool:
-        """Start a write without a task, and deliver its result to `outcome`. If this returns False, use `write`.
+        """Start a write without creating an asyncio task, and deliver its result to `outcome`.
 
-        `kind` and `args` are the command as `encode_value` returns it.
+        `kind` and `args` are the command as `encode_value` returns it. Return False if the write was not started; the
+        caller must then use `write`.
         """
 
     async def read(self, query: Query[R], *, min_index: int = 0, token: str = "") -> ReadAnswer[R]:
         """Evaluate `query` on a server whose index is at least `min_index`. Raises RostraError."""
 
     def barrier(self, mode: Mode) -> Awaitable[Barrier]:
-        """Return the index that a read in `mode` must reflect. Raises NoLeader.
+        """Ask a server for the index that a read in the consistency `mode` must reflect. Raises NoLeader.
 
-        Requests share barriers, but only those that start after the request arrived.
+        Concurrent callers share one round trip, but a caller never shares a round trip that began before its call.
         """
 
     def watch(self, query: Query[R], *, token: str = "") -> AsyncIterator[Delta[R]]:
@@ -95,7 +97,8 @@ class Servers(Protocol):
     ) -> Reply:
         """Call an RPC method, such as signing a leaf certificate or renewing a session.
 
-        After a lost connection the call is retried. With `once`, Timeout is raised instead: it may have taken effect.
+        If the connection is lost, the call is retried. With `once`, it is not retried and raises Timeout, because the
+        first attempt may have taken effect.
         """
 
     def download(
@@ -114,9 +117,10 @@ class Servers(Protocol):
         """Stream `body` to a server and return its reply. After a lost connection, the outcome is unknown."""
 
     def on_invalidated(self, callback: Callable[[int, frozenset[int] | None], None]) -> None:
-        """Register `callback(index, hashes)` for invalidated watch keys. None instead of hashes invalidates all.
+        """Register `callback(index, hashes)`, which receives the hashes of the watch keys whose data has changed.
 
-        It is called in order, before the barrier's waiters resume.
+        If `hashes` is None, any data may have changed. The callback is called for each barrier reply in order, before
+        the callers that wait for that barrier resume.
         """
 
     @property

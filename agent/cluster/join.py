@@ -1,9 +1,12 @@
 """The join port, 8301, on which nodes find servers and probe each other. Every agent listens on it, with mTLS.
 
-A request is one frame with a map `{"kind": ...}`, and gets one frame in response. `ping` shows that the agent is alive,
-with a signed proof if it has a `nonce` (`indirect_probe.py`). `servers` lists the servers that the agent knows. A
-joining node queries the `retry_join` addresses with `discover`. The list is only a hint: the TLS handshake with each
-server decides whether it is trusted.
+A request is one frame with a map `{"kind": ...}`, and gets one frame in response. There are two kinds:
+
+- `ping` shows that the agent is alive. If the request has a `nonce`, the agent signs it (see `indirect_probe.py`).
+- `servers` lists the servers that the agent knows.
+
+A joining node calls `discover`, which sends `servers` to each `retry_join` address. The returned list is only a hint:
+the TLS handshake with each listed server decides whether that server is trusted.
 """
 
 from __future__ import annotations
@@ -49,7 +52,7 @@ NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "UNKNOWN_PROTOCOL", "
 
 @dataclass(frozen=True, slots=True)
 class ServerHint:
-    """A server as another node knows it. `key_hash` is "" when that node has not seen its key."""
+    """A server's address and identity as another node reports them. `key_hash` is "" if that node does not know it."""
 
     host: str
     port: int
@@ -212,9 +215,10 @@ async def discover(
     on_agent: Callable[[str, AgentInfo], None] | None = None,
     on_failure: Callable[[str, str], None] | None = None,
 ) -> list[ServerHint]:
-    """Ask the agents at `addresses` (host or host:port) for servers. Return them deduplicated, in order.
+    """Ask the agents at `addresses` (host or host:port) for servers. Return the servers in order, without duplicates.
 
-    Every address of a DNS name is tried. If none responds, `on_failure(address, reason)` is called; nothing is raised.
+    If an address is a DNS name, all of its IP addresses are tried. `on_failure(address, reason)` is called for each
+    address at which no agent responds; nothing is raised.
     """
     places = asyncio.Semaphore(HANDSHAKES_MAX)
     proved: dict[tuple[str, int], str] = {}  # where a server's own agent has shown its key
@@ -258,8 +262,10 @@ async def discover(
 
 
 def _each_once(named: Sequence[ServerHint], proved: Mapping[tuple[str, int], str]) -> list[ServerHint]:
-    """Deduplicate servers. If keys differ for one address, the key proved by the server's own agent comes first,
-    because other agents may remember a previous server.
+    """Deduplicate servers by address and key.
+
+    If one address is reported with several keys, the key that the server's own agent showed in its TLS handshake
+    (`proved`) comes first. Other agents may still report the key of a previous server at that address.
     """
     found: dict[tuple[str, int], dict[str, ServerHint]] = {}
     for server in named:
@@ -295,7 +301,10 @@ async def probe(
 async def fetch_proof(
     host: str, port: int, key_hash: str, nonce: bytes, identity: NodeIdentity, timeout_s: float
 ) -> object:
-    """Return a liveness proof from the holder of `key_hash`, or None from an older version. Raises like `probe`."""
+    """Ask the node with the key `key_hash` to sign `nonce`, as proof that it is alive, and return the signature.
+
+    Return None if the node runs an older version that cannot sign. Raises the same errors as `probe`.
+    """
     reply, _ = await _ask(host, port, identity, {"kind": "ping", "nonce": nonce}, timeout_s, key_hash)
     return reply.get("proof")
 

@@ -1,6 +1,7 @@
-"""The servers that this agent knows, with their keys: fetched from the servers, and saved for the next start.
+"""This agent's list of the servers and their key hashes. It is fetched from a server, and saved for the next start.
 
-Joining nodes ask agents for this list (`join.py`), so it is refreshed even if one connection lasts for months.
+Joining nodes ask any agent for this list (`join.py`). The list is therefore refreshed periodically, even if the agent
+itself stays connected to the same server for months.
 """
 
 from __future__ import annotations
@@ -47,7 +48,10 @@ class KnownServers:
         return bool(self.now)
 
     def remembered(self) -> list[ServerAddress]:
-        """Return the current servers, or else those saved by the last run. Their keys prevent impersonation."""
+        """Return the current servers or, if none are known yet, the servers that were saved before the agent restarted.
+
+        Each address includes the server's key hash, so that another node cannot impersonate the server.
+        """
         if self.now or self._path is None:
             return list(self.now)
         try:

@@ -131,6 +131,6 @@ def data_dir(config: Config) -> str:
 
 
 def _with_port(host: str, port: int) -> str:
-    """Return the RPC address on the host of a join address, replacing any join port in it."""
+    """Return the join address `host` with the port `port`, replacing any port that the address already has."""
     bare = host.rpartition(":")[0] if host.count(":") == 1 else host
     return host_port(bare, port)

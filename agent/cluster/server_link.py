@@ -1,7 +1,8 @@
-"""The agent's connection to one server, for writes, reads, barriers, watches and RPC methods, with failover.
+"""The agent's RPC connection to one server at a time, with failover to the other servers.
 
-Writes are idempotent: each keeps its (client ID, sequence) across retries and servers, and the state machine
-deduplicates by it. `interface.py` has the contract for callers.
+The connection carries writes, reads, read barriers, watches and other RPC methods; `interface.py` describes each.
+Writes are idempotent: a write keeps its client ID and sequence number when it is retried, even on another server, and
+the Raft state machine applies each such pair only once.
 """
 
 from __future__ import annotations
@@ -184,7 +185,10 @@ class ServerLink:
         deadline: float,
         is_unknown: bool = False,
     ) -> Any:
-        """Send a write, retrying with the same sequence number. `is_unknown`: an earlier attempt got no response."""
+        """Send a write, and retry it with the same sequence number after a lost connection.
+
+        `is_unknown` is true if an earlier attempt was sent but got no response, and so may have been applied.
+        """
         self._outstanding[sequence] = None
         try:
             while True:
@@ -350,7 +354,9 @@ class ServerLink:
         connection.close()
 
     async def move_to(self, address: ServerAddress) -> None:
-        """Switch to the server at `address`, if it has caught up with a leader and no request would be interrupted."""
+        """Switch to the server at `address`, if it is up to date with the leader and no request would be
+        interrupted.
+        """
         if self._address is None or self._address.key_hash == address.key_hash or not self._may_move():
             return
         with suppress(RostraError):
@@ -367,7 +373,7 @@ class ServerLink:
                     connection.abort("it stays")
 
     def _may_move(self) -> bool:
-        """Return whether all work in flight can be retried on another server. Byte streams and `once` calls cannot."""
+        """Return whether every request in flight can be retried on another server. Streams and `once` calls cannot."""
         return time.monotonic() >= self._once_until and all(stream.is_over for stream in self._for_people)
 
     async def _byte_stream(self, kind: str, args: object, caller: Caller) -> ByteStream:
@@ -453,7 +459,11 @@ class ServerLink:
                 delay = min(delay * 1.6, RECONNECT_MAX_S if tried else DISCOVER_MAX_S)
 
     def _spread_s(self, is_first: bool) -> float:
-        """Return the extra jitter for a reconnect. A local socket needs none, because it has no handshake."""
+        """Return the extra random delay allowed before a reconnect, so that agents do not all start TLS handshakes at
+        once.
+
+        It is 0 for a local socket, which has no handshake.
+        """
         return 0.0 if self._left is not None and self._left.path else spread_s(self.fleet(), is_first=is_first)
 
     async def _hold(self, connection: FrameConnection, server: dict[str, object], address: ServerAddress) -> None:
@@ -521,7 +531,7 @@ class ServerLink:
             connection.abort("session over")
 
     def _end_overdue(self) -> None:
-        """Fail the writes of `begin_write` that are past their deadline."""
+        """Fail each write that `begin_write` started and that is past its deadline."""
         now = time.monotonic()
         for begun in [b for b in self._outstanding.values() if b is not None and b.deadline <= now]:
             begun.set_exception(Timeout(NOT_IN_TIME))
@@ -554,7 +564,10 @@ class ServerLink:
             callback(0, None)
 
     async def _barrier(self, mode: str, first_came: float) -> Barrier:
-        """Run one barrier for a batch of requests, the oldest from `first_came`. Raises NoLeader on timeout."""
+        """Run one read barrier for a batch of requests. Raises NoLeader on timeout.
+
+        The timeout counts from `first_came`, the time at which the oldest request of the batch arrived.
+        """
         # A request that waited for the end of the last round has used up that part of its time.
         deadline = max(first_came + HOLD_S, time.monotonic() + ASK_MIN_S)
         while True:
@@ -600,7 +613,10 @@ class _Traced:
 
 
 class _Begun:
-    """A write in flight without a task. If its server is lost, a task retries it with the same sequence number."""
+    """A write that `begin_write` started, which has no asyncio task.
+
+    If the connection to the server is lost, a task is created to retry the write with the same sequence number.
+    """
 
     __slots__ = ("_args", "_caller", "_kind", "_link", "_outcome", "_sequence", "deadline")
 
@@ -648,7 +664,7 @@ class _Begun:
 
 
 async def _by(call: asyncio.Future[Any], deadline: float) -> Any:
-    """Await `call`, or raise Timeout at `deadline` (monotonic seconds). `asyncio.timeout` costs 4 µs more."""
+    """Await `call`, or raise Timeout at `deadline` (monotonic seconds). This is 4 µs faster than `asyncio.timeout`."""
     timer = call.get_loop().call_later(max(0.0, deadline - time.monotonic()), _give_up, call)
     try:
         answer = await call
@@ -661,6 +677,9 @@ async def _by(call: asyncio.Future[Any], deadline: float) -> Any:
 
 
 def _give_up(call: asyncio.Future[object]) -> None:
-    """Time out `call` with a marker. An exception would keep the waiter's frames alive until the server responds."""
+    """Signal a timeout by setting the result of `call` to `_GIVEN_UP`.
+
+    Setting an exception instead would keep the waiter's stack frames in memory until the server responds.
+    """
     if not call.done():
         call.set_result(_GIVEN_UP)

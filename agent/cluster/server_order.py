@@ -1,8 +1,8 @@
 """Chooses this agent's server by rendezvous hashing of node name and server key, which spreads agents evenly.
 
-Adding or removing a server changes the first choice of only that server's share of agents. An agent stays connected to
-a voter, unless its first choice is a read replica: then it moves there to take load off the voters, and its watches
-resume.
+When a server is added or removed, only the agents that prefer that server get a new first choice. A connected agent
+normally stays with its server. The exception is an agent whose first choice is a read replica: it switches to the
+replica to take load off the voters, and resumes its watches there.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""The server process of a server agent: attaches to one that runs on the data directory, or spawns and supervises one.
+"""Starts or finds the server process: the separate process that runs Raft and the state store on a server node.
 
-As its own systemd unit, the server process outlives agents; as a child, it exits with this agent. The path of its local
-socket is in `<data dir>/server/socket`. A child that exits or fails to start is restarted with back-off, unless its
-data is damaged (exit status 78).
+If a server process already runs on the data directory, as its own systemd unit, the agent attaches to it, and it keeps
+running when the agent restarts. Otherwise the agent spawns it as a child, which exits with the agent. A child that
+exits or fails to start is restarted with backoff, unless its data is damaged (exit status 78). The file `<data
+dir>/server/socket` holds the path of the server process's local socket.
 """
 
 from __future__ import annotations
@@ -46,11 +47,17 @@ class ServerProcess:
 
     @property
     def socket_path(self) -> str:
-        """The local socket's path, or "" before `ready`. An attached process may change it when it restarts."""
+        """The path of the server process's local socket, or "" before `ready` has returned.
+
+        If the server process is not a child of the agent, the path may change when that process restarts.
+        """
         return (self.attached and _noted_path(self._settings["data_dir"])) or self._path
 
     def begin(self) -> None:
-        """Attach to a running server process, or spawn one. Call this before importing the rest of the agent."""
+        """Attach to a running server process, or spawn one.
+
+        Call this before importing the rest of the agent, so that both processes start up in parallel.
+        """
         path = _running_core(self._settings["data_dir"])
         if path:
             self.node_id = read_node_id(self._settings["data_dir"])
@@ -96,9 +103,11 @@ class ServerProcess:
         self._path, self.pid, self.node_id = about["socket"], about["pid"], about["node_id"]
 
     async def live(self) -> None:
-        """Start the server process if needed, and raise when it exits. For `Tasks.supervise`.
+        """Start the server process if needed, and raise TaskExited when it exits, so that `Tasks.supervise` restarts
+        it.
 
-        Never returns if the process must not be restarted: it is attached, or its data is damaged.
+        Wait forever instead if the process must not be restarted: it is not a child of this agent, or its data is
+        damaged.
         """
         if self.attached:
             await asyncio.Event().wait()

@@ -1,7 +1,8 @@
-"""Joins a cluster with a join token: one request to a server, before the agent starts.
+"""Joins a cluster with a join token, by sending one request to a server before the agent starts.
 
-The node proves with a certificate that it holds the token, and the server proves with its own that it belongs to the
-cluster. The node receives a certificate from the cluster CA, the list of servers and an agent token.
+Both sides authenticate in the TLS handshake: the node's certificate proves that it holds the join token, and the
+server's certificate proves that it belongs to the cluster. The node then receives a certificate from the cluster CA,
+the list of servers and an agent token.
 """
 
 from __future__ import annotations
@@ -32,10 +33,11 @@ AGAIN_AFTER_S = (0.1, 0.3, 1.0)
 async def join(
     token: JoinToken, data_dir: Path, node_name: str, *, node_id: str = "", datacenter: str = "", address: str = ""
 ) -> dict[str, Any]:
-    """Join, save the result in `data_dir`, and return the servers' response: {role, datacenter, servers, …}.
+    """Join the cluster, save the result in `data_dir`, and return the server's response: {role, datacenter, servers,
+    …}.
 
-    An empty `datacenter` accepts the cluster's. Raises NoLeader if no server could be reached, or else the reason for
-    the refusal. The same node may retry with the same token.
+    If `datacenter` is empty, the node adopts the cluster's datacenter. Raises NoLeader if no server could be reached.
+    If a server refuses the node, that server's error is raised. The same node may retry with the same token.
     """
     identity = await asyncio.to_thread(NodeIdentity.joining, data_dir, node_name, token, node_id=node_id)
     about = {

@@ -1,9 +1,10 @@
-"""Notifies the agent when a token in use is deleted, expires, or gets different permissions.
+"""Notifies the agent when an ACL token in use is deleted, expires, or gets different permissions.
 
-Proxies, leaf certificates and blocking queries follow their token here. Each token has one watch, of a query that every
-token may run. A server ends that watch when the token is deleted, and restarts it when the token's permissions change.
-The agent then resolves the token again. Only a result confirmed by a leader becomes a `TokenState`, so an outage, a
-lagging server or `acl.down_policy` is never mistaken for a refusal.
+Proxies, leaf certificates and blocking queries subscribe here to changes of their token (`TokenWatches.follow`). For
+each token, the agent uses that token to watch the CA roots, which every token may read. The server ends the watch when
+the token is deleted, and restarts it when the token's permissions change. In both cases the agent resolves the token
+again. Only a result confirmed by a leader becomes a `TokenState`, so an outage, a lagging server or `acl.down_policy`
+is never mistaken for a refusal of the token.
 """
 
 from __future__ import annotations
@@ -35,14 +36,17 @@ _NOTHING = PolicyAuthorizer(frozenset())
 
 
 class TokenState(NamedTuple):
-    """A token's permissions according to the servers. `who` names it by AccessorID, or is "" if it was never known."""
+    """A token's permissions according to the servers.
+
+    `who` names the token by its AccessorID, for messages. It is "" if the servers have never resolved the token.
+    """
 
     can: PolicyAuthorizer
     who: str
     exists: bool = True
 
     def cannot_act_as(self, service: str) -> str:
-        """Return why the token may not hold the key of `service`, or "" if it may."""
+        """Return why the token may not get a leaf certificate and private key for `service`, or "" if it may."""
         if not self.exists:
             return f"ACL not found: the {self.who or 'token'} was deleted or has expired"
         return "" if self.can.service_write(service) else f"the {self.who} lacks service:write on {service}"
@@ -66,8 +70,9 @@ class _Watched:
 
 
 class TokenWatches:
-    """The watches of all followed tokens. If ACLs are off, `servers` is None and no token has a state until
-    `enable`.
+    """The watches that report changes to the ACL tokens in use, one for each token.
+
+    If ACLs are off, `servers` is None, and nothing is watched until `enable` is called.
     """
 
     def __init__(self, servers: Servers | None = None) -> None:
@@ -82,7 +87,10 @@ class TokenWatches:
         await self._tasks.stop()
 
     def enable(self, servers: Servers) -> None:
-        """Call when the servers have refused a token: they enforce ACLs, whatever this agent's configuration says."""
+        """Start watching tokens, even if this agent's configuration has ACLs off.
+
+        Call this when the servers have refused a token, which shows that they enforce ACLs.
+        """
         if self._servers is None:
             self._servers = servers
             for token, watched in self._watched.items():
@@ -94,7 +102,11 @@ class TokenWatches:
         return watched.state if watched is not None else None
 
     def follow(self, token: str, listener: Listener, *, of_proxy: bool = False) -> Callable[[], None]:
-        """Call `listener` with each new answer, changed or not, until the returned function is called."""
+        """Call `listener` with the token's state each time the token is resolved, even if the state is unchanged.
+
+        Return a function that unsubscribes. Once TOKENS_MAX tokens are watched, a new token is watched only with
+        `of_proxy`.
+        """
         watched = self._watched.get(token)
         if watched is None:
             if len(self._watched) >= TOKENS_MAX and not of_proxy:

@@ -1,9 +1,15 @@
-"""The agent's own ACL tokens, from the configuration or set over HTTP. The latter take precedence until a restart.
+"""The agent's own ACL tokens, which come from the configuration or are set over HTTP.
 
-With `acl.enable_token_persistence`, those set over HTTP are saved in `acl-tokens.json` in the data directory, as in
-Consul. `default` is for requests and services without a token, `agent` for the node's own registration, and `files` for
-services in configuration files. `dns` is for DNS queries; its last fallback is the token received at join. `recovery`
-opens this agent's own endpoints without the servers (`authorizers.py`). The replication token is stored but unused.
+A token set over HTTP takes precedence until the agent restarts. With `acl.enable_token_persistence`, it is also saved
+in `acl-tokens.json` in the data directory, as in Consul. `Tokens` has these attributes:
+
+- `default`: for requests and services that have no token of their own.
+- `agent`: for the node's own registration.
+- `files`: for services that are defined in configuration files.
+- `dns`: for DNS queries. It falls back to `default`, and then to the agent token received when the node joined.
+- `recovery`: grants access to this agent's own endpoints while no server responds (`authorizers.py`).
+
+The replication token is stored but unused.
 """
 
 from __future__ import annotations
@@ -70,7 +76,10 @@ class Tokens:
         return f"this agent's {' or '.join(slots)}"
 
     def named(self, error: RostraError, token: str, *, of: str = "") -> RostraError:
-        """Add to a Denied error where its token came from. `of` names the service that supplied the token, if any."""
+        """If `error` is Denied, return a copy whose message says where `token` came from. Otherwise return `error`.
+
+        `of` is the ID of the service whose registration supplied the token, if any.
+        """
         if not isinstance(error, Denied):
             return error
         whose = f"the token of the registration of {of}" if of else self.slot_of(token)

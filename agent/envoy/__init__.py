@@ -1,1 +1,4 @@
-"""Run Envoy: its processes, its xDS stream, its health, and the handover from and to the built-in proxy."""
+"""Run Envoy: manage its processes, serve its xDS stream, and report its health.
+
+This package also moves a sidecar's listeners between Envoy and the built-in proxy.
+"""

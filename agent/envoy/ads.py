@@ -1,9 +1,11 @@
 """Envoy's aggregated discovery service (ADS) over gRPC, both incremental and state-of-the-world.
 
-An Envoy that was started by hand names one proxy, and its token must allow it to act as that service for as long as the
-stream lasts. Envoy keeps its listeners when a stream ends, so if the servers refuse its token, it is first told to
-remove them. The agent's own Envoys connect through a private socket. `ads_ports.py` imports this module at the first
-connection, so an agent without Envoy loads neither gRPC nor protobuf.
+Envoys that the agent starts connect through a private socket. An Envoy that a user starts by hand sends the ID of one
+proxy as its node ID, and an ACL token. The token must have `service:write` on that proxy's service for as long as the
+stream lasts. If the servers refuse the token, the agent tells Envoy to remove its listeners before it ends the stream,
+because Envoy would otherwise keep serving them.
+
+`ads_ports.py` imports this module at the first connection, so an agent without Envoy loads neither gRPC nor protobuf.
 """
 
 from __future__ import annotations
@@ -145,9 +147,10 @@ class Ads(Server):
 
 
 async def _close_listeners(stream: Stream[Any, object], session: Session, is_delta: bool, request: Any = None) -> None:
-    """Remove the listeners of a refused Envoy, and close the routes of their open connections.
+    """Remove the listeners of an Envoy whose token is refused, and make its routes refuse every request.
 
-    The responses repeat the names that Envoy has sent, and contain nothing else.
+    Replacing the routes stops requests on connections that are still open. The responses reveal nothing to that Envoy:
+    they contain only resource names that it has sent itself.
     """
     clock, closed = asyncio.get_running_loop().time, set[str]()
     session.withdraw_all(clock())
@@ -168,7 +171,10 @@ async def _close_listeners(stream: Stream[Any, object], session: Session, is_del
 
 @dataclass
 class _TokenCheck:
-    """The ACL check of an Envoy that was started by hand. Leaves are signed with the registration's token instead."""
+    """The check of the ACL token that an Envoy started by hand presents on its ADS stream.
+
+    This token only authorizes the stream. Leaf certificates are requested with the token of the proxy's registration.
+    """
 
     envoys: Envoys
     proxy_id: str
@@ -176,7 +182,11 @@ class _TokenCheck:
     known: Known = field(init=False)  # set by `authorize_stream`
 
     async def authorize_stream(self) -> str:
-        """Resolve the token and return the proxy's service. Raises Denied, also to hide whether the proxy exists."""
+        """Check that the token may act as the proxy's service, and return the name of that service.
+
+        Raises Denied if it may not. An unknown proxy ID raises NotFound only if the token has `node:write` on this
+        node. Other tokens get Denied, so that they cannot learn which proxies exist.
+        """
         envoys, shown = self.envoys, repr(self.proxy_id[:128])
         self.known = await envoys.rights_of(Caller(self._in_force))
         can, row = self.known.can, envoys.proxy(self.proxy_id)
@@ -189,7 +199,10 @@ class _TokenCheck:
         return self._service
 
     async def must_close(self) -> bool:
-        """Return whether the servers themselves refuse the token, rather than `acl.down_policy` in their absence."""
+        """Return whether Envoy must close its listeners because the servers refuse its token.
+
+        A denial by `acl.down_policy`, while no server responds, is not such a refusal.
+        """
         return await self.envoys.configs.revocations.must_close(self.proxy_id, self._in_force)
 
     async def watch(self, feed: Feed) -> None:
@@ -226,9 +239,9 @@ class _TokenCheck:
 
 
 async def resources_of(envoys: Envoys, proxy_id: str) -> Json:
-    """Return a proxy's xDS resources. If no Envoy is connected, compile them as for one started by hand.
+    """Return a proxy's xDS resources for display. Raises Timeout or NotFound.
 
-    Raises Timeout or NotFound.
+    If no Envoy is connected for the proxy, return the resources that an Envoy started by hand would get.
     """
     feed = envoys.feed_of(proxy_id)
     if feed is None and (row := envoys.proxy(proxy_id)):
@@ -267,7 +280,10 @@ def _feed_of(
 
 
 def _still(envoys: Envoys, proxy_id: str, service: str) -> list[str]:
-    """Return the ID while it is a proxy of the authorized service. A reused ID must not leak another service's key."""
+    """Return `[proxy_id]` if that ID is still a proxy of `service`, and raise NotFound otherwise.
+
+    The ID may since have been registered for another service, whose private key this Envoy must not receive.
+    """
     if (row := envoys.proxy(proxy_id)) is None or service_of(row) != service:
         raise NotFound(f"{proxy_id} is no longer a proxy of {service}")
     return [proxy_id]
@@ -362,7 +378,11 @@ class _LimitedConnection(asyncio.Protocol):
             self.transport.abort()
 
     def _queue(self) -> None:
-        """Pause reading and wait for the scheduler. Known Envoys go before untrusted clients, within BYTES_PER_S."""
+        """Pause reading until the scheduler gives this connection its next time slice.
+
+        The agent's own Envoys and authorized streams go before untrusted clients. BYTES_PER_S limits how much they can
+        send.
+        """
         if not self.transport.is_closing():
             self._is_queued = True
             self.transport.pause_reading()

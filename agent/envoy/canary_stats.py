@@ -1,8 +1,8 @@
-"""Report canary stats to the leader: this host's requests to each subset of a service that has a splitter.
+"""Report canary stats to the leader: counts of this host's requests to each subset of a service with a splitter.
 
-The calling Envoy does the counting, so a request that never reached its instance is a failure too, as is a retried
-attempt. Denied requests say nothing about a subset and are counted separately: all requests of a caller that the
-intentions deny, and every response with status 403 or the gRPC status PERMISSION_DENIED.
+The counts come from the caller's Envoy, so the failures include requests that never reached an instance, and attempts
+that were retried. Denied requests say nothing about a subset's health and are counted separately. These are all
+requests of a caller that the intentions deny, and every response with status 403 or the gRPC status PERMISSION_DENIED.
 """
 
 from __future__ import annotations
@@ -54,21 +54,25 @@ class _Leg(NamedTuple):
 
     @property
     def stat_key(self) -> tuple[str, str, str]:
-        """Return the key that `parse_stats` uses. Only a shared Envoy names the source: see `Own.stat`."""
+        """The key of these requests in the result of `parse_stats`.
+
+        Only an Envoy that several sidecars share has the source service in its stat names: see `Own.stat`.
+        """
         return self.service, self.subset, re.sub(r"[^\w-]", "_", self.source)
 
 
 @dataclass
 class CanaryCounter:
-    """The counters of one split since this agent first saw it."""
+    """The request counts from one caller to one subset, accumulated since this agent began to track that pair."""
 
     last: _Counts | None = None
     total: _Counts = field(default_factory=Counter)
     denied_rounds: int = 0
 
     def take(self, now: _Counts, is_denied: bool) -> None:
-        """Add the increase of Envoy's counters `now`. `is_denied`: the intentions deny all of this caller's
-        requests.
+        """Add to the totals the amount by which Envoy's counters `now` have grown since the previous call.
+
+        `is_denied` is true if the intentions deny all requests of this caller.
         """
         last, self.last = now if self.last is None else self.last, now
         rise = now if now["completed"] < last["completed"] else now - last  # a restart resets the counters
@@ -125,9 +129,9 @@ def parse_stats(page: bytes) -> dict[tuple[str, ...], _Counts]:
 
 
 def _rows(tallies: dict[_Leg, CanaryCounter]) -> list[tuple[str, str, str, list[int]]]:
-    """Return a row for each subset and Envoy, then one for each caller with failures or denials.
+    """Return the report's rows: totals for each subset and Envoy, then a row for each caller with failures or denials.
 
-    Agents of earlier releases omit the second kind, which has a different number of counters.
+    The two kinds of rows differ in their number of counters. Agents of earlier releases send no rows for callers.
     """
     sums: dict[tuple[str, str, str], _Counts] = {}
     of_callers = []

@@ -1,9 +1,9 @@
 """Move the listeners of one sidecar between the built-in proxy and Envoy without closing their ports.
 
-The new proxy listens beside the old one (`connect_proxy/hot_restart.py`) and then gets all new connections. Only then
-does the old proxy close its listener. It keeps running and enforcing intentions until its connections have ended, or
-for at most DRAIN_S. If the new proxy never becomes ready, the old one keeps serving. `proxycfg/placement.py` defines
-the steps.
+The new proxy first listens on the same port as the old proxy (`connect_proxy/hot_restart.py`), and then gets all new
+connections. Only then does the old proxy close its listener. The old proxy keeps running and enforcing intentions until
+its connections have ended, or for at most DRAIN_S. If the new proxy never becomes ready, the old proxy keeps serving.
+`proxycfg/placement.py` defines the steps.
 """
 
 from __future__ import annotations
@@ -49,7 +49,10 @@ class Host(Protocol):
 
 
 class Handover:
-    """The placement of one sidecar's listeners. `changed()` is called after a listener has moved to another step."""
+    """Moves one sidecar's listeners between the built-in proxy and Envoy, step by step.
+
+    `placement` holds the current step of each listener. `changed()` is called whenever a listener reaches another step.
+    """
 
     def __init__(self, host: Host, proxy_id: str, changed: Callable[[], None]) -> None:
         self._host, self._id, self._changed = host, proxy_id, changed
@@ -75,7 +78,10 @@ class Handover:
         return [f"listener {key} is being handed over: {step.value}" for key, step in moving]
 
     def want(self, wanted: Placement, *, at_once: bool = False) -> None:
-        """Start moving the listeners to `wanted`. With `at_once`, skip the steps: there is nothing to take over."""
+        """Start moving each listener to the proxy that `wanted` names for it.
+
+        With `at_once`, skip the intermediate steps. Use it when no running proxy has a listener to hand over.
+        """
         before, self._wanted = self.placement, wanted
         self.placement = {key: step if at_once else before.get(key, step) for key, step in wanted.items()}
         if before and self.placement != before:
@@ -151,14 +157,17 @@ class Handover:
         return step
 
     def _has_settled(self, key: str, look: _Observation) -> bool:
-        """Return whether new connections have been steered away long enough to empty the old listener's queue."""
+        """Return whether new connections have gone to the new proxy for long enough to empty the old accept queue."""
         if key not in self._confirmed_at and look.builtin_is_current():
             self._confirmed_at[key] = self._clock()
         return self._clock() - self._confirmed_at.get(key, self._clock()) >= HANDSHAKES_S
 
 
 class _Observation:
-    """The state of a sidecar's two proxies at one moment. Each query is sent at most once, for all listeners."""
+    """One poll of the state of a sidecar's built-in proxy and Envoy.
+
+    Responses are cached, so each proxy is asked each question only once, however many listeners are being moved.
+    """
 
     def __init__(self, host: Host, proxy_id: str) -> None:
         self._host, self._id = host, proxy_id
@@ -176,8 +185,10 @@ class _Observation:
         return self._is_builtin_idle
 
     async def envoy_is_ready(self, key: str, is_late: bool) -> bool:
-        """Return whether Envoy accepts connections on this listener, or must wait for the built-in proxy to
-        close it.
+        """Return whether the built-in proxy may release the listener `key` to Envoy.
+
+        It may once Envoy accepts connections there, or if Envoy cannot bind the port until the built-in proxy has
+        closed it.
         """
         feed = self._host.feed_of(self._id)
         if feed is None or (compiled := feed.proxies[self._id].compiled) is None:
@@ -203,14 +214,17 @@ class _Observation:
         return page is not None and all(count == b"0" for count in counts)
 
     async def _envoy_listens(self, key: str) -> bool | None:
-        """Return whether Envoy listens, or None unless it is ready: it lists listeners before it accepts on them."""
+        """Return whether Envoy has the listener `key`, or None if Envoy is not ready or does not respond.
+
+        Readiness is checked because a starting Envoy lists its listeners before it accepts connections on them.
+        """
         state, listeners = await self._ask("ready"), await self._ask("listeners", format="json")
         if state is None or listeners is None:
             return None
         return bool(self._named(key, (one["name"] for one in json.loads(listeners).get("listener_statuses", ()))))
 
     def _named(self, key: str, names: Iterable[str]) -> list[str]:
-        """Return the Envoy listener names that belong to this placement key."""
+        """Return those of Envoy's listener `names` that stand for this sidecar's listener `key`."""
         feed = self._host.feed_of(self._id)
         scope = feed.proxies[self._id].scope if feed else ""
         own = (name for name in names if name.startswith(scope))

@@ -1,7 +1,7 @@
-"""The status of this host's Envoy proxies: for `rostra proxy status`, the process log, and health checks.
+"""The status of this host's Envoy proxies, for `rostra proxy status`, the process log, and health checks.
 
-A problem is shown as a passing check, which exists only while the problem does. A warning would take the instance out
-of the mesh, although it still serves with its last configuration.
+While a proxy has a problem, it gets an extra health check whose output describes the problem. That check is passing: a
+warning would take the instance out of the mesh, although the proxy still serves with its last configuration.
 """
 
 from __future__ import annotations
@@ -116,7 +116,7 @@ def problems_of(envoys: Envoys, proxy_id: str) -> Iterator[str]:
 
 
 def _with_user(envoys: Envoys, proxy_id: str, problem: str) -> str:
-    """If Envoy cannot read a file, add the user who needs access. Envoy's message names the file."""
+    """Return `problem`. If it says that Envoy cannot read a file, append which user needs access to the file."""
     if not _UNREADABLE.search(problem):
         return problem
     user = "the user that runs Envoy"
@@ -128,7 +128,11 @@ def _with_user(envoys: Envoys, proxy_id: str, problem: str) -> str:
 
 @lru_cache(maxsize=1024)
 def _end(kind: str, given: str, minute: int) -> float:
-    """Return a certificate's expiry, or 0 if unreadable (Envoy reports why). `minute` expires the cached result."""
+    """Return a certificate's expiry as a Unix time, or 0 if it is unreadable. `given` is PEM or a file path.
+
+    Envoy itself reports an unreadable certificate. `minute` only serves as a cache key, so that results last one
+    minute.
+    """
     from cryptography import x509
 
     with suppress(OSError, ValueError):

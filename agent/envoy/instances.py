@@ -1,8 +1,9 @@
-"""The Envoys of this host: which proxies need one, which processes must run, and which are connected.
+"""The Envoys of this host: which proxies need Envoy, which Envoy processes must run, and which are connected.
 
-Config entries set a service's protocol, so a sidecar's division between Envoy and the built-in proxy
-(`registration/proxy_choice.py`) is watched like its snapshot. Without a usable Envoy, the built-in proxy has all
-listeners. While an Envoy that was started by hand serves a proxy, the agent runs no process for that proxy.
+Each listener of a sidecar is served by either Envoy or the built-in proxy (`registration/proxy_choice.py`). That choice
+depends on protocols, which config entries can change at any time, so this module watches those entries. If the host has
+no usable Envoy binary, the built-in proxy serves all listeners. While an Envoy that a user started by hand serves a
+proxy, the agent runs no process for that proxy.
 """
 
 from __future__ import annotations
@@ -52,7 +53,10 @@ LOOK_AGAIN_S = 5.0
 
 
 class _Divided:
-    """A watch on how one proxy is divided between Envoy and the built-in proxy. Server errors keep the last result."""
+    """Watches config entries to decide which listeners of one proxy belong to Envoy and which to the built-in proxy.
+
+    If the servers return an error, the last decision stays in effect.
+    """
 
     def __init__(self, owner: Envoys, row: ServiceRow, token: str, previous: _Divided | None) -> None:
         self._owner, self.row, self.token = owner, row, token
@@ -71,9 +75,9 @@ class _Divided:
             self._due.cancel()
 
     def place(self) -> None:
-        """Start moving each listener to its proxy. Until there is a usable Envoy, that is the built-in proxy.
+        """Start moving each listener to the proxy chosen for it, or to the built-in proxy if no Envoy is usable.
 
-        An Envoy that was started by hand has all listeners whatever their protocol, so nothing is handed over.
+        An Envoy that was started by hand serves all listeners whatever their protocol, so it needs no handover.
         """
         lacks = bool(self._owner.lack)
         at_once = lacks or self.row.id in self._owner.feeds.values()
@@ -101,7 +105,8 @@ class _Divided:
 class Envoys:
     """The registry of this host's Envoys. The constructor does no I/O.
 
-    `feeds` maps each ADS stream to its proxy ID if its Envoy was started by hand, and otherwise to "".
+    `feeds` has a key for each open ADS stream. The value is the proxy ID if that stream's Envoy was started by hand,
+    and "" if the agent started it.
     """
 
     local: LocalAgent
@@ -172,7 +177,9 @@ class Envoys:
             await asyncio.sleep(LOOK_AGAIN_S)
 
     def changed(self, proxy_ids: Collection[str] | None = None) -> None:
-        """Recompute the Envoy of each proxy, and notify callbacks and feeds. `proxy_ids` limits what has changed."""
+        """Recompute which Envoy serves each of `proxy_ids` (None: all proxies). Notify `on_change` and the ADS
+        streams.
+        """
         if proxy_ids is None or not self._has_known_all:
             proxy_ids = None
             self._names.clear()
@@ -206,7 +213,11 @@ class Envoys:
         self.changed([proxy_id])
 
     def started_by_hand(self, proxy_id: str) -> None:
-        """End any handover of this sidecar: the agent stops both of the proxies that it runs for it."""
+        """Handle the connection of an Envoy that was started by hand for this sidecar, by ending any handover at once.
+
+        No handover is needed, because the agent stops running both the built-in proxy and its own Envoy for the
+        sidecar.
+        """
         if proxy_id in self._divided:
             self._divided[proxy_id].place()
 
@@ -220,7 +231,10 @@ class Envoys:
 
     @property
     def is_decided(self) -> bool:
-        """Return whether all proxies are assigned. Until then, proxies that outlived the last agent must be kept."""
+        """True once it is known for every proxy whether it needs Envoy, the built-in proxy or both.
+
+        Until then, proxy processes that kept running through an agent restart must not be stopped.
+        """
         return self._has_known_all
 
     def needs_envoy(self, proxy_id: str) -> bool:
@@ -261,7 +275,7 @@ class Envoys:
         return {i: at for i, at in (others | self._pages).items() if at and i not in self.feeds.values()}
 
     def feed_of(self, proxy_id: str) -> Feed | None:
-        """Return the newest feed that serves the proxy, if any."""
+        """Return the `Feed` of the newest ADS stream that serves the proxy, or None."""
         return next((feed for feed in reversed(self.feeds) if proxy_id in feed.proxies), None)
 
     def view_of(self, proxy_id: str) -> View | None:
@@ -277,7 +291,10 @@ class Envoys:
 
     @cached_property
     def directory(self) -> Path:
-        """Create and return `envoy/`. Envoy's user may traverse it to the ADS socket; its parent keeps others out."""
+        """Create and return the directory `envoy/`, which holds the ADS socket and a subdirectory for each Envoy.
+
+        Its mode is 0711, so that Envoy's user can reach the socket. The mode of its parent keeps other users out.
+        """
         config = self.config()
         found = Path(tempfile.mkdtemp(prefix="rostra-envoy-") if config.dev else config.data_dir).absolute() / "envoy"
         found.mkdir(exist_ok=True)

@@ -1,7 +1,7 @@
 """Run one Envoy of this host, including its hot restarts. `proxies/supervisor.py` restarts it when it exits.
 
-A successor inherits the sockets of its predecessor once it has all its resources. The predecessor tells its callers to
-reconnect, and exits after END_S.
+In a hot restart, the new process takes over the sockets of the old process once it has received all its xDS resources.
+The old process tells its clients to reconnect, and exits after END_S.
 """
 
 from __future__ import annotations
@@ -41,7 +41,10 @@ class EnvoyProcess:
     is_stale: bool = field(default=False, init=False)
 
     async def live(self) -> None:
-        """Run Envoy, and hot restart it when stale. Raises Ended when the newest process exits, after stopping all."""
+        """Run Envoy, and hot restart it whenever `is_stale` is set.
+
+        If the newest Envoy process exits, stop the older ones that are still draining, and raise TaskExited.
+        """
         directory, base_id = Path(self.wanted["directory"]), 1 + secrets.randbelow(1 << 27)
         directory.mkdir(0o700, exist_ok=True)
         async with AsyncExitStack() as lives:
@@ -89,9 +92,9 @@ class EnvoyProcess:
 
 
 def _standing_in(path: Path) -> socket.socket:
-    """Bind the hot restart socket of an Envoy that has exited, so that messages to it succeed.
+    """Bind the hot restart socket of an Envoy that has exited, so that its successor can still send messages there.
 
-    A successor that cannot tell its parent to exit stalls, and then aborts (envoyproxy/envoy#7468).
+    A successor that cannot send its parent the request to exit stalls, and then aborts (envoyproxy/envoy#7468).
     """
     deaf = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     with suppress(OSError), short_path(path) as short:  # at worst the successor is restarted
@@ -102,14 +105,17 @@ def _standing_in(path: Path) -> socket.socket:
 
 
 async def _lives_on(child: Child) -> None:
-    """Wait for LOOK_S. Raises Ended if the child exits meanwhile."""
+    """Wait for LOOK_S. Raises TaskExited if the child exits meanwhile."""
     with suppress(TimeoutError):
         async with asyncio.timeout(LOOK_S):
             raise TaskExited(f"exit status {await child.wait()}")
 
 
 async def _has_taken_over(directory: Path, epoch: int) -> bool:
-    """Return whether the Envoy of this epoch is live. A successor started before that would exit at once."""
+    """Return whether the Envoy of this restart epoch has reached the state LIVE.
+
+    The next hot restart must wait for that state, or the new process would exit at once.
+    """
     with suppress(Timeout):
         result = json.loads(await ask_admin(directory, "server_info"))
         return bool(result["state"] == "LIVE" and result["command_line_options"]["restart_epoch"] == epoch)

@@ -1,8 +1,11 @@
-"""The feed of one Envoy: the xDS resources of each of its proxies, kept current, and Envoy's responses to them.
+"""Keep one connected Envoy supplied with the current xDS resources of its proxies, and track its ACKs and NACKs.
 
-Resources are compiled and encoded in a thread, for one proxy of the host at a time: a listener takes milliseconds. A
-proxy whose token is refused loses its listeners. Envoy drains a removed listener for a minute or more and keeps serving
-its open connections, so the routes of such a listener are replaced by ones that refuse every request.
+Compiling and encoding a listener takes milliseconds, so it is done in a worker thread, for one proxy of the host at a
+time.
+
+If the servers refuse a proxy's token, the proxy's listeners are removed. Envoy drains a removed listener for a minute
+or more and keeps serving its open connections, so the listener's routes are also replaced with routes that refuse every
+request.
 """
 
 from __future__ import annotations
@@ -40,7 +43,11 @@ def closed_routes(names: Iterable[str]) -> dict[Key, Encoded | None]:
 
 @dataclass(eq=False)
 class Fed:
-    """One proxy that an Envoy serves. `compiled` comes from `view`; `held` is the CA state that Envoy acknowledged."""
+    """The state of one proxy on an Envoy's ADS stream.
+
+    `view` is the last input of the xDS compiler, and `compiled` its output. `held` identifies the CA roots and the
+    leaf's issuer that Envoy has acknowledged.
+    """
 
     scope: str
     followed: EnvoyProxy
@@ -94,7 +101,10 @@ class Feed:
         self._woken.set()
 
     def look_at_registrations(self) -> None:
-        """Wake the feed if one of its proxies is registered differently. Most local changes concern other services."""
+        """Wake this stream's task if the registration of one of its proxies has changed.
+
+        Most changes of the agent's registrations concern other services, and need no wake-up.
+        """
         if not all(fed.followed.is_of(self.configs.services.get(i)) for i, fed in self.proxies.items()):
             self.wake()
 
@@ -114,7 +124,7 @@ class Feed:
             fed.followed.close()
 
     async def run(self, send: Callable[[Update], Awaitable[None]]) -> None:
-        """Send updates until cancelled. Errors of `send` and of the session propagate."""
+        """Send xDS updates with `send` until cancelled. Errors raised by `send` or by `self.session` propagate."""
         clock, session = asyncio.get_running_loop().time, self.session
         with closing(self):
             while True:
@@ -152,7 +162,10 @@ class Feed:
         return {key: one.reason for key, one in self.session.refused.items() if key in own} | fed.unfit
 
     def _want(self, changes: dict[Key, Encoded | None], now: float) -> None:
-        """Pass changes to the session. A shared resource (a metrics listener) is removed only when no proxy has it."""
+        """Queue changed resources for sending to Envoy. A value of None removes the resource.
+
+        A resource that proxies share, such as a metrics listener, is removed only when no proxy has it any more.
+        """
         self._closed_routes -= {name for (kind, name), one in changes.items() if kind == ROUTES and one}
         others = [fed.compiled.resources for fed in self.proxies.values() if fed.compiled]
         self.session.want({k: one for k, one in changes.items() if one or not any(k in its for its in others)}, now)
@@ -189,9 +202,11 @@ class Feed:
         self._want(dict.fromkeys(compiled.resources if compiled else ()), now)
 
     async def _close_routes(self, clock: Callable[[], float]) -> None:
-        """Close the routes of closed proxies, and of services that a terminating gateway no longer serves.
+        """Replace some routes with routes that refuse every request.
 
-        This uses the names that Envoy requests, because it may have received those routes before the agent restarted.
+        This applies to proxies whose token is refused, and to services that a terminating gateway no longer serves. The
+        route names are taken from Envoy's subscriptions, because Envoy may have received the routes before the agent
+        restarted.
         """
         # A shared Envoy may still have a closed proxy that is no longer assigned to it, as its protocol is unreadable.
         closed = [i for i in self.configs.revocations.closed if self.is_shared or i in self.proxies]
@@ -209,7 +224,10 @@ class Feed:
             self.session.want(await asyncio.to_thread(closed_routes, names - before), clock())
 
     def _scope_of(self, proxy_id: str) -> str:
-        """Return a proxy's resource name prefix in a shared Envoy: a hash long enough to resist chosen collisions."""
+        """Return the prefix of a proxy's resource names in a shared Envoy, or "" if this Envoy is not shared.
+
+        The prefix is a hash of the proxy ID, long enough that nobody can choose an ID that collides with another.
+        """
         return blake2b(proxy_id.encode(), digest_size=10).hexdigest() + "~" if self.is_shared else ""
 
     def _follow(self, proxy_ids: list[str], now: float) -> None:

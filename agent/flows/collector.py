@@ -1,7 +1,8 @@
-"""The event loop's interface to the flow log. Proxy reports and queries all run in one worker thread.
+"""The event loop's interface to this host's flow log, which counts the calls between services.
 
-A host that has never had a proxy starts no thread, and no server queries it. Every other host keeps a stream open, on
-which its server sends queries (`server/methods/flows.py`).
+The proxies' reports are counted, and queries are run, in one worker thread. A host that has never had a proxy starts no
+thread, and no server queries it. Every other host keeps a stream to its server open, on which the server sends queries
+(`server/methods/flows.py`).
 """
 
 from __future__ import annotations
@@ -93,7 +94,10 @@ class FlowCollector:
         return await self._asked(lambda: self._flow_log.answer(question, time.time(), lambda: time.monotonic() > ends))
 
     async def metrics(self) -> Metrics:
-        """Return the flow metrics, or none if the thread is stuck (on a hung disk, say), so that scrapes still work."""
+        """Return the flow metrics.
+
+        If the worker thread is stuck, for example on a hung disk, return empty metrics, so that scrapes still work.
+        """
         with suppress(Timeout, TimeoutError):
             async with asyncio.timeout(READ_S):
                 return await self._asked(self._flow_log.metrics)
@@ -199,7 +203,9 @@ class FlowCollector:
 
 
 def packed(answer: Answer) -> FlowBlocks:
-    """Encode as many flows as fit in one RPC frame. Services take turns, so that none crowds out the others."""
+    """Encode as many flows as fit in one RPC frame, round-robin by service, so that no service crowds out the
+    others.
+    """
     of_service: dict[str, list[tuple[Flow, list[int]]]] = {}
     for row in answer.tallies.items():
         of_service.setdefault(row[0].own, []).append(row)

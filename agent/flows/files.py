@@ -1,8 +1,9 @@
-"""The files of the flow log: one for each minute, hour and day that had flows.
+"""The files of the flow log: one for each minute, hour and day that had traffic.
 
-A file is named `SECONDS-BEGIN` and holds a msgpack array of blocks (`wire/blocks.py`) of flows with their counters. It
-is replaced atomically. An empty file means that its flows are lost: they were damaged, or evicted to free space. An
-empty block means that some of them are lost.
+A file is named after its period as `LENGTH-START`: the length in seconds, and the start as a Unix time. It holds a
+msgpack array of blocks (`wire/blocks.py`), which contain the flows and their counters. A file is replaced atomically.
+An empty file means that all flows of the period are lost: the file was damaged, or evicted to free space. An empty
+block means that some flows of the period are lost.
 """
 
 from __future__ import annotations
@@ -78,7 +79,10 @@ class FlowLogFiles:
             self.sizes.setdefault(slot, 0)
 
     def tidy(self, now_s: float) -> None:
-        """Remove expired slots. If over the size limit, evict minutes, then hours, then days. Raises OSError."""
+        """Remove expired files. If the rest exceed the size limit, evict files of minutes, then hours, then days.
+
+        Raises OSError.
+        """
         for slot in [slot for slot in self.sizes if now_s - sum(slot) > KEPT_S[slot[0]]]:
             if self._directory:
                 self._path(slot).unlink(missing_ok=True)

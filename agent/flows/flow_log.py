@@ -1,7 +1,10 @@
-"""The flow log of one host: the current minute in memory, and earlier ones in files.
+"""The flow log of one host: counts of the calls between services. The current minute is in memory, the rest in files.
 
-Callers choose paths and proxies name their peers, so cardinality is limited per day: path classes for each pair of
-services, and flows for each service. The caller passes in the time, and makes all calls from one thread.
+A flow is a group of calls with the same source, destination, outcome, class of URL path and so on. Clients choose the
+paths and proxies report the peer names, so the number of flows could grow without limit. Two limits therefore apply per
+day: on the path classes of each pair of services, and on the flows of each service.
+
+The methods take the current time as an argument, and must all be called from one thread.
 """
 
 from __future__ import annotations
@@ -37,7 +40,9 @@ class Answer(NamedTuple):
 
 
 class FlowLog:
-    """Flow counters by time. File errors are reported to `warn(event, **fields)` and are not fatal."""
+    """The counters of each flow, by minute, hour and day. File errors go to `warn(event, **fields)` and are not
+    fatal.
+    """
 
     def __init__(self, directory: Path | None, bytes_max: int, warn: Callable[..., object]) -> None:
         self._files, self._warn = FlowLogFiles(directory, bytes_max, self._damaged), warn
@@ -92,7 +97,7 @@ class FlowLog:
             self._warn("old flows cannot be removed", error=str(error))
 
     def answer(self, question: FlowQuery, now_s: float, is_late: Callable[[], bool] = lambda: False) -> Answer:
-        """Run a query. Slots are read newest first; once `is_late()` is true, a partial result is returned."""
+        """Run a query, reading the newest period first. Once `is_late()` is true, stop and return a partial result."""
         self.take((), now_s)
         if question.is_live:
             return self._last_calls(question, now_s)

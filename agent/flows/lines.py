@@ -1,7 +1,7 @@
 """Parse the lines of Envoy's access log (`agent/xds/flows.py`) into flows and their counts.
 
-Envoy logs a rule only if it denies a request. In all other cases the rule is found here, by evaluating the intentions
-that Envoy was last sent.
+Each inbound flow records the intention that decided it. Envoy logs that intention only when it denies an HTTP request.
+In all other cases this module finds the intention by evaluating the intentions that were last sent to Envoy.
 """
 
 from __future__ import annotations
@@ -38,7 +38,10 @@ class Served(NamedTuple):
 
 
 class Lines:
-    """A caching access log parser. `services` is keyed by lower-case name; if it changes, create a new parser."""
+    """A caching parser for Envoy's access log.
+
+    `services` is keyed by lower-case service name. The cache depends on it, so create a new parser when it changes.
+    """
 
     def __init__(self, services: Mapping[str, Served]) -> None:
         self.services, self.unreadable = services, 0
@@ -97,7 +100,11 @@ class Lines:
         )
 
     def _named_by(self, name: str) -> str:
-        """Return the service name. A terminating gateway logs only `?` and the SNI, which may begin with a subset."""
+        """Return the name of the service from the service field of a log line.
+
+        A terminating gateway logs `?` followed by the SNI instead of a name, and the SNI may begin with a subset's
+        name.
+        """
         if not name.startswith("?"):
             return name
         whole = name[1:].rpartition(".default.")[0]

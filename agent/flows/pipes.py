@@ -1,7 +1,8 @@
 """The FIFOs into which this host's Envoys write their access logs, one for each Envoy.
 
-Envoy writes from a separate thread, so no request waits for the agent. While the agent is down, lines are lost. While
-it hangs, Envoy buffers them. A FIFO outlives the agent, because Envoy holds it open.
+Envoy writes from a separate thread, so no request waits for the agent. Lines that are written while the agent is down
+are lost. If the agent hangs, Envoy buffers the lines. Envoy keeps its FIFO open, so a restarted agent reads from the
+same FIFO.
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ class Pipes:
         self._begun: dict[int, bytes] = {}
 
     def follow(self, wanted: set[Path]) -> None:
-        """Open exactly the FIFOs in `wanted`. Call this before sending a path to Envoy. Raises OSError."""
+        """Open the FIFOs in `wanted`, creating any that are missing, and close all others. Raises OSError.
+
+        Call this before configuring Envoy to write to one of the paths.
+        """
         for path in self._open.keys() - wanted:
             self._close(path)
         for path in wanted - self._open.keys():

@@ -42,7 +42,11 @@ class RecordQueue:
         await self.has_news.wait()
 
     def give_some(self, take: Callable[[bytes], bool]) -> int:
-        """Pass lines to `take` for one time slice. Return how many it refused, plus those lost since the last call."""
+        """Remove lines from the queue and pass each to `take`, for one time slice.
+
+        Return the number of lost records: those for which `take` returned False, plus those dropped since the last
+        call.
+        """
         until, lost, self._lost = time.monotonic() + _SLICE_S, self._lost, 0
         while time.monotonic() < until and (end := self.waiting.find(b"\n") + 1):
             line = bytes(self.waiting[:end])

@@ -1,7 +1,7 @@
 """List or close the open connections of this host's built-in proxies, for a local caller or for a server.
 
-`server/methods/connections.py` sends the commands, after checking the caller's permissions. `read_host` parses another
-host's response, which it treats as untrusted.
+A server sends such a command from `server/methods/connections.py`, after checking the caller's permissions. The agent
+that the caller asked parses each host's response with `read_host`, which treats the response as untrusted.
 """
 
 from __future__ import annotations
@@ -30,9 +30,10 @@ COLUMNS = ("Proxy", "Direction", "Source", "Destination", "Peer", "Open", "Bytes
 
 
 class Host(NamedTuple):
-    """The connections of one host. `open` counts all of them, even those that do not fit in `rows`.
+    """The open connections of one host. `open` counts all of them, even those that do not fit in `rows`.
 
-    `silent` lists the proxies that did not report, and `of_envoy` the matching proxies on Envoy, which cannot.
+    `silent` lists the built-in proxies that did not respond. `of_envoy` lists the matching proxies that run on Envoy,
+    which cannot list its connections.
     """
 
     open: int
@@ -46,7 +47,10 @@ def sidecars(agent: Agent) -> list[ServiceRow]:
 
 
 async def ask_proxies(agent: Agent, source: str, destination: str, ends: bool, may: Callable[[str], bool]) -> Host:
-    """List, or with `ends` close, the matching connections of the sidecars whose service `may` accepts."""
+    """List the connections from `source` to `destination`, and close them if `ends` is true.
+
+    Only sidecars for which `may(service_name)` is true are asked.
+    """
     envoys, named = agent.envoys, {source.lower(), destination.lower()} - {"", "*"}
     proxies = [row for row in sidecars(agent) if may(service_of(row))]
     ids = [row.id for row in proxies if envoys.runs_builtin(row.id) or not envoys.feed_of(row.id)]
@@ -63,7 +67,10 @@ async def ask_proxies(agent: Agent, source: str, destination: str, ends: bool, m
 
 
 async def serve_connection_commands(agent: Agent) -> None:
-    """Run the servers' connection commands until cancelled. The stream is opened once this host has a sidecar."""
+    """Run the servers' commands to list or close connections, until cancelled.
+
+    The RPC stream that delivers the commands is opened only once this host has a sidecar.
+    """
     has_sidecar, local = asyncio.Event(), agent.local
 
     def look_at(service_ids: Iterable[str]) -> None:

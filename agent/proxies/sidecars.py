@@ -1,7 +1,8 @@
-"""Decide which proxies this host runs: one for each sidecar that the agent registered itself, with its token.
+"""Decide which proxy processes this host runs, and which ACL token each gets.
 
-A sidecar comes from `connect { sidecar_service }`; `proxy.config.supervise = false` leaves its process to the user.
-`envoy/instances.py` decides what Envoy serves, and `supervisor.py` runs the processes.
+The agent runs a proxy for each sidecar that is defined with `connect { sidecar_service }`, using the token of that
+registration. With `proxy.config.supervise = false`, the user runs the proxy instead. `envoy/instances.py` decides which
+listeners Envoy serves, and `supervisor.py` runs the processes.
 """
 
 from __future__ import annotations

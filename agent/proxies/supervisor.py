@@ -1,9 +1,9 @@
 """Supervise the processes of this host's proxies, and restart them with backoff when they exit.
 
-They are children of the agent, or of a separate systemd unit (`rostra connect proxies`); with the unit, an agent
-restart closes no connection. The agent writes the desired state for the unit to `<data dir>/proxies.json`, with mode
-0600 because it contains tokens. Each process holds one end of a socket pair and dies with its parent. A process that is
-no longer wanted is stopped gracefully within a second.
+The proxies are children of the agent, or of a separate systemd unit (`rostra connect proxies`). With the unit, an agent
+restart closes no connection. The agent tells the unit what to run in `<data dir>/proxies.json`, which has mode 0600
+because it contains tokens. Each proxy holds one end of a socket pair whose other end belongs to its parent, and exits
+when that end is closed. A proxy that is no longer needed is stopped gracefully within a second.
 """
 
 from __future__ import annotations
@@ -85,7 +85,8 @@ class ProxyProcesses:
     def follow(self, wanted: Wanted) -> None:
         """Start and stop processes to match `wanted`.
 
-        Address and log level apply to new processes. A token applies at once: a refused proxy rereads its token file.
+        A new agent address or log level applies only to processes that start later. A new token is written to the token
+        file of the running process, which rereads that file when the agent refuses its old token.
         """
         self._wanted, self._secrets = wanted, wanted.by_process()
         for running, proxy_id in self._all():
@@ -112,7 +113,7 @@ class ProxyProcesses:
                 self._envoys[name].wanted, self._envoys[name].is_stale = how, True
 
     def renew(self) -> None:
-        """Hot restart every process: a new one takes over its ports, and the old one finishes its connections."""
+        """Hot restart every proxy: a new process takes over the ports, and the old process finishes its connections."""
         for envoy in self._envoys.values():
             envoy.is_stale = True
         for proxy_id, running in list(self._running.items()):
@@ -150,7 +151,10 @@ class ProxyProcesses:
             os.pwrite(running.token_fd, self._secrets[proxy_id].encode(), 0)
 
     async def _run(self, proxy_id: str, running: _Running) -> None:
-        """Run the process once. Raises Ended when it exits. If cancelled, stop the process before returning."""
+        """Run the proxy process once. Raises TaskExited when it exits, unless a hot restart has replaced it.
+
+        If cancelled, stop the process before returning.
+        """
         # A memfd keeps the token out of directories, arguments and the environment: only parent and child can open it.
         running.token_fd = os.memfd_create("token")
         try:
@@ -183,7 +187,10 @@ class ProxyProcesses:
 
 
 class ProxiesUnit:
-    """The agent's handle on the separate proxies unit. It acts like `ProxyProcesses`, but only writes a file."""
+    """The agent's handle on the systemd unit that runs the proxies.
+
+    It has the `follow` and `stop` methods of `ProxyProcesses`, but only writes `proxies.json`, which the unit reads.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._file = directory / FILE
@@ -212,7 +219,10 @@ class ProxiesUnit:
 
 
 def find_processes(data_dir: str) -> ProxyProcesses | ProxiesUnit:
-    """Return the unit if one runs on this data directory, else a supervisor. Needs the event loop. Raises OSError."""
+    """Return a `ProxiesUnit` if the proxies' systemd unit runs on `data_dir`, and a `ProxyProcesses` otherwise.
+
+    Call this on the event loop. Raises OSError.
+    """
     if not data_dir:
         return ProxyProcesses()
     directory = Path(data_dir)
@@ -267,9 +277,10 @@ async def _serve(config: Config) -> None:
 
 
 def _command() -> tuple[str, ...]:
-    """Return the command that starts a proxy of the version installed now.
+    """Return the command that starts a proxy of the Rostra version that is installed now.
 
-    The unit starts this program through a symlink, which an upgrade repoints. `sys.executable` stays the old version.
+    The systemd unit starts this program through a symlink, which an upgrade points at the new version. The interpreter
+    is found through that symlink, because `sys.executable` still belongs to the old version.
     """
     beside = Path(sys.argv[0]).resolve().with_name("python")
     is_installed = (beside.parent.parent / "pyvenv.cfg").exists()
@@ -277,7 +288,10 @@ def _command() -> tuple[str, ...]:
 
 
 async def _follow(file: Path, use: Callable[[Wanted], None]) -> None:
-    """Poll the file and pass each new content to `use`. A `stat` is cheaper than a protocol with the agent."""
+    """Poll `file`, and pass its parsed content to `use` after each change.
+
+    Polling with `stat` is cheaper than keeping a connection to the agent.
+    """
     seen: tuple[int, int] | None = None
     while True:
         with suppress(FileNotFoundError):

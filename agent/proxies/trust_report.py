@@ -1,7 +1,7 @@
-"""Report to the servers which CA roots this host's agent and proxies trust, while the mesh has more than one.
+"""Report to the servers which CA roots this host's agent and proxies trust, while the mesh has more than one root.
 
-A CA rotation waits for these reports: see `server/ca/rotation.py`. A proxy is reported with the trust bundle that it
-has acknowledged, not with the one that it was sent.
+A CA rotation waits for these reports: see `server/ca/rotation.py`. For each proxy, the report has the trust bundle that
+the proxy has acknowledged, which may be older than the last bundle sent to it.
 """
 
 from __future__ import annotations
@@ -61,7 +61,10 @@ def _holders(agent: Agent, roots: dict[str, RootRow]) -> Iterator[Holder]:
 
 
 def some_of_each(holders: Iterable[Holder]) -> list[Holder]:
-    """Return at most HOLDERS_MAX holders. Each distinct bundle appears once before any twice, so none is hidden."""
+    """Select at most HOLDERS_MAX of `holders`, each of which describes the trust bundle of one proxy or of the agent.
+
+    Every distinct bundle is selected once before any is selected twice, so that the limit hides no outdated bundle.
+    """
     seen: Counter[tuple[object, ...]] = Counter()
     ranked = []
     for holder in holders:

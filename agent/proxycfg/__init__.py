@@ -1,1 +1,3 @@
-"""Build each proxy's snapshot from watches of the catalog, intentions, entries and certificates."""
+"""Build each proxy's configuration snapshot from watches on the catalog, intentions, config entries and
+certificates.
+"""

@@ -1,9 +1,12 @@
-"""Close a built-in proxy whose token is refused, by sending a snapshot without listeners that denies every source.
+"""Stop a built-in proxy from serving when the servers refuse its ACL token.
 
-A proxy treats 403 like any error: it rereads its token file and keeps its current snapshot. So it first gets 403, in
-case the file has a new token, and then this snapshot, which proxies of earlier releases obey as well. After that it
-gets 403 until its token is accepted again. The snapshot contains no cluster data: its certificate is a self-signed
-placeholder, because a proxy rejects a snapshot without one.
+A 403 response is not enough: the proxy only rereads its token file and keeps its current configuration snapshot. So the
+agent first responds with 403, in case the file has a new token. Then it sends the "closed snapshot", which has no
+listeners and denies every source; proxies of earlier releases obey it too. After that, the proxy gets 403 until its
+token is accepted again.
+
+The closed snapshot contains no cluster data. Its certificate is a self-signed placeholder, because a proxy rejects a
+snapshot without a certificate.
 """
 
 from __future__ import annotations
@@ -26,13 +29,19 @@ REFUSED_MAX, REFUSED_KEPT_S = 1024, 60.0
 
 @dataclass(eq=False, repr=False)
 class Closer:
-    """Decides when a refused built-in proxy gets the closed snapshot, after a grace period."""
+    """Decides when a built-in proxy whose token is refused gets the snapshot that closes its listeners.
+
+    The proxy first has a grace period in which to find a new token.
+    """
 
     revocations: Revocations
     _refused_at: dict[bytes, float] = field(default_factory=dict)  # oldest first
 
     async def is_due(self, proxy_id: str, token: str, known_hash: str) -> bool:
-        """Return whether to send the closed snapshot to a refused process that has the snapshot `known_hash`."""
+        """Return whether it is time to close the listeners of a proxy process whose `token` was refused.
+
+        `known_hash` is the hash of the snapshot that the process uses now.
+        """
         is_serving = known_hash not in ("", CLOSED_HASH)
         if not is_serving and self.revocations.problem_of(proxy_id):
             return False  # otherwise the servers are asked anyway, so that `rostra proxy status` can name the token
@@ -51,7 +60,7 @@ class Closer:
 
 @cache
 def closed_snapshot() -> bytes:
-    """Return the JSON of the closed snapshot, which is the same for every proxy."""
+    """Return the JSON of the snapshot that has no listeners and denies every source. It is the same for every proxy."""
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec

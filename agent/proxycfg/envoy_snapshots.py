@@ -1,7 +1,8 @@
-"""Keep a proxy's snapshot and traffic configuration (`agent/xds/traffic.py`) current for Envoy.
+"""Keep the input of the xDS compiler current: a proxy's snapshot and traffic configuration (`agent/xds/traffic.py`).
 
-This extends the proxy of `snapshots.py` with more watches: whole discovery chains, config entries, and the services
-behind a gateway. Inbound and outbound are gathered separately, so that a deny never waits for an upstream.
+`EnvoyProxy` extends `FollowedProxy` of `snapshots.py` with the watches that only Envoy needs: whole discovery chains,
+config entries, and the services behind a gateway. The inbound and the outbound configuration are computed separately,
+so that a new deny intention reaches Envoy even while the queries for an upstream are pending.
 """
 
 from __future__ import annotations
@@ -62,7 +63,10 @@ _LOOPBACK_OF = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
 class Setting(NamedTuple):
-    """Settings of the requesting Envoy and its host. `is_whole` is true if no built-in proxy runs beside it."""
+    """Settings of one connected Envoy and its host.
+
+    `is_whole` is true if that Envoy serves all listeners of its proxy, so that none is left to the built-in proxy.
+    """
 
     is_whole: bool
     takes_hatches: bool
@@ -75,7 +79,9 @@ class Setting(NamedTuple):
 
 
 class View(NamedTuple):
-    """The input of the xDS compiler for one proxy, and the CA state that it contains."""
+    """The input of the xDS compiler for one proxy. `holder` identifies the CA roots and the leaf's issuer in
+    `snapshot`.
+    """
 
     snapshot: ProxySnapshot
     traffic: Traffic
@@ -89,7 +95,11 @@ def _intention(row: Row) -> HttpIntention:
 
 @dataclass(eq=False)
 class _Instances:
-    """The endpoints of one chain. They change most often, so they are watched apart and nothing else is rebuilt."""
+    """The endpoints of one upstream's discovery chain.
+
+    Endpoints change far more often than other configuration. They have their own watches, so that a change of endpoints
+    rebuilds nothing else.
+    """
 
     watched: WatchSet
     made_of: tuple[Json, Json] | None = None
@@ -97,10 +107,13 @@ class _Instances:
 
 
 class EnvoyProxy(FollowedProxy):
-    """The watches of one proxy that Envoy serves. `changed` is called after a new `view` or a `failure`.
+    """The watches that keep the configuration of one Envoy proxy current.
 
-    `process_token` describes the token of an Envoy that was started by hand. A terminating gateway gets the key of a
-    service only if both that token and the token of its registration permit it.
+    `view` holds that configuration, and `failure` the error if it cannot be built. `changed` is called when either is
+    set.
+
+    `process_token` has the permissions of the token that an Envoy started by hand presented. A terminating gateway gets
+    the private key of a service only if both that token and the token of the gateway's registration permit it.
     """
 
     def __init__(
@@ -135,12 +148,15 @@ class EnvoyProxy(FollowedProxy):
         self._follow_instances(())
 
     def has_other_permissions(self, process_token: Known | None) -> bool:
-        """Return whether this is a terminating gateway whose tokens' permissions have changed since it was created."""
+        """Return whether this is a terminating gateway, and the permissions of its tokens have changed.
+
+        The registration's token and `process_token` are both compared with their state when this object was created.
+        """
         now = self._owner.leaves.watches.state(self.token), process_token
         return self.row.kind == gateways.TERMINATING and now != (self._token_state, self._process_token)
 
     def why_not_yet(self) -> str:
-        """Return the reason why there is no `view` yet."""
+        """Return the reason why the proxy has no configuration yet."""
         of_leaf = self._owner.leaves.failure(self._destination, token=self.token)
         error = self.failure or (of_leaf and self.named(of_leaf))
         return error.message if error else "it waits for the servers"
@@ -249,7 +265,11 @@ class EnvoyProxy(FollowedProxy):
         )
 
     def _exposed(self, proxy: Json) -> Iterator[Json]:
-        """Yield the valid exposed paths. A config entry may neither expose nor take the ports of other services."""
+        """Yield the valid paths of the proxy's `Expose` setting, and record a problem for each invalid path.
+
+        A path from a config entry may lead only to the service's own port. Unless Envoy was started by hand, no path
+        may listen on a port that a service of this host uses.
+        """
         is_registered = bool((self.row.proxy or {}).get("expose", {}).get("paths"))
         for path in proxy.get("expose", {}).get("paths", ()):
             port, rows = path.get("listener_port"), (one.row for one in self._owner.services.values())
@@ -281,7 +301,10 @@ class EnvoyProxy(FollowedProxy):
         return [path | {"sources": sources} for path in paths]
 
     def _checks_of_service(self) -> list[CheckSpec]:
-        """Return the checks of the proxy's service. Its `service:write` must not expose another service's checks."""
+        """Return the checks of the service that this proxy represents.
+
+        Checks of a service with another name are omitted, so that `service:write` on one service cannot expose them.
+        """
         service_id = (self.row.proxy or {}).get("destination_service_id") or self._destination
         checks = self._owner.local.checks_of(service_id)
         return [one.spec for one in checks if one.spec and one.row.service_name.lower() == self._destination.lower()]
@@ -298,7 +321,10 @@ class EnvoyProxy(FollowedProxy):
             self._owner.local.exposed_checks.withdraw(self)
 
     def _with_virtual(self, proxy: Json, upstreams: list[Json]) -> list[Json]:
-        """Return the upstreams with virtual addresses, plus each mesh service that intentions let this one call."""
+        """Return a transparent proxy's upstreams, each with its virtual IP address.
+
+        These are `upstreams`, plus every mesh service that intentions allow the proxy's service to call.
+        """
         own, watched = self._destination, self._of_entries
         rules = [one for one in watched.each(Intentions(source=own), _intention) if one.source in (own, "*")]
         rules = [one._replace(action="allow") if one.permissions or one.jwt else one for one in rules]
@@ -396,7 +422,9 @@ class EnvoyProxy(FollowedProxy):
         return tuple(Address(*pair) for pair in dict.fromkeys(pairs))
 
     def _of_ingress(self) -> Iterator[Json]:
-        """Yield a gateway's services as upstreams. If a service is named twice, its first limits apply."""
+        """Yield a gateway's services as upstreams. If a service is listed twice, the limits of the first
+        listing apply.
+        """
         entry = self._own.entry(self.row.kind)
         routes = [route for key, route in sorted(self._own.entries.items()) if key[0] in gateways.ROUTES]
         named = {one["Name"]: one for _, one in reversed(list(gateways.behind(entry, routes)))}

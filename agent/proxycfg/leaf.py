@@ -1,10 +1,12 @@
-"""The cache of leaf certificates for this host's services: signed once, renewed in time, and shared by all callers.
+"""The cache of leaf certificates for this host's services. All callers share a leaf, and it is renewed automatically.
 
-A leaf is cached by (service, token), because the token decides who may have the key. The key is generated here and
-never leaves the host; the servers sign a CSR. A leaf is renewed at a random point between 60 % and 90 % of its
-lifetime, when the active root changes, and when the clock is set to before its start. A leaf that nobody has requested
-since its last renewal is evicted instead. A leaf whose token the servers refuse is evicted at once: nobody could get it
-any more, and it would hold up a CA rotation.
+A leaf is cached by (service, token), because the token decides who may have the private key. The key is generated here
+and never leaves the host; the servers sign a CSR.
+
+A leaf is renewed at a random point between 60 % and 90 % of its lifetime, when the active root changes, and when the
+clock is set back to before the leaf became valid. A leaf that nobody has requested since its last renewal is evicted
+instead. If the servers refuse a leaf's token, the leaf is evicted at once: no caller could fetch it any more, and a CA
+rotation would wait for it to be renewed.
 """
 
 from __future__ import annotations
@@ -43,7 +45,9 @@ log = _log.get("agent.leaf")
 
 @dataclass(frozen=True, slots=True)
 class Leaf:
-    """A certificate chain with its key. `index` grows with each renewal: blocking queries wait for it."""
+    """A leaf certificate chain with its private key. `index`, the index for blocking queries, grows with each
+    renewal.
+    """
 
     service: str
     uri: str
@@ -135,9 +139,10 @@ class Leaves:
         return self._hold(service, token).leaf
 
     def follow(self, service: str, callback: Callable[[], None], *, token: str = "") -> Callable[[], None]:
-        """Keep the leaf renewed and call `callback` after each change. Return a function that stops this.
+        """Keep the leaf of `service` renewed, and call `callback` after each change. Return a function that
+        unsubscribes.
 
-        It also stops, after a last callback, when the token is refused.
+        If the servers refuse the token, `callback` is called one last time and the subscription ends.
         """
         held = self._hold(service, token)
         held.holders += 1
@@ -151,12 +156,15 @@ class Leaves:
         return stop
 
     def failure(self, service: str, *, token: str = "") -> RostraError | None:
-        """Return why a followed leaf is missing, or None if it exists or the first attempt is still running."""
+        """Return the error that prevented signing the leaf of `service`.
+
+        Return None if the leaf exists, has not been requested, or is still being signed for the first time.
+        """
         held = self._held.get((service, token))
         return held.error if held is not None else None
 
     def renew(self, service: str, *, token: str = "") -> None:
-        """Renew the leaf now, because the servers would sign it with different host names."""
+        """Renew the leaf now. Call this when the host names that the servers put into the certificate have changed."""
         held = self._hold(service, token)
         held.is_outdated = True
         held.hurry.set()
@@ -200,7 +208,10 @@ class Leaves:
             held.tell()
 
     async def _keep(self, key: tuple[str, str], held: _Held) -> None:
-        """Sign and renew the leaf until nobody wants it, or until signing fails with no valid leaf and no follower."""
+        """Have the leaf signed, and renew it until it is no longer requested.
+
+        Failures are retried with backoff, unless there is no valid leaf left and no subscriber (see `follow`).
+        """
         delays = backoff(1.0, 60.0)
         while True:
             try:
@@ -239,8 +250,9 @@ class Leaves:
                 return
 
     async def _until_due(self, held: _Held, leaf: Leaf, due_ms: int) -> None:
-        """Sleep until `due_ms`. Return sooner after a root change, or if the clock is set to before the leaf's
-        start.
+        """Sleep until `due_ms`.
+
+        Return sooner if the active root changes, or if the clock is set back to before the leaf became valid.
         """
         begin_s = leaf.valid_after_ms / 1000 if self._now_ms() >= leaf.valid_after_ms else -math.inf
         while not held.is_outdated:

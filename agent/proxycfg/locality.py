@@ -1,7 +1,8 @@
-"""Locality priorities: instances in the caller's zone come first, then those in its region, then all others.
+"""Group endpoints into priorities by locality: first the caller's zone, then its region, then everything else.
 
-An instance's region and zone come from its own `Locality`, else its node's, else those keys of the node's metadata. A
-priority gets all requests while at least half of its instances are healthy. Otherwise it is merged with the next.
+An instance's region and zone come from its own `Locality`, else from its node's `Locality`, else from the keys `region`
+and `zone` of the node's metadata. A priority gets all requests while at least half of its instances are healthy.
+Otherwise it is merged with the next priority.
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ Placed = tuple[int, Endpoint | None]
 
 @dataclass(frozen=True, slots=True)
 class Located:
-    """A function from a subset's rows to `Placed`. `here` holds the caller's region and zone, if it has them."""
+    """A callable that converts an instance's row to its distance from the caller and its endpoint.
+
+    It returns None for an instance outside `subset`. `here` holds the caller's region and zone, if they are set.
+    """
 
     subset: Subset
     here: tuple[tuple[str, str], ...] = ()

@@ -1,7 +1,7 @@
-"""Assign each listener of a sidecar to a proxy, and plan the steps that move it to the other one. No I/O.
+"""Assign each listener of a sidecar to Envoy or to the built-in proxy, and define the steps of a handover. No I/O.
 
-The built-in proxy's snapshot and Envoy's resources are both built from this placement, so they always agree.
-`envoy/handover.py` moves listeners from step to step.
+A placement maps each listener to its current step. The built-in proxy's snapshot and Envoy's resources are both built
+from the same placement, so they always agree. `envoy/handover.py` moves listeners from step to step:
 
     to Envoy:                BUILTIN → OFFERED → ENVOY_JOINS → RELEASED → BUILTIN_DRAINS → (RECONNECTING →) ENVOY
     to the built-in proxy:   ENVOY → BUILTIN_JOINS → ENVOY_DRAINS → BUILTIN
@@ -22,7 +22,7 @@ PUBLIC = "public"
 
 
 class Step(Enum):
-    """The state of one listener in a handover. The values are shown to operators."""
+    """A step in moving one listener between the built-in proxy and Envoy. The values are shown to operators."""
 
     BUILTIN = "the built-in proxy has it"
     OFFERED = "the built-in proxy allows Envoy to listen on its port"
@@ -45,7 +45,9 @@ class Step(Enum):
 
     @property
     def envoy_serves(self) -> bool:
-        """Return whether Envoy needs the listener's routes and clusters. It keeps them while it drains."""
+        """True if Envoy needs the listener's routes and clusters in this step, as it still does while the listener
+        drains.
+        """
         return self not in (Step.BUILTIN, Step.OFFERED)
 
     @property
@@ -75,7 +77,11 @@ Placement = dict[str, Step]
 
 
 def key_of(proxy: Json, listener: Json) -> str:
-    """Return the key of an upstream ("" if it has no address), or PUBLIC if `listener` is `proxy` itself."""
+    """Return the key that identifies a listener in a `Placement`.
+
+    If `listener` is `proxy` itself, the key is PUBLIC. Otherwise `listener` is an upstream, and the key is its local
+    address or socket path, or "" if it has neither.
+    """
     if listener is proxy:
         return PUBLIC
     bind = bind_of(listener)
@@ -83,13 +89,18 @@ def key_of(proxy: Json, listener: Json) -> str:
 
 
 def wanted_by(proxy: Json) -> Placement:
-    """Return the final placement of a sidecar's listeners. `proxy` must include the central defaults."""
+    """Return which proxy should serve each listener of a sidecar, once all handovers are done.
+
+    `proxy` is the registration's proxy configuration, already merged with the defaults from config entries.
+    """
     keyed = ((key_of(proxy, listener), listener) for listener in (proxy, *upstreams_of(proxy)))
     return {key: _wanted(proxy, listener) for key, listener in keyed if key}
 
 
 def step_of(placement: Placement, proxy: Json, listener: Json) -> Step:
-    """Return a listener's current step. A new listener starts at its final step."""
+    """Return a listener's current handover step. A listener that is not in `placement` is new, and needs no
+    handover.
+    """
     return placement.get(key_of(proxy, listener)) or _wanted(proxy, listener)
 
 

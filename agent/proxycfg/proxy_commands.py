@@ -1,7 +1,8 @@
-"""Commands from an agent to its built-in proxies, such as "list your connections", and their reports.
+"""Commands from an agent to its built-in proxies, such as "list your connections", and the proxies' replies.
 
-A proxy has no control port: it long-polls its agent. So a command ends the proxy's wait for a snapshot, and travels in
-a header of that response. The proxy reports in a separate request. During a hot restart, two processes report.
+A proxy has no control port: it long-polls its agent for its configuration snapshot. To deliver a command, the agent
+ends that long poll early and puts the command in a response header. The proxy sends its reply, called a report, in a
+separate request. During a hot restart, both the old and the new process report.
 """
 
 from __future__ import annotations
@@ -35,7 +36,10 @@ class ProxyCommands:
         self._open: _Command | None = None
 
     async def give(self, text: dict[str, object]) -> list[dict[str, Any]] | None:
-        """Send a command. Return the report of each process that took it, or None if one is missing after REPORT_S."""
+        """Send a command to the proxy, and return the report of each process that received it.
+
+        Return None if a report is still missing after REPORT_S.
+        """
         command = _Command(text | {"ID": uuid.uuid4().hex})
         with suppress(TimeoutError):
             async with asyncio.timeout(REPORT_S), nullcontext() if text["End"] else self._looking, self._turn:
@@ -48,7 +52,10 @@ class ProxyCommands:
         return command.reports if command.done.is_set() else None
 
     def is_due(self, last_id: str | None) -> bool:
-        """Return whether a command waits for a process that last ran `last_id` (None: it supports no commands)."""
+        """Return whether there is a command to deliver to a proxy process.
+
+        `last_id` is the ID of the last command that the process ran, or None if the process does not support commands.
+        """
         return last_id is not None and self._open is not None and self._open.text["ID"] != last_id
 
     def take(self, last_id: str | None) -> dict[str, object] | None:

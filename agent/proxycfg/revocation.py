@@ -1,8 +1,9 @@
-"""Track which proxies of this host are closed because the servers refuse a token (ADR 32).
+"""Track which proxies of this host must stop serving ("are closed") because the servers refuse a token (ADR 32).
 
-A proxy learns of intentions through two tokens. The agent watches them with the token of the proxy's registration, and
-the proxy's process presents a token of its own to the agent. If either is refused, a later deny could not reach the
-proxy, so it is closed: `closed_snapshot.py` tells the built-in proxy, `envoy/stream.py` and `envoy/ads.py` tell Envoy.
+Two ACL tokens are needed for intentions to reach a proxy. The agent watches the intentions with the token of the
+proxy's registration, and the proxy's process presents its own token to the agent. If either token is refused, a later
+deny intention could not reach the proxy, so the proxy is closed. `closed_snapshot.py` closes a built-in proxy;
+`envoy/stream.py` and `envoy/ads.py` close an Envoy.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ log = _log.get("agent.revocation")
 
 
 class TokenProblem(NamedTuple):
-    """The reason why a proxy is closed, and the fix that reopens it. Neither contains a secret."""
+    """The reason why a proxy's token is refused, and how an operator can fix that. Neither text contains a secret."""
 
     reason: str
     fix: str
@@ -77,7 +78,11 @@ class Revocations:
             self.compare(service_id)
 
     def problem_of(self, proxy_id: str) -> TokenProblem | None:
-        """Return the problem with the registration's token, else with the token of a user-run process, else None."""
+        """Return why the servers refuse a token of this proxy, or None if they do not.
+
+        The registration's token is checked first. The process's own token is considered only if the user runs the
+        process.
+        """
         service = self.local.services.get(proxy_id)
         is_users = service is not None and not wants_supervision(service)
         return self.closed.get(proxy_id) or (self._process_problems.get(proxy_id) if is_users else None)
@@ -89,11 +94,17 @@ class Revocations:
             self._process_problems.pop(proxy_id, None)
 
     def is_closed_with(self, proxy_id: str, token: str) -> bool:
-        """Return whether the registration's token is refused, and `token` is that token or the process's token."""
+        """Return whether the token of the proxy's registration is refused, and `token` is known to belong to the proxy.
+
+        It belongs to the proxy if it is the registration's token, or the last accepted token of the proxy's process.
+        """
         return proxy_id in self.closed and token in (self._token_of[proxy_id], self._process_tokens.get(proxy_id))
 
     async def must_close(self, proxy_id: str, token: str) -> bool:
-        """Return whether the process that presents `token` must stop serving. False while the servers cannot say."""
+        """Return whether the proxy process that presents `token` must stop serving.
+
+        If the servers cannot be asked about the token, return False, unless they are already known to refuse it.
+        """
         if self.is_closed_with(proxy_id, token):
             return True
         if (state := await self.watches.ask(token)) is None:

@@ -1,8 +1,9 @@
-"""Build each proxy's snapshot (`connect_proxy/snapshot.py`), keep it current, and serve it with its hash.
+"""Build each proxy's configuration snapshot (`connect_proxy/snapshot.py`), keep it current, and serve it.
 
-A snapshot is built from watches that the whole host shares: CA roots, the destination's intentions, the queries of
-`upstreams.py`, and the leaf from `leaf.py`. Any change rebuilds it in the same iteration of the event loop, so the
-proxy learns of a deny at once. A proxy whose token is refused has no snapshot: see `revocation.py`.
+A snapshot is built from watches that the whole host shares: the CA roots, the intentions for the proxy's service, the
+queries of `upstreams.py`, and the leaf certificate from `leaf.py`. Any change rebuilds the snapshot without a delay, so
+that a new deny intention reaches the proxy at once. A proxy whose token is refused has no snapshot: see
+`revocation.py`.
 """
 
 from __future__ import annotations
@@ -70,9 +71,10 @@ log = _log.get("agent.proxycfg")
 
 
 def rule_of(row: Row) -> Rule | None:
-    """Convert an intention to a snapshot rule. Return None for a source that no certificate can name.
+    """Convert an intention to a snapshot rule, or return None if its source is too long or not printable.
 
-    Otherwise the author of one invalid intention could keep all others from reaching the proxies.
+    No certificate can name such a source. Its rule would make the snapshot invalid, so that one bad intention would
+    keep all other intentions from reaching the proxies.
     """
     i = read_row(IntentionRow, row)
     if len(i.source) > NAME_CHARS_MAX or not i.source.isprintable():
@@ -157,7 +159,10 @@ class FollowedProxy:
         self._wake()
 
     async def wait(self, known_hash: str | None, deadline: float, last_order: str | None) -> None:
-        """Wait until the hash differs from `known_hash`, a command is due, the proxy is closed, or `deadline`."""
+        """Wait until the snapshot's hash differs from `known_hash`, or until `deadline`.
+
+        Also return when there is a command to deliver to the proxy, or when `close` is called.
+        """
         while not self.closed and (
             self.served is None or (self.served.hash == known_hash and not self.commands.is_due(last_order))
         ):
@@ -179,7 +184,10 @@ class FollowedProxy:
         return self._resolved.telemetry if self._resolved else Policy()
 
     def is_of(self, service: LocalService | None) -> bool:
-        """Return whether `service` has the registration, token and allowed targets that this was created with."""
+        """Return whether this object is still valid for `service`.
+
+        It is valid while the registration, its token and the networks that the proxy may connect to are unchanged.
+        """
         now = (service.row, self._owner.token_of(service), self._owner.targets) if service is not None else None
         return now == (self.row, self.token, self.targets)
 
@@ -228,7 +236,11 @@ class FollowedProxy:
                 tell()
 
     def _ask(self) -> _Answers | None:
-        """Gather the query results, or None if one is missing. Stale upstreams are reused, so a deny never waits."""
+        """Return the query results that the snapshot is built from, or None if a result is missing.
+
+        While upstream queries are pending, the previous endpoints are reused, so that a new deny intention reaches the
+        proxy without delay.
+        """
         watched, query = self._watched, IntentionsFor(self._destination)
         own = watched.gather(lambda: (watched.rows(Roots()), watched.each(query, rule_of)))
         if own is None or "" not in own[0]:
@@ -240,7 +252,10 @@ class FollowedProxy:
         return _Answers(*own, self._resolved) if self._resolved else None
 
     def _resolve(self, trust_domain: str) -> Resolved:
-        """Apply config entries and resolve the upstreams. Names in one result may start further watches."""
+        """Apply config entries to the registration, and resolve its upstreams.
+
+        This starts more watches when a result refers to another service, such as a failover target.
+        """
         # Only a proxy stored by an earlier release can exceed this. Refuse it before opening a watch per upstream.
         if not self._is_divided and (count := len(upstreams_of(self.row.proxy or {}))) > UPSTREAMS_MAX:
             raise SnapshotError(f"has {count} entries; the limit is {UPSTREAMS_MAX}", "Upstreams")
@@ -262,7 +277,10 @@ class FollowedProxy:
         return policy_of(self._destination, lambda key: next(iter(entries_in(rows(ConfigEntries(*key))).values()), {}))
 
     def _make(self) -> Served | None:
-        """Build the snapshot. Return None while a result, the CA or the leaf is missing; its arrival rebuilds."""
+        """Build the snapshot, or return None while a query result, the CA or the leaf certificate is missing.
+
+        The arrival of the missing part triggers another build.
+        """
         answers = self._ask()
         leaf = self.leaf()
         if answers is None or leaf is None:
@@ -376,7 +394,11 @@ class ProxyConfigs:
         return self._local.services
 
     def divide(self, has_envoy: bool) -> None:
-        """Set whether Envoy is usable. If so, snapshots omit Envoy's listeners: see `registration/proxy_choice.py`."""
+        """Set whether this host has a usable Envoy.
+
+        If it has, the built-in proxy's snapshots omit the listeners that Envoy serves: see
+        `registration/proxy_choice.py`.
+        """
         if has_envoy != self.has_envoy:
             self.has_envoy = has_envoy
             for proxy_id in list(self._proxies):
@@ -388,9 +410,10 @@ class ProxyConfigs:
     async def wait(
         self, proxy_id: str, known_hash: str | None = None, timeout_s: float = 10.0, last_order: str | None = None
     ) -> Served:
-        """Return the snapshot once its hash differs from `known_hash`, a command is due, or `timeout_s` has passed.
+        """Return the proxy's snapshot once its hash differs from `known_hash`, or after `timeout_s`.
 
-        Raises NotFound, BadRequest, Timeout, or the error that prevented the leaf or a query.
+        Also return early if there is a command to deliver to the proxy. Raises NotFound, BadRequest or Timeout, or the
+        error of a failed query or a failed request for the leaf certificate.
         """
         deadline = asyncio.get_running_loop().time() + timeout_s
         while True:
@@ -418,14 +441,19 @@ class ProxyConfigs:
                 self._held[proxy_id], self._used[proxy_id] = holder, (used_hash, placement)
 
     def uses_placement(self, proxy_id: str) -> bool:
-        """Return whether the built-in proxy has acknowledged a snapshot that was built from the current placement."""
+        """Return whether the built-in proxy has acknowledged a snapshot with the current handover step of every
+        listener.
+        """
         proxy, (used_hash, placement) = self._proxies.get(proxy_id), self._used.get(proxy_id, ("", {}))
         if proxy is not None and proxy.served is not None and proxy.served.hash == used_hash:
             placement = proxy.served.placement  # not every step changes the snapshot
         return placement == self.placement_of(proxy_id)
 
     def held_by(self, proxy_id: str) -> Holder | None:
-        """Return the CA state that the proxy last acknowledged, or None if no process has received its snapshot."""
+        """Return the CA roots and the leaf's issuer that the proxy last acknowledged.
+
+        Return None if no process has received the proxy's snapshot.
+        """
         if (proxy := self._proxies.get(proxy_id)) and proxy.leaf() is None:
             return Holder(proxy_id)
         return self._held.get(proxy_id, Holder(proxy_id) if proxy_id in self._sent else None)
@@ -480,7 +508,7 @@ class ProxyConfigs:
         return proxy
 
     def _compare(self, proxy_ids: Iterable[str]) -> None:
-        """End the watches of those proxies that were deregistered or registered differently."""
+        """End the watches of each of `proxy_ids` that was deregistered, or whose registration has changed."""
         for proxy_id in proxy_ids:
             self.revocations.compare(proxy_id)
             service = self._local.services.get(proxy_id)

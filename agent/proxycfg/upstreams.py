@@ -1,8 +1,10 @@
 """Resolve an upstream to the endpoints that its proxy dials: central defaults, discovery chain, subsets, failover.
 
-The built-in proxy relays TCP, so its chains are compiled without routers and splitters. The agent does the failover, by
-catalog health: the proxy gets the first target that has a healthy instance. An upstream's config entries are written by
-its owner, so nothing in them may prevent the caller's snapshot from being built.
+The built-in proxy only relays TCP, so its discovery chains are compiled without routers and splitters. The agent
+performs failover for it, based on catalog health: the proxy gets the first target that has a healthy instance.
+
+An upstream's config entries are written by the owner of the upstream service, not by the caller. An error in them must
+therefore never prevent the caller's snapshot from being built.
 """
 
 from __future__ import annotations
@@ -64,7 +66,7 @@ _limited = _log.RateLimited(_log.get("agent.proxycfg"), 60.0)
 
 
 class Instance(NamedTuple):
-    """An endpoint with its cached JSON. There are many, and a change leaves most of them the same."""
+    """An endpoint with its cached JSON, so that rebuilding a snapshot does not encode unchanged endpoints again."""
 
     endpoint: Endpoint
     encoded: orjson.Fragment
@@ -72,7 +74,10 @@ class Instance(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Subset:
-    """A function from the rows of a subset to instances. If `port` is set, a proxy must serve that named port."""
+    """A callable that converts a catalog row to an `Instance`, or to None if it is unhealthy or outside the subset.
+
+    If `port` is set, the subset has only the instances whose proxy serves that named port.
+    """
 
     filter: str = ""
     only_passing: bool = True
@@ -134,9 +139,11 @@ def endpoint_of(row: Row, only_passing: bool = True) -> Endpoint | None:
 
 
 class Source(NamedTuple):
-    """The service of an upstream with its entries, and the named port and prepared query that narrow it.
+    """The inputs of an upstream's discovery chain: the service, its config entries, and any named port or prepared
+    query.
 
-    Entries do not apply to a prepared query, as in Consul. `query` is None while no query has that name.
+    As in Consul, config entries do not apply to a prepared query. If `is_query` is true and `query` is None, the
+    prepared query that the upstream names does not exist.
     """
 
     service: str
@@ -160,7 +167,9 @@ def entries_in(rows: Mapping[Key, Row]) -> dict[EntryKey, Json]:
 
 
 def upstreams_of(proxy: Json) -> list[Json]:
-    """Its upstreams, without those that only repeat central settings."""
+    """Return the upstreams of `proxy`, except those that only carry settings from config entries and have no
+    listener.
+    """
     return [u for u in proxy.get("upstreams") or () if has_listener(u) or not u.get("centrally_configured")]
 
 
@@ -254,7 +263,8 @@ def resolve(given: Json, watched: WatchSet, here: Options) -> tuple[Upstream, tu
 def instances_of(target: Json, watched: WatchSet) -> tuple[ConnectInstances | GatewayInstances, Subset]:
     """Return the query for the instances of a chain's target, and the subset that filters its rows.
 
-    Terminating gateways stand in for a service that has no instance in the mesh. They apply its subsets themselves.
+    If the service has no instance in the mesh, return the query for its terminating gateways instead. Their rows are
+    not filtered, because a gateway applies the service's subsets itself.
     """
     own, outside = ConnectInstances(target["Service"]), GatewayInstances(target["Service"])
     port = target.get("Port", "")
@@ -266,7 +276,9 @@ def instances_of(target: Json, watched: WatchSet) -> tuple[ConnectInstances | Ga
 
 
 def whole_in(config: object, key: str, default: int = 0, most: int = 2**32 - 1) -> int:
-    """Read a non-negative integer from an unvalidated config map: `default` if invalid, and at most `most`."""
+    """Read a non-negative integer from an unvalidated config map, capped at `most`. Return `default` if it is
+    invalid.
+    """
     value = _value(config, key)
     return int(min(value, most)) if type(value) in (int, float) and value >= 0 else default
 

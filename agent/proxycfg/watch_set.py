@@ -1,8 +1,9 @@
-"""A dynamic set of watches from which one value is computed, only when all of them have a result.
+"""Compute a value from the results of several queries, and watch those queries for changes.
 
-The function that computes the value reads its queries each time, and one result may lead to another query. Each query
-is a watch that the whole host shares (`agent/cluster/cache.py`). A watch that the function no longer reads is ended.
-While any watch lacks a result there is no value, so no value mixes old results with new ones.
+The function that computes the value asks a `WatchSet` for each query that it needs, and which queries it needs may
+depend on earlier results. The set subscribes to a host-wide shared watch for each query (`agent/cluster/cache.py`), and
+unsubscribes when the function no longer asks for that query. No value is returned until every query has a result, so a
+value is never based on partial results.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ T = TypeVar("T")
 
 
 class WatchSet:
-    """The watches behind one computed value. `changed` is called when the value may have changed."""
+    """The watches on the queries that one value is computed from. `changed` is called when a result changes."""
 
     def __init__(self, results: Results, changed: Callable[[], None], *, token: str = "") -> None:
         self._results = results
@@ -136,7 +137,10 @@ class _Watch:
         return isinstance(self.live.error, BadRequest | Denied)
 
     def make(self, make: Callable[[Row], object], room: int, until: float) -> int:
-        """Convert up to `room` new rows and return the room left. If that is 0, some rows may be unconverted."""
+        """Apply `make` to at most `room` new or changed rows, stopping early at the thread CPU time `until`.
+
+        Return how much of `room` is left. If that is 0, some rows may still need converting.
+        """
         live = self.live
         if self._version == live.version:
             return room
