@@ -1,4 +1,7 @@
-"""`python -P -m rostra.server -lifeline-fd N`: the server process, as a child of the agent."""
+"""The entry point of the server process, which the agent starts with `python -P -m rostra.server -lifeline-fd N`.
+
+N is the file descriptor of the lifeline: a socket to the agent, whose closing makes the server stop.
+"""
 
 from rostra.runtime import tuning
 

@@ -1,9 +1,12 @@
-"""The server process: builds one server from its settings, in dependency order, and stops it in reverse.
+"""The server process: builds one server from its settings, in dependency order, and stops its parts in reverse order.
 
-    data directory, identity, listeners  →  bootstrap or admission  →  Raft log and state  →  duties
+    data directory, identity, listeners  →  bootstrap or admission  →  Raft log and state  →  background tasks
 
-Exit status 70 is a fail-stop after a disk, log or apply error; restart the server. 78 means that the data is damaged,
-too new or another node's; do not restart it. 1 means that it cannot start, for example because a port is in use.
+Exit statuses:
+
+- 70: a fail-stop after an error of the disk, the Raft log or the state machine. Restart the server.
+- 78: the data directory is damaged, was written by a newer version, or belongs to another node. Do not restart.
+- 1: the server cannot start, for example because a port is in use.
 """
 
 from __future__ import annotations
@@ -115,7 +118,9 @@ class Server:
     def __init__(
         self, settings: ServerSettings, stop: Callable[[], None], *, exit: Callable[[int], object] = os._exit
     ) -> None:
-        """Take `stop`, which requests a graceful stop, and `exit`, which ends the process at once with a status."""
+        """Prepare a server. `stop` requests a graceful stop, and `exit` ends the process at once with an exit
+        status.
+        """
         self.settings = settings
         self._stop, self._exit = stop, exit
         self._tasks = Tasks("server", on_crash=self._crashed)
@@ -327,7 +332,9 @@ class Server:
             shutil.rmtree(self._temporary, ignore_errors=True)
 
     def _check_identity(self, directory: Path) -> None:
-        """Raise unless the node id, the name and the Raft data are those that the other servers know this server by."""
+        """Raise if the configured node ID or name differs from the one in the data directory, or if the Raft data is
+        unusable.
+        """
         s = self.settings
         for path in peers_files(directory):
             raise UnusableData(
@@ -407,14 +414,19 @@ class Server:
     # -- notes of this life -----------------------------------------------------------------------------------------
 
     def _note_start(self) -> None:
-        """Record a new incarnation, before any Raft message is sent. Raises OSError."""
+        """Record this start of the server in its data directory, before any Raft message is sent. Raises OSError.
+
+        The record of starts is used to detect a server that runs on an outdated copy of its data.
+        """
         s, identity = self.settings, self._identity
         self._incarnation.begin(self._cluster_id, identity.node_id, s.node_name, identity.key_hash)
         self._bootstrap.note_started()
 
     def _note_place(self, place: Position) -> None:
-        """Record in the background that the journal is on disk up to a position. Only the newest pending one is
-        written.
+        """Record in the background how far the Raft log has been written to disk, so that a restart can detect lost
+        entries.
+
+        If several positions arrive during one write, only the newest is recorded.
         """
         is_noting, self._place = self._place is not None, place
         if not is_noting and not self._tasks.stopped:
@@ -506,7 +518,7 @@ class Server:
     # -- who the servers are ------------------------------------------------------------------------------------
 
     def _members_changed(self, members: Members) -> None:
-        """Follow a new Raft configuration."""
+        """Update the connections to other servers after the Raft configuration has changed."""
         if self._tasks.stopped:
             return
         me = self._identity.node_id
@@ -516,9 +528,10 @@ class Server:
         self._follow_servers()
 
     def _introduce(self, members: Members) -> None:
-        """Accept Raft messages from the servers that a peer has introduced.
+        """Accept Raft messages from `members`, which another server has reported as the cluster's current servers.
 
-        Only the Raft log changes the configuration, but the leader may be a server that this log does not list yet.
+        This does not change the Raft configuration, which comes only from the Raft log. It is needed because this
+        server's log may be too old to list the current leader.
         """
         for member in members:
             self._peers.hear_say(member.id, member.host, member.port)
@@ -565,7 +578,11 @@ class Server:
                 self._agents.close_all_displaced(self.node.store.tables.members.rows)
 
     def _follow_join_tokens(self) -> None:
-        """Make TLS accept the current join tokens, and recently expired ones so that their holders can be told why."""
+        """Make the TLS listener accept the current join tokens.
+
+        Recently expired tokens also pass the handshake, so that a node with such a token can be told that it has
+        expired.
+        """
         since_ms, rows = self.node.wall_ms() - EXPIRED_JOIN_TOKEN_MS, self.node.store.tables.join_tokens.rows.values()
         cas = "".join(row.ca_pem for row in rows if row.expires_ms > since_ms)
         is_following, self._pending_cas = self._pending_cas is not None, cas
@@ -624,7 +641,9 @@ class Server:
         ]
 
     def learn(self, addresses: list[str]) -> bool:
-        """Record discovered server addresses. Return whether more addresses would help."""
+        """Record discovered server addresses. Return whether discovery should continue, because servers are still
+        missing.
+        """
         self._found = list(dict.fromkeys([*addresses, *self._found]))[:FOUND_MAX]
         return self._rediscovery is None or self._rediscovery.misses_others()
 
@@ -696,7 +715,11 @@ def run(
     ready: Callable[[dict[str, object]], None],
     watch: Callable[[Callable[[], object]], object] | None,
 ) -> int:
-    """Run a server until SIGTERM, SIGINT (unless it is a child) or the end of the lifeline. Return the exit status."""
+    """Run a server until it is told to stop, and return the exit status.
+
+    SIGTERM always stops it. As the agent's child, it also stops when `watch` reports that the agent is gone. If `watch`
+    is None, SIGINT stops it too. `ready` is called with the readiness message or the startup error.
+    """
     import uvloop
 
     logging.configure(settings.log_level, as_json=settings.log_json)
@@ -733,7 +756,9 @@ def run(
 
 
 def main_child() -> NoReturn:
-    """Run as the agent's child: receive the settings over the lifeline, and report readiness on it."""
+    """Run as the agent's child process. The settings arrive, and readiness is reported, on the lifeline socket to the
+    agent.
+    """
     from rostra.runtime.lifeline import FLAG, Lifeline, LifelineClosed
 
     lifeline = Lifeline(int(sys.argv[sys.argv.index(FLAG) + 1]))

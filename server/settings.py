@@ -1,4 +1,4 @@
-"""The settings of a server process, from flags or from the agent that spawns it (as msgpack, over the lifeline)."""
+"""The settings of a server process. They come from flags, or as msgpack over a socket from the agent that spawns it."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from rostra.wire.errors import BadRequest
 
 @dataclass(frozen=True, slots=True)
 class ServerSettings:
-    """The settings of one server. Times are in seconds. `secrets` are base64, as in `encrypt`, and are never logged or
-    passed as arguments.
+    """The settings of one server. Times are in seconds.
+
+    `secrets` are the cluster secrets in base64, as in `encrypt`. They are never logged or passed on a command line.
     """
 
     node_name: str

@@ -1,8 +1,8 @@
 """Resolves ACL tokens to authorizers, using the tokens, roles and policies in this server's state.
 
-`TokenAuthorizers` is consulted for every read, write and RPC method. It caches each result until a token, or a role or
-policy in use, changes, so a revocation applies to the next request. Tokens with equal rules share one
-`PolicyAuthorizer`.
+`TokenAuthorizers` is consulted for every read, write and RPC method, so it caches the authorizers. The cache is cleared
+whenever a token changes, or a role or policy that is in use, so a revocation applies to the next request. Tokens with
+equal rules share one `PolicyAuthorizer`.
 """
 
 from __future__ import annotations
@@ -137,7 +137,9 @@ class TokenAuthorizers:
         return row
 
     def accessor(self, caller: Caller) -> str:
-        """Return the AccessorID of the caller's token, which must have just been resolved."""
+        """Return the AccessorID of the caller's token from the cache, or "". Call this right after resolving
+        the token.
+        """
         known = self._known.get(caller.token)
         return known[2] if known is not None else ""
 

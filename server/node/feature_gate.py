@@ -1,8 +1,9 @@
-"""The cluster's feature level, which keeps commands out of the Raft log until every server can apply them.
+"""The cluster's feature level, which keeps new kinds of commands out of the Raft log until every server can apply them.
 
-The leader calls `raise_it` as a duty and `check` before it appends a command. Every server calls `refusal` when another
-server connects. All three depend only on the Raft configuration, the servers' hellos and the current feature level, so
-any server can explain why a feature is not available yet.
+Each version supports features up to some level, and a server announces that level when it connects to another. The
+leader calls `raise_it` periodically, and `check` before it appends a command. Every server calls `refusal` to turn away
+servers that are too old. These methods depend only on the Raft configuration, the announced levels and the cluster's
+current level, so any server can explain why a feature is not available yet.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ log = get("level")
 
 
 class Announced(NamedTuple):
-    """The feature level that a server announces. 0 means that it is unreachable, and may return as any version."""
+    """The version and feature level that a server announces.
+
+    Level 0 means that the server is unreachable, so nothing is known about the version that it will run next.
+    """
 
     name: str
     version: str
@@ -70,8 +74,9 @@ class ClusterLevel:
         return sorted(found)
 
     async def raise_it(self) -> None:
-        """Raise the feature level to the highest that all servers support. Runs on the leader, and raises as a write
-        does.
+        """Raise the cluster's feature level to the highest that all servers support.
+
+        Runs on the leader. Raises RostraError if the write fails.
         """
         common, before = self._common(), self.in_force
         if common > before and common >= RaiseLevel.since:
@@ -108,7 +113,7 @@ class ClusterLevel:
         return "; ".join(reasons) or "all servers support it, and the leader is about to raise the feature level"
 
     def refusal(self, name: str, version: str, level: int) -> str:
-        """Return why a server with this version and feature level cannot take part in the cluster, or ""."""
+        """Return why a server with this version and feature level is too old for the cluster, or "" if it is not."""
         if level >= self.in_force:
             return ""
         if level < FIRST_LEVEL and self.in_force == FIRST_LEVEL:

@@ -3,10 +3,11 @@
 All forwarding goes through one `Forwarder`. `Forwarder.route` decides where a request is sent. The three kinds of
 request differ in how they are retried:
 
-- A write (`Write`) is retried under the same origin, which the state machine deduplicates. If any attempt may have been
-  applied, the write's outcome stays unknown until a later attempt returns a result.
+- A write (`Write`) is retried with the same client ID and sequence number (its `Origin`), so the state machine applies
+  it only once. If an attempt may have been applied, the outcome stays unknown until a later attempt returns a result.
 - An RPC method (`Forwarder.call`) must be idempotent. Its outcome is unknown if the last attempt got no response.
-- A read barrier (`Forwarder.catch_up`) changes nothing, so its outcome is never unknown.
+- A read barrier (`Forwarder.catch_up`) waits until this server has applied the leader's read index. It changes
+  nothing, so its outcome is never unknown.
 
 NoLeader means "not done", and Timeout means "outcome unknown".
 """
@@ -182,7 +183,11 @@ class Forwarder:
         remotely: Callable[[RpcClient], Awaitable[T]],
         give_up: Callable[[bool], RostraError],
     ) -> T:
-        """Retry a request until it succeeds. At the deadline, raise `give_up(the last outcome is unknown)`."""
+        """Retry a request until it succeeds or the deadline passes.
+
+        At the deadline, raise `give_up(is_unknown)`, where `is_unknown` says whether the last attempt may have taken
+        effect.
+        """
         while True:
             is_unknown = False
             try:
@@ -202,7 +207,9 @@ class Forwarder:
                     await self._leader_changed.wait()
 
     async def _while_leader(self, call: asyncio.Future[T], deadline: float) -> T:
-        """Return the leader's response. Raises NoLeader once the leader changes: the old one may never respond."""
+        """Await a call to the leader. Raises NoLeader at the deadline or on a leader change: the old leader may never
+        respond.
+        """
         node = self._node
         leader_id = node.leader_id
         try:
@@ -276,7 +283,11 @@ class Write:
         caller: Caller | None,
         hold_s: float = HOLD_S,
     ) -> None:
-        """Take an origin that `origin_in` (rpc/arguments.py) accepts. The caller is None for a server's own write."""
+        """Prepare a write. `origin` identifies it for deduplication, and must be valid (see `origin_in` in
+        rpc/arguments.py).
+
+        `caller` is None for a server's own write. `hold_s` limits how long the write is retried.
+        """
         self._node = node
         self.origin, self.kind, self.args = origin, kind, args
         self.actor, self.source, self.caller = actor, source, caller
@@ -363,7 +374,9 @@ class Write:
         self.failed(Timeout(UNKNOWN) if self.is_unknown else NoLeader(reason))
 
     def retry(self) -> None:
-        """Make another attempt, unless the current leader is still working on one. Fail at the deadline."""
+        """Send the write again, unless an attempt is still pending at the current leader. Fail the write at its
+        deadline.
+        """
         node = self._node
         if self._call is not None:
             if node.clock() < self.deadline and node.leader_id == self._sent_to:
@@ -388,7 +401,7 @@ class AwaitedWrite(Write):
     __slots__ = ("_future",)
 
     def start(self) -> asyncio.Future[object]:
-        """Submit the write and return that future."""
+        """Submit the write, and return a future for its value or error."""
         self._future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         self.submit()
         return self._future
@@ -407,5 +420,8 @@ class AwaitedWrite(Write):
 
 
 def on_behalf_of(caller: Caller | None, server: RpcClient) -> tuple[object, ...]:
-    """Return the trailing caller argument of a request to another server; empty below feature level 2."""
+    """Return the trailing arguments that identify the original caller in a request that is forwarded to `server`.
+
+    The result is empty if `server` is below feature level 2 and so does not accept the argument.
+    """
     return () if server.level < 2 else (None if caller is None else caller.packed(),)

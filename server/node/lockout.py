@@ -39,7 +39,8 @@ CAN_LOCK_OUT = frozenset(
 def check_lockout(command: Command[object], accessor: str, tables: Tables, datacenter: str, now_ms: int) -> None:
     """Raise BadRequest if the command deletes the caller's token, or leaves no unexpired token with `acl:write`.
 
-    `accessor` is the caller's. Other tokens are examined only if the command takes the permission from the caller.
+    `accessor` identifies the caller's token. Other tokens are examined only if the command takes `acl:write` away from
+    that token.
     """
     own = tables.tokens.get(accessor)
     if own is None:

@@ -1,8 +1,9 @@
-"""One server's Raft log and state store, and the three operations on them: writes, reads and read barriers.
+"""One server's Raft log and state store, with the operations on them: writes, reads and read barriers.
 
-This module builds log entries and handles barriers and lock-delay for all commands and queries. `rpc/dispatch.py`
-brings requests in, `forwarding.py` takes them to the leader, `raft/` makes entries durable, and `state/` applies them.
-Everything runs on one event loop, so no step may take longer than 2 ms.
+A read barrier waits until the local state is as fresh as a consistency mode requires. This module also builds the Raft
+log entries and tracks lock-delays. `rpc/dispatch.py` brings requests in, `forwarding.py` takes them to the leader,
+`raft/` makes entries durable, and `state/` applies them. Everything runs on one event loop, so no step may take longer
+than 2 ms.
 """
 
 from __future__ import annotations
@@ -83,11 +84,13 @@ class ServerNode:
         store: Store | None = None,
         on_outdated: Callable[[], object] = lambda: None,
     ) -> None:
-        """Create a node without a Raft log.
+        """Create the node. Its `raft` is None until the server has started its Raft log.
 
-        `clock` returns monotonic seconds, `wall` the time for log entries, and `client_id` identifies this process for
-        deduplication. `authorize` resolves a caller's token, `who` names it in errors, and `accessor` in log entries.
-        For `acl_reset` and `seal_secret`, see the `Leader` protocol.
+        `clock` returns monotonic seconds, and `wall` returns Unix time for log entries. `client_id` identifies this
+        process when its writes are deduplicated. Three functions take a caller: `authorize` returns the authorizer of
+        its token, `who` describes the token for error messages, and `accessor` returns the AccessorID for log entries.
+        `acl_reset` returns the index in the ACL bootstrap reset file. `on_outdated` must end the process; it is called
+        if this version cannot apply a log entry.
         """
         self._authorize, self._who, self._accessor, self._spawn = authorize, who, accessor, spawn
         self.acl_reset = acl_reset
@@ -142,7 +145,9 @@ class ServerNode:
         self.seal_secret = seal
 
     def subscribe(self, subscriber: Callable[[Effects], None]) -> None:
-        """Call `subscriber` with the effects of every applied batch of commands."""
+        """Call `subscriber` after each applied batch of commands with the events that they caused, such as a revoked
+        key.
+        """
         self._subscribers.append(subscriber)
 
     def _publish(self, effects: Effects) -> None:
@@ -152,7 +157,9 @@ class ServerNode:
     # -- the log calls ----------------------------------------------------------------------------------------
 
     def apply(self, entries: Sequence[bytes]) -> list[Result]:
-        """Apply one Raft entry's commands in order; called by the log, also for what it replays at the start."""
+        """Apply the commands of one Raft entry in order. The Raft log calls this, including during its replay at
+        startup.
+        """
         began_ns = time.monotonic_ns() if self.spans.waiting else 0
         try:
             results, touches, effects = self.store.apply_all(entries)
@@ -176,8 +183,9 @@ class ServerNode:
         return results
 
     def capture(self) -> Iterator[bytes | None]:
-        """Yield the chunks of a snapshot (`state/snapshot.py`). None means that the Raft log must not apply anything
-        yet.
+        """Yield the chunks of a Raft snapshot (`state/snapshot.py`).
+
+        While this yields None, the state is still being copied, and the Raft log must not apply any entry.
         """
         return self.store.capture()
 
@@ -287,7 +295,9 @@ class ServerNode:
             ) from None
 
     def set_audit_caller(self, caller: Caller | None) -> None:
-        """Attribute the later writes of this task to a caller, whose token `can` must have just resolved."""
+        """Attribute the current task's later writes to `caller` in the audit log. Call this right after
+        `can(caller)`.
+        """
         _acting_for.set(self._accessor(caller) if caller is not None else "")
 
     def check_query(self, query: Query[object], caller: Caller | None) -> Authorizer:
@@ -320,11 +330,16 @@ class ServerNode:
         caller: Caller | None = None,
         hold_s: float = HOLD_S,
     ) -> Any:
-        """Apply a command at most once per origin, and return its value. Raises the errors that `Write` documents."""
+        """Apply a command through the leader, and return its value. Raises the errors that `Write` documents.
+
+        `origin` has a client ID and a sequence number, so that a retried command is applied at most once.
+        """
         return await AwaitedWrite(self, origin, kind, args, actor, source, caller, hold_s).start()
 
     async def own_write(self, command: Command[Result_co], *, hold_s: float = HOLD_S) -> Result_co:
-        """Apply a command on this server's own behalf, for example for a leader duty or an enrolment."""
+        """Apply a command that this server itself issues, for example to enrol a node, and return its value. ACLs do
+        not apply.
+        """
         self._sequence += 1
         sequence = self._sequence
         self._outstanding[sequence] = None
@@ -340,7 +355,7 @@ class ServerNode:
             del self._outstanding[sequence]
 
     async def deregister(self, name: str, node_id: str) -> None:
-        """Remove a node from the catalog, unless its name there belongs to another node id."""
+        """Remove the node `name` from the catalog, unless the catalog lists that name with a different node ID."""
         tables = self.store.tables
         listed = tables.nodes.get(tables.node_name(name))
         if listed is not None and listed.id in ("", node_id):
@@ -487,10 +502,10 @@ class ServerNode:
 
 
 async def _free(tables: Tables) -> None:
-    """Free a replaced state gradually, after a delay that lets running queries finish.
+    """Free the tables of a replaced state gradually, after a delay that lets running queries finish.
 
-    Its parts form reference cycles, which the server process rarely collects. Freeing a million rows at once would
-    block the event loop for 0.1 s.
+    The tables form reference cycles, and the server process rarely runs the garbage collector, so they must be emptied
+    explicitly. Freeing a million rows at once would block the event loop for 0.1 s.
     """
     await asyncio.sleep(FREED_AFTER_S)
     for part in (*(table.rows for table in tables.all), *vars(tables).values()):
@@ -515,6 +530,8 @@ class Loading:
         self._loader.feed(chunk)
 
     def finish(self) -> Callable[[], None]:
-        """Return the quick final step that swaps the states. Raises ValueError if the snapshot is truncated."""
+        """Return a function that quickly replaces the server's state with the loaded one. Raises ValueError if chunks
+        are missing.
+        """
         self._loader.finish()
         return lambda: self._node.adopt(self._loader)

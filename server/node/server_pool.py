@@ -1,9 +1,10 @@
-"""Connections from this server to each other server: one for Raft (dialled by the higher id) and one for RPC.
+"""This server's connections to each other server: one for Raft (dialled by the server with the higher ID) and one for
+RPC.
 
-Every connection uses mTLS, and the peer must present the key in the Raft configuration. A peer that is down is retried
-with a short backoff. A peer that misses a ping is dropped, because a network partition closes no connection. A peer may
-have moved, so this server first tries the address that it was last heard from, then one that another server reported,
-and then the configured one.
+Every connection uses mTLS, and the peer must present the key that the Raft configuration has for it. A peer that is
+down is retried with a short backoff. A connection is closed if a ping gets no response, because a network partition
+would leave it open. A peer's address may have changed, so this server first tries the address that the peer was last
+heard from, then an address that another server reported, and then the address in the Raft configuration.
 """
 
 from __future__ import annotations
@@ -110,7 +111,9 @@ class Peers:
         spawn: Callable[..., asyncio.Task[object]],
         refusal: Callable[[str, str, int], str] = lambda name, version, level: "",
     ) -> None:
-        """Take `refusal(name, version, level)`, which returns why a server's version is incompatible, or ""."""
+        """Create an empty pool. `refusal(name, version, level)` returns why a server's version is incompatible,
+        or "".
+        """
         self._refusal = refusal
         self._me, self._context, self._about, self._spawn = me, context, about, spawn
         self._members: dict[str, Member] = {}
@@ -151,7 +154,10 @@ class Peers:
             self._hints.pop(server_id, None)
 
     def hear_say(self, server_id: str, host: str, port: int) -> None:
-        """Record a server's address as reported by another server. It may be outdated, so it never replaces a hint."""
+        """Record a server's address as reported by a third server.
+
+        The report may be outdated, so an address that this server has observed itself (see `hint`) is tried first.
+        """
         member = self._members.get(server_id)
         if member is not None and (member.host, member.port) != (host, port):
             self._hearsay[server_id] = (host, port)
@@ -161,7 +167,9 @@ class Peers:
         return self._hints.get(member.id, (member.host, member.port))
 
     def has_server(self, host: str) -> bool:
-        """Return whether another server has this address. That does not authenticate a connection from it."""
+        """Return whether `host` is the address of another server. This does not authenticate connections from that
+        address.
+        """
         return any(self.where(member)[0] == host for member in self._members.values())
 
     async def dial_raft(self, member: Member) -> FrameConnection:

@@ -1,7 +1,7 @@
-"""Measures how long the leader takes to commit and apply traced writes.
+"""Measures how long the leader takes to commit and apply writes that are part of a distributed trace.
 
-The server process does not connect to a collector. It reports to its host's agent while that agent listens, and records
-nothing otherwise.
+The server process does not connect to a trace collector. It streams the timings to the agent on its host, and records
+nothing while that agent is not subscribed.
 """
 
 from __future__ import annotations
@@ -15,8 +15,10 @@ WAITING_MAX = 1024
 
 
 class Spans:
-    """The traced writes in flight. Listeners get JSON lines: [traceparent, kind, start, commit time, apply time], in
-    ns.
+    """The traced writes that are proposed but not applied yet.
+
+    When a write is applied, each listener gets a JSON line: [traceparent, command kind, start time, commit duration,
+    apply duration], with times in nanoseconds.
     """
 
     def __init__(self) -> None:
@@ -30,7 +32,9 @@ class Spans:
             self.waiting[hash(entry)] = traceparent, kind, time.time_ns(), time.monotonic_ns()
 
     def applied(self, entries: Sequence[bytes], began_ns: int) -> None:
-        """Report the traced writes among applied entries. The entries of one batch share its apply time."""
+        """Send the timings of the traced writes among `entries` to the listeners. Each gets the whole batch's apply
+        duration.
+        """
         apply_ns = time.monotonic_ns() - began_ns
         for *told, proposed_ns in filter(None, (self.waiting.pop(hash(entry), None) for entry in entries)):
             for tell in self.listeners:

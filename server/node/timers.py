@@ -26,7 +26,10 @@ SIGN = "connect.ca.sign"
 
 
 def timers() -> dict[str, Histogram]:
-    """Create all timers up front, because a metric that first appears above 0 would hide its first increase."""
+    """Create all timers at startup, so that each is exported with a count of 0.
+
+    Monitoring computes rates from differences, and would miss the first increase of a metric that appears above 0.
+    """
     return {name: durations() for names in (*TIMED.values(), (SIGN,)) for name in names}
 
 

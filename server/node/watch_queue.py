@@ -1,9 +1,12 @@
-"""Throttles initial watch responses and large reads, so that they wait when the server is overloaded.
+"""Throttles the initial results of watches and large reads, so that they wait when the server is overloaded.
 
-This work gets a fixed time budget in each event loop iteration, so it never delays pings, writes, or updates to
-existing watches. Within the budget the oldest request goes first, and short responses have their own queue. A row is
-encoded once for all who request it at about the same time, and equal resume offers are compared once. `watches.py`
-calls this module, on the event loop only.
+Encoding and sending these responses gets a fixed time budget in each event loop iteration, so it never delays pings,
+writes, or updates to existing watches. Within the budget the oldest request goes first, and short responses have their
+own queue.
+
+Two caches avoid repeated work. A row is encoded once for all agents that request it at about the same time. An agent
+that resumes a watch sends fingerprints of the rows it already has (an `Offer`), and identical offers are compared with
+the result only once. `watches.py` calls this module, on the event loop only.
 """
 
 from __future__ import annotations
@@ -43,7 +46,10 @@ COUNTS = (
 
 
 class WorkQueue:
-    """A queue of sliced work that gets `share_s` seconds of each loop iteration. The lowest ticket goes first."""
+    """Lets tasks do their work in small slices, for a total of `share_s` seconds per event loop iteration.
+
+    Each task waits with a ticket number, and the lowest number goes first.
+    """
 
     def __init__(self, share_s: float = BUDGET_S, clock: Callable[[], float] = time.perf_counter) -> None:
         self._share_s, self._clock = share_s, clock
@@ -55,7 +61,9 @@ class WorkQueue:
         return len(self._waiting)
 
     async def turn(self, ticket: int) -> None:
-        """Wait until the next slice of work may run. Each ticket belongs to one task."""
+        """Wait until the calling task may run its next slice of work. Lower `ticket` numbers go first; tasks must not
+        share one.
+        """
         is_next = not self._waiting or ticket < self._waiting[0][0]
         while True:
             self._arm()
@@ -103,10 +111,10 @@ class Offer:
 
 @dataclass(slots=True)
 class Answer:
-    """A query's rows at one index, and the ACL filter of one requester.
+    """The data for one response: a query's rows at one index, and the requester's ACL filter.
 
-    `is_shared` means that the watch has other subscribers, so caching pays. Answers with an equal `edition` have the
-    same rows, index and permissions.
+    `is_shared` means that the watch has other subscribers, so the encoded rows are worth caching. `edition` is a cache
+    key: two responses with an equal `edition` have the same rows, index and permissions.
     """
 
     rows: dict[object, object]
@@ -120,7 +128,9 @@ class Answer:
 
 
 class Answers:
-    """Sends first results and large reads through the work queues, and caches their encoded rows."""
+    """Sends the initial results of watches and large reads, throttled by `WorkQueue`s, and caches their encoded
+    rows.
+    """
 
     def __init__(self) -> None:
         self.counts = dict.fromkeys(COUNTS, 0)
@@ -141,7 +151,11 @@ class Answers:
         self._is_expiry_scheduled = False
 
     def offered(self, marks: object, node: str) -> Offer | None:
-        """Return the resume offer of a request, or None if it has none or a limit is reached. Raises BadRequest."""
+        """Return an `Offer` for `marks`, the fingerprints of the rows that a resuming agent already has. Raises
+        BadRequest.
+
+        Return None if `marks` is None, or if pending offers already use too much memory. The agent then gets all rows.
+        """
         if marks is None:
             return None
         if type(marks) is not bytes or len(marks) % MARK_BYTES:
@@ -198,10 +212,10 @@ class Answers:
         return bool(flags & DONE)
 
     def _cached_chunks(self, answer: Answer, marks: bytes) -> Iterator[tuple[int, bytes]]:
-        """Yield the same as `_chunks`, cached per offer if the response is small.
+        """Yield the same chunks as `_chunks`, but cache a small response for other agents that send the same `marks`.
 
-        When a server fails, its agents all make the same offer to the next one. Without the cache, N agents that each
-        watch N nodes would cost N² row comparisons.
+        When a server fails, its agents all resume their watches at another server, with identical row fingerprints.
+        Without the cache, N agents that each watch N nodes would cost N² row comparisons.
         """
         key, chunks = (answer.edition, marks), self._chunks(answer)
         made: list[tuple[int, bytes]] = []

@@ -1,10 +1,13 @@
-"""Shared watches: each distinct query is evaluated once per change, however many subscribers it has.
+"""Shared watches: each distinct query is evaluated once per change, however many agents subscribe to it.
 
-A watch keeps the rows of its last result. The watch keys that a command invalidates tell which rows to evaluate again.
-Changed rows go to every subscriber as one chunk, encoded once for all who may see the same rows. The first result is
-built in slices, between which the event loop runs. Rows that change meanwhile are evaluated again, so a result always
-belongs to one index. For a slow subscriber, only the keys that it missed are kept. A large read is a watch that ends
-after its first result, which `watch_queue.py` sends. Call this module on the event loop only.
+A watch keeps the rows of its last result, and the watch keys (names such as `kv:KEY`) that the result depends on. An
+applied command reports which watch keys and rows it touched, and only those rows are evaluated again. Changed rows are
+sent as a delta, which is encoded once for all subscribers that may see the same rows. If a subscriber is slow, the
+watch remembers only which rows it has missed, and later sends their current values.
+
+The initial result is built in slices, between which the event loop runs. Rows that change meanwhile are evaluated
+again, so a result is always consistent at one index. `watch_queue.py` sends initial results. A large read is served as
+a watch that ends after its initial result. Call this module on the event loop only.
 """
 
 from __future__ import annotations
@@ -46,13 +49,14 @@ _PERMISSIONS_HASH = watch_key_hash(PERMISSIONS_KEY)
 
 
 def hashes_of(watch_keys: Iterable[str]) -> tuple[int, ...]:
-    """Return the hashes of the watch keys that a result depends on. They always include the key for permissions."""
+    """Return the hashes of a result's watch keys, plus that of the key that every ACL change invalidates."""
     return (*map(watch_key_hash, watch_keys), _PERMISSIONS_HASH)
 
 
 class _Subscriber:
-    """One stream of a watch. Every connected agent has several, so this holds no closures, which cost 250 bytes
-    each.
+    """One agent's subscription to a watch.
+
+    A server has several of these per connected agent, so the class avoids closures, which cost 250 bytes each.
     """
 
     __slots__ = ("answering", "caller", "can", "missed", "offer", "once", "started", "stream", "watch")
@@ -79,7 +83,7 @@ class _Subscriber:
 
 @dataclass(slots=True)
 class _Change:
-    """One change on its way to the subscribers."""
+    """The changed and removed rows of one update of a watch, while the update is being sent to the subscribers."""
 
     changed: Changes
     removed: Removals
@@ -93,8 +97,8 @@ class _Change:
 class SharedWatch:
     """The current rows of one query, and its subscribers.
 
-    `_busy` means that a refresh is scheduled or running. There is never more than one, so rows never revert to older
-    values.
+    `_busy` means that a refresh of the rows is scheduled or running. Only one refresh runs at a time, so rows never
+    revert to older values.
     """
 
     def __init__(self, hub: Watches, query: Query[object]) -> None:
@@ -116,8 +120,8 @@ class SharedWatch:
     # -- invalidation -----------------------------------------------------------------------------------------
 
     def invalidate(self, key: object, index: int) -> None:
-        """Note that a command invalidated one of this watch's keys at `index`. If `key` is None, any row may have
-        changed.
+        """Schedule a refresh, because the command at `index` may have changed the row `key`, or any row if `key` is
+        None.
         """
         self._invalidated_index = index
         if key is None:
@@ -129,7 +133,7 @@ class SharedWatch:
             self._hub.turns.queue(self._refresh, of_many=True)
 
     def touch_all(self) -> None:
-        """Invalidate all rows. The next evaluation determines the index."""
+        """Schedule a refresh of all rows. The refresh takes the watch's new index from the query's result."""
         self.invalidate(None, self._invalidated_index)
 
     def subscribe(self, subscriber: _Subscriber) -> None:
@@ -203,7 +207,10 @@ class SharedWatch:
             self._hub.spawn(self._refresh_sliced())
 
     async def _refresh_sliced(self) -> None:
-        """Evaluate the query in slices, then re-evaluate the rows that changed meanwhile until none has."""
+        """Evaluate the query in slices that yield to the event loop, and then publish the result.
+
+        Rows that change between slices are evaluated again, until the whole result is consistent at one index.
+        """
         before: dict[object, object] = {}  # changed key -> published row, or None
         first = not self._filled
         try:
@@ -299,10 +306,10 @@ class SharedWatch:
     # -- publishing -------------------------------------------------------------------------------------------
 
     def _publish(self, changed: Changes, removed: Removals) -> None:
-        """Send one encoded delta to each group of subscribers that see the same rows, and none to those that see no
-        change.
+        """Send the changed and removed rows to the subscribers that may see them.
 
-        The watch's index advances only when a row changes: a write next to a watched KV prefix does not advance it.
+        The delta is encoded once per group of subscribers that see the same rows. The watch's index advances only when
+        a row changes, so a KV write just outside a watched prefix does not advance it.
         """
         if not changed and not removed:
             return
@@ -395,8 +402,9 @@ class SharedWatch:
             self._hub.turns.queue(self._refresh, of_many=True)
 
     def _start_first_answer(self, subscriber: _Subscriber) -> None:
-        """Start sending a subscriber's first result. The rows are copied now, because a sliced refresh leaves `rows`
-        inconsistent while it runs.
+        """Start sending a subscriber's initial result.
+
+        The rows are copied first, because a later refresh may modify `rows` while the result is still being sent.
         """
         subscriber.started = True
         if self._copy is None:
@@ -494,10 +502,10 @@ class Watches:
         caller: Caller | None = None,
         offer: Offer | None = None,
     ) -> None:
-        """Stream the visible rows of a query, then their changes until the caller's permissions change.
+        """Stream the rows of a query that the caller may see, and then their changes.
 
-        With `once`, the stream ends after the first result. With `offer`, that result omits the rows that the agent
-        has.
+        The stream ends if the caller's permissions change or, with `once`, after the initial result. With `offer`, the
+        initial result omits the rows that the agent already has.
         """
         watch = self._by_query.get(query)
         if watch is None:
@@ -524,14 +532,16 @@ class Watches:
             self._by_watch_key[watch_key].add(watch)
 
     async def until_fully_applied(self) -> None:
-        """Wait until no command is partly applied, because readers must never see that state."""
+        """Wait while a large command is being applied in several steps, because readers must never see it half
+        applied.
+        """
         while self.store.is_partly_applied:
             waiter = asyncio.get_running_loop().create_future()
             self._apply_waiters.append(waiter)
             await waiter
 
     def applied(self, touches: Iterable[Invalidations]) -> None:
-        """Notify the watches of the keys that applied entries have invalidated, in log order."""
+        """Notify each watch of the rows that newly applied entries have touched, in log order."""
         if self._apply_waiters and not self.store.is_partly_applied:
             for waiter in self._apply_waiters:
                 if not waiter.done():

@@ -1,7 +1,8 @@
-"""The agents that are connected to this server, indexed by node name and TLS-verified key.
+"""The registry of agents that are connected to this server, indexed by node name and TLS-verified key.
 
-A name can pass to another key, so the key decides which node is alive or connected, and whose connection is closed when
-a name is rebound. The endpoint updates this registry; node health and enrolment query it.
+A node name can be reassigned to another key, for example when a host is reinstalled. So a node counts as connected only
+if both its name and its key match, and connections with the previous key are closed. `endpoint.py` updates this
+registry; node health and enrolment query it.
 """
 
 from __future__ import annotations
@@ -48,8 +49,9 @@ class Agents:
                     self.sessions[peer.name, peer.key_hash] = other
 
     def heard(self) -> Iterator[tuple[str, str]]:
-        """Yield (name, key hash) for each agent that was heard recently. An open connection alone proves nothing in a
-        partition.
+        """Yield (name, key hash) for each agent that has sent something within FRESH_S.
+
+        An open connection alone is not enough, because connections stay open during a network partition.
         """
         return (node for node, _ in self.ages())
 
@@ -72,7 +74,10 @@ class Agents:
         return any(peer.key_hash == key_hash and one.connection.heard_at >= since for one, peer in of_name.items())
 
     def close_displaced(self, name: str, key_hash: str) -> None:
-        """Close the connections that use a name under any other key. Their agents reconnect and are then told why."""
+        """Close the connections that use node `name` with a key other than `key_hash`, the key that now owns the name.
+
+        Those agents reconnect, and are then refused with an explanation.
+        """
         for served, peer in list(self._of.get(name, {}).items()):
             if peer.key_hash != key_hash and not peer.local:
                 self._ended.warn(

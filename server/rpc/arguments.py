@@ -1,4 +1,7 @@
-"""Pure parsers for the common parts of hellos and requests. They enforce size limits and raise BadRequest."""
+"""Pure parsers for the fields that RPC requests and hellos (the first message on a connection) have in common.
+
+They enforce size limits and raise BadRequest.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,11 @@ _HOST_NAME = re.compile(r"[A-Za-z0-9_.-]{1,253}")
 
 @dataclass(slots=True, eq=False)
 class Peer:
-    """The other end of a connection, authenticated by TLS or by the kernel and never by its hello."""
+    """The other end of a connection.
+
+    A peer is authenticated by its TLS certificate or by its Unix socket credentials, never by what its hello message
+    claims.
+    """
 
     key_hash: str  # "" on the Unix socket
     address: str

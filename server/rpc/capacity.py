@@ -1,7 +1,8 @@
 """Warns when a server nears one of its resource limits: in the process log, in metrics and in `rostra doctor`.
 
-Usage is a fraction of each limit. From NEAR on, a log line says what happens at the limit and what helps. `bounds_of`
-is pure; the endpoint has `Capacity` sample the usage every LOOK_S.
+The endpoint has `Capacity` sample the usage every LOOK_S seconds, and the pure function `bounds_of` expresses it as a
+fraction of each limit. When a fraction reaches NEAR, a warning says what would happen at the limit and how to avoid
+that.
 """
 
 from __future__ import annotations
@@ -116,7 +117,9 @@ class Capacity:
 
 
 def _memory_bytes() -> tuple[int, int]:
-    """Return this process's resident memory and its limit, the lowest of the machine's and its cgroups'."""
+    """Return this process's resident memory and its limit: the machine's memory, or a cgroup's limit if that is
+    lower.
+    """
     page = os.sysconf("SC_PAGE_SIZE")
     used, most = 0, os.sysconf("SC_PHYS_PAGES") * page
     with suppress(OSError, ValueError):  # unknown, perhaps because no file descriptor is left

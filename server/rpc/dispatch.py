@@ -1,6 +1,7 @@
-"""Dispatches the requests of authenticated peers by verb: writes, reads, watches, barriers and RPC methods.
+"""Dispatches the requests of authenticated peers: writes, reads, watches, read barriers and RPC methods.
 
-`endpoint.py` authenticates a connection and picks the `handle_*` method for its protocol.
+Each request begins with a verb, such as "write" or "watch". `endpoint.py` authenticates a connection and picks the
+`Dispatcher.handle_*` method that serves the verbs allowed for that kind of peer.
 """
 
 from __future__ import annotations
@@ -64,7 +65,9 @@ _OF_MESH_CA = frozenset(
 
 
 class Dispatcher:
-    """Serves the verbs of each connection protocol."""
+    """Serves requests, with one `handle_*` method for each kind of peer: agents, servers, joining nodes and new
+    servers.
+    """
 
     def __init__(
         self,
@@ -180,9 +183,10 @@ class Dispatcher:
         can: Authorizer | None,
         may_see: Callable[[], Authorizer],
     ) -> None:
-        """Call `answer` once this server has reached the index that the requester has seen elsewhere.
+        """Call `answer` once this server has applied `min_index`, which the requester has already seen on some server.
 
-        `can` is None if the server is still behind, because it may not know the token yet.
+        `can` is the caller's authorizer, or None if this server is still behind and so may not know the token yet. In
+        that case `may_see` authorizes the query after the wait.
         """
         store = self._node.store
         if can is None or store.is_partly_applied:
@@ -313,8 +317,10 @@ class Dispatcher:
         fail: Callable[[RostraError], None],
         work: Callable[[], Awaitable[object]],
     ) -> None:
-        """Run `work` and send its result or error. It is a function, because a stopping server may never start this
-        task.
+        """Run `work`, and pass its result to `reply` or its error to `fail`.
+
+        `work` is a function rather than a coroutine, which would never be awaited if a stopping server did not start
+        this task.
         """
         try:
             reply(await work())

@@ -1,7 +1,7 @@
-"""Accepts connections, authenticates their peers, and hands them to `dispatch.py` or to Raft.
+"""Accepts connections, authenticates their peers, and hands the connections to `dispatch.py` or to Raft.
 
-There are two listeners: TCP with mTLS (port 8300), and a Unix socket for this host's agent, which the kernel
-identifies. The peer's hello names the connection's protocol:
+There are two listeners: TCP with mTLS (port 8300), and a Unix socket for this host's agent, which is authenticated by
+its user ID. The peer's first message, its hello, names the connection's protocol:
 
 - "rpc": an agent.
 - "peer" and "raft": another server in the Raft configuration.
@@ -9,8 +9,8 @@ identifies. The peer's hello names the connection's protocol:
 - "join": a node with a join token.
 - "knock": an admission check, in which a node only asks whether it would be admitted.
 
-Anything else is closed with a rate-limited log line. Nothing that a peer sends may crash this process or exhaust its
-memory.
+Any other connection is closed with a rate-limited log line. Nothing that a peer sends may crash this process or exhaust
+its memory.
 """
 
 from __future__ import annotations
@@ -123,9 +123,10 @@ class Endpoint:
         has_server: Callable[[str], bool],
         networks: Sequence[str] = (),
     ) -> None:
-        """Accept nodes from `networks` (CIDRs; none means all).
+        """Accept TLS connections from addresses in `networks` (CIDRs; empty allows all).
 
-        Peers from an address that `has_server` have their own queue, so that no fleet keeps the quorum from forming.
+        `has_server(address)` tells whether an address is another server's. Servers have their own queue for TLS
+        handshakes, so that a flood of connecting agents cannot keep them from forming a quorum.
         """
         listener.setblocking(False)
         self._sockets.append(listener)
@@ -161,9 +162,10 @@ class Endpoint:
         return len(self._connections)
 
     def drop_removed_servers(self) -> None:
-        """Demote the connections of servers that are no longer in the Raft configuration.
+        """Stop serving the servers that are no longer in the Raft configuration, and close their connections after
+        FAREWELL_S.
 
-        They stay open briefly for pending responses, because a server may have requested its own removal.
+        The delay lets pending responses through, because a server may have requested its own removal.
         """
         for connection, peer in self._connections.items():
             if peer.role == "server" and self._server_key(peer.key_hash) is None:
@@ -171,7 +173,7 @@ class Endpoint:
                 self._loop.call_later(FAREWELL_S, connection.abort, "no longer a server of this cluster")
 
     def cut_off(self, key_hash: str) -> None:
-        """Close all connections of a revoked key."""
+        """Close all connections that were authenticated with this key, because it has been revoked."""
         for connection in list(self._of_node.get(key_hash, ())):
             connection.abort("its key was revoked")
 
@@ -199,7 +201,7 @@ class Endpoint:
     async def _admit(
         self, accepted: socket.socket, address: str, serve: Callable[[socket.socket, str], Awaitable[None]]
     ) -> None:
-        """Serve an unauthenticated connection. Log every error; never raise."""
+        """Authenticate and serve a newly accepted connection with `serve`. Errors are logged and never raised."""
         try:
             await serve(accepted, address)
         except ClosedWithoutData:

@@ -1,8 +1,9 @@
 """Fans a query out to the agents that are connected to this server, for `methods/flows.py` and
 `methods/connections.py`.
 
-Each agent keeps a stream open, on which its server sends numbered queries. It responds by calling an RPC method with
-that number. A host that is silent or responds with something invalid is left out.
+Each agent keeps a stream open, on which its server sends numbered queries. The agent responds by calling an RPC method
+with the query's number. An agent that does not respond in time, or whose response is invalid, is left out of the
+result.
 """
 
 from __future__ import annotations
@@ -33,7 +34,10 @@ async def call_servers(
     *,
     timeout_s: float,
 ) -> list[tuple[str, Reply]]:
-    """Call a method on all (key, client) pairs at once. Return (key, reply), omitting errors and timeouts."""
+    """Call a method on several servers concurrently. `servers` has (name or ID, client) pairs.
+
+    Return (name or ID, reply) pairs, omitting the servers that fail or time out.
+    """
 
     async def call(key: str, client: RpcClient) -> tuple[str, Reply] | None:
         with suppress(RostraError, TimeoutError):
@@ -45,10 +49,10 @@ async def call_servers(
 
 
 class Hosts:
-    """The query streams of the connected agents. `at_once` hosts are queried concurrently, each for up to `host_s`
-    seconds.
+    """The streams on which this server sends queries to its connected agents.
 
-    `is_heard` tells whether an agent is alive, because a network partition ends no stream.
+    `at_once` agents are queried concurrently, each for up to `host_s` seconds. `is_heard` tells whether an agent has
+    sent anything recently. An open stream does not prove that, because streams stay open during a network partition.
     """
 
     def __init__(self, is_heard: Callable[[Peer], bool], *, host_s: float, at_once: int) -> None:
@@ -58,7 +62,9 @@ class Hosts:
         self._numbers = itertools.count(secrets.randbits(48))  # a response may be meant for another server process
 
     async def hold(self, peer: Peer, args: NoArguments, caller: Caller | None, stream: ServedBytes) -> None:
-        """Keep an agent's query stream open until it disconnects. Each chunk is [number, *query]."""
+        """Register an agent's query stream, and keep it open until the agent disconnects. `ask` sends [number, *query]
+        on it.
+        """
         own = self.streams[peer.name] = peer, stream
         try:
             await asyncio.get_running_loop().create_future()  # a third of the memory of an Event

@@ -43,8 +43,9 @@ def listen_locally(path: Path) -> socket.socket:
 
 
 def has_hung_up(accepted: socket.socket) -> bool:
-    """Return whether the peer closed without sending data. Each agent does that once a minute to measure the round
-    trip.
+    """Return whether the peer closed the connection without sending data.
+
+    This is common: each agent opens such a connection once a minute to measure the round-trip time.
     """
     try:
         return not accepted.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
@@ -53,8 +54,10 @@ def has_hung_up(accepted: socket.socket) -> bool:
 
 
 def socket_path(directory: Path) -> Path:
-    """Return the local socket's path: in the data directory if that fits the kernel's 107 bytes, else in the runtime
-    directory.
+    """Return the path for the server's Unix socket.
+
+    It is in the data directory, unless that would come too close to the kernel's limit of 107 bytes. In that case it is
+    in a new temporary directory.
     """
     path = (directory / "server" / "core.sock").absolute()
     if len(os.fsencode(path)) <= 100:

@@ -70,7 +70,9 @@ def acl_write(can: Authorizer, tables: Tables, args: Arguments) -> bool:
 
 
 def by_node_key(can: Authorizer, tables: Tables, args: Arguments) -> bool:
-    """Require no token: TLS has proved the calling node's key, and the handler checks which node it is."""
+    """Require no ACL token. The calling node is authenticated by its TLS key, and the handler checks which node
+    it is.
+    """
     return True
 
 
