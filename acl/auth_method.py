@@ -230,7 +230,10 @@ def _text(claim: str, value: object) -> str:
 
 
 def bind_variables(settings: Settings, values: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables of bind names. Here an absent claim is an empty string, as in Consul."""
+    """Return the values of the `${value.NAME}` variables that a binding rule's BindName may use.
+
+    An absent claim is an empty string, as in Consul.
+    """
     return {name: values.get(name, "") for name in settings.claims.values()}
 
 

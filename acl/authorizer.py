@@ -1,8 +1,9 @@
-"""The `Authorizer` protocol: the permission checks that commands, queries, RPC methods and routes make.
+"""The `Authorizer` protocol: the permission checks that commands, queries, RPC methods and HTTP routes make.
 
-A command or query checks in `allowed(can, tables)`, and a query checks each row in `visible(can, key, row)`.
-Implementations are pure: they hold the resolved rules of one token. Authorizers with equal rules compare equal, so that
-their watches share encoded results. `EVERYTHING` is used while ACLs are off.
+Commands and queries receive an authorizer as `can`. They check the caller's permissions in `allowed(can, tables)`, and
+a query also checks each row in `visible(can, key, row)`. An authorizer holds the resolved rules of one token, and does
+no I/O. Authorizers with equal rules compare equal, so that watches by tokens with the same rules can share encoded
+results. `EVERYTHING` is used while ACLs are off.
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@
     spiffe://<trust domain>/agent/client/dc/<datacenter>/id/<node>
     spiffe://<trust domain>                                            the CA itself
 
-A certificate is trusted for what `parse` returns, so an ambiguous URI is rejected. An identity has no query, fragment,
-user, port or dot segment, and only the percent-encoding that formatting produces.
+A certificate's holder is authorized as the identity that `parse` returns, so an ambiguous URI is rejected. A valid URI
+has no query, fragment, user, port or dot segment, and is percent-encoded exactly as this module would format it.
 """
 
 from __future__ import annotations

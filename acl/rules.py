@@ -5,9 +5,9 @@
     operator = "read"
 
 The language is Consul's (https://developer.hashicorp.com/consul/docs/secure/acl/rule). Keywords ignore case, repeated
-blocks all apply, and unknown keywords grant nothing (see `Rules.remarks`). Unlike in Consul, a deny is never lost,
-however it is capitalized and whatever repeats the same setting. The input is already parsed: a block is a mapping, or a
-tuple of mappings as `parse_entries` of `wire/hcl.py` returns it.
+blocks all apply, and unknown keywords grant nothing (see `Rules.remarks`). Unlike in Consul, a deny applies even if it
+is capitalized or the same setting is repeated with another level. The input is already parsed: a block is a mapping, or
+a tuple of mappings as `parse_entries` of `wire/hcl.py` returns it.
 """
 
 from __future__ import annotations

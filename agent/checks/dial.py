@@ -1,4 +1,7 @@
-"""Open a check's TCP connection, only to addresses that `check_targets` allows, whatever the name resolves to."""
+"""Open the TCP connection of a health check.
+
+The `check_targets` setting is enforced after name resolution, so a host name cannot lead to a forbidden address.
+"""
 
 from __future__ import annotations
 

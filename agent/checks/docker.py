@@ -58,10 +58,10 @@ async def run(spec: CheckSpec, _targets: Targets = ANYWHERE) -> Result:
 
 
 async def _version_prefix(socket: str) -> str:
-    """Return the path prefix of the engine's own API version, such as `/v1.47`, or "" if it announces none.
+    """Return the path prefix of the Docker engine's own API version, such as `/v1.47`, or "" if it announces none.
 
-    Requests without a version are deprecated, and engines refuse old versions, so no fixed one would last.
-    The engine is asked at each run, because it may have been upgraded since the last.
+    Requests without a version are deprecated, and a hard-coded version would eventually be refused as too old. The
+    engine is asked on every run of the check, because it may have been upgraded in between.
     """
     version = (await _ask(socket, "GET", "/_ping", None, _ANSWER_BYTES_MAX)).fields.get("api-version", "")
     return f"/v{version}" if re.fullmatch(r"[0-9]{1,4}\.[0-9]{1,4}", version) else ""
@@ -75,7 +75,10 @@ async def _asked(socket: str, method: str, path: str, body: object = None) -> di
 
 
 async def _ask(socket: str, method: str, path: str, body: object, keep: int) -> Response:
-    """Return the response, with the last `keep` bytes of its body. Raises OSError, Malformed and _Refused."""
+    """Send one request to the Docker engine, and return the response with the last `keep` bytes of its body.
+
+    Raises OSError, Malformed or _Refused.
+    """
     content = b"" if body is None else json.dumps(body).encode()
     head = (
         f"{method} {path} HTTP/1.1\r\nHost: docker\r\nContent-Type: application/json\r\n"

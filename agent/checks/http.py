@@ -1,8 +1,8 @@
 """The HTTP check: one request on a new connection. 2xx is passing, 429 is warning, and anything else is critical.
 
-This is a minimal HTTP/1.1 client without pooling or cookies. Only the status line decides, so the check has its result
-even if the body is unfinished at the timeout. Unless disabled, up to ten redirects are followed as in Go's client.
-Parsing shares the event loop fairly through `wire/scheduler.py`.
+This is a minimal HTTP/1.1 client without pooling or cookies. The result depends only on the status code, so a body that
+is unfinished at the timeout does not fail the check. Unless disabled, up to ten redirects are followed as in Go's
+client. Responses are parsed in time slices (`wire/scheduler.py`), so that a large one cannot block the event loop.
 """
 
 from __future__ import annotations
@@ -153,7 +153,7 @@ class Exchange(asyncio.Protocol):
             self._transport.resume_reading()
 
     def _handle(self) -> bool:
-        """Parse the received data within the scheduler's budget. Return whether all of it was parsed."""
+        """Parse the received data until this time slice is used up. Return True if all of it was parsed."""
         response, room = self.response, self._turns.has_budget
         is_all = True
         try:
@@ -190,7 +190,7 @@ class Exchange(asyncio.Protocol):
         self.abort()
 
     def abort(self) -> None:
-        """Close the connection and resolve both futures."""
+        """Close the connection, and resolve the futures `decided` and `ended`."""
         for future in (self.decided, self.ended):
             if not future.done():
                 future.set_result(None)

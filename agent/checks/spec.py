@@ -1,5 +1,6 @@
-"""`CheckSpec`, the stored form of a check of any type. It is flat, so that files from other versions can be read.
+"""`CheckSpec`, the form in which the agent stores a check of any type.
 
+All types share this one flat class, so that the agent can read checks that another version saved to disk.
 `agent/definitions/definition.py` builds specs from definitions. `kinds.py` lists the fields that each type uses.
 """
 

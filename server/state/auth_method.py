@@ -68,7 +68,11 @@ class SetMethod:
         return can.acl_write()
 
     def before_log(self, leader: Leader) -> SetMethod:
-        """Validate only the settings. This may be a retry, so checks against the state are left to `apply`."""
+        """Validate the auth method's settings on the leader. Raises BadRequest.
+
+        Conflicts with the current state are left to `apply`, because this may be a retry of a write that already
+        succeeded.
+        """
         try:
             row = self._row(leader.tables, 0)
         except (BadRequest, Conflict):

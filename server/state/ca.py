@@ -1,7 +1,8 @@
-"""The mesh CA in the state: root certificates, the active root, the configuration and serial numbers.
+"""The mesh CA in the replicated state: root certificates, the active root, the configuration and serial numbers.
 
-Private keys are in the secrets table, which no query reads; a server signs with the keys in its own store. The commands
-here are those of version 0.1, kept for old logs. Newer versions use the command in authority.py.
+Private keys are in the secrets table, which no query reads; a server signs with the keys in its own copy of the state.
+The commands here are those of release 0.1, kept so that old Raft logs can be replayed. Newer releases change the CA
+with `SetAuthority` (`authority.py`).
 """
 
 from __future__ import annotations
@@ -24,10 +25,10 @@ ROOT_KEY = "root:"
 
 @dataclass(frozen=True, slots=True)
 class SetRoot(ServerCommand):
-    """Add or change a root. An active root becomes the only active one.
+    """Add or change a root certificate. If it is marked active, the previously active root is deactivated.
 
     `expected_active` is a compare-and-set on the active root's ID ("": none), so that two leaders cannot both create a
-    first root. If the command has no private key, the stored one is kept.
+    first root. If the command has no private key, the stored key is kept.
     """
 
     kind: ClassVar[str] = "ca.set-root"
@@ -149,7 +150,9 @@ class CaConfig(UnfilteredQuery):
     kind: ClassVar[str] = "ca.config"
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
-        """Require the write permission, as Consul does: the configuration describes the CA's provider."""
+        """Require operator:write even to read, as Consul does, because the configuration has the CA provider's
+        settings.
+        """
         return can.operator_write()
 
     def keys(self, view: View) -> list[str]:

@@ -31,7 +31,7 @@ ROLES = ("server", "client")
 class Bootstrap(ServerCommand):
     """Create the cluster. This is the first command in a cluster's Raft log.
 
-    Each of `members` is a founding server's (node id, name, address, key hash).
+    Each of `members` is an initial server's (node id, name, address, key hash).
     """
 
     kind: ClassVar[str] = "cluster.bootstrap"

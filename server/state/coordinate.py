@@ -1,7 +1,7 @@
 """Storage of the nodes' network coordinates, whose distances estimate round-trip times (`wire/coordinate.py`).
 
-Agents report theirs every minute, and the leader logs the changed ones in batches. A node's coordinate is deleted with
-the node.
+Each agent reports its coordinate every minute, and the leader appends the changed coordinates to the Raft log in
+batches. A node's coordinate is deleted with the node.
 """
 
 from __future__ import annotations

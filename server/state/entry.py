@@ -1,10 +1,11 @@
-"""The encoding of a log entry: one command, its origin and its cluster. Every later version must read this format.
+"""The encoding of a command in the Raft log, with its origin and cluster. Every later version must read this format.
 
     [1, cluster_id, [client_id, sequence, first_outstanding], at_ms, actor, source, kind, {field: value}]  (msgpack)
 
 (client_id, sequence) identifies one write for deduplication, however often it is proposed. `first_outstanding` is the
-lowest sequence whose result that client may still ask for. `at_ms`, `actor` and `source` are for display only. With
-ACLs the actor is `ACCESSOR at NODE`, else the node. A Raft entry carries a msgpack array of these byte strings.
+lowest sequence number that the client may still retry. `at_ms`, `actor` and `source` are for display only. With ACLs
+the actor is `ACCESSOR at NODE`, else the node. These entries are batched: one Raft entry carries a msgpack array of
+them, each as a byte string.
 """
 
 from __future__ import annotations
@@ -22,7 +23,9 @@ _unpack = msgpack.unpackb
 
 
 class UnknownEntry(Exception):
-    """An entry that this version cannot apply. Guessing would make servers differ, so the process has to stop."""
+    """A log entry that this version cannot apply. The process must stop, or its state would diverge from other
+    servers'.
+    """
 
 
 class Entry(NamedTuple):

@@ -30,7 +30,7 @@ class EventRow(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class FireEvent:
-    """Fire a user event. `id` is chosen before logging."""
+    """Fire a user event. `id` is generated before the command enters the Raft log."""
 
     kind: ClassVar[str] = "event.fire"
     since: ClassVar[int] = 3
@@ -65,7 +65,7 @@ def add_event(tx: Tx, row: EventRow) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Events(PublicQuery):
-    """Query {order: EventRow} of the stored events, oldest first."""
+    """Query {zero-padded index: EventRow} of the stored events, oldest first."""
 
     kind: ClassVar[str] = "event.list"
 

@@ -1,8 +1,9 @@
-"""Health: instances of a service joined with their node and checks, and the checks by themselves.
+"""Health queries: the instances of a service joined with their node and checks, and plain lists of checks.
 
-An instance's row is (NodeRow, ServiceRow, checks of the node then checks of the service). Catalog and health endpoints,
-DNS and proxies all derive their answers from it. The agent filters by status or tag, so that one watch serves them all.
-An instance that the guard holds is shown as passing (`health_guard_decision.py`).
+An instance's row is (NodeRow, ServiceRow, the node's checks followed by the service's). The catalog and health
+endpoints, DNS and proxies all build their responses from these rows. Filtering by status or tag is left to the agent,
+so that one watch per service is enough for all of them. If too many instances fail at once, the health guard has some
+of them shown as passing (`health_guard_decision.py`).
 """
 
 from __future__ import annotations
@@ -143,7 +144,7 @@ class HealthResource(Resource, queries=(ServiceInstances, ConnectInstances, Node
         return [*([key] if key in self.checks.rows else ()), *self.other_checks(key)]
 
     def other_checks(self, key: Pair) -> Sequence[Pair]:
-        """Return the keys of the check `key` in other letter cases."""
+        """Return the keys of the checks that differ from `key` only in the ID's letter case."""
         return other_spellings(self.checks.rows, self.odd_checks, key)
 
     def _check_changed(self, key: Pair, old: CheckRow | None, new: CheckRow | None) -> None:
@@ -178,7 +179,7 @@ class HealthResource(Resource, queries=(ServiceInstances, ConnectInstances, Node
 
 
 def _session_followed(check: CheckRow | None) -> Pair | None:
-    """Return the node and name of the session that a check of type `session` follows."""
+    """Return (node, `SessionName`) for a check of type `session`, or None for any other check."""
     if check is None or check.type != "session":
         return None
     name = check.definition.get("SessionName")

@@ -79,9 +79,9 @@ def check_fields(tables: Tables, node: str, given: Mapping[str, object]) -> dict
 
 
 def shared_fields(fields: dict[str, Any]) -> dict[str, Any]:
-    """Return equal fields that share their strings with recent rows, one level deep, to save memory.
+    """Replace the short strings in `fields` with cached copies, one level deep, and return `fields`.
 
-    Rows repeat names, statuses and tags, but each log entry is decoded into its own copies.
+    This saves memory: many rows have the same names, statuses and tags, but decoding a log entry creates new strings.
     """
     for name, value in fields.items():
         kind = type(value)
@@ -100,7 +100,7 @@ def _shared(value: object) -> object:
 
 @lru_cache(_SHARED_MAX)
 def _first_of(text: str) -> str:
-    """Return the cached copy of a string. `sys.intern` is not used because Python 3.12 never frees its strings."""
+    """Return the cached copy of a string. `sys.intern` is not used because Python 3.12 never frees interned strings."""
     return text
 
 

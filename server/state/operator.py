@@ -22,8 +22,8 @@ MILLISECONDS_MAX, COUNT_MAX = 86_400_000, 1 << 31
 class SetAutopilot:
     """Replace the autopilot configuration. With `cas`, only if its `modify_index` equals `cas` (0: never set).
 
-    If `auto_admit_servers` is None, it is unchanged: Consul's clients write back what they read, and do not know that
-    field.
+    If `auto_admit_servers` is None, the stored value is kept. Consul's clients do not know that field, and would
+    otherwise reset it whenever they write the configuration.
     """
 
     kind: ClassVar[str] = "operator.autopilot"
@@ -81,7 +81,7 @@ class SetAutopilot:
 
 @dataclass(frozen=True, slots=True)
 class Autopilot(UnfilteredQuery):
-    """Query {"": AutopilotRow}: the defaults, with index 0, while nothing was set."""
+    """Query {"": AutopilotRow}. Until an operator sets the configuration, the row has the defaults and index 0."""
 
     kind: ClassVar[str] = "operator.autopilot"
 
@@ -104,7 +104,10 @@ class OperatorResource(Resource, commands=(SetAutopilot,), queries=(Autopilot,))
 
 
 def check_remote_autopilot(fields: dict[str, object]) -> None:
-    """Raise Denied if the fields of a `SetAutopilot` may only be set from a server's own host."""
+    """Raise Denied if a remote caller's `SetAutopilot` fields would enable `auto_admit_servers`.
+
+    That setting may only be enabled from a server's own host.
+    """
     if fields.get("auto_admit_servers"):
         # A server gets every secret of the cluster, so a client node must not be able to make itself one.
         raise Denied("AutoAdmitServers can only be set from a server's host: run the command there")

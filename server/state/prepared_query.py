@@ -51,7 +51,7 @@ class QueryRow(NamedTuple):
 class SetQuery:
     """Create or replace a prepared query. `query` has the fields of QueryRow by name, without id and indexes.
 
-    `id` is chosen before logging. If `exists` is set, the query must exist and is replaced.
+    `id` is generated before the command enters the Raft log. If `exists` is set, the query must exist and is replaced.
     """
 
     kind: ClassVar[str] = "query.set"
@@ -120,7 +120,10 @@ class Queries(PublicQuery):
 
 @dataclass(frozen=True, slots=True)
 class QueriesToRun(PublicQuery):
-    """Query {id: QueryRow} without tokens, for agents to execute. The instances found need their own permission."""
+    """Query {id: QueryRow} of all prepared queries without their tokens, for agents to execute.
+
+    This needs no permission. Permissions are checked on the instances that a prepared query returns.
+    """
 
     kind: ClassVar[str] = "query.run"
 
@@ -178,7 +181,10 @@ def _existing(tables: Tables, query_id: str) -> QueryRow:
 
 
 def _check(tables: Tables, row: QueryRow) -> None:
-    """Raise BadRequest, in the words that clients match, if a query is too large or conflicts with another."""
+    """Raise BadRequest if a query is too large, its name is taken, or its session does not exist.
+
+    Clients match the wording of these errors.
+    """
     if _size(row) > QUERY_SIZE_MAX:
         raise BadRequest(f"Invalid prepared query: its texts have more than {QUERY_SIZE_MAX} characters")
     if _is_named(row) and tables.query_by_name.get(row.name.lower(), row.id) != row.id:
@@ -199,7 +205,7 @@ def _in_order(meta: dict[str, str] | None) -> dict[str, str] | None:
 
 
 def _size(row: QueryRow) -> int:
-    """Return a value's size in characters, plus a little for each item of a list or map."""
+    """Return the total length of the row's strings, plus 8 for each string in a list or map."""
     size = 0
     for value in row:
         if isinstance(value, str):

@@ -1,7 +1,8 @@
-"""The `Command` and `Query` protocols, which carry result and row types from a resource to its callers.
+"""The `Command` and `Query` protocols, the interfaces of writes to and reads of the replicated state.
 
-Commands and queries are frozen dataclasses that match these protocols without inheriting from them. Their fields are
-sent and logged by name (`wire/codec.py`).
+They are generic, so that a caller knows the type of a command's result or of a query's rows. Commands and queries are
+frozen dataclasses that match these protocols without inheriting from them. Their fields are encoded by name, both in
+RPCs and in the Raft log (`wire/codec.py`).
 """
 
 from __future__ import annotations
@@ -17,7 +18,10 @@ Row_co = TypeVar("Row_co", covariant=True)
 
 
 class Command(Protocol[Result_co]):
-    """A write to the replicated state. It may also have a `before_log` method: see `Leader`."""
+    """A write to the replicated state.
+
+    It may also have a `before_log` method, which the leader calls before appending it to the Raft log: see `Leader`.
+    """
 
     kind: ClassVar[str]
 
@@ -27,7 +31,8 @@ class Command(Protocol[Result_co]):
     def apply(self, tx: Tx) -> Result_co:
         """Change the state deterministically and return the result. Raising RostraError rolls the changes back.
 
-        The result may reach the caller through msgpack, so its declared type must survive that: `WireRow` for a row.
+        The result may be sent to the caller as msgpack, which turns named tuples into plain ones. So declare a row that
+        is returned as a `WireRow`.
         """
 
 

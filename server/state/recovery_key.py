@@ -1,7 +1,8 @@
-"""The public half of the cluster's recovery key. Snapshots carry the cluster's identity encrypted to it.
+"""Storage of the public half of the cluster's recovery key.
 
-No query returns the public key: whoever knows it could make a snapshot that the recovery key accepts.
-`server/methods/recovery_key.py` sets it, and `server/backup/recovery_data.py` uses it.
+Snapshots include the cluster's identity, encrypted to this public key. No query returns the public key, because anyone
+who knows it could forge a snapshot that decrypts with the recovery key. `server/methods/recovery_key.py` sets the key,
+and `server/backup/recovery_data.py` uses it.
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
 """The rows of the state's tables, as immutable named tuples. Queries return these.
 
 On the wire and in snapshots a row is a msgpack array in field order, which agents read with `read_row`. So never
-rename, move or remove a field. Add a new one at the end, with a default and its feature level in `Since`
-(`wire/feature_level.py`): no command of a lower level may set it. Maps in a row are never changed in place.
-`create_index` and `modify_index` are indexes of the state (X-Consul-Index), not of Raft.
+rename, move or remove a field. Add a new field at the end, give it a default, and annotate it with `Since(level)`
+(`wire/feature_level.py`), so that it cannot be set until the cluster has reached that feature level. Maps in a row are
+never changed in place. `create_index` and `modify_index` are the state machine's own indexes (X-Consul-Index), not Raft
+log indexes.
 """
 
 from __future__ import annotations
@@ -101,7 +102,10 @@ PROXY_PROBLEM = "_envoy:"
 
 
 def flap_score(definition: dict[str, object]) -> float | None:
-    """Return the flap score of a flapping check, or None. An agent can store anything there, so only floats count."""
+    """Return the flap score in a check's definition, or None if the check is not flapping.
+
+    Agents can store any value in a definition, so a score that is not a float is ignored.
+    """
     score = definition.get(FLAP_SCORE)
     return score if type(score) is float else None
 
@@ -142,12 +146,12 @@ class SessionRow(NamedTuple):
 
     @property
     def checks(self) -> tuple[str, ...]:
-        """Return the session's further checks, from the field `Checks` of Consul before 1.7."""
+        """Return the check IDs that the client gave in `Checks`, the session field of Consul before 1.7."""
         return self[10] if len(self) > 10 else ()  # type: ignore[misc]
 
     @property
     def ttl(self) -> str:
-        """Return the TTL as the client wrote it, or "" if `ttl_ms` is displayed the same way."""
+        """Return the TTL as the client wrote it, or "" if formatting `ttl_ms` gives the same text."""
         return self[11] if len(self) > 10 else ""  # type: ignore[misc]
 
     @property

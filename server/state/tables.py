@@ -1,4 +1,7 @@
-"""The list of all resources. Tables, snapshots, floors, commands and queries are derived from it."""
+"""`Tables`, the class that combines all resources (KV, catalog, sessions and so on) into one replicated state.
+
+The contents of snapshots and the lists of commands and queries are all derived from its base classes.
+"""
 
 from __future__ import annotations
 
