@@ -1,7 +1,8 @@
-"""`/v1/acl/`: policies, roles, tokens and permission checks. If ACLs are off, every route says so, as in Consul.
+"""`/v1/acl/`: policies, roles, tokens and permission checks.
 
-A token's secret is in the response that creates it. Later it is shown only if the servers keep it sealed
-(`acl.token_secrets`), and only to `acl:write`. A caller can always read its own token.
+If ACLs are disabled, every route responds with an error that says so, as in Consul. A token's secret is in the response
+that creates the token. Later responses show the secret only if the servers store it encrypted (`acl.token_secrets =
+"sealed"`), and only to callers with `acl:write`. A caller can always read its own token.
 """
 
 from __future__ import annotations
@@ -122,9 +123,9 @@ def _enabled(handler: Handler) -> Handler:
 
 
 def _blocking(handler: Handler) -> Handler:
-    """Add blocking and the consistency headers to a read. All ACL objects share one index.
+    """Wrap a read handler so that it supports blocking queries and returns the consistency headers.
 
-    The index is read first, so it is never newer than the body.
+    All ACL objects share one index. That index is read before the handler runs, so it is never newer than the body.
     """
 
     @wraps(handler)
@@ -164,7 +165,10 @@ def _policy_json(row: PolicyRow, *, is_listed: bool = False) -> Json:
 
 
 def _links(row: RoleRow | TokenRow, policies: Mapping[Key, Row], roles: Mapping[Key, Row]) -> Json:
-    """Return the JSON of an object's links, omitting empty fields and links to deleted objects."""
+    """Return the JSON fields that list the policies, roles and identities of a token or role.
+
+    Empty fields, and links to deleted policies and roles, are omitted.
+    """
     shown: dict[str, list[Json]] = {
         "Policies": [{"ID": i, "Name": policies[i][1]} for i in row.policies if i in policies],
         "Roles": [{"ID": i, "Name": roles[i][1]} for i in getattr(row, "roles", ()) if i in roles],
@@ -233,7 +237,10 @@ async def row_of(request: Request, agent: Agent, of: Callable[..., Query[object]
 
 
 async def _among(request: Request, agent: Agent, of: _Linkable, wanted: Iterable[str]) -> Mapping[Key, Row]:
-    """Return the policies or roles with these IDs or names, by ID. An older server sends all others, too."""
+    """Return the policies or roles whose ID or name is in `wanted`, keyed by ID.
+
+    An older server ignores the selection, so the result may also contain all other policies or roles.
+    """
     only = tuple(sorted(set(wanted)))
     return await rows_of(request, agent, of(only=only)) if only else {}
 
@@ -276,7 +283,10 @@ def _identities(body: Json) -> tuple[Identity, ...]:
 
 
 def _check_rules(text: str) -> tuple[str, bool]:
-    """Return the warnings about these rules, and `SetPolicy.needs_new_parser`. Raises HttpError for invalid rules."""
+    """Parse a policy's rules, and return (warnings, needs_new_parser). Raises HttpError if the rules are invalid.
+
+    `needs_new_parser` is true if older servers would reject the rules or read them differently.
+    """
     try:
         document = parse_entries(text, "rules")
         rules = read_rules(document.entries)
@@ -303,7 +313,10 @@ def decode_body(request: Request, table: Table, what: str) -> Json:
 
 
 def _id(request: Request, given: str, what: str) -> str:
-    """Return the ID in the path, or "" for a new object, which must not specify one."""
+    """Return the object ID in the path, or "" if the request creates an object.
+
+    Raises BadRequest if `given`, the ID in the body, is set for a new object or differs from the ID in the path.
+    """
     wanted = request.params.get("id", "")
     if not wanted and given:
         raise BadRequest(f"Bad request: Cannot specify the ID when creating a new {what.lower()}")
@@ -407,7 +420,7 @@ async def roles(request: Request, agent: Agent) -> Response:
 
 
 async def _for_list(request: Request, agent: Agent, of: _Linkable, linked: set[str]) -> Mapping[Key, Row]:
-    """Return the policies or roles with the `linked` IDs. Above LINKS_MAX IDs, fetch and return all of them."""
+    """Return the policies or roles with the `linked` IDs, or all that exist if `linked` has more than LINKS_MAX IDs."""
     return await (rows_of(request, agent, of()) if len(linked) > LINKS_MAX else _among(request, agent, of, linked))
 
 
@@ -457,7 +470,7 @@ async def delete_role(request: Request, agent: Agent) -> Response:
 
 
 async def tokens(request: Request, agent: Agent) -> Response:
-    """Lists the tokens. With `acl.token_secrets = "sealed"`, `acl:write` also gets their secrets."""
+    """Lists the tokens. With `acl.token_secrets = "sealed"`, callers with `acl:write` also get the tokens' secrets."""
     policy_id, role_id = request.query.get("policy"), request.query.get("role")
     found = await rows_of(request, agent, Tokens(linked_to=policy_id or role_id))
     rows = [read_row(TokenRow, row) for row in found.values()]
@@ -479,7 +492,10 @@ async def tokens(request: Request, agent: Agent) -> Response:
 
 
 async def _secrets(request: Request, agent: Agent, accessors: list[str]) -> dict[str, str] | None:
-    """Return the sealed secrets of these tokens; None if the cluster keeps only hashes, or without acl:write."""
+    """Fetch the secrets of these tokens from the servers, keyed by AccessorID.
+
+    Return None if the cluster stores only hashes of secrets, or if the caller lacks `acl:write`.
+    """
     if agent.authorize is not None and not (await agent.authorize(request.caller)).can.acl_write():
         return None
     secrets = {ANONYMOUS: ANONYMOUS_SECRET}
@@ -496,9 +512,8 @@ async def _secrets(request: Request, agent: Agent, accessors: list[str]) -> dict
 
 
 async def token(request: Request, agent: Agent) -> Response:
-    """Reads a token by its AccessorID.
-
-    Its secret is shown only with `acl.token_secrets = "sealed"`, and only to `acl:write`.
+    """Reads a token by its AccessorID. Its secret is shown only with `acl.token_secrets = "sealed"`, and only to
+    callers with `acl:write`.
     """
     row = await row_of(request, agent, Tokens, uuid_in(request, "token"))
     if row is None:
@@ -508,7 +523,10 @@ async def token(request: Request, agent: Agent) -> Response:
 
 
 async def _expansion(request: Request, agent: Agent, token: TokenRow) -> Json:
-    """Return the fields of `?expanded`: every role and policy that applies, those of identities included."""
+    """Return the fields that `?expanded` adds to a token: every role and policy that applies to the token.
+
+    This includes the synthetic policies of service identities, node identities and templated policies.
+    """
     of_roles = await _among(request, agent, Roles, token.roles)
     linked = [read_row(RoleRow, of_roles[one]) for one in token.roles if one in of_roles]
     holders: list[TokenRow | RoleRow] = [token, *linked]
@@ -552,10 +570,11 @@ async def own_token(request: Request, agent: Agent) -> Response:
 
 
 async def token_shown(request: Request, agent: Agent, row: Row, secret: str, **more: object) -> Response:
-    """Respond with a token and the names of its policies and roles. `secret` is HIDDEN unless the token is new.
+    """Respond with a token and the names of its policies and roles. `more` are additional JSON fields.
 
-    For a new token, the names are read with its own secret, because the caller of a login or a bootstrap may not read
-    ACLs. If that fails, IDs replace the names, so that the new secret is not lost. `more` are additional fields.
+    `secret` is HIDDEN unless the token is new. For a new token, the names are read using that token's secret, because a
+    client that logs in or bootstraps may have no permission to read ACLs. If reading the names fails, the response
+    shows IDs instead, so that the client still receives the new secret.
     """
     token = read_row(TokenRow, row)
     try:
@@ -633,7 +652,10 @@ def _check_chosen_ids(accessor: str, secret: str) -> None:
 
 
 def _expiration(body: Json) -> tuple[int, int]:
-    """Return a new token's TTL and its ExpirationTime in milliseconds. Each is 0 if the request does not imply one."""
+    """Return a new token's (TTL, ExpirationTime) in milliseconds. Raises HttpError if the body's values are invalid.
+
+    Both are 0 for a token that never expires. If the body sets only a TTL, ExpirationTime is 0.
+    """
     ttl_ns, expires_ms = body["expiration_ttl"] or 0, _expiration_time_ms(body)
     if ttl_ns and expires_ms:
         raise HttpError(500, "Token Expiration TTL and Expiration Time cannot both be set")
@@ -661,7 +683,7 @@ def _expiration_time_ms(body: Json) -> int:
 
 
 async def _check_immutable_fields(request: Request, agent: Agent, accessor: str, body: Json) -> None:
-    """Refuse an update that names another secret or expiration time than the token has."""
+    """Refuse an update that would change the token's secret or expiration time."""
     secret = "" if body["secret_id"] == HIDDEN else body["secret_id"]
     expires_ms = _expiration_time_ms(body)
     if not (secret or expires_ms or body["expiration_ttl"]):
@@ -680,7 +702,10 @@ async def _check_immutable_fields(request: Request, agent: Agent, accessor: str,
 
 
 async def _accessor_of(agent: Agent, secret: str) -> str:
-    """Return the AccessorID of the token with this secret, or "". Only the servers have the hashes to compare with."""
+    """Ask the servers for the AccessorID of the token with this secret. Return "" if there is no such token.
+
+    The agent cannot look it up itself, because only the servers have the hashes of the secrets.
+    """
     try:
         found = await agent.servers.call(ACL_TOKEN, {}, caller=Caller(secret))
     except Denied:

@@ -210,9 +210,9 @@ def _asked(request: Request, table: Table) -> Json:
 
 
 async def login(request: Request, agent: Agent) -> Response:
-    """Exchanges a JWT from an identity provider for a token, with the permissions that the binding rules grant.
+    """Exchanges a JWT from an identity provider for an ACL token, with the permissions that the binding rules grant.
 
-    A token sent with the request is ignored, because it may have expired.
+    Any ACL token sent with the request is ignored, so that a client whose token has expired can log in again.
     """
     body = _asked(request, _LOGIN)
     asked: Login = {"method": body["auth_method"], "bearer": body["bearer_token"], "meta": dict(body["meta"] or {})}

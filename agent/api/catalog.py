@@ -89,7 +89,10 @@ _INSTANCE = Shape(
 
 
 def _each_once(parts: list[bytes]) -> bytes:
-    """Join the fragments without duplicates: several routes may lead to one service."""
+    """Join lines of JSON into a sorted array without duplicates, or `null` if there are none.
+
+    Duplicates occur when several routes of a gateway lead to the same service.
+    """
     found = sorted({line for part in parts for line in part.splitlines()})
     return as_array(found) if found else b"null"
 
@@ -306,7 +309,8 @@ def _node_of(body: Mapping[str, object], agent: Agent) -> str:
 def service_map(given: dict[str, Any]) -> dict[str, object]:
     """Convert a catalog registration's Service to fields of ServiceRow. Raises HttpError, BadRequest.
 
-    Empty fields are omitted, as for checks, because every server validates, logs and decodes all that is sent.
+    Empty fields are omitted to keep the Raft log entry small: every server has to decode, validate and store each
+    field.
     """
     if given["address"] in ("0.0.0.0", "::", "[::]"):
         raise HttpError(500, "Invalid service address")

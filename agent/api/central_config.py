@@ -1,4 +1,4 @@
-"""`?merge-central-config`: show proxies with what proxy-defaults and service-defaults add to their registration."""
+"""`?merge-central-config`: merges proxy-defaults and service-defaults into the proxy registrations in a response."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ from rostra.wire.errors import Denied
 async def answer_services(
     request: Request, agent: Agent, query: Query[object], view: Rendering, *, cacheable: bool
 ) -> Response:
-    """Respond like `reads.answer` to a query of instances, merging central defaults into proxies if requested.
+    """Respond to a query for service instances as `reads.answer` does, with support for `?merge-central-config`.
 
-    With `?merge-central-config`, a blocking query also ends when an entry changes. Entries that the token may not read
-    are not merged.
+    With that parameter, proxy-defaults and service-defaults are merged into each proxy, and a blocking query also
+    returns when one of these configuration entries changes. Entries that the token may not read are not merged.
     """
     if not request.query.has("merge-central-config"):
         return await answer(request, agent, query, view, cacheable=cacheable)
@@ -61,7 +61,10 @@ async def answer_services(
 async def _entries_for(
     request: Request, agent: Agent, query: Query[object], mode: Mode
 ) -> tuple[dict[EntryKey, Json], dict[Query[object], int]]:
-    """Return the entries that apply to the proxies among the query's rows, and the index of each query read."""
+    """Fetch the configuration entries that apply to the proxies in the result of `query`.
+
+    Return these entries, and the index of every query that was run, including `query` itself.
+    """
     found = await agent.results.fetch(query, mode=mode, token=request.token)
     wanted: set[Query[object]] = set()
     async for key, row in in_turns(found.rows):
@@ -87,7 +90,9 @@ def _proxy_in(query: Query[object], key: Key, row: Row) -> ServiceRow | None:
 
 
 def _with_defaults(service: ServiceRow, find: Find) -> ServiceRow:
-    """Return the proxy with its central defaults. A gateway takes only `config` from them."""
+    """Return the proxy with proxy-defaults and service-defaults merged in. A gateway inherits only the `config`
+    field.
+    """
     proxy = merged(settings_of(service), find)
     if service.kind != SIDECAR:
         proxy = (service.proxy or {}) | ({"config": proxy["config"]} if proxy.get("config") else {})

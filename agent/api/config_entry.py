@@ -88,7 +88,10 @@ def _show(key: Key, row: Row) -> Json:
 
 
 def _filter_field(of: Type) -> Any:
-    """Describe a field of an entry for `?filter`; None if it has no fixed structure, as `Config`."""
+    """Convert a configuration entry field's type to the description that `?filter` needs.
+
+    Return None if the field cannot be filtered on, for example the free-form `Config` map.
+    """
     if isinstance(of, Table):
         return Fields(**{field.name: found for field in of.fields if (found := _filter_field(field.type))})
     if isinstance(of, Many | MapOf):
@@ -200,7 +203,10 @@ def _body(request: Request) -> Json:
 
 
 async def entry_in(request: Request, given: object) -> Decoded:
-    """Decode an entry of this request. Empty unknown fields are named in the warning header."""
+    """Decode `given`, a configuration entry from the request's body.
+
+    Unknown fields with empty values are ignored, and are listed in the response's warning header.
+    """
     ignored: list[Path] = []
     decoded = await read_entry_in_turns(given, ignored)
     note_unknown(request, map(dotted, ignored))
@@ -318,7 +324,10 @@ def _reads_service(can: Authorizer, request: Request, agent: Agent) -> bool:
 
 
 def _chain_json(service: str, chain: Json, find: entries.Find, options: Options) -> Json:
-    """Add the fields that current Consul shows and proxies do not need: Default, ServiceMeta, targets' timeouts."""
+    """Return the discovery chain's JSON with the fields that current Consul shows but proxies do not need.
+
+    These are `Default`, `ServiceMeta` and the timeout of each target.
+    """
 
     def with_timeout(target: Json) -> Json:
         resolver = find(("service-resolver", target["Service"].lower())) or {}
@@ -335,9 +344,10 @@ def _chain_json(service: str, chain: Json, find: entries.Find, options: Options)
 
 
 async def chain(request: Request, agent: Agent) -> Response:
-    """Returns a service's compiled routers, splitters and resolvers. A body may override protocol, timeout and gateway.
+    """Returns a service's compiled routers, splitters and resolvers. A POST body may override the protocol, the connect
+    timeout and the mesh gateway mode.
 
-    Better: `?explain` names the entry behind each node of the chain.
+    Better: `?explain` names the configuration entry that produced each node of the chain.
     """
     service = request.require("service", "Bad request: Missing chain name")
     overrides = _read(request, _OVERRIDES, _body(request)) if request.method == "POST" else {}

@@ -1,4 +1,4 @@
-"""`/v1/event/`: fires user events, and lists those that are meant for this node."""
+"""`/v1/event/`: fires user events, and lists the events whose filters match this node."""
 
 from __future__ import annotations
 
@@ -70,9 +70,10 @@ async def every(request: Request, agent: Agent) -> Response:
 
 
 def _index_of(events: bytes) -> int:
-    """Return the index of a rendered list: the two halves of the last event's UUID, XORed; 1 for an empty list.
+    """Return the `X-Consul-Index` of an encoded event list: the XOR of the two halves of the last event's UUID.
 
-    Consul's Go client computes the same value for each event, to find the new ones.
+    An empty list has the index 1. Consul's Go client computes the same value for each event, to find out which events
+    are new.
     """
     ids = _ID.findall(events)
     try:

@@ -1,8 +1,9 @@
 """`/v1/internal/page/gateway*`: a gateway's listeners, routes and certificates, for the web UI.
 
-Routes are bound to listeners by `mesh/gateways.py`, so the UI shows what the proxies are given. A certificate file
-exists only on the gateway's host, so the expiry is read from a TLS handshake with each listener. That also shows a
-listener that cannot serve its certificate. Handshakes go only to the addresses of cluster members.
+`mesh/gateways.py` binds routes to listeners both for this module and for the proxies, so the UI shows the configuration
+that the proxies receive. A certificate file exists only on the gateway's host, so the agent reads a certificate's
+expiry from a TLS handshake with the listener. A failed handshake also reveals a listener that cannot serve its
+certificate. The agent connects only to the addresses of cluster members.
 """
 
 from __future__ import annotations
@@ -42,7 +43,9 @@ class _Target(NamedTuple):
 
 
 async def summary(request: Request, agent: Agent) -> Response:
-    """Returns a gateway's listeners with their routes and backends, and the conditions of its entries."""
+    """Returns a gateway's listeners with their routes and backends, and the status conditions of its configuration
+    entries.
+    """
     gateway, routes = await _entries(request, agent)
     if gateway is None:
         return json_response(None)
@@ -75,7 +78,10 @@ async def certificates(request: Request, agent: Agent) -> Response:
 
 
 async def _entries(request: Request, agent: Agent) -> tuple[Json | None, list[Json]]:
-    """Return the gateway's entry, and the routes that name it and that the caller may read."""
+    """Return the gateway's configuration entry (or None), and the route entries that have the gateway as a parent.
+
+    Routes that the caller may not read are omitted.
+    """
     name = request.require("gateway", "Missing gateway name")
 
     async def read(kind: str, only: str = "") -> list[Json]:
@@ -130,7 +136,10 @@ def _rules(gateway: Json, listener: Json, routes: list[Json]) -> Iterator[Json]:
 
 
 def _targets(addresses: dict[str, str], listeners: list[Json]) -> Iterator[_Target]:
-    """Yield a handshake for each node, port and hostname: a listener may choose its certificate by the hostname."""
+    """Yield a handshake target for each node, port and hostname.
+
+    Each hostname needs its own handshake, because a listener may choose its certificate by SNI.
+    """
     names: dict[tuple[int, str], None] = {}
     for listener in listeners:
         hosts = [host for rule in listener["Rules"] for host in rule["Hostnames"]] or [listener["Hostname"]]

@@ -1,4 +1,7 @@
-"""`/v1/health/`: instances with their checks, and checks by node, service or state. Filters run on cached rows."""
+"""`/v1/health/`: service instances with their checks, and checks by node, service or state.
+
+The agent applies filters such as `?passing` itself, to the query results that it has cached.
+"""
 
 from __future__ import annotations
 

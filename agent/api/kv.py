@@ -1,4 +1,7 @@
-"""`/v1/kv/`: parameters and responses of the KV store. The rules for versions and locks are in the state machine."""
+"""`/v1/kv/`: parses requests to the KV store and formats their responses.
+
+Check-and-set and locking are implemented in the servers' state machine.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +56,8 @@ async def read(request: Request, agent: Agent) -> Response:
 async def put(request: Request, agent: Agent) -> Response:
     """Writes the body as the key's value. Returns false if `?cas`, `?acquire` or `?release` prevented the write.
 
-    Better: `LockIndex` never decreases, even if the key is written without the lock, so it is a fencing token.
+    Better: `LockIndex` never decreases, even if the key is written without the lock, so it can serve as a fencing
+    token.
     """
     key = request.require("key", "Missing key name")
     query = request.query
@@ -84,7 +88,9 @@ async def delete(request: Request, agent: Agent) -> Response:
 
 @lru_cache(64)
 def _names(prefix_length: int, separator: str) -> Shape:
-    """Return the shape for `?keys`: key names, cut after the first separator that follows the prefix."""
+    """Return the JSON format (`Shape`) for `?keys`: key names, cut after the first separator that follows the
+    prefix.
+    """
     if not separator:
         return Shape(lambda key, row: key)
 

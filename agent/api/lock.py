@@ -1,7 +1,7 @@
-"""`GET /v1/kv/KEY?why`: explains a lock: its holder, when the holder's session expires, and how the previous hold
-ended.
+"""`GET /v1/kv/KEY?why`: reports who holds a lock, when that session expires, and how the previous holder lost the lock.
 
-The leader responds, because its clock times sessions and lock-delays; see `server/leader/session_expiry.py`.
+The request goes to the leader, because session TTLs and lock-delays run on the leader's clock; see
+`server/leader/session_expiry.py`.
 """
 
 from __future__ import annotations

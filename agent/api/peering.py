@@ -1,6 +1,7 @@
 """Routes of cluster peering and of federation between datacenters. Rostra has neither, so every list is empty.
 
-The lists block like other reads, so that a template that loops over one does not poll.
+The lists still support blocking queries. Otherwise a client that watches one, such as consul-template, would get an
+immediate response each time and poll continuously.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ async def peering(request: Request, agent: Agent) -> Response:
 
 
 async def delete_peering(request: Request, agent: Agent) -> Response:
-    """Does nothing, as for any peering that does not exist."""
+    """Does nothing: no peering exists, and deleting an unknown peering succeeds."""
     request.require("name", "Must specify a name to fetch.")
     return Response()
 

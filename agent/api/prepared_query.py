@@ -1,7 +1,7 @@
 """`/v1/query`: stores and executes prepared queries. `agent/views/prepared_query.py` selects the instances.
 
-The agent executes a query, on the same cached rows as other reads of the service. Instances are shuffled unless the
-query or the caller asks for `near`. There is one datacenter, so failover finds nothing.
+Queries are executed on the agent, using the same cached instances as other reads of the service. Instances are shuffled
+unless the query or the caller asks for `near`. Failover has no effect, because there is only one datacenter.
 """
 
 from __future__ import annotations
@@ -114,7 +114,10 @@ def _id(request: Request, during: str) -> str:
 
 
 def _given(table: Table, raw: object, *, unread: list[str]) -> dict[str, object]:
-    """Return the fields present in the body. Unlike `read`, this preserves the difference between null and []."""
+    """Decode a prepared query's body, returning only the fields that are present in it.
+
+    Unlike the default decoder, `read`, this preserves the difference between null and [].
+    """
     body = given(table, raw, unread=unread)
     unread += drop_empty_unknown(_SERVICE, body.get("service"))
     service = given(_SERVICE, body.get("service") or {}, "Service.", unread=unread)
@@ -252,7 +255,10 @@ def _find(request: Request, definitions: RowSet[object]) -> QueryRow:
 async def _rows(
     request: Request, agent: Agent, query: Query[object], options: ReadOptions
 ) -> tuple[RowSet[object], Barrier, bool]:
-    """Return the rows, their barrier, and whether `?cached` was served from a watch, without asking a server."""
+    """Run `query`, and return (rows, the server's index and leader status, whether it was a cache hit).
+
+    A cache hit means that `?cached` was served from the agent's watch, without asking a server for the rows.
+    """
     if options.cached:
         live = await agent.results.cached(query, token=request.token, has_acls=agent.config.acl_enabled)
         if live is not None:
@@ -289,7 +295,10 @@ def _connect(request: Request) -> bool:
 
 
 async def _near(request: Request, agent: Agent, near: str) -> str:
-    """Return the node to sort by, resolving `_ip` to the client's node. A loopback client is on the agent's node."""
+    """Return the node from which `near` measures distances.
+
+    `_ip` means the node with the client's address. For a client on loopback, that is the agent's own node.
+    """
     if near != CLIENTS_NODE:
         return near
     asked_from = request.headers.get("X-Forwarded-For", "").partition(",")[0].strip()

@@ -16,8 +16,9 @@ _FIELDS = ("Node", "ServiceID", "ServiceName", "Reason")
 
 
 async def refused_registrations(request: Request, agent: Agent) -> Response:
-    """Service instances that the servers refuse to register, with the reason: up to 64 per node, and 256 of other
-    nodes. Each takes `service:read` and `node:read`.
+    """Lists the service instances that the servers refuse to register, each with the reason. The list has at most 64
+    instances per node, and at most 256 in total from other nodes. An instance is shown only to callers with
+    `service:read` and `node:read` on it.
 
     Better: Consul shows the reason only in the log of the instance's agent.
     """

@@ -1,4 +1,7 @@
-"""`/v1/session/`: sessions, which hold locks. Clients such as Patroni match these texts and statuses."""
+"""`/v1/session/`: sessions, which hold locks.
+
+Error messages and HTTP statuses must match Consul's, because clients such as Patroni compare them.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +76,9 @@ async def create(request: Request, agent: Agent) -> Response:
 
 
 def _checks(body: dict[str, Any]) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return the session's `NodeChecks` and legacy `Checks`. If either is given as empty, the session has neither."""
+    """Return a new session's (`NodeChecks`, legacy `Checks`). If the body sets either field to empty, both are
+    empty.
+    """
     if any(name in body and not body[name] for name in ("checks", "node_checks")):
         return (), ()
     checks = body.get("checks", ())

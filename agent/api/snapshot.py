@@ -1,4 +1,4 @@
-"""`/v1/snapshot`: saves the state as an archive, and restores it from one.
+"""`/v1/snapshot`: saves the cluster state as an archive, and restores the state from an archive.
 
 The servers send the raw state and this agent builds the archive (`wire/archive.py`), so servers spend no time on
 compression. An uploaded archive is kept in an unnamed temporary file until it is fully verified, and only then sent to
@@ -58,9 +58,10 @@ async def _archived(state: AsyncGenerator[bytes, None], writer: ArchiveWriter) -
 
 
 async def restore(request: Request, agent: Agent) -> Response:
-    """Replaces the state with the archive's, on all servers at one index. The parts in `?keep` are kept.
+    """Replaces the cluster state with the state in the archive, on all servers at the same Raft index. The parts of the
+    current state named in `?keep` are preserved.
 
-    Better: any changed byte is detected before anything is replaced, and no index decreases.
+    Better: a corrupted archive is detected before anything is replaced, and no index decreases.
     """
     assert request.pieces is not None
     if request.query.has("stale"):
@@ -85,7 +86,9 @@ async def restore(request: Request, agent: Agent) -> Response:
 
 
 async def _gathered(pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    """Combine the chunks into larger ones: handing each small one to a thread would cost more than the work."""
+    """Combine small chunks into larger ones, because passing a small chunk to a thread costs more than
+    processing it.
+    """
     gathered, size = list[bytes](), 0
     async for piece in pieces:
         gathered.append(piece)

@@ -1,7 +1,8 @@
-"""`/v1/internal/ui/service-topology`: the upstreams and downstreams of a service, as they are configured.
+"""`/v1/internal/ui/service-topology`: the configured upstreams and downstreams of a service.
 
-An edge comes from a proxy's upstream, from a gateway's entry, or, for a transparent proxy or a native service, from
-intentions. `/v1/connect/flows` shows the traffic that was actually seen.
+Two services are linked if a proxy declares one as an upstream, or if a gateway's configuration entry routes to it. For
+transparent proxies and native services, the links are derived from intentions. `/v1/connect/flows` shows the observed
+traffic instead.
 """
 
 from __future__ import annotations
@@ -58,7 +59,9 @@ class _Service:
 
     @property
     def follows_intentions(self) -> bool:
-        """True if the service can reach upstreams that no registration names."""
+        """True if intentions determine the service's upstreams, because it can call services that it does not
+        declare.
+        """
         return any(self.transparent) or self.is_native
 
 
@@ -187,7 +190,10 @@ class _Mesh:
 
 
 def _source(decision: Json) -> str:
-    """Return why intentions create an edge, or "" if they allow no request at all."""
+    """Return the `Source` of a link that intentions allow: a specific intention, a wildcard, or the default policy.
+
+    Return "" if the intentions allow no request at all.
+    """
     if not decision["Allowed"] and not decision["HasPermissions"]:
         return ""
     if decision["HasExact"]:
@@ -196,7 +202,9 @@ def _source(decision: Json) -> str:
 
 
 async def topology(request: Request, agent: Agent) -> Response:
-    """The upstreams and downstreams of a service. `kind` is required: empty, `ingress-gateway` or `api-gateway`."""
+    """Returns the upstreams and downstreams of a service. `kind` is required: empty, `ingress-gateway` or
+    `api-gateway`.
+    """
     name, kind = request.require("service", "Missing service name"), request.query.get("kind")
     if not request.query.has("kind"):
         raise HttpError(400, "Missing service kind: add ?kind= for an ordinary service")

@@ -1,8 +1,8 @@
 """`/v1/txn`: applies up to 128 operations on keys, nodes, services and checks atomically.
 
-Each operation becomes one part of a transaction of `server/state/txn.py`. Errors that do not depend on the state are
-reported here, with the same texts. A read-only transaction bypasses the Raft log: a server answers it in the requested
-consistency mode.
+Each operation is converted to a "part": one step of the transaction that `server/state/txn.py` executes. Errors that do
+not depend on the stored state are detected here, with the same messages as on the servers. A read-only transaction
+bypasses the Raft log: a server answers it in the requested consistency mode.
 """
 
 from __future__ import annotations
@@ -97,7 +97,10 @@ async def transaction(request: Request, agent: Agent) -> Response:
 
 
 async def _write(request: Request, agent: Agent, parts: list[object], *, is_aborted: bool) -> TxnOutcome:
-    """Send the parts to the Raft log and return the outcome. A missing permission is an error of its operation."""
+    """Commit the transaction's operations (`parts`) through Raft, and return the outcome.
+
+    A missing permission is not raised, but returned as an error of the operation that needs it.
+    """
     try:
         return await write(agent.servers, transact(parts, is_aborted=is_aborted), request.caller)
     except Denied:
@@ -111,7 +114,7 @@ async def _write(request: Request, agent: Agent, parts: list[object], *, is_abor
 
 
 async def _denied(request: Request, agent: Agent, parts: list[object]) -> TxnErrors:
-    """Return (position, message) for each part that the caller lacks a permission for."""
+    """Return (position, message) for each operation in `parts` that the caller has no permission for."""
     try:
         return await agent.servers.call(TXN_DENIED, {"parts": transact(parts).parts}, caller=request.caller)
     except RostraError:  # the token is unknown, or the server is of an older version
@@ -119,14 +122,18 @@ async def _denied(request: Request, agent: Agent, parts: list[object]) -> TxnErr
 
 
 def _is_unconditional(part: object) -> bool:
-    """Return whether the part succeeds regardless of the stored state."""
+    """Return whether this transaction operation succeeds regardless of the stored state."""
     if isinstance(part, SetKey):
         return part.cas is None and part.acquire is None and part.release is None
     return isinstance(part, DeleteTree) or (isinstance(part, DeleteKey) and part.cas is None)
 
 
 def _with_errors(outcome: TxnOutcome, positions: list[int], invalid: list[tuple[int, str]]) -> TxnOutcome:
-    """Add the validation errors in `invalid` to an outcome. `positions` maps each part to its operation's index."""
+    """Merge the agent's validation errors (`invalid`) with the errors in the servers' `outcome`.
+
+    The servers received only the valid operations. `positions` gives the index of each of those in the original
+    request.
+    """
     if not invalid:
         return outcome
     return sorted([*invalid, *((positions[at], why) for at, why in outcome[0] if at < len(positions))]), ()
@@ -237,7 +244,10 @@ def _of_check(given: Given) -> object:
 def _of_catalog(
     what: str, verb: str, node: str, version: int, registration: Callable[[], dict[str, Any]], **named: tuple[str, str]
 ) -> LookAtCatalog | Register | Deregister:
-    """Build the part for a catalog operation. `named` has the (ID, name) of a service or check; none for a node."""
+    """Convert a transaction operation on a node, service or check to the command that the servers execute.
+
+    `named` has the (ID, name) of the service or check, and is empty for an operation on a node.
+    """
     if verb == "get":
         return LookAtCatalog(node, **{field: given_id for field, (given_id, _) in named.items()})
     ids = {field: given_id or name for field, (given_id, name) in named.items()}

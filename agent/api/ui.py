@@ -1,7 +1,8 @@
 """`/v1/internal/ui/`: summaries of all nodes and services, as Consul's web UI requests them.
 
-A response combines several lists. Its index is never newer than the oldest of them, so a blocking query with that index
-misses no change. Blocking queries are re-evaluated once a second, which is enough for a web UI.
+A response combines several queries, which may be read at different Raft indexes. The response's index is never newer
+than the oldest of these reads, so a blocking query with that index misses no change. Blocking queries are re-evaluated
+once a second, which is enough for a web UI.
 """
 
 from __future__ import annotations
@@ -107,7 +108,9 @@ async def gateway_services(request: Request, agent: Agent) -> Response:
 
 
 async def overview(request: Request, agent: Agent) -> Response:
-    """Counts the passing, warning and critical nodes, instances of each service, and checks of each name."""
+    """Counts by status (passing, warning, critical): the nodes, the instances of each service, and the checks with each
+    name.
+    """
     found = await read_lists(request, agent, Nodes(), Services(), Checks())
     of_nodes, of_services, of_checks = (entry.rows for entry in found.entries)
     counts: dict[str, defaultdict[str, Counter[str]]] = {
@@ -137,7 +140,7 @@ def _tally(name: str, counts: Counter[str]) -> Json:
 
 
 async def gateway_intentions(request: Request, agent: Agent) -> Response:
-    """The intentions whose destination is a service behind a gateway, the highest precedence first."""
+    """Lists the intentions whose destination is a service behind a gateway, highest precedence first."""
     gateway = request.require("gateway", "Missing gateway name")
     found = await read_lists(request, agent, GatewayServices(gateway), Intentions())
     behind, intentions = (entry.rows for entry in found.entries)
@@ -156,10 +159,10 @@ async def metrics_proxy(request: Request, agent: Agent) -> Response:
 
 
 async def read_lists(request: Request, agent: Agent, *queries: Query[object], watch: bool = False) -> Lists:
-    """Read the rows of all queries. With `?index=`, block until one of them has changed since that index.
+    """Read the rows of all queries. With `?index=`, block until one of the results has changed since that index.
 
-    With `watch`, a changed row ends the wait at once. Without it, the lists are read once a second, which also notices
-    an index that moves while the rows stay the same.
+    If `watch` is true, the queries are watched, and a changed row ends the wait at once. Otherwise they are polled once
+    a second. Polling also detects an index that advances while the rows stay the same.
     """
     versions: dict[Live[object], int] = {}
     options, results = read_options(request, agent), agent.results
@@ -192,7 +195,10 @@ async def read_lists(request: Request, agent: Agent, *queries: Query[object], wa
 
 
 async def _any_change(versions: Mapping[Live[object], int], timeout_s: float) -> None:
-    """Wait until one of the watches is past its version, or for `timeout_s`. Raises the error of a failed watch."""
+    """Wait until a watch in `versions` changes from the version given for it, or for `timeout_s` at most.
+
+    If a watch fails, its error is raised.
+    """
     waits = [asyncio.ensure_future(live.wait_change(version, timeout_s)) for live, version in versions.items()]
     try:
         done, _ = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)

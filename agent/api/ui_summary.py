@@ -1,6 +1,7 @@
 """`/v1/internal/page/`: the endpoints of Rostra's web UI. The responses are compact, and may change with the UI.
 
-The UI watches the short list of failing checks, and requests the services again when that list changes.
+The UI does not watch the large list of services. It watches the short list of failing checks, and requests the services
+again when those checks change.
 """
 
 from __future__ import annotations
@@ -61,12 +62,16 @@ async def access(request: Request, agent: Agent) -> Response:
 
 
 async def services(request: Request, agent: Agent) -> Response:
-    """Lists the readable services: name, health (0 to 2), instances, passing instances, mesh, and up to 32 tags."""
+    """Lists the services that the caller may read. Each has its name, health (0 to 2), number of instances, number of
+    passing instances, mesh status, and up to 32 tags.
+    """
     return await _summed(request, agent, {})
 
 
 async def totals(request: Request, agent: Agent) -> Response:
-    """Counts the readable services, those with a problem, their instances, and the passing instances."""
+    """Returns four counts over the services that the caller may read: services, services with a problem, instances, and
+    passing instances.
+    """
     return await _summed(request, agent, {"totals": True})
 
 
@@ -90,12 +95,16 @@ async def problems(request: Request, agent: Agent) -> Response:
 
 
 async def members(request: Request, agent: Agent) -> Response:
-    """Lists the nodes that have an agent, with its version, its key, and the CA of its certificate."""
+    """Lists the nodes that run an agent, each with the agent's version, the node's key, and the CA that issued its
+    certificate.
+    """
     return await answer(request, agent, Members(), _MEMBER.all)
 
 
 async def changes(request: Request, agent: Agent) -> Response:
-    """Lists the last hour's changes to readable nodes, instances, health and entries, at most 200."""
+    """Lists up to 200 changes from the last hour to the nodes, instances, health and configuration entries that the
+    caller may read.
+    """
     found = await agent.servers.call(UI_CHANGES, {}, caller=request.caller)
     return json_response([api_names(dict(zip(Change._fields, row))) for row in found])
 

@@ -17,7 +17,10 @@ _OF_MESH_CA = ("/v1/connect/ca/", "/v1/agent/connect/ca/", "/v1/discovery-chain/
 
 
 class AccessRules:
-    """The configured rules. An empty `writes_from` allows writes from anywhere; Unix sockets may always write."""
+    """The configured HTTP access rules.
+
+    An empty `writes_from` allows writes from any address. Clients on a Unix socket may always write.
+    """
 
     def __init__(
         self,

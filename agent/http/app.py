@@ -136,7 +136,9 @@ class HttpServer:
         self._agent.fast_path.follow(config)
 
     def _update_fast_path(self) -> None:
-        """Enable the fast path unless aiohttp is incompatible or a setting must examine each request."""
+        """Enable the fast path, unless aiohttp is incompatible or a rate limit or access rule must check each
+        request.
+        """
         self.fast_reads.enabled = self._fits and self._rates.is_open and self._rpc_rate.is_open
         self.fast_writes.enabled = self.fast_reads.enabled and self._access.is_open
 
@@ -148,7 +150,9 @@ class HttpServer:
     # -- life -----------------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Test aiohttp's internals, and turn the fast path off if they differ. Call this once before listening."""
+        """Test that aiohttp's internals behave as expected, and disable the fast path if not. Call this once before
+        listening.
+        """
         self._fits = await aiohttp_is_compatible(self._server)
         if not self._fits:
             self._agent.fast_path.report_incompatible()
@@ -376,7 +380,8 @@ class HttpServer:
     async def _allowed_answer(self, request: Request, route: Route) -> Response:
         """Check the RPC rate limit and the caller's permissions, and run the handler.
 
-        Permissions and the resource's owner may change during a blocking query, so they are checked again at its end.
+        During a blocking query, the caller's permissions may change, and so may the service that the requested ID
+        belongs to. The permissions are therefore checked again when the query returns.
         """
         agent, may = self._agent, route.may
         if not self._rpc_rate.is_open:
@@ -397,7 +402,7 @@ class HttpServer:
         return response
 
     async def _while_allowed(self, request: Request, may: May, pieces: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:
-        """Yield `pieces` until the caller loses the permission for them."""
+        """Yield the chunks of a streamed response (`pieces`) for as long as the caller passes the ACL check `may`."""
         async with aclosing(pieces):
             checked = time.monotonic()
             try:
@@ -410,7 +415,9 @@ class HttpServer:
                 raise Denied(e.message) if e.status == 403 else e from None
 
     async def _pieces(self, base: BaseRequest, route: Route) -> AsyncIterator[bytes]:
-        """Yield the request body as it arrives: each piece within REQUEST_S, and the whole request within BODY_S."""
+        """Yield the request body in chunks as it arrives. The time limit is REQUEST_S per chunk, and BODY_S in
+        total.
+        """
         until, size = time.monotonic() + BODY_S, 0
         _expect_body(base, route)
         while piece := await self._come(_next_piece(base)):
@@ -422,7 +429,9 @@ class HttpServer:
         self._deadlines.extend(until - time.monotonic())  # processing gets the remaining time
 
     async def _come(self, body: Awaitable[bytes]) -> bytes:
-        """Await the body or a piece of it. Raise 400 if it is broken and 408 if it is late."""
+        """Await the request body or a chunk of it. Raises a 400 if it is malformed or truncated, and a 408 on
+        timeout.
+        """
         try:
             return await body
         except PayloadBroken as e:
@@ -434,7 +443,10 @@ class HttpServer:
             raise _CloseAfter(408, text) from None
 
     def _note_refusal(self, client: str, request: str, response: Response) -> None:
-        """Log a refused request, with rate limiting. Accepted writes are in the servers' audit log."""
+        """Write a refused request to the process log, rate-limited per client.
+
+        Accepted writes are not logged here, because the servers record them in the audit log.
+        """
         reason, shown = response.body.decode(errors="replace"), request[:PATH_SHOWN_MAX]
         self._refusals.info("refused a request", key=client, client=client or "local", request=shown, reason=reason)
 
@@ -538,7 +550,10 @@ def _expect_body(base: BaseRequest, route: Route) -> None:
 
 
 async def _next_piece(base: BaseRequest) -> bytes:
-    """Return the body's next piece, or b"" at its end. Raise if it broke: aiohttp may not tell a woken reader."""
+    """Return the next chunk of the request body, or b"" at its end. Raises the body's error if it is broken.
+
+    The error is checked again after the read, because aiohttp may wake a waiting reader without raising it.
+    """
     piece = await base.content.readany()
     if (broken := base.content.exception()) is not None:
         raise broken

@@ -1,7 +1,7 @@
-"""Throttles refused requests: the more refusals an address gets, the longer each is delayed.
+"""Throttles requests that ACLs refuse: the more refusals an address gets, the longer each response is delayed.
 
-This slows token guessing and makes a flood of unauthorized requests cheap. Only refusals are delayed, so a program with
-an expired token does not keep others on its host from the API.
+This slows token guessing and limits the load from a flood of unauthorized requests. Authorized requests are never
+delayed, so a program with an expired token does not slow down other API clients on the same host.
 """
 
 from __future__ import annotations

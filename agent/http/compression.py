@@ -1,7 +1,7 @@
 """gzip compression of larger response bodies, for clients that accept it.
 
-Many clients get the same body, so compressed forms are cached, up to a size limit. Large bodies are compressed in a
-thread. The fast path stores the compressed response.
+Many clients get the same body, so compressed bodies are cached, up to a size limit. Large bodies are compressed in a
+thread. The response cache of `fast_reads.py` stores a response after compression.
 """
 
 from __future__ import annotations

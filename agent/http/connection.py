@@ -1,11 +1,14 @@
-"""One HTTP connection: feeds aiohttp's parser in limited pieces, and hands known requests to the fast path.
+"""One HTTP connection: feeds its input to aiohttp's parser in small pieces, and passes repeated requests to the fast
+path.
 
-A piece ends where a request head ends. A body is counted or, if chunked, cut wherever it may end. This finds message
-boundaries without a second parser. If aiohttp's parser disagrees, the connection stops using the fast path. A
-connection with many pieces shares the event loop through the scheduler.
+The fast path (`fast_reads.py`, `fast_writes.py`) skips parsing, so it must know where each request begins. To find
+these boundaries without a second parser, the input is cut at the end of each request head. A body is skipped by its
+Content-Length or, if it is chunked, cut at every point where it could end. If aiohttp's parser sees a different
+boundary, the connection stops using the fast path. A connection with much input yields to the event loop between
+pieces, so that it does not starve other connections.
 
-Only this module uses aiohttp's internals. `aiohttp_is_compatible` tests them at startup; if they differ, all data goes
-straight to aiohttp.
+Only this module uses aiohttp's internals. `aiohttp_is_compatible` tests them at startup; if they do not behave as
+expected, all input goes straight to aiohttp.
 """
 
 from __future__ import annotations
@@ -62,10 +65,11 @@ def _escaped_target(piece: bytes) -> bytes:
 
 
 class _RepeatedHeaders:
-    """Renames the repeats of headers that aiohttp accepts only once, so that the first value applies, as in Go.
+    """Renames the duplicates of headers that aiohttp accepts only once, so that the first value applies, as in Go.
 
-    Terraform's provider sends two Content-Type lines. Content-Length, Transfer-Encoding and Host are never renamed:
-    repeating those is how requests are smuggled, and the parser refuses it. Only heads pass through here, no bodies.
+    For example, Terraform's provider sends two Content-Type lines. Content-Length, Transfer-Encoding and Host are never
+    renamed: duplicates of these enable request smuggling, so the parser must still reject them. Only request heads pass
+    through this class, never bodies.
     """
 
     __slots__ = ("_seen", "_tail")
@@ -78,7 +82,7 @@ class _RepeatedHeaders:
         self._tail = b""
 
     def renamed(self, piece: bytes, *, is_first: bool) -> bytes:
-        """Return the next piece of a head, with a suffix after each repeated name."""
+        """Return `piece`, the next part of a request head, with `-Repeated` appended to each duplicate header name."""
         if is_first:
             self._seen.clear()
             self._tail = b""
@@ -109,7 +113,11 @@ class PayloadBroken(TimeoutError):
 
 @dataclass(eq=False)
 class ConnectionReaper:
-    """Closes stalled connections, checking once a second: unfinished request heads and departed half-closed clients."""
+    """Closes stalled connections, checking once a second.
+
+    A connection is stalled if its request head is not complete in time, or if its client half-closed it and then went
+    away.
+    """
 
     head_s: float = HEAD_S
     look_s: float = 1.0
@@ -129,8 +137,9 @@ class ConnectionReaper:
         self._arm()
 
     def evict_half_closed(self, host: str) -> bool:
-        """Abort the oldest half-closed connection from `host`, which has probably gone. Return whether there
-        was one.
+        """Abort the oldest half-closed connection from `host`, whose client has probably gone.
+
+        Return whether a connection was aborted.
         """
         for fd, connection in self._half_closed.items():
             peer = connection.peername
@@ -178,7 +187,9 @@ class ConnectionReaper:
 
 
 class Connection(RequestHandler):
-    """aiohttp's connection handler, extended with piecewise parsing, the fast path and a per-client limit."""
+    """aiohttp's connection handler, extended with parsing in small pieces, the fast path and a per-client connection
+    limit.
+    """
 
     __slots__ = (
         "_admit",
@@ -404,7 +415,9 @@ class Connection(RequestHandler):
     def handle_error(  # type: ignore[override]
         self, request: BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None
     ) -> Reply:
-        """Return a brief error response, and close, for a parse error or a failure outside Rostra's handler."""
+        """Return a brief error response and close the connection, after a parse error or a failure outside Rostra's
+        handler.
+        """
         if isinstance(exc, LineTooLong):
             status = 431
         elif message and exc is None:
@@ -427,7 +440,7 @@ class Connection(RequestHandler):
     # -- where messages begin and end -------------------------------------------------------------------------------
 
     def _take(self, data: bytes, at: int = 0, begun: bool = False) -> None:
-        """Feed `data` to the parser in pieces while the scheduler's budget lasts, and buffer the rest."""
+        """Feed `data[at:]` to the parser in pieces until the scheduler's time slice is used up, and buffer the rest."""
         end = len(data)
         at += self._step(data, at)
         while at < end and not self._stopped:
@@ -507,7 +520,7 @@ class Connection(RequestHandler):
             self._exact = False
 
     def _feed(self, data: bytes) -> int:
-        """Pass `data` to aiohttp, and return the number of requests that it began."""
+        """Pass `data` to aiohttp's parser, and return the number of new requests that the parser found."""
         before = self._request_count
         super().data_received(data)
         began = self._request_count - before
@@ -557,7 +570,9 @@ class Connection(RequestHandler):
             self._go_on(begun=True)
 
     def _go_on(self, *, begun: bool) -> None:
-        """Process the buffered input. `begun` means that the scheduler has already granted a turn."""
+        """Process the buffered input. `begun` means that the scheduler has already granted this connection a time
+        slice.
+        """
         while self._held and not self._stopped and self.transport is not None:
             data, at = self._held.popleft(), self._held_at
             self._held_at = 0

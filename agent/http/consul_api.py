@@ -1,8 +1,8 @@
-"""The responses that changed between Consul 1.8 and 1.22, and the choice between them by the setting `consul_api`.
+"""Implements the setting `consul_api`, which chooses between Consul 1.8's and 1.22's responses where the two differ.
 
-Handlers and servers always answer as 1.8 does. `respond` runs a handler, looks its outcome up in `DIFFERENCES`, counts
-a match, and with "1.22" replaces the response. The table in docs/reference/consul-api.md is generated from
-`DIFFERENCES`.
+Handlers and servers always respond as 1.8 does. `respond` runs a handler and checks whether its result is one of the
+cases in `DIFFERENCES`. Each such case is counted and, if the setting is "1.22", the response is replaced. The table in
+docs/reference/consul-api.md is generated from `DIFFERENCES`.
 """
 
 from __future__ import annotations
@@ -31,10 +31,11 @@ _PERMISSIONS_S = 0.5
 
 
 class Difference(NamedTuple):
-    """One row of the table. `request` and `legacy` describe it for the docs.
+    """One case in which Consul 1.8 and 1.22 respond differently.
 
-    `status` and `text` are the response with "1.22". In `text`, {id} is the ID in the path and {kind} the kind of ACL
-    object. `precondition` is checked before the handler of one of `routes` runs, and `applies` after it.
+    `request` and `legacy` describe the request and the 1.8 response, for the docs. `status` and `text` are the 1.22
+    response. In `text`, {id} is the ID in the path and {kind} is the kind of ACL object. A request to one of `routes`
+    matches if `precondition` is true before its handler runs, and `applies` is true of the handler's result.
     """
 
     name: str
@@ -56,12 +57,18 @@ def _unknown_check(request: Request, agent: Agent) -> bool:
 
 
 def _is_valid_request(request: Request, outcome: Outcome) -> bool:
-    """Return whether the outcome may become a 404: Consul reports an unknown ID before it checks permissions."""
+    """Return whether the handler's result may be replaced by Consul 1.22's 404 for an unknown service or check ID.
+
+    This includes a 403, because Consul reports an unknown ID before it checks permissions.
+    """
     return outcome.status in (403, 500) if isinstance(outcome, HttpError) else isinstance(outcome, Response | NotFound)
 
 
 def _unknown_object(request: Request, outcome: Outcome) -> bool:
-    """Return whether the requested ACL object does not exist. An unknown caller token is `Denied`, and stays 403."""
+    """Return whether the requested ACL object does not exist.
+
+    If the caller's own token is unknown, the result is `Denied`. That does not count here, so it remains a 403.
+    """
     return isinstance(outcome, HttpError) and (outcome.status, outcome.message) in ((403, _NOT_FOUND), (404, ""))
 
 
@@ -131,7 +138,9 @@ _SERVER_META = {api: b'"serf_protocol_min":"1","version":"%s"' % ANNOUNCED[api].
 async def respond(
     request: Request, route: Route, agent: Agent, handle: Callable[[Request, Route], Awaitable[Response]]
 ) -> Response:
-    """Return what `handle` returns, or raise what it raises, unless `consul_api` calls for another response."""
+    """Run `handle` and pass on its response or error, replaced by Consul 1.22's if the setting `consul_api` asks for
+    that.
+    """
     name = f"{route.method} {route.path}"
 
     def is_replaced(difference: Difference) -> bool:
@@ -175,7 +184,9 @@ def _error(difference: Difference, request: Request, route: Route, outcome: Outc
 
 
 async def _lacks_service_read(request: Request, agent: Agent) -> bool:
-    """Return whether the caller lacks `service:read` on the service. Return False if the servers are too slow."""
+    """Return whether the caller lacks `service:read` on the requested service, or False if resolving the token times
+    out.
+    """
     if agent.authorize is not None:
         with suppress(RostraError, TimeoutError):
             async with asyncio.timeout(_PERMISSIONS_S):

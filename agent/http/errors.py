@@ -48,7 +48,10 @@ class HttpError(Exception):
 
 
 class UnknownSecret(HttpError):
-    """The refusal of a token that does not exist. Whatever its status, it is logged and throttled as a guess."""
+    """The error for a request whose token does not exist.
+
+    Whatever its HTTP status, the request is logged and throttled as a possible attempt to guess a token.
+    """
 
 
 def error_response(error: BaseException) -> Response:
@@ -75,7 +78,10 @@ def outcome(error: BaseException) -> str:
 
 
 def blame_default_token(error: HttpError | Denied) -> HttpError | Denied:
-    """Add to a 403 that the agent's default token was used, so that nobody looks for the mistake in the request."""
+    """Extend the message of a 403 to say that the request had no token, so the agent's default token was checked.
+
+    Other errors are returned unchanged.
+    """
     if isinstance(error, HttpError) and error.status != 403:
         return error
     return HttpError(403, f"{error.message} (the request has no token, so this agent's acl.tokens.default decided)")

@@ -1,10 +1,10 @@
-"""`?explain`: instead of an answer, all rows that were looked at, and for each whether the answer has it and why.
+"""`?explain`: replaces the normal response with a list of all candidates, and why each is included or excluded.
 
     {"Source": {"Mode": "leader", "Stale": false, "Text": …},
      "Candidates": [{"Node": "n1", "ServiceID": "web-1", "Status": "critical", "In": false,
                      "Why": [{"Rule": "check", "Text": "check c is critical: refused"}]}]}
 
-An explanation is a view like others, made by the rules and filters of the one that it explains.
+The explanation is computed with the same rules and filters as the normal response, so the two always agree.
 """
 
 from __future__ import annotations
@@ -20,9 +20,10 @@ from rostra.runtime.filter import Test
 
 
 def explained(view: Rendering, expression: str, conditions: Sequence[tuple[str, Test]]) -> Rendering:
-    """Return a view that lists every row with the reasons why `view` includes or omits it.
+    """Return a `Rendering` that lists every row with the reasons why the normal rendering, `view`, includes or omits
+    it.
 
-    The view's shape must have `named`. `conditions` are the parts of the filter `expression`.
+    `view.shape.named` must be set. `conditions` are the parts of the `?filter` `expression`, as (text, predicate).
     """
     shape, rules, keep = view.shape, view.rules, view.keep
 
@@ -46,12 +47,15 @@ def explained(view: Rendering, expression: str, conditions: Sequence[tuple[str, 
 
 
 def candidate(named: Json, is_in: bool, why: Iterable[Reason]) -> Json:
-    """Return one entry of `Candidates`. `named` holds its identifying fields and status."""
+    """Return one entry of `Candidates`. `named` holds the candidate's identifying fields and status."""
     return {**named, "In": is_in, "Why": [{"Rule": reason.rule, "Text": reason.text} for reason in why]}
 
 
 def with_source(candidates: bytes, mode: Mode, barrier: Barrier, age_s: float | None) -> bytes:
-    """Return the complete explanation. `age_s` is the age of the agent's watch, if the rows came from it."""
+    """Return the `?explain` body: the encoded `candidates`, and a `Source` object that says how fresh the rows are.
+
+    `age_s` is None unless the rows came from the agent's cache; see `about_watch`.
+    """
     if age_s is not None:
         source = about_watch(age_s)
     elif mode == "stale":
@@ -65,7 +69,10 @@ def with_source(candidates: bytes, mode: Mode, barrier: Barrier, age_s: float | 
 
 
 def about_watch(age_s: float) -> dict[str, object]:
-    """Return the `Source` object for rows from the agent's watch. `age_s` is the time since it lost the servers."""
+    """Return the `Source` object for rows from the agent's cache.
+
+    `age_s` is the time since the agent lost its connection to the servers, or 0 if it is connected.
+    """
     if age_s <= 0:
         return _source("cached", False, "this agent's cache, which the servers keep up to date")
     return _source("cached", True, f"this agent's cache from when it lost the servers, {age_s:.0f} s ago")

@@ -1,14 +1,14 @@
 """Fast path for reads: a GET that is byte for byte the same as an earlier one is answered without parsing.
 
-A response is cached under the canonical bytes of its request as aiohttp parsed it, never under the bytes received. When
-an idle connection at a request boundary (`connection.py`) receives exactly these bytes, the request waits for a barrier
-of its consistency mode, like any read. If the cache entry is still valid then, the cached response is sent; otherwise
-aiohttp gets the request.
+A response's cache key is its request, re-serialized from what aiohttp parsed; the raw bytes received are never stored
+as a key. When an idle connection (`connection.py`) receives exactly the bytes of a key as its next request, the agent
+first performs a barrier, as for any read: it asks a server which Raft index a read in this consistency mode must
+reflect. If the cached response is still valid after that, it is sent; otherwise aiohttp handles the request.
 
-A response from a watch (`?cached`) is valid while the watch is unchanged and connected. It waits for a barrier only
-with ACLs, to learn of changed permissions, and is sent even if that barrier fails.
+A `?cached` response comes from a watch, and is valid while that watch is unchanged and connected. Such a request
+performs a barrier only if ACLs are enabled, to learn of changed permissions, and is answered even if the barrier fails.
 
-Tokens are part of the bytes. Requests with `index`, `near` or `hash` are never cached here.
+The token is part of the cache key. Requests with `index`, `near` or `hash` are never cached here.
 """
 
 from __future__ import annotations
@@ -53,7 +53,10 @@ def key_of(request: BaseRequest) -> bytes | None:
 
 
 class CachedResponse:
-    """An encoded response. It is sent as `before`, the barrier's two headers, the date, `after` and `body`."""
+    """An encoded HTTP response in the fast path's cache.
+
+    It is sent as `before`, the current X-Consul-KnownLeader, X-Consul-LastContact and Date headers, `after` and `body`.
+    """
 
     __slots__ = ("after", "before", "body", "cost", "mode", "source")
 
@@ -81,7 +84,7 @@ class FastPathConnection(Protocol):
 
 @dataclass(eq=False, repr=False)
 class FastReads:
-    """The size-limited cache of responses, and the batches of requests that wait for a barrier."""
+    """The fast path's size-limited response cache, and the requests that wait for a server to confirm it is current."""
 
     _results: Results
     _metrics: Metrics
@@ -112,7 +115,11 @@ class FastReads:
         self.bytes_used = 0
 
     def join(self, connection: FastPathConnection, request: bytes, answer: CachedResponse) -> None:
-        """Queue a request for the next barrier. Requests from one loop iteration share a barrier."""
+        """Queue a request until a server has confirmed whether its cached `answer` is still current.
+
+        Requests from the same event loop iteration and with the same consistency mode share one round trip to the
+        server.
+        """
         batch = self._waiting.get(answer.mode)
         if batch is None:
             batch = self._waiting[answer.mode] = []

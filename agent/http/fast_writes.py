@@ -1,8 +1,8 @@
-"""Fast path for writes: a `PUT /v1/kv/KEY` with known headers goes to the servers without parsing.
+"""Fast path for writes: a `PUT /v1/kv/KEY` whose headers were seen before goes to the servers without HTTP parsing.
 
-An earlier request with the same headers, parsed by aiohttp, established the body length, the caller and the response
-headers. The fast path applies when an idle connection at a request boundary (`connection.py`) receives such headers, a
-plain key and the complete body in one read. Everything else goes to aiohttp.
+When aiohttp parses such a write, its header block is remembered together with the body length, the caller's token and
+the response headers. A later request takes the fast path if an idle connection (`connection.py`) receives the whole
+request in one read, with the same header block and a key that needs no decoding. All other requests go to aiohttp.
 """
 
 from __future__ import annotations
@@ -37,7 +37,10 @@ _PLAIN_LINES = re.compile(PLAIN_LINES + rb"(?i:content-length): ([0-9]{1,9})\r\n
 
 @dataclass(slots=True, eq=False)
 class Form:
-    """The meaning of one block of request headers. The success response is `before`, the date, and `after`."""
+    """A remembered block of request headers (`lines`), with the body length and the caller that it specifies.
+
+    The response to a successful write is `before`, the Date header, and `after`.
+    """
 
     lines: bytes
     body_bytes: int
@@ -48,7 +51,10 @@ class Form:
 
 @dataclass(eq=False, repr=False)
 class FastWrites:
-    """Known header blocks and writes in flight. `refused(error, client)` returns the response to a failed write."""
+    """The fast path for KV writes: remembers header blocks, and tracks the writes in flight.
+
+    `_refused(error, client)` returns the encoded response to a failed write.
+    """
 
     _servers: Servers
     _date: Callable[[], bytes]
@@ -71,8 +77,9 @@ class FastWrites:
         self._forms[lines] = Form(lines, int(found[1]), replace(caller, address=""), before, after)
 
     def begin(self, connection: FastPathConnection, data: bytes) -> bool:
-        """Start the write in `data` if it qualifies, and return whether it did. `fast_path_respond` gets the
-        response.
+        """Start the write request in `data` if it qualifies for the fast path, and return whether it was started.
+
+        The response is later passed to `connection.fast_path_respond`.
         """
         line_end = data.find(_LINE_END, len(FAST_WRITE_PREFIX), KEY_BYTES_MAX)
         if line_end < 0 or len(data) > REQUEST_BYTES_MAX:

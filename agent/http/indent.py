@@ -1,6 +1,7 @@
 """`?pretty`: indents JSON in pieces, so that a large body does not block the event loop.
 
-Only the white space between tokens changes. Parsing would hold the GIL for the whole body, even in a thread.
+The JSON is not parsed; only the white space between its tokens is changed. A parser would hold the GIL for the whole
+body, and so block the event loop even from another thread.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Interrupts an agent-local blocking query or stream when its token's permissions change.
 
-The servers end such a token's watches themselves, but they do not know of requests that wait for a leaf certificate, a
-proxy snapshot, a local service or a log line.
+For queries that wait on the servers, the servers end the watch themselves. Requests that wait for a leaf certificate, a
+proxy snapshot, a local service or a log line wait only on the agent, so the agent has to interrupt them.
 """
 
 from __future__ import annotations
@@ -23,7 +23,10 @@ class _Interrupted(Exception):
 
 
 async def blocking_answer(request: Request, agent: Agent, route: Route) -> Response:
-    """Run the handler, and run it again whenever the token's permissions change. Raises as `check_permissions` does."""
+    """Run the route's handler, restarting it whenever the token's permissions change while it waits.
+
+    Raises a 403 if the new permissions no longer allow the request.
+    """
     known = agent.token_watches.state(request.token)
     if known is not None and known.can != request.can:  # the change may have come while the request was authorized
         await check_permissions(request, agent, route.may)

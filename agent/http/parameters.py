@@ -1,9 +1,11 @@
 """Declares and validates the query parameters and body fields that each route reads.
 
-An unknown field or parameter is refused if Consul refuses it. If Consul ignores it, so does Rostra, with an
-`X-Rostra-Warning` header. An unknown field with an empty value is always ignored in that way. A handler never sees
-undeclared parameters. A route declares `ns` if Consul's open-source edition refuses it there. docs/reference/api.md is
-generated from these declarations.
+An unknown field or parameter is refused if Consul refuses it. If Consul ignores it, Rostra also ignores it and names it
+in an `X-Rostra-Warning` header. An unknown field with an empty value is always ignored, with the same warning. A
+handler never sees undeclared parameters. A route that declares `ns` rejects requests with a namespace, as Consul's
+open-source edition does on that route.
+
+docs/reference/api.md is generated from these declarations.
 """
 
 from __future__ import annotations
@@ -127,9 +129,9 @@ def read_parameters(names: str = "") -> frozenset[str]:
 
 
 def check_parameters(request: Request, route: Route, datacenter: str) -> None:
-    """Refuse namespaces, partitions and other datacenters, and note what the route does not read.
+    """Refuse requests for namespaces, other partitions and other datacenters. Raises BadRequest, HttpError.
 
-    Raises BadRequest, HttpError.
+    Parameters that the route does not declare are removed from the query, and recorded for the warning header.
     """
     _refuse_other_partition(request)
     if route.datacenter and request.query and request.query.get("dc", datacenter) not in ("", datacenter):
@@ -157,7 +159,9 @@ def check_parameters(request: Request, route: Route, datacenter: str) -> None:
 
 
 def _refuse_other_partition(request: Request) -> None:
-    """Refuse a request for another partition, which would otherwise read or delete the default partition's data."""
+    """Refuse a request for a non-default partition. If ignored, it would read or delete the default partition's
+    data.
+    """
     if request.headers.get(_PARTITION_HEADER, "").lower() not in ("", "default"):
         where = f'header: "{_PARTITION_HEADER}"'
     elif request.query and any(name.lower() not in ("", "default") for name in request.query.all("partition")):
@@ -177,9 +181,10 @@ def warning(ignored: list[str]) -> str:
 def read_body(
     request: Request, table: Table, *, empty: bool = False, by: Callable[..., dict[str, Any]] = read
 ) -> dict[str, Any]:
-    """Decode the JSON body with the fields of `table`, keyed by their names in files. Raises BadRequest.
+    """Decode the JSON body with the fields of `table`. Raises BadRequest.
 
-    With `empty`, a missing body counts as {}. `by` is the reader; pass one that omits absent fields if needed.
+    The result is keyed by the snake_case names that configuration files use. If `empty` is true, a missing body is
+    treated as {}. `by` is the decoding function: replace the default if absent fields must be left out of the result.
     """
     value = {} if empty and not request.body else request.json_object()
     unread = drop_empty_unknown(table, value)

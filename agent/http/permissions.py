@@ -1,7 +1,7 @@
-"""The ACL checks of routes. Each `Route` names one, and it runs before the handler.
+"""The ACL checks of routes. Each `Route` names one of these functions, which runs before the route's handler.
 
-The servers authorize most requests themselves. The agent checks only what it serves on its own: its services, checks,
-proxies and keys.
+The servers authorize most requests themselves. The agent checks only the requests that it answers without the servers:
+those for its local services, checks, proxies and private keys.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ def anybody(can: Authorizer, request: Request, agent: Agent) -> bool:
 
 
 def row_by_row(can: Authorizer, request: Request, agent: Agent) -> bool:
-    """Leave authorization to the handler, which hides what `request.can` may not see."""
+    """Leave authorization to the handler, which filters its results by the caller's permissions (`request.can`)."""
     return True
 
 
 def once_read(can: Authorizer, request: Request, agent: Agent) -> bool:
-    """Leave authorization to the handler, which must first read the body to know what it names."""
+    """Leave authorization to the handler, because the required permission depends on the request body."""
     return True
 
 
@@ -90,7 +90,7 @@ def holds_key_of_proxy(can: Authorizer, request: Request, agent: Agent) -> bool:
 
 
 async def check_permissions(request: Request, agent: Agent, may: May) -> None:
-    """Resolve the caller's token into `request.can`, and raise a 403 if `may` refuses the request."""
+    """Store the permissions of the caller's token in `request.can`, and raise a 403 if the ACL check `may` fails."""
     if agent.authorize is None:
         return
     if may in (at_servers, anybody):

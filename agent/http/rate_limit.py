@@ -1,7 +1,8 @@
 """The rate limits of `limits {}`: requests per caller, RPCs to the servers, and blocking queries per token.
 
-`app.py` checks them before a handler runs, so the agent's own requests are not throttled. The fast path is off while a
-rate is set. Refused tokens are throttled in `auth_throttle.py`.
+`app.py` checks the limits before a handler runs, so they apply only to HTTP clients and not to the agent's own RPCs.
+The fast path bypasses these checks, so it is disabled while a rate limit is set. Requests that ACLs refuse are
+throttled separately, in `auth_throttle.py`.
 """
 
 from __future__ import annotations
@@ -81,7 +82,8 @@ class RequestRateLimit:
 class RpcRateLimit:
     """A token bucket for all requests that go to the servers: `burst` at once, then `rate` per second.
 
-    A rate of 0 or less is no limit. Under overload, lists are refused first, then reads, writes and session renewals.
+    A rate of 0 or less is no limit. Under overload, requests that list all objects of a kind are refused first, then
+    other reads, then writes, and session renewals last.
     """
 
     def __init__(self, rate: float, burst: int, *, clock: Callable[[], float] = time.monotonic) -> None:
@@ -118,7 +120,8 @@ def kind_of(request: Request, path: str) -> str:
 class BlockingQueryLimit:
     """Limits concurrent blocking queries to `most` per token; 0 or less is no limit.
 
-    `evict_half_closed(connections)` aborts one whose client has gone, and returns whether there was one.
+    At the limit, `evict_half_closed(connections)` is called to free a slot. It aborts one of the token's connections
+    whose client has probably gone, and returns whether it found such a connection.
     """
 
     def __init__(self, evict_half_closed: Callable[[Container[object]], bool], most: int = 0) -> None:
@@ -127,7 +130,9 @@ class BlockingQueryLimit:
 
     @contextmanager
     def place(self, token: str, connection: object) -> Iterator[None]:
-        """Hold one of the token's slots for the duration of the block. Raises TooManyRequests."""
+        """Hold one of the token's blocking-query slots during the `with` block. Raises TooManyRequests if none
+        is free.
+        """
         held = self._of.setdefault(token, set())
         if 0 < self.most <= len(held) and not self._evict_half_closed(held):
             whose = "by this token" if token else "without a token"

@@ -1,8 +1,9 @@
-"""`answer`, the common code of every GET that reads the state: consistency modes, blocking, caching and headers.
+"""`answer`, the common code of every GET that reads the cluster state: consistency modes, blocking, caching and
+headers.
 
-A blocking query (`?index=N`) waits on the shared watch of its query. It returns when the index has passed N *and* its
-rendered view differs from the one at N, so a change that its filter hides does not wake it. On timeout it returns the
-current result. An N beyond the current index waits.
+A blocking query (`?index=N`) waits on a watch that all requests for the same query share. It returns when the index has
+passed N *and* the response body differs from the body at N, so a change to a row that the request filters out does not
+wake it. On timeout it returns the current result. If N is greater than the current index, the query also waits.
 """
 
 from __future__ import annotations
@@ -48,9 +49,10 @@ class ReadOptions:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class FastRead:
-    """The condition for reusing a response on the fast path: its source must still be valid after a wait.
+    """Tells the fast path when it may reuse a response: `source` must still be valid after the check named by `mode`.
 
-    `mode` names the wait: a barrier of that mode, "rights" (`Results.check_permissions`), or None for no wait.
+    For a consistency mode, the check asks a server which index a read in that mode must reflect. "rights" checks only
+    for changed permissions (`Results.check_permissions`). None means no check.
     """
 
     source: Entry[object] | Moment
@@ -119,10 +121,11 @@ async def answer(
     headers: dict[str, str] | None = None,
     adapt: Callable[[Rendering], Rendering] | None = None,
 ) -> Response:
-    """Run `query` with the request's read options, and respond with its rows rendered by `view`.
+    """Run `query` with the request's read options, and respond with the rows, filtered and encoded by `view`.
 
-    `cacheable` honours `?cached`. `always_cached` implies it, for public data, and skips the permission check. With
-    `missing_is_404`, no rows give an empty 404. `adapt` changes the view after `?filter` is applied.
+    If `cacheable` is true, the route supports `?cached`. `always_cached` is for public data: it serves every request
+    from the cache, without a permission check. With `missing_is_404`, an empty result gives a 404 without a body.
+    `adapt` transforms `view` after `?filter` has been applied to it.
     """
     options = options or read_options(request, agent)
     is_explained, near = False, ""
@@ -199,14 +202,20 @@ def acl_filtered_header(request: Request, hides: bool) -> dict[str, str]:
 
 
 def anonymous(request: Request, agent: Agent) -> dict[str, str]:
-    """Return the header that warns a caller without a token of ACL filtering. It does not depend on the rows."""
+    """Return `X-Rostra-Anonymous` if the request has no token under default deny, to warn that results may be filtered.
+
+    The header does not depend on the results, so it reveals nothing about them.
+    """
     config = agent.config
     is_restricted = config.acl_enabled and config.acl_default_policy == "deny" and not request.token
     return {"X-Rostra-Anonymous": "true"} if is_restricted else {}
 
 
 def _as_asked(request: Request, view: Rendering) -> tuple[Rendering, bool]:
-    """Apply `?filter` and `?explain` to `view`. Return the view and whether it explains. Raises HttpError."""
+    """Apply `?filter` and `?explain` to the rendering `view`. Raises HttpError.
+
+    Return the new rendering, and whether `?explain` was applied.
+    """
     fields, expression = view.shape.fields, request.query.get("filter")
     is_explained = request.query.flag("explain")
     if not expression:
@@ -265,5 +274,8 @@ async def _block(
 
 
 def _shared(entry: Entry[object], live: Live[object] | None) -> RowSet[object]:
-    """Return the watch if it has the same index and rows as `entry`, since its rows are already encoded."""
+    """Return the watch `live` if it has the same index and rows as the fetched `entry`; otherwise return `entry`.
+
+    The watch is preferred because its rows are already encoded.
+    """
     return live if live is not None and live.is_ready and live.index == entry.index and live.confirm(entry) else entry

@@ -32,9 +32,10 @@ REASONS = {s.value: s.phrase for s in HTTPStatus} | {413: "Request Entity Too La
 
 @dataclass(eq=False)
 class WriteScheduler:
-    """Shares the event loop among large bodies: limits concurrent writers and bytes per iteration, in arrival order.
+    """Keeps large response bodies from monopolizing the event loop.
 
-    Otherwise the responses to 300 watchers of one service would all be written in the same iteration.
+    It limits the number of concurrent writers and the bytes written per loop iteration, and serves writers in arrival
+    order. Otherwise the responses to 300 watchers of one service would all be written in the same iteration.
     """
 
     bytes_per_turn: int = TURN_BYTES

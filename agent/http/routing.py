@@ -44,14 +44,14 @@ Handler = Callable[["Request", "Agent"], Awaitable["Response"]]
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """One endpoint. `path` has literal segments and `{placeholders}`.
+    """One HTTP endpoint. `path` has literal segments and `{placeholders}`.
 
     - `may(can, request, agent)`: the ACL check; see permissions.py.
     - `body_bytes_max`: larger bodies get 413 before the handler runs.
     - `query`: the parameters that the handler reads (see parameters.py); None accepts all.
     - `datacenter`: if true, `?dc=` with another datacenter is refused; if false, `?dc=` is ignored.
-    - `streams`: "body" if the handler reads `request.pieces`; "answer" if it returns `pieces`.
-    - `if_refused`: may replace a 403. Anyone can get its response, so that must contain no cluster data.
+    - `streams`: "body" if the handler streams the request body; "answer" if it streams the response.
+    - `if_refused`: a handler that may replace a 403. Anyone can get its response, so it must contain no cluster data.
     """
 
     method: str
@@ -67,9 +67,10 @@ class Route:
 
 @dataclass(slots=True, eq=False)
 class Response:
-    """`body` is sent as it is. `fast_path`: see fast_reads.py and fast_writes.py.
+    """An HTTP response. Its content is either `body`, sent unchanged, or the stream of chunks `pieces`.
 
-    `pieces` are sent as they come. What is raised before the first one, which may be empty, is answered as any error.
+    An error that `pieces` raises before its first chunk (which may be empty) produces a normal error response.
+    `fast_path` is set if the fast path may handle repeats of the request; see fast_reads.py and fast_writes.py.
     """
 
     status: int = 200
@@ -118,7 +119,10 @@ def _is_too_much(body: bytes) -> bool:
 
 
 def _outside_texts(body: bytes) -> bytes:
-    """Return `body` without its strings. Splitting takes at most 3 ms, where a regular expression takes 28."""
+    """Return the JSON `body` with its string literals removed.
+
+    This uses `split`, which takes at most 3 ms, compared with 28 ms for a regular expression.
+    """
     unescaped = body.replace(b"\\\\", b"").replace(b'\\"', b"")
     return b"".join(unescaped.split(b'"')[::2])
 
@@ -281,7 +285,10 @@ def _as_text(header: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Match:
-    """The routes of a path, by method. If only a trailing slash is missing, there are none and `redirect` is set."""
+    """The routes that match a path, keyed by HTTP method.
+
+    If the path would match only with a trailing slash, `routes` is empty and `redirect` is set.
+    """
 
     routes: Mapping[str, Route]
     params: dict[str, str]
@@ -295,7 +302,7 @@ class Match:
 
 @dataclass(slots=True, eq=False)
 class _Place:
-    """A node of the tree of segments."""
+    """A node in the router's tree of path segments."""
 
     static: dict[str, _Place] = field(default_factory=dict)
     routes: dict[str, Route] = field(default_factory=dict)

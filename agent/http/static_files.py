@@ -1,7 +1,7 @@
 """Serves the web UI's files. They contain no cluster data, so they need no token.
 
-The first request loads all files into a table. A request's path is only a key of that table, and never reaches the file
-system.
+The first request loads all files into a dictionary. A request's path is used only as a key into that dictionary, and
+never reaches the file system.
 """
 
 from __future__ import annotations

@@ -1,9 +1,12 @@
 """The web UI at `/ui`. It is a client of the HTTP API, and has no permissions of its own.
 
-`agent/http/static_files.py` serves the files.
+`agent/http/static_files.py` serves these files:
 
-static/app.js   the frame, and the view that a URL names; static/views/ has the views and their parts
-static/*.js     api (requests, live data) · session (login, permissions) · address, consul (URLs)
-                parts, table, graph, chart, editor (components) · catalog, traffic, decisions, refused (shared data)
-static/vendor/  others' libraries, written by deploy/packages/vendor.py
+- static/app.js: the page layout, and the router that shows the screen for the current URL.
+- static/views/: the screens and their components.
+- static/api.js and session.js: requests and live updates; login and permissions.
+- static/address.js and consul.js: URLs.
+- static/parts.js, table.js, graph.js, chart.js and editor.js: shared components.
+- static/catalog.js, traffic.js, decisions.js and refused.js: data that several screens share.
+- static/vendor/: third-party libraries, written by deploy/packages/vendor.py.
 """

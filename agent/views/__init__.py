@@ -1,1 +1,3 @@
-"""Turn rows of the state into results: the JSON of the API, filters, DNS data and prepared queries."""
+"""Converts rows of the cluster state into results: the API's JSON, filtered lists, DNS data and prepared query
+results.
+"""

@@ -1,8 +1,8 @@
-"""Converts rows of the state to the API's JSON objects, with Consul's field names and use of null.
+"""Converts rows of the cluster state to the API's JSON objects, with Consul's field names and use of null.
 
-Functions take row tuples as they came over the wire. Empty is `null` for a node's maps and an instance's Meta, `{}` in
-the flat catalog form, and `[]` for tags. Weights, Proxy and Connect are always present. This was compared with Consul
-1.8.7.
+The functions take rows as the tuples that the servers send. Empty values are written as Consul 1.8.7 writes them:
+`null` for a node's maps and an instance's Meta, `{}` for those maps in `/v1/catalog/service`, and `[]` for tags.
+Weights, Proxy and Connect are always present.
 """
 
 from __future__ import annotations
@@ -283,7 +283,7 @@ def instance_json(row: Row) -> Json:
 
 
 def guard_header(body: bytes) -> dict[str, str]:
-    """Return the health guard's header for a response that lists instances."""
+    """Return `X-Rostra-Guarded` if `body` lists a failing instance that the health guard still reports as passing."""
     return {"X-Rostra-Guarded": "true"} if _has_guarded(body) else {}
 
 
@@ -383,7 +383,9 @@ def session_json(row: Row) -> Json:
 
 
 def ttl_text(ms: int) -> str:
-    """Format a TTL whose row does not record its original text."""
+    """Format a TTL in milliseconds as a duration string, or "" for 0. Used if the client's original string was not
+    stored.
+    """
     if not ms:
         return ""
     return f"{ms // 1000}s" if ms % 1000 == 0 else format_duration(ms * 1_000_000)
@@ -451,13 +453,15 @@ WHOLE_KEY = ("",)
 
 
 class Shape:
-    """One JSON form of rows. Each row is encoded once per shape and change, whatever the filters.
+    """One JSON format for the rows of a query.
 
-    - `show(key, row)`: returns the plain object, which filters examine.
-    - `dump(key, object)`: encodes it, if that is not just its JSON. Empty bytes omit the row.
+    A row's encoding is cached until the row changes, and is shared by requests with different filters.
+
+    - `show(key, row)`: converts a row to a plain object, which `?filter` examines.
+    - `dump(key, object)`: encodes that object; the default is plain JSON. Empty bytes omit the row.
     - `fields`: the fields that `?filter=` can select; None if filters are not supported.
-    - `named(key, row, object)`: identifies the object for `?explain`; None if that is not supported.
-    - `all`: the view with every row.
+    - `named(key, row, object)`: returns the fields that identify the object in `?explain`; None if not supported.
+    - `all`: the `Rendering` that includes every row.
     """
 
     def __init__(
@@ -484,15 +488,19 @@ class Shape:
         join: Callable[[list[bytes]], bytes] | None = None,
         rules: tuple[Rule, ...] = (),
     ) -> Rendering:
-        """Return a view of the rows that pass `keep`, or `rules` if there is no `keep`.
+        """Return a `Rendering` that encodes, in this format, the rows that pass `keep` (or `rules`, if `keep` is None).
 
-        `cache_key` must include every value that `keep`, `rules` and `join` depend on.
+        Renderings with an equal `cache_key` share their cached body, so the key must include every value that `keep`,
+        `rules` and `join` depend on.
         """
         return Rendering(self, (self, *cache_key), self._encode, join or self._join, keep or keep_by(rules), rules)
 
 
 def filtered(view: Rendering, expression: str, is_meant: Test) -> Rendering:
-    """Return `view` restricted to the objects that match the filter expression, which `is_meant` evaluates."""
+    """Return a copy of the rendering `view` that omits objects which do not match a `?filter`.
+
+    `expression` is the filter's text, and `is_meant` is its compiled predicate.
+    """
     shape = view.shape
     show = shape.show
     dump: Callable[[Key, object], bytes] = shape.dump

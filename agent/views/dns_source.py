@@ -1,8 +1,9 @@
-"""The catalog for the DNS resolver: implements `dns.source.Source` on the agent's shared watches.
+"""Supplies catalog data to the DNS resolver: implements `dns.source.Source` on the agent's shared watches.
 
 One watch lists the services, and each queried service has a watch of its instances. The watches of nodes, instance
-addresses, prepared queries and coordinates start with the first query that needs them. Unchanged rows are not converted
-again, and a large service is first converted in slices.
+addresses, prepared queries and coordinates start with the first DNS query that needs them. Rows are converted to the
+resolver's objects only when they change. The first conversion of a large service runs in batches, so that it does not
+block the event loop.
 """
 
 from __future__ import annotations
@@ -70,8 +71,9 @@ def dns_config(config: Config) -> DnsConfig:
 
 
 class CatalogSource:
-    """The catalog as a DNS source; it watches until `close()`. `token` and `node` are the agent's DNS token and
-    name.
+    """The DNS resolver's source of catalog data. Its watches run until `close()`.
+
+    `token` is the agent's DNS token, and `node` is the agent's node name.
     """
 
     def __init__(self, results: Results, *, node: str = "", datacenter: str = "dc1", token: str = "") -> None:
@@ -95,8 +97,9 @@ class CatalogSource:
         return self._nodes
 
     def expect(self, fleet: int) -> None:
-        """Start watching the nodes if the cluster size `fleet` is small, so that node names resolve during an
-        outage.
+        """Start watching the nodes before any DNS query needs them, if the cluster's node count `fleet` is small.
+
+        Node names then still resolve if the servers become unreachable before the first such query.
         """
         if self._nodes is None and fleet <= NODES_AHEAD_MAX:
             self._watch_nodes()
@@ -163,7 +166,10 @@ class CatalogSource:
 
 
 def _is_usable(live: Live[object]) -> bool:
-    """Return whether a watch may be used. If its token is now refused, its rows would never be updated again."""
+    """Return whether a watch has data that DNS may serve.
+
+    A watch whose token the servers now refuse is unusable, because its rows would never be updated again.
+    """
     return live.is_ready and live.refusal is None
 
 
@@ -172,7 +178,10 @@ def _nothing(*_: object) -> None:
 
 
 class _Spelling:
-    """A case-insensitive index of a watch's keys. Nearly all are lower case, so only the others are stored."""
+    """A case-insensitive index of a watch's keys.
+
+    Nearly all keys are lower case and can be looked up directly, so the index stores only the keys that are not.
+    """
 
     def __init__(self, live: Live[object]) -> None:
         self._live = live
@@ -202,7 +211,7 @@ def _is_other(key: Key) -> bool:
 
 
 class _Watched:
-    """Base class of the DNS views of one watch."""
+    """Base class of the objects that present one watch's rows to the DNS resolver."""
 
     def __init__(self, live: Live[object]) -> None:
         self._live = live
@@ -291,7 +300,7 @@ class _Addresses(_Watched):
 
 
 class _Queries(_Watched):
-    """The DNS view of the prepared queries."""
+    """The prepared queries, as the DNS resolver looks them up."""
 
     def __init__(self, results: Results, node: str, token: str, nodes: Callable[[], _Nodes]) -> None:
         super().__init__(results.live(QueriesToRun(), token=token))
@@ -306,9 +315,11 @@ class _Queries(_Watched):
         return None if row is None else _Query(row, lambda node: self._nearness(node, client))
 
     def _nearness(self, node: str, client: Subnet | None) -> Nearness:
-        """Return the distances from `node`, which are empty until the coordinates have loaded.
+        """Return the estimated round-trip times from `node` to other nodes. None are known until the coordinates have
+        loaded.
 
-        `_ip` means a node in the client's subnet, or this node if the client is unknown or on loopback.
+        The `node` value `_ip` means a node in the client's subnet, or this node if the client is unknown or on
+        loopback.
         """
         coordinates = self._results.live(Coordinates(), token=self._token)
         if self._distances_of != (version := coordinates.version) or len(self._distances) >= ORIGINS_MAX:
@@ -351,7 +362,7 @@ def _ttl_s(text: str) -> int | None:
 
 
 class _Service(_Watched):
-    """The DNS view of one service's instances. `ready` converts a large service in slices."""
+    """One service's instances, converted for the DNS resolver. `ready` converts a large service in batches."""
 
     def __init__(
         self, live: Live[object], datacenter: str, prepare: Callable[[Sequence[Instance]], None] = _nothing
@@ -423,7 +434,7 @@ def make_instance(row: Row, datacenter: str) -> Instance:
 
 
 def _named_ports(service: ServiceRow) -> dict[str, int]:
-    """Return the valid named ports. Servers store any map that an agent sends."""
+    """Return an instance's named ports, skipping invalid ones: the servers store this map without validating it."""
     pairs = ((one.get("name"), one.get("port")) for one in service.ports)
     return {name.lower(): port for name, port in pairs if type(name) is str and type(port) is int and 0 < port <= 65535}
 

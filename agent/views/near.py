@@ -70,7 +70,10 @@ async def nearness(results: Results, node: str, *, own: str, token: str) -> Near
 
 
 def apart(view: Rendering) -> Rendering:
-    """Return a view whose body `pieces_in` can split by node, so that rows are encoded once for all orders."""
+    """Return a variant of the rendering `view` that prefixes each encoded row with its node name, for `pieces_in`.
+
+    The rows are then encoded only once, and each request can sort them by distance from its own `?near` node.
+    """
 
     def encode(key: Key, row: Row) -> bytes:
         piece = view.encode(key, row)
@@ -80,13 +83,19 @@ def apart(view: Rendering) -> Rendering:
 
 
 def pieces_in(body: bytes) -> list[tuple[str, bytes]]:
-    """Split the body of an `apart` view into (node, fragment) pairs in key order. JSON has no zero bytes."""
+    """Split a body that was rendered with `apart` into (node name, encoded row) pairs, in key order.
+
+    The separator is a zero byte, which cannot occur in JSON.
+    """
     parts = iter(body.split(b"\0") if body else ())
     return [(node.decode(), piece) for node, piece in zip(parts, parts, strict=True)]
 
 
 async def nearest_first(pieces: list[tuple[str, bytes]], near: Nearness | None) -> list[bytes]:
-    """Return the fragments sorted by distance, if it is known. Long lists are processed over several loop steps."""
+    """Return the encoded rows of `pieces` sorted by their node's distance, or in their given order if `near` has none.
+
+    The distances for a long list are computed over several event loop iterations.
+    """
     if near:
         for at in range(0, len(pieces), SLICE_ROWS):
             if at:

@@ -1,7 +1,7 @@
 """Pure functions that execute a prepared query: find its definition, render its template, and select instances.
 
-A definition is found by ID or name. A template matches every name that starts with its own, and the longest match wins.
-A template's strings may contain `${name.full}`, `${name.prefix}`, `${name.suffix}`, `${match(N)}` and
+A definition is found by ID or name. A template matches every name that starts with the template's name, and the longest
+match wins. A template's strings may contain `${name.full}`, `${name.prefix}`, `${name.suffix}`, `${match(N)}` and
 `${agent.segment}`, and `$$` for `$`.
 """
 
@@ -69,7 +69,10 @@ _made: WeakKeyDictionary[RowSet[object], tuple[int, Definitions]] = WeakKeyDicti
 
 
 def definitions_in(rows: RowSet[object]) -> Definitions:
-    """Return the definitions in a result of `QueriesToRun` or `Queries`. They are built once per change."""
+    """Return the prepared queries in a result of `QueriesToRun` or `Queries`, indexed for lookup.
+
+    The index is cached until the rows change.
+    """
     version, definitions = _made.get(rows, (-1, None))
     if definitions is None or version != rows.version:
         definitions = Definitions(dict(rows.rows))
@@ -81,7 +84,10 @@ def definitions_in(rows: RowSet[object]) -> Definitions:
 
 
 def check(query: QueryRow) -> None:
-    """Validate a query. Raises BadRequest with Consul's texts. The state machine checks names and sessions."""
+    """Validate a prepared query. Raises BadRequest with Consul's error messages.
+
+    Checks of its name and session that need the stored state are left to the state machine.
+    """
     problem = _problem(query)
     if problem:
         raise BadRequest(f"Invalid prepared query: {problem}")
@@ -173,7 +179,10 @@ def fill_in(query: QueryRow, name: str) -> QueryRow:
 
 
 def _groups_in(regexp: str, name: str) -> tuple[str, ...]:
-    """Return the groups of the template's regular expression in the name. An invalid expression matches nothing."""
+    """Match the template's regular expression against the name, and return the capture groups.
+
+    An invalid expression matches nothing.
+    """
     try:
         return groups(regexp)(name) if regexp else ()
     except BadRequest:

@@ -1,7 +1,7 @@
 """Row filters such as `?passing` and `?tag`, as rules that both select rows and explain their decision.
 
-A rule's `against` returns the reasons to exclude a row. Responses are filtered by it, and `?explain` describes the same
-reasons, so the two cannot disagree.
+A rule's `against` method returns the reasons to exclude a row. Normal responses omit the rows for which it returns a
+reason, and `?explain` describes those same reasons, so an explanation always agrees with the response.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ class Reason(NamedTuple):
 
 class Rule(Protocol):
     def against(self, key: Key, row: Row) -> Collection[object]:
-        """Return the findings that exclude the row; none if it passes."""
+        """Return the reasons to exclude the row, such as its failing checks. The result is empty if the row passes."""
 
     def objection(self, found: Any) -> Reason:
-        """Describe one finding of `against`."""
+        """Describe one of the items that `against` returned, for `?explain`."""
 
     def consent(self, row: Row) -> Reason:
         """Describe why a row passes this rule."""
@@ -207,7 +207,10 @@ class Matching(NamedTuple):
 
 
 class Among(NamedTuple):
-    """Selects checks or services by node Meta. Their rows lack it, so `names` lists the matching nodes or services."""
+    """Selects checks or services by the Meta of their node, for `?node-meta`.
+
+    Their rows do not contain the node's Meta, so the caller passes in `names`: the nodes or services that match.
+    """
 
     names: frozenset[Key]
     metas: tuple[str, ...]

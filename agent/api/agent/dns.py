@@ -1,8 +1,8 @@
 """`GET /v1/agent/dns/NAME`: the agent's DNS response for a name, and why each instance is included or excluded.
 
-A separate resolver answers, with the same configuration and watches as the DNS port. To find the reasons, the functions
-that select instances are run again on each instance: alone, with each of its checks, and with none. A TXT query for
-`_explain.NAME` returns the same as lines.
+The name is resolved by a separate resolver that has the same configuration and watches as the agent's DNS server. To
+find out why an instance is excluded, the DNS selection functions are run again on that instance alone: once without its
+checks, and once with each check. A DNS TXT query for `_explain.NAME` returns the same explanation as lines of text.
 """
 
 from __future__ import annotations
@@ -60,7 +60,10 @@ async def explain(request: Request, agent: Agent) -> Response:
 
 
 async def in_lines(agent: Agent, name: bytes) -> list[str]:
-    """Return the TXT lines for `_explain.NAME`, using the DNS token. Exclusions come first, as not all may fit."""
+    """Return the TXT lines that answer `_explain.NAME`, using the agent's DNS token.
+
+    Excluded instances are listed first, because the list is cut after LINES_MAX instances.
+    """
     text = ".".join(labels_of(name))
     told = await _explained(agent, text, "SRV" if text.startswith("_") else "ANY", agent.tokens.dns)
     found = sorted(told["Candidates"], key=lambda one: one["In"])
@@ -137,7 +140,11 @@ class _Asked(NamedTuple):
 def _behind(
     lookup: Lookup, qtype: int, config: DnsConfig, source: CatalogSource, rows_of: Callable[[Query[object]], list[Row]]
 ) -> _Asked | None:
-    """Return the instances behind a name, or None if it has none. `rows_of(query)` reads the resolver's watch."""
+    """Return the instances that a service or prepared-query lookup refers to. Return None for any other or unknown
+    name.
+
+    `rows_of(query)` returns the rows of the resolver's watch for `query`.
+    """
     name, is_connect, query = lookup.name, lookup.kind is Kind.CONNECT, None
     if lookup.kind is Kind.QUERY:
         query = source.queries.find(lookup.name)
@@ -189,7 +196,10 @@ _NO_SUCH_RECORD = "its address does not yield a record of this type"
 
 
 def _objections(row: Row, wants: str, is_chosen: Callable[[Row], bool]) -> list[Reason]:
-    """Return why an instance was excluded, if it was, by selecting it again with no checks and with each check."""
+    """Return the reasons why DNS excludes this instance, or [] if there are none.
+
+    `is_chosen` is run on the instance without its checks, to test tags and metadata, and then with each check alone.
+    """
     node, service, checks = row
     if not is_chosen((node, service, ())):
         return [Reason("tag", f"it lacks {wants}")]

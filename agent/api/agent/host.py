@@ -1,6 +1,6 @@
 """Collects host information for `/v1/agent/host` from /proc, omitting anything unreadable.
 
-Reading the disk usage may block, so call it in a thread.
+Reading the disk usage may block, so call `describe` in a thread.
 """
 
 from __future__ import annotations

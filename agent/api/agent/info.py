@@ -96,7 +96,7 @@ async def host(request: Request, agent: Agent) -> Response:
 
 
 async def _rows(agent: Agent, query: Query[object]) -> Mapping[Key, Row]:
-    """Return the rows of a query, or none if no server responds."""
+    """Return the rows of a query, or an empty result if no server responds."""
     live = agent.results.live(query, token=agent.tokens.agent)
     with suppress(RostraError):
         if await live.ready(ASK_SERVERS_S):
@@ -109,7 +109,10 @@ def _announced(agent: Agent) -> str:
 
 
 def _xds(config: Config) -> Json:
-    """Return the `xDS` section, from which Nomad chooses its Envoy version and `consul connect envoy` its port."""
+    """Return the `xDS` section of `/v1/agent/self`, or {} if no gRPC port is enabled.
+
+    Nomad reads the supported Envoy versions from this section, and `consul connect envoy` reads the gRPC port.
+    """
     ports = {"Plaintext": config.grpc_port, "TLS": config.grpc_tls_port}
     port = config.grpc_tls_port if config.grpc_tls_port > 0 else config.grpc_port
     return {"xDS": {"SupportedProxies": {"envoy": VERSIONS}, "Port": port, "Ports": ports}} if port > 0 else {}

@@ -59,7 +59,10 @@ async def members(request: Request, agent: Agent) -> Response:
 
 
 async def _how_old(agent: Agent) -> dict[str, str]:
-    """Return the headers of a stale read. Only a leader decides which nodes are alive, and there may be none."""
+    """Return the `X-Consul-KnownLeader` and `X-Consul-LastContact` headers for the member list.
+
+    Only the leader marks nodes as alive or failed, so these headers tell the client how stale the list may be.
+    """
     try:
         async with asyncio.timeout(HOW_OLD_S):
             barrier = await agent.servers.barrier("stale")

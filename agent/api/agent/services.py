@@ -1,8 +1,9 @@
 """`/v1/agent/service` and `/v1/agent/check`: local registrations, their health, and maintenance mode.
 
-Statuses and texts are Consul 1.8's, even odd ones: deregistering an unknown ID succeeds, and updating a check without a
-TTL is a 500. A write responds once the catalog has it, or after a timeout with a header that gives the reason. Blocking
-queries on one service wait for a different content hash (`?hash=`).
+HTTP statuses and error messages match Consul 1.8, even where they are odd: deregistering an unknown ID succeeds, and
+updating a check that has no TTL is a 500. A write responds once the change has been synced to the catalog. If the sync
+times out, the response has a header that gives the reason. A blocking query on one service waits until the service's
+content hash differs from `?hash=`.
 """
 
 from __future__ import annotations
@@ -63,9 +64,9 @@ _HEALTH_STATUS = {PASSING: 200, WARNING: 429, CRITICAL: 503, MAINTENANCE: 503}
 async def register_service(request: Request, agent: Agent) -> Response:
     """Registers a service with this agent, which runs its checks. The body is a service definition.
 
-    Better: it responds when the catalog has the service, or gives the reason in `X-Rostra-Synced` and
-    `X-Rostra-Sync-Error`. With `?create-token`, `X-Rostra-Token` has `created` or `kept`, and the token's AccessorID.
-    `X-Rostra-Node` has the node's name, if the caller has `node:read`.
+    Better: it responds once the service is in the catalog. If that sync fails, `X-Rostra-Synced` is `false` and
+    `X-Rostra-Sync-Error` gives the reason. With `?create-token`, `X-Rostra-Token` has `created` or `kept`, and the
+    token's AccessorID. `X-Rostra-Node` has the node's name, if the caller has `node:read`.
     """
     definition, headers, found = _service_in(request, agent), {}, list[str]()
     replace = request.query.flag("replace-existing-checks")
@@ -105,7 +106,10 @@ async def preview_service(request: Request, agent: Agent) -> Response:
 
 
 def _token_for(request: Request, agent: Agent, definition: Json) -> ServiceToken:
-    """Return the token that `?create-token` asks for. Raises BadRequest and Denied."""
+    """Return the description of the ACL token that `?create-token` creates for this service definition.
+
+    Raises BadRequest if ACLs are disabled, and Denied if the caller lacks `acl:write`.
+    """
     if agent.authorize is None:
         raise BadRequest("ACLs are disabled, so the service needs no token: omit -create-token")
     if not request.can.acl_write():
@@ -114,7 +118,9 @@ def _token_for(request: Request, agent: Agent, definition: Json) -> ServiceToken
 
 
 def _service_in(request: Request, agent: Agent) -> Json:
-    """Return the service definition in the body, without a `Datacenter` field that names this datacenter."""
+    """Return the service definition in the request body. Its `Datacenter` field is removed if it names this
+    datacenter.
+    """
     body = definition_in(request, SERVICE)
     if body.get("Datacenter") == agent.datacenter:
         del body["Datacenter"]
@@ -208,7 +214,10 @@ async def _changed(change: Awaitable[T]) -> T:
 
 
 async def settled(agent: Agent, service_id: str) -> Response:
-    """Respond 200 once the catalog has the change, or with headers that say why not. Anti-entropy keeps retrying."""
+    """Wait until the service's local change is synced to the catalog, and respond 200.
+
+    If the sync fails or times out, the status is still 200 and headers give the reason. Anti-entropy keeps retrying.
+    """
     sync = agent.sync
     why = await sync.settled(service_id, service_id + SIDECAR_SUFFIX) if sync is not None else ""
     if not why:
@@ -235,12 +244,14 @@ async def services(request: Request, agent: Agent) -> Response:
 
 
 async def service(request: Request, agent: Agent) -> Response:
-    """Reads a local service. A proxy includes its central defaults. With `?hash=`, it waits for a change."""
+    """Reads a local service. A proxy is shown with its proxy-defaults and service-defaults merged in. With `?hash=`,
+    the request waits for a change.
+    """
     changed = asyncio.Event()
     watched = WatchSet(agent.results, changed.set, token=request.token)
 
     def now() -> tuple[Json, bool]:
-        """Return the service as it is shown now, and whether all central defaults are known."""
+        """Return the service's current JSON, and whether all of its proxy-defaults and service-defaults are known."""
         found = agent.local.services.get(request.params["id"])
         if found is None:
             raise NotFound(f"unknown service ID: {request.params['id']}")

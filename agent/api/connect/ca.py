@@ -22,7 +22,8 @@ _CHAIN = Table(fields(types.TEXT, "chain"))
 
 
 async def status(request: Request, agent: Agent) -> Response:
-    """Reports the roots, which nodes have each, which nodes a rotation is waiting for, and what expires soon.
+    """Reports the CA roots, which nodes have received each root, which nodes a rotation is waiting for, and which
+    certificates expire soon.
 
     Better: Consul does not track which nodes have a root.
     """
@@ -32,7 +33,7 @@ async def status(request: Request, agent: Agent) -> Response:
 async def health(request: Request, agent: Agent) -> Response:
     """Reports the CA's health for an HTTP check.
 
-    The status is 429 when the root or intermediate has half of its lifetime left, and 503 at a tenth.
+    The status is 429 when the root or intermediate has half of its lifetime left, and 503 when it has a tenth left.
     """
     found = await agent.servers.call(CA_STATUS, {"only_health": True}, caller=request.caller)
     return Response(
@@ -43,7 +44,8 @@ async def health(request: Request, agent: Agent) -> Response:
 
 
 async def configure(request: Request, agent: Agent) -> Response:
-    """Configures the mesh CA. A new provider or key type starts a rotation, and takes effect when the new root signs.
+    """Configures the mesh CA. Changing the provider or key type starts a root rotation, and the change takes effect
+    when the new root starts signing certificates.
 
     Better: the new root is tested first, and is used only when all proxies trust it.
     """
@@ -51,7 +53,9 @@ async def configure(request: Request, agent: Agent) -> Response:
 
 
 async def rotate(request: Request, agent: Agent) -> Response:
-    """Starts a root rotation, which then continues automatically, or performs another `step` of it."""
+    """Starts a root rotation, which then continues automatically. With `step`, it performs that step of a rotation
+    instead.
+    """
     return await _change(request, agent, CA_ROTATE, {"step": request.query.get("step", "begin")})
 
 
@@ -61,7 +65,9 @@ async def make_request(request: Request, agent: Agent) -> Response:
 
 
 async def take_chain(request: Request, agent: Agent) -> Response:
-    """Installs the `Chain` from an externally signed intermediate up to its root. A new root starts a rotation."""
+    """Installs `Chain`: an externally signed intermediate certificate and its issuers up to the root. If that root is
+    new, a rotation starts.
+    """
     return await _change(request, agent, CA_IMPORT, {"chain_pem": read_body(request, _CHAIN)["chain"]})
 
 

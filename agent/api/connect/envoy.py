@@ -64,9 +64,9 @@ async def log_level(request: Request, agent: Agent) -> Response:
 
 
 async def traffic(request: Request, agent: Agent) -> Response:
-    """Requests to each subset of a service that has a splitter, as running totals of each calling Envoy.
+    """Returns request counts for each subset of a service that has a splitter, as running totals per calling Envoy.
 
-    `Counts` leaves denied requests out. `Callers` has the denials and the causes of failures, by calling service.
+    `Counts` excludes denied requests. `Callers` has the denials and the causes of failures, by calling service.
 
     Better: Consul has no such metrics.
     """

@@ -1,4 +1,7 @@
-"""`/v1/connect/flows`: the flow log of calls between services, and simulation of changed intentions against it."""
+"""`/v1/connect/flows`: reads the flow log, which records the calls between services.
+
+A further route replays the flow log against proposed intentions, to show which calls they would newly allow or deny.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,10 @@ _TIMES = ("Time", "First", "Last", "LastDenied")
 
 
 class _Gathered(NamedTuple):
-    """Flows collected from the hosts. `about` has the response's other fields. `hides`: ACLs may have hidden some."""
+    """The flow counts collected from all hosts for one request.
+
+    `about` holds the other fields of the response. `hides` is true if ACLs may have filtered out some flows.
+    """
 
     tallies: Tallies
     now_s: float
@@ -45,8 +51,8 @@ class _Gathered(NamedTuple):
 
 
 async def read(request: Request, agent: Agent) -> Response:
-    """Calls between services, grouped `by` some of their fields. `service` matches either end. See
-    [observability.md](../guides/observability.md#flows).
+    """Lists the calls between services, grouped by the fields named in `by`. `service` matches the source or the
+    destination. See [observability.md](../guides/observability.md#flows).
 
     Better: Consul gets traffic metrics only from Prometheus, and does not show denials.
     """
@@ -100,7 +106,10 @@ async def report(request: Request, agent: Agent) -> Response:
 
 
 def _call(own: str, row: Row) -> tuple[Flow, Counts]:
-    """Decode one reported flow (see `connect_proxy/flows.py`). A proxy is trusted only about its own end."""
+    """Decode one flow that a proxy has reported (see `connect_proxy/flows.py`). Raises BadRequest.
+
+    One end of the flow is always `own`, the proxy's service, so a proxy cannot report calls between other services.
+    """
     match row:
         case [
             [str(peer), "" | "allowed" | "denied" as decision, str(rule), str(subset), int(port), *_],
@@ -148,7 +157,10 @@ async def _of_this_host(request: Request, agent: Agent, question: FlowQuery) -> 
 
 
 async def _answer(request: Request, found: _Gathered, name: str, rows: Iterable[Json]) -> Response:
-    """Build the response in a worker thread. Rows are encoded one by one, because the encoder holds the GIL."""
+    """Build the response. Runs in a worker thread.
+
+    Rows are encoded one by one: the JSON encoder holds the GIL, so one large call would block the event loop.
+    """
 
     def body() -> bytes:
         parts = [

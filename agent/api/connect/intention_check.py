@@ -58,7 +58,7 @@ async def _draft(request: Request) -> Json:
 
 
 async def _entries(request: Request, agent: Agent, destination: str) -> dict[EntryKey, Json]:
-    """Return all entries that affect the decision about calls to the destination."""
+    """Return all configuration entries that affect whether calls to the destination are allowed."""
     found: dict[EntryKey, Json] = {}
     for query in (ConfigEntries(INTENTIONS, destination), ConfigEntries(INTENTIONS, "*"), ChainEntries(destination)):
         found |= entries_in((await agent.results.fetch(query, token=request.token)).rows)

@@ -1,6 +1,7 @@
 """`/v1/connect/` and `/v1/agent/connect/ca/roots`: the mesh CA's roots, and intentions.
 
-An intention is identified by (source, destination); IDs exist for older clients. `acl.intention` decides precedence.
+An intention is identified by (source, destination); IDs exist only for older clients. The precedence of intentions is
+implemented in `acl.intention`.
 """
 
 from __future__ import annotations
@@ -73,7 +74,11 @@ async def agent_roots(request: Request, agent: Agent) -> Response:
 
 
 async def _answer_roots(request: Request, agent: Agent, *, always_cached: bool = False) -> Response:
-    """Respond with the roots. `DaysRemaining` is as of the next full hour: never too high, and cacheable until then."""
+    """Respond with the CA roots.
+
+    Each root's `DaysRemaining` is computed for the next full hour. It is therefore never too high, and the encoded
+    response can be reused until that hour.
+    """
     hour = int(time.time()) // _HOUR_S + 1
 
     def encode(key: Key, row: Row) -> bytes:
@@ -126,7 +131,7 @@ def _dump_ranked(key: Key, shown: dict[str, Any]) -> bytes:
 
 
 def _ranked(parts: list[bytes]) -> list[list[bytes]]:
-    """Split each fragment into [rank, source, destination, JSON], highest precedence first."""
+    """Split each encoded intention into [rank, source, destination, JSON], and sort by precedence, highest first."""
     return sorted(part.split(b"\0", 3) for part in parts)
 
 
@@ -225,7 +230,10 @@ async def put_exact(request: Request, agent: Agent) -> Response:
 
 
 async def _warnings(request: Request, agent: Agent, given: SetIntention) -> dict[str, str]:
-    """Return the warnings header. Without L7 or drain settings, only the names are checked, which needs no RPC."""
+    """Return the header with warnings about the intention `given`.
+
+    If the intention has no L7 permissions and no drain time, only its service names are checked, which needs no RPC.
+    """
     if given.permissions or given.drain_ms:
         entry, faults = decode(given.entry)
         if not faults:
@@ -241,9 +249,11 @@ async def delete_exact(request: Request, agent: Agent) -> Response:
 
 
 async def _delete_replaced(request: Request, agent: Agent, given: SetIntention, found: list[IntentionRow]) -> None:
-    """Delete intentions that `given` has replaced. Older servers keep other spellings, and do not move IDs.
+    """Delete the intentions in `found` whose source or destination differs from that of `given`, which replaces them.
 
-    The new intention is written first, so that a failure in between never leaves the connection without a rule.
+    Older servers leave the previous intention in place when an update renames it or changes the case of a name. Call
+    this after writing `given`, so that a failure between the two writes never leaves the connection without an
+    intention.
     """
     pair = (given.source, given.destination)
     for old in found:
@@ -387,7 +397,10 @@ async def _parse(request: Request) -> tuple[SetIntention, str]:
 
 
 async def _of_requests(request: Request, command: SetIntention, body: Mapping[str, object]) -> SetIntention:
-    """Add the body's L7 fields, those of a service-intentions entry, to the intention. Raises HttpError."""
+    """Return `command` with the L7 permissions and the drain time from the request body. Raises HttpError.
+
+    The fields are validated as a source of a service-intentions entry.
+    """
     given = {"Name": command.source or ANY} | {
         name: body[name] for name in ("action", "permissions", "open_connections")
     }
@@ -425,12 +438,15 @@ async def _set(request: Request, agent: Agent, command: SetIntention) -> str:
 
 
 async def _with_id(request: Request, agent: Agent, wanted: str) -> list[IntentionRow]:
-    """Find the intention with this ID. Older servers can have several."""
+    """Return the intentions with this ID. There is at most one, except that older servers allow duplicate IDs."""
     return [row for row in await _rows(request, agent, Intentions(id=wanted)) if row.id == wanted]
 
 
 async def _of_pair(request: Request, agent: Agent, pair: tuple[str, str]) -> list[IntentionRow]:
-    """Find the intention with this source and destination, ignoring case. Older servers can have several spellings."""
+    """Return the intentions with this source and destination, ignoring case.
+
+    There is at most one, except that older servers can store several whose names differ only in case.
+    """
     return [row for row in await _rows(request, agent, Intentions(pair=pair)) if _folded(row) == _folded(pair)]
 
 

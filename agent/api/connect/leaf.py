@@ -1,6 +1,7 @@
-"""`/v1/agent/connect/`: leaf certificates, authorization and proxy snapshots for local services and proxies.
+"""`/v1/agent/connect/`: leaf certificates, connection authorization and proxy configuration for local services.
 
-Leaves and snapshots contain a private key, so their routes need `service:write`.
+A leaf certificate and a proxy's configuration snapshot both come with a private key, so their routes need
+`service:write`.
 """
 
 from __future__ import annotations
@@ -89,7 +90,8 @@ async def authorize(request: Request, agent: Agent) -> Response:
 async def proxy(request: Request, agent: Agent) -> Response:
     """Returns a built-in proxy's configuration snapshot.
 
-    With `?hash=` it waits for a change, and with `?order=` also for the agent's next command.
+    With `?hash=`, the request waits until the snapshot changes. With `?order=`, it also returns when the agent has a
+    new command for the proxy.
     """
     known, last_order = request.query.get("hash"), next(iter(request.query.all("order")), None)
     proxy_id = request.require("id", "Missing proxy ID")
@@ -104,7 +106,10 @@ async def proxy(request: Request, agent: Agent) -> Response:
 
 
 async def close_proxy(request: Request, agent: Agent) -> Response | None:
-    """Return the snapshot that closes a running proxy, in place of a 403. Only a proxy's process sends `?order`."""
+    """Replace the 403 for a running proxy whose token is refused with a snapshot that makes the proxy stop serving.
+
+    Return None to keep the 403. A running proxy is recognized by `?order`, which no other client sends.
+    """
     query = request.query
     # A proxy that could not resolve a host name polls without a hash. It then names its snapshot with `uses`.
     known_hash = query.get("hash") or query.get("uses")

@@ -18,8 +18,9 @@ LIMIT = 100
 async def audit(request: Request, agent: Agent) -> Response:
     """Returns the last `limit` matching entries of the audit log (default 100; 0 for all), as JSON lines, oldest first.
 
-    Entries never contain KV values or secrets. They form a hash chain whose last line is signed. `name` matches part of
-    the changed object's name. `verify` instead reports whether each retained part of the log is unmodified.
+    Entries never contain KV values or secrets. They form a hash chain whose last line is signed. `name` selects entries
+    by a substring of the changed object's name. With `verify`, the response instead reports whether each retained part
+    of the audit log is unmodified.
     """
     limit = request.query.get("limit") or str(LIMIT)
     if not limit.isdecimal() or len(limit) > 9:

@@ -38,13 +38,13 @@ async def rotate(request: Request, agent: Agent) -> Response:
 
 
 async def drop_secret(request: Request, agent: Agent) -> Response:
-    """Stops admitting nodes with `encrypt`, so that only join tokens work."""
+    """Stops admitting new nodes that present the shared secret (`encrypt`), so that only join tokens work."""
     await agent.servers.call(CLUSTER_CA_TRUST_SECRET, {"trusts": False}, caller=request.caller)
     return json_response(True)
 
 
 async def take_secret(request: Request, agent: Agent) -> Response:
-    """Admits nodes with `encrypt` again."""
+    """Resumes admitting new nodes that present the shared secret (`encrypt`)."""
     await agent.servers.call(CLUSTER_CA_TRUST_SECRET, {"trusts": True}, caller=request.caller)
     return json_response(True)
 

@@ -1,4 +1,7 @@
-"""`/v1/operator/guard`: the health guard, which limits how many instances a service can lose at once."""
+"""`/v1/operator/guard`: the health guard, which limits how many instances of a service can turn unhealthy at once.
+
+Failing instances beyond that limit are "held": they are still reported as passing.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,8 @@ _SETTINGS = Table(fields(types.WHOLE, "percent at_least"), fields(types.DURATION
 
 
 async def status(request: Request, agent: Agent) -> Response:
-    """Returns the health guard's `Percent`, `AtLeast` and `Window`, and the failing instances that it is holding.
+    """Returns the health guard's `Percent`, `AtLeast` and `Window`, and the failing instances that it still reports as
+    passing.
 
     Better: in Consul, one wrong check can remove all instances of a service at once.
     """
@@ -51,9 +55,10 @@ async def configure(request: Request, agent: Agent) -> Response:
 
 
 async def release(request: Request, agent: Agent) -> Response:
-    """Removes the instances that the health guard is holding from responses now.
+    """Releases the failing instances that the health guard still reports as passing, so that their checks take effect
+    now.
 
-    Here, `service` is a service name, and includes its sidecars.
+    `service` limits the release to the service with that name and its sidecars.
     """
     released = await write(agent.servers, ReleaseGuard(request.query.get("service")), request.caller)
     return json_response({"Released": released})

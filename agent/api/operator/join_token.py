@@ -1,4 +1,6 @@
-"""`/v1/operator/join-token`: tokens that admit new nodes, and the results of join attempts. Consul has none."""
+"""`/v1/operator/join-token`: tokens that admit new nodes, and the results of join attempts. Consul has no
+equivalent.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""`/v1/operator/keyring`: the responses of a Consul cluster without gossip encryption, since Rostra has no gossip.
+"""`/v1/operator/keyring`: responds as a Consul cluster without gossip encryption does, because Rostra has no gossip.
 
-Nodes use TLS with their own certificates. docs/operate/shared-secret.md explains `encrypt` and how to rotate it.
+Nodes use TLS with their own certificates instead. docs/operate/shared-secret.md explains what the `encrypt` setting
+means in Rostra, and how to rotate that secret.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """`/v1/operator/` and `/v1/status/`: the Raft configuration, the leader, and autopilot's settings and health.
 
-These are RPC methods, sent through any server and never cached. The leader decides every membership change. A change is
-sent only once; if its response is lost, the list of servers shows whether it took effect. Fields and statuses are
-Consul's, with some additions (suffrage, waiting servers, AutoAdmitServers).
+Each route calls an RPC method on any server, and results are never cached. The leader decides every membership change.
+The agent never retries such a change: if the response is lost, it reads the list of servers to learn whether the change
+took effect. JSON fields and HTTP statuses match Consul's, with additions for each server's voting status, the servers
+that wait to be admitted, and `AutoAdmitServers`.
 """
 
 from __future__ import annotations
@@ -184,7 +185,11 @@ async def _change(
     args: ServerSelector,
     done: Callable[[Members], T | None],
 ) -> RaftServer | T:
-    """Request a membership change. If the response is lost, let `done` derive the result from the list of servers."""
+    """Request a Raft membership change once, without retries, and return the affected server.
+
+    After a timeout or NotFound, the change may still have been applied. In that case, return `done(current servers)` if
+    it gives a result, and re-raise the error otherwise.
+    """
     try:
         return await agent.servers.call(method, args, caller=request.caller, timeout_s=CHANGE_S, once=True)
     except (NotFound, Timeout) as e:
@@ -387,7 +392,8 @@ def _cas(request: Request) -> int | None:
 async def features(request: Request, agent: Agent) -> Response:
     """Lists the features added since the first release, and the servers that must be upgraded to enable each.
 
-    Better: Consul has no such list. Use the path below `/v1/rostra/`, because Consul may give the other one a meaning.
+    Better: Consul has no such list. Prefer `/v1/rostra/features`, because a future Consul may use
+    `/v1/operator/features` for something else.
     """
     read_options(request, agent)
     try:

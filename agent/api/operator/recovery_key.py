@@ -1,4 +1,6 @@
-"""`/v1/operator/recovery-key`: the key with which a cluster can be rebuilt from a snapshot. Consul has none."""
+"""`/v1/operator/recovery-key`: the key with which a cluster can be rebuilt from a snapshot. Consul has no
+equivalent.
+"""
 
 from __future__ import annotations
 
@@ -24,9 +26,10 @@ async def status(request: Request, agent: Agent) -> Response:
 
 
 async def set_key(request: Request, agent: Agent) -> Response:
-    """Sets the recovery key. `PublicKey` is its X25519 public key in base64, and `Replaces` the ID of the current key.
+    """Sets the recovery key. `PublicKey` is its X25519 public key in base64, and `Replaces` is the ID of the current
+    key.
 
-    Only a server's agent accepts it.
+    The request must be sent to the agent of a server.
     """
     body = read_body(request, _KEY)
     try:
