@@ -1,8 +1,8 @@
-"""Resolution of CNAME chains, through our own zones and through recursors. Pure.
+"""Resolution of CNAME chains, through our own zones and through recursors. It does no I/O.
 
 A service or node whose address is a host name is answered with a CNAME, and stub resolvers expect the final address in
-the same reply. Only records on the chain are taken from a recursor's reply. A chain has at most NAMES_MAX names, each
-once.
+the same reply. Only records that belong to the chain are taken from a recursor's reply. A chain ends after NAMES_MAX
+names, or when a name repeats.
 """
 
 from __future__ import annotations
@@ -49,7 +49,10 @@ class Step(NamedTuple):
 
 
 class AliasChain(NamedTuple):
-    """A CNAME chain and the records of its last target. The records' owner still points to the query's name."""
+    """A CNAME chain and the records of its last target.
+
+    The records are still encoded with the query's name as their owner; `place` and `spell_out` replace that owner.
+    """
 
     steps: list[Step]
     records: Sequence[Record]
@@ -64,10 +67,12 @@ def follow(
     *,
     may_ask: bool,
 ) -> AliasChain | Ask | Pending:
-    """Follow a CNAME. Return the whole chain, the next query for a recursor, or whatever `own` is waiting for.
+    """Follow the CNAME `first`. Return the whole chain, or the query that a recursor must answer before it can
+    continue.
 
-    `own(name, qtype)` returns a chain for a name in our zones and None for other names; any other result is returned as
-    it is. Without `may_ask`, the chain ends at the first name that is not in `known`.
+    `own(name, qtype)` returns a chain for a name in our zones, and None for other names. Any other result of `own`
+    means that its data is still loading, and is returned unchanged. `known` holds the recursors' answers so far. If
+    `may_ask` is false, the chain ends at the first outside name that is not in `known`.
     """
     if qtype == TYPE_ANY:
         qtype = TYPE_A  # as in Consul, an ANY query gets an address

@@ -1,8 +1,8 @@
-"""Selection of the rcode and records for a Lookup. Pure; `resolver.py` orders and encodes them.
+"""Selection of the rcode and records that answer a parsed query name. `resolver.py` then orders and encodes them.
 
 An instance is returned unless it or its node has a critical check; `only_passing` also excludes warnings. A service
-without such an instance is NXDOMAIN, as in Consul. A name without records of the queried type is NODATA: an empty
-answer, with an SOA in Authority for negative caching.
+without a healthy instance is NXDOMAIN, as in Consul. A name without records of the queried type is NODATA: an empty
+answer, with an SOA in the Authority section for negative caching. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -47,8 +47,11 @@ TruncationFlag = Literal["size", "always", "never"]
 
 @dataclass(frozen=True, slots=True)
 class DnsConfig:
-    """The DNS server's settings. `truncation_flag` sets TC when records do not fit ("size"), also when
-    `udp_answer_limit` drops some ("always": Consul's enable_truncate = true), or "never" (enable_truncate = false).
+    """The DNS server's settings. `truncation_flag` decides when a UDP reply has the TC bit:
+
+    - "size": if records were left out because they do not fit.
+    - "always": also if `udp_answer_limit` left records out (Consul's enable_truncate = true).
+    - "never": in no case (enable_truncate = false).
     """
 
     domain: str = "consul"
@@ -99,10 +102,11 @@ class AnswerPlan(NamedTuple):
     """The rcode and records of a reply, before the resolver shuffles and truncates `records`.
 
     - `is_cname`: the records are CNAMEs, of which a reply may have only one.
-    - `lead` precedes the records. `extras` go into Additional if there is room.
+    - `lead`: a CNAME chain that precedes the records. `extras` go into the Additional section if there is room.
     - `needs_all_records`: the records are not interchangeable, so their number is not limited.
-    - `is_ordered`: the best come first; with `is_for_client`, for the query's client subnet.
-    - `is_cacheable`: the name exists, so the plan may be cached until it changes. Random names would fill the cache.
+    - `is_ordered`: the records are sorted by distance, and must not be shuffled.
+    - `is_for_client`: that order depends on the query's client subnet.
+    - `is_cacheable`: the plan may be cached. Names that do not exist are not, or random names would fill the cache.
     """
 
     rcode: int = NOERROR
@@ -195,7 +199,7 @@ def encode_ahead(config: DnsConfig, name: str, instances: Sequence[Instance]) ->
 
 
 def _address_records(found: Sequence[Instance] | Sequence[Node], qtype: int, ttl_s: int) -> tuple[list[Record], bool]:
-    """Return the A or AAAA records, or CNAMEs if all addresses are host names. The flag is true for CNAMEs."""
+    """Return (A or AAAA records, False), or (CNAME records, True) if all addresses are host names."""
     addresses: dict[bytes, Record] = {}
     hosts: dict[str, Record] = {}
     any_address = False
@@ -236,8 +240,10 @@ def _srv_record(instance: Instance, zone: Labels, ttl_s: int, config: DnsConfig,
 
 
 def _srv_target(instance: Instance, zone: Labels) -> bytes | None:
-    """Return the SRV target: `<node>.node.<dc>.<domain>`, `<hex>.addr.<dc>.<domain>` for a service address, or the
-    host.
+    """Return the target name of an instance's SRV record, or None if that name is not valid in DNS.
+
+    The target is `<node>.node.<dc>.<domain>`, or `<hex>.addr.<dc>.<domain>` if the service has its own IP address. If
+    the address is a host name, the target is that name.
     """
     if not instance.ip:
         return _host_or_none(instance.host)
@@ -269,7 +275,10 @@ def _host_or_none(host: str) -> bytes | None:
 
 
 def plan_node(node: Node | None, qtype: int, config: DnsConfig, soa: bytes, *, has_below: bool = False) -> AnswerPlan:
-    """Plan a node's address, whatever its health, and its metadata as TXT. `rfc1035-` keys give only the value."""
+    """Select the records for a node lookup: its address, whatever its health, and its metadata as TXT records.
+
+    A TXT record reads `key=value`, or only the value if the key starts with `rfc1035-`.
+    """
     if node is None:
         return plan_nothing(NOERROR if has_below else NXDOMAIN, soa)
     records, is_cname = _address_records([node], qtype, config.node_ttl_s)
@@ -331,7 +340,10 @@ def plan_texts(lines: Sequence[str]) -> AnswerPlan:
 
 
 def plan_reverse(node: Node | None, service: str, config: DnsConfig) -> AnswerPlan | None:
-    """Plan a PTR record for the node, or else the service. Return None if its name is not valid in DNS."""
+    """Return an answer with a PTR record for `node`, or for `service` if `node` is None.
+
+    Return None if the node's or service's name is not valid in DNS.
+    """
     try:
         if node is not None:
             target = _encode_node(node.name, node.datacenter, config.zone)

@@ -1,8 +1,9 @@
-"""Load shedding for UDP sockets that receive queries faster than we can answer. Pure.
+"""Load shedding for UDP sockets that receive queries faster than we can answer. It does no I/O.
 
-A full socket drops all senders' datagrams alike, and reading is much cheaper than answering. So if a socket overflows
-repeatedly, datagrams beyond each sender's share are read and dropped until it is empty. A single burst is answered in
-full.
+When a socket's buffer is full, the kernel drops datagrams of all senders alike, so one flooding sender harms the
+others. Reading a datagram is much cheaper than answering it. So if the buffer overflows repeatedly, only a fixed share
+of each sender's datagrams is answered, and the rest are read and dropped until the buffer is empty. A single burst is
+answered in full.
 """
 
 from __future__ import annotations
@@ -16,7 +17,11 @@ OVERFLOWS = 10
 
 
 class Backlog:
-    """The load shedder of one socket. `look()` returns its queued bytes and total drops; `clock()` returns seconds."""
+    """The load shedder of one UDP socket.
+
+    `look()` returns the bytes queued in the socket and the number of datagrams that the kernel has dropped so far.
+    `clock()` returns seconds.
+    """
 
     def __init__(self, look: Callable[[], tuple[int, int]], clock: Callable[[], float]) -> None:
         self._look, self._clock = look, clock

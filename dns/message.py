@@ -1,8 +1,9 @@
-"""The DNS wire format (RFC 1035, 6891): parses queries and encodes replies. Pure; never raises on a peer's input.
+"""The DNS wire format (RFC 1035, 6891): parses queries and encodes replies. No input from a peer makes it raise.
 
-Replies are assembled from encoded records. Their owner is a pointer to the question (offset 12), which is copied from
-the packet, so one encoding serves every spelling of the name. Targets of SRV records are never compressed: RFC 2782
-forbids it and Go's resolver refuses it; their addresses in Additional point back into them.
+Replies are assembled from records that are already encoded. A record's owner name is a compression pointer to the
+question (offset 12), and the question is copied from the query. So one encoded record serves the name in any letter
+case. Targets of SRV records are never compressed, because RFC 2782 forbids that and Go's resolver refuses it. The
+address records in the Additional section do point back to those targets.
 
 dnslib encodes the rare parts: SOA and TXT records, and our queries to recursors. It parses nothing here (ADR 9).
 """
@@ -51,7 +52,7 @@ class Subnet(NamedTuple):
 
 
 class Query(NamedTuple):
-    """A parsed query. `question` is its Question section as sent; `edns_bytes` is None without EDNS."""
+    """A parsed query. `question` is its Question section as sent; `edns_bytes` is its EDNS payload size, or None."""
 
     question: bytes
     name: bytes  # wire form, lower case, with the root's zero
@@ -141,9 +142,9 @@ def parse_query(packet: bytes) -> Query | bytes | None:
 
 
 def _echo_subnet(options: bytes) -> bytes | None:
-    """Return the client subnet option to echo, with scope 0, because most answers do not depend on it.
+    """Return the EDNS client subnet option for the reply. Its scope is 0, as most answers do not depend on the subnet.
 
-    Return b"" if there is none, and None if the options are malformed (RFC 7871 §7.2.1, §7.1.1).
+    Return b"" if the query has no such option, and None if the options are malformed (RFC 7871 §7.2.1, §7.1.1).
     """
     at, found = 0, b""
     while at < len(options):
@@ -242,7 +243,8 @@ def encode_txt(text: str) -> bytes:
 def encode_soa(zone_at: int, times: tuple[int, int, int, int, int]) -> bytes:
     """Encode the SOA record of the zone whose name is at offset `zone_at`. `times` are as in RFC 1035 §3.3.13.
 
-    The result is cached, because floods query names that do not exist, and each such reply has an SOA.
+    The result is cached, because a query flood typically asks for names that do not exist, and every NXDOMAIN reply has
+    an SOA.
     """
     buffer, zone = DNSBuffer(), b"the zone"
     buffer.names[(zone,)] = zone_at
@@ -255,10 +257,11 @@ def pointer(offset: int) -> bytes:
 
 
 class Record(NamedTuple):
-    """One record of the Answer section, ready to be sent.
+    """One encoded record of the Answer section.
 
-    `glue` follows `target` (a name) in Additional; `target_at` is where in `wire` that name stands, so that the glue's
-    owner can point to it.
+    If the record refers to another name, as SRV does, `target` is that name and `glue` is its address record for the
+    Additional section. `target_at` is the offset of the name in `wire`, so that the glue's owner can be a compression
+    pointer to it.
     """
 
     wire: bytes
@@ -269,12 +272,16 @@ class Record(NamedTuple):
 
 
 def owned_by(owner: bytes, record: Record) -> Record:
-    """Return a record with another owner than the query's name. Its target and glue are dropped."""
+    """Return a copy of `record` with `owner` as its owner name instead of the query's name, and without target
+    or glue.
+    """
     return Record(owner + record.wire[2:], record.weight)
 
 
 class Sections(NamedTuple):
-    """The encoded sections after the question, and their record counts. `truncated`: answers were left out."""
+    """The encoded sections that follow the question, and their record counts. `truncated` is set if answers did not
+    fit.
+    """
 
     counts: tuple[int, int, int]  # answer, authority, additional without OPT
     tail: bytes

@@ -32,8 +32,10 @@ class Kind(Enum):
 
 
 class Lookup(NamedTuple):
-    """A parsed query name. `name` is a service, node or prepared query, or a packed address in hex. `zone` is the
-    matching domain, and `port` a named port of the service.
+    """A parsed query name.
+
+    `name` is the name of a service, node or prepared query, or an IP address in hex. `zone` is the served domain that
+    matched, and `port` is the name of one of the service's ports.
     """
 
     kind: Kind
@@ -113,9 +115,10 @@ def _parse_inside(labels: Labels, qtype: int, zone: Labels, datacenter: str) -> 
 
 
 def _parse_suffix(suffix: Labels, default: str) -> tuple[str | None, str]:
-    """Return the datacenter and port name that the labels after the keyword give; (None, "") if they are invalid.
+    """Parse the labels between a keyword such as `service` and the domain into (datacenter, port name).
 
-    They are one datacenter, or any of the pairs `DC.dc`, `NAME.port`, `default.ns` and `default.ap`, each once.
+    The labels are either a single datacenter, or any of the pairs `DC.dc`, `NAME.port`, `default.ns` and `default.ap`,
+    each at most once. Return (None, "") if they are invalid.
     """
     if len(suffix) <= 1:
         return suffix[0] if suffix else default, ""

@@ -1,7 +1,8 @@
-"""Rate and size limits for UDP replies to untrusted clients, whose addresses may be spoofed. Pure.
+"""Rate and size limits for UDP replies to untrusted clients, whose addresses may be spoofed. It does no I/O.
 
-A client is untrusted if it is outside the trusted networks. Beyond a limit it gets a truncated reply, no longer than
-its query, and retries over TCP. So a real client loses no answer, and an attacker gains no amplification.
+A client is untrusted if it is outside the trusted networks. If it exceeds a limit, it gets a truncated reply that is no
+longer than its query, and retries over TCP. So a real client still gets every answer, and an attacker gains no
+amplification.
 """
 
 from __future__ import annotations
@@ -39,7 +40,9 @@ class UntrustedClients:
         self._answered: dict[bytes, int] = {}
 
     def can_reach(self, host: str) -> bool:
-        """Return whether untrusted clients can reach this listen address. Only loopback clients reach loopback."""
+        """Return whether untrusted clients can reach the listen address `host`: always, unless it is trusted
+        loopback.
+        """
         ends = ("::1",) if ":" in host else ("127.0.0.0", "127.255.255.255")
         return not (host == "::1" or host.startswith("127.")) or not all(map(self.is_trusted, ends))
 
@@ -71,8 +74,9 @@ class UntrustedClients:
 
 
 def over_tcp(packet: bytes) -> bytes | None:
-    """Return a truncated reply, which makes the client retry over TCP. A malformed packet gets the usual error
-    or None.
+    """Return an empty reply with the TC bit, which makes the client retry over TCP.
+
+    For a malformed packet, return what `parse_query` does: an error reply, or None.
     """
     query = parse_query(packet)
     return packet[:2] + encode_reply(query, NOERROR, FLAG_TC, NOTHING) if isinstance(query, Query) else query

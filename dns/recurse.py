@@ -1,9 +1,10 @@
-"""Forwarding of names outside our domains to the configured recursors, one after another, without a cache.
+"""Forwarding of queries for names outside our domains to the configured recursors. Replies are not cached.
 
-Each query uses a new random ID and source port, and a reply is accepted only from that recursor with that ID and
-question. Identical queries share one exchange, so a spoofer has only one ID to guess (RFC 5452); this also stops a
-query that a recursor sends back to us. The number of queries in flight is limited. Replies keep the client's ID and
-spelling. A dead recursor is tried last.
+Recursors are tried one after another, and a dead recursor is tried last. Each query uses a new random ID and source
+port, and a reply is accepted only from that recursor with that ID and question. Identical concurrent queries are merged
+into one, so a spoofer has only one ID to guess (RFC 5452). Merging also breaks a forwarding loop: a query that a
+recursor sends back to us is not forwarded again. The number of queries in flight is limited. A reply keeps the ID and
+the letter case of the client's query.
 """
 
 from __future__ import annotations
@@ -117,8 +118,10 @@ class Recursor:
         return None
 
     async def find_dead(self) -> None:
-        """Check whether recursors that timed out are alive. A timeout alone proves nothing: any client can query a slow
-        name.
+        """Check whether the recursors that timed out are still alive, by querying `localhost`.
+
+        A timeout alone does not prove that a recursor is dead, because any client can query a name that is slow to
+        resolve.
         """
         now = time.monotonic()
         due = [one for one in self._doubted if now - self._checked_at.get(one, -math.inf) >= CHECK_EVERY_S]
@@ -142,7 +145,10 @@ class Recursor:
             self._doubted.discard(address)
 
     async def find_loops(self) -> None:
-        """Send a random name to recursors that timed out. If it comes back to `ask`, a forwarding loop is logged."""
+        """Detect forwarding loops by querying each recursor that timed out for a random name.
+
+        If that query comes back to this agent, `ask` logs the loop.
+        """
         while self._silent:
             address, name = self._silent.popitem()
             probe, now = encode_labels((secrets.token_hex(8),)) + name, time.monotonic()

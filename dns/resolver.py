@@ -1,8 +1,10 @@
-"""The resolver: turns a query packet into a reply packet, with caches and without sockets.
+"""The resolver: turns a query packet into a reply packet. It has caches, but no sockets.
 
-The caches are invalidated as soon as a service changes. `fast_path` holds whole replies, keyed by the packet without
-its ID. Rotations hold the encoded record orders per (name, type, size), and are reshuffled every second. They are built
-from the watched live views. An unregistered name is refused from memory and never cached, so a flood of them is cheap.
+Answers are built from the agent's local copies of catalog data (*views*, see `source.py`), and cached at two levels. A
+`_Rotation` holds the records for one name, type and reply size, encoded in several orders for round-robin, and is
+reshuffled every second. `fast_path` holds whole replies, keyed by the query packet without its ID. Both caches are
+invalidated as soon as a service changes. A query for an unregistered name is answered from memory and never cached, so
+a flood of such queries is cheap.
 """
 
 from __future__ import annotations
@@ -94,7 +96,9 @@ Count = Callable[[str, int], None]
 
 
 class Wait(NamedTuple):
-    """The answer depends on a view that is still arriving: resolve again when `view.ready()`."""
+    """A result of `resolve`: the catalog data for the answer is still loading. Await `view.ready()` and resolve
+    again.
+    """
 
     view: LiveRows
 
@@ -104,20 +108,23 @@ class Forward:
 
 
 class AliasLookup(NamedTuple):
-    """The answer needs these queries to recursors: resolve again with their results."""
+    """A result of `resolve`: a CNAME target needs these queries to recursors. Resolve again with their results."""
 
     asks: tuple[Ask, ...]
 
 
 class Explain(NamedTuple):
-    """The query is for the TXT of `_explain.NAME`: explain this name, and pass the lines to `explain_reply`."""
+    """A result of `resolve`: the query is for the TXT records of `_explain.NAME`.
+
+    The caller must produce the lines that explain the answer for `name`, and pass them to `explain_reply`.
+    """
 
     name: bytes
 
 
 @dataclass(slots=True, eq=False)
 class _Watched:
-    """A live view, and the cache keys that its changes invalidate."""
+    """A watched set of catalog data, and the keys of the cached answers to invalidate when that data changes."""
 
     view: LiveRows
     keys: set[_Key] = field(default_factory=set)
@@ -126,7 +133,7 @@ class _Watched:
 
 
 class _Planned(NamedTuple):
-    """An answer plan, and the live views that it depends on."""
+    """The rcode and records of an answer, and the watched catalog data from which they were built."""
 
     plan: AnswerPlan
     watched: tuple[_Watched, ...] = ()
@@ -143,8 +150,10 @@ _Limits = tuple[int, int, int]
 
 
 class _Wheel:
-    """A generator of weighted record orders. Each record has an arc sized by weight; each order starts at another
-    point.
+    """A generator of record orders in which each record comes first in proportion to its weight.
+
+    As on a roulette wheel, each record has an arc sized by its weight. Each order starts at a different point of the
+    wheel.
     """
 
     def __init__(self, records: Sequence[Record], orders: int, chance: Callable[[], float]) -> None:
@@ -167,9 +176,11 @@ class _Wheel:
 
 
 class _Rotation:
-    """The encoded record orders of one plan, for round-robin replies. Each has up to `take` of `most` possible records.
+    """The records of one answer, encoded in several orders for round-robin replies.
 
-    A *round* is one shuffle, started once at each record, so that all records appear, and come first, equally often.
+    A reply has at most `take` records; without `udp_answer_limit` it could have `most`. The records are shuffled once
+    per *round*, and the round's replies each start at a different record. So all records appear, and come first,
+    equally often.
     """
 
     __slots__ = (
@@ -215,7 +226,9 @@ class _Rotation:
         self.wanted = self._round if is_shuffled else 1
 
     def draw(self, room: int, chance: Callable[[], float]) -> tuple[Sections, bool]:
-        """Return the next encoded order, and whether `take` dropped records. Encodes at most one new order."""
+        """Return the next reply's sections, and whether `udp_answer_limit` left records out. Encodes at most one new
+        order.
+        """
         made = self.made
         if len(made) < self.wanted:
             made.append(self._encode(room, chance))
@@ -224,7 +237,7 @@ class _Rotation:
         return made[self._next]
 
     def renew(self) -> int:
-        """Discard the encoded orders, so that later queries get new ones. Return the number of bytes freed."""
+        """Discard the encoded replies, so that later queries get the records in new orders. Return the bytes freed."""
         self.fast_path_keys.clear()
         if self.wanted == 1:
             return 0
@@ -307,7 +320,7 @@ class Resolver:
 
     @property
     def age_s(self) -> float:
-        """Return the age of the data behind the answers; 0 while a server is connected."""
+        """Return the age in seconds of the catalog data that answers are built from; 0 while connected to a server."""
         return self._source.age_s
 
     def follow(self, config: DnsConfig) -> None:
@@ -332,9 +345,11 @@ class Resolver:
     def resolve(
         self, packet: bytes, *, tcp: bool = False, known: Known | None = None, may_ask: bool = True
     ) -> bytes | Wait | AliasLookup | Forward | Explain | None:
-        """Return the reply to a packet, what it must wait for, or None if no reply is due.
+        """Return the reply to a query packet, or None if the packet must be ignored.
 
-        `known` has the recursors' results for an earlier `AliasLookup`. Without `may_ask`, no further one is requested.
+        If the reply cannot be built yet, return what the caller must do first: `Wait`, `AliasLookup`, `Forward` or
+        `Explain`. `known` has the recursors' results for an earlier `AliasLookup`. If `may_ask` is false, no further
+        `AliasLookup` is returned.
         """
         query = parse_query(packet)
         if not isinstance(query, Query):
@@ -394,7 +409,9 @@ class Resolver:
         return packet[:2] + self._encode(query, NOERROR, sections, False, tcp)
 
     def tick(self) -> None:
-        """Reshuffle the cached orders, report the metrics, and release idle views."""
+        """Reshuffle the records of cached answers, report the metrics, and stop watching data that is no longer
+        queried.
+        """
         self._now += 1
         self.fast_path.clear()
         self._fast_path_bytes = 0
@@ -460,7 +477,11 @@ class Resolver:
     def _plan(
         self, name: bytes, labels: Sequence[str], qtype: int, client: Subnet | None = None
     ) -> _Planned | Wait | int | None:
-        """Return the plan for a name, a Wait, the rcode of a failure, or None if the name is outside our domains."""
+        """Select the rcode and records that answer a query for `name`.
+
+        Return a `Wait` if the catalog data is still loading, a bare rcode on failure, or None if the name is outside
+        our domains.
+        """
         config, source = self._config, self._source
         lookup = parse_name(tuple(labels), qtype, self._zones, config.datacenter)
         kind = lookup.kind
@@ -536,9 +557,10 @@ class Resolver:
     def _resolve_aliases(
         self, query: Query, planned: _Planned, known: Known | None, may_ask: bool
     ) -> _Planned | Wait | AliasLookup:
-        """Add the addresses behind a plan's host names, from our zones or from recursors.
+        """Resolve the host names that an answer's CNAME or SRV records point to, and add their addresses to the answer.
 
-        If there is nothing to resolve, the plan is returned unchanged. A plan with resolved aliases is not cached.
+        The addresses come from our zones or from recursors. An answer that gains addresses is not cached. If there is
+        nothing to resolve, `planned` is returned unchanged.
         """
         plan = planned.plan
         if plan.is_cname:
@@ -602,7 +624,9 @@ class Resolver:
         return self._source.queries if kind is Kind.QUERY else self._source.addresses
 
     def _watch(self, key: _WatchKey) -> _Watched | Wait | None:
-        """Return the watched view for a key, or a Wait while it loads. Return None if the service is not known."""
+        """Watch the catalog data for `key` and return it, or a `Wait` while it loads. Return None for an unknown
+        service.
+        """
         watched = self._watched.get(key)
         if watched is None:
             view = self._view(key)
@@ -671,7 +695,9 @@ class Resolver:
         rotation.fast_path_keys.append(fast_path_key)
 
     def _nothing(self, query: Query, plan: AnswerPlan, tcp: bool) -> bytes:
-        """Encode an NXDOMAIN or NODATA reply directly, without a rotation, because floods query such names."""
+        """Encode an NXDOMAIN or NODATA reply without the round-robin machinery, so that a flood of bad names stays
+        cheap.
+        """
         if plan.rcode == NXDOMAIN:
             self._add("nxdomain")
         sections = Sections((0, len(plan.authority), 0), b"".join(plan.authority), False)

@@ -1,9 +1,10 @@
 """The DNS server's UDP and TCP sockets, on one port at each configured address.
 
-A query in `Resolver.fast_path` is answered at once. `Resolver.resolve` answers the others within the scheduler's budget
-(`wire/scheduler.py`); beyond it, connections pause and datagrams are queued. Queries that wait for a view are parked,
-with one task per view. Parked queries, queued datagrams, connections and their buffers are all limited. No packet can
-raise past this module.
+A query whose reply is cached in `Resolver.fast_path` is answered at once. `Resolver.resolve` answers the others within
+the event loop's time budget (`wire/scheduler.py`). When the budget is spent, TCP connections pause and datagrams are
+queued. A query whose catalog data is still loading is set aside (*parked*), and one task answers all queries that wait
+for the same data. Parked queries, queued datagrams, connections and their buffers are all limited. No packet can cause
+an exception that leaves this module.
 """
 
 from __future__ import annotations
@@ -142,7 +143,7 @@ class DnsServer:
         self._ticker = loop.call_later(1.0, self._tick)
 
     async def stop(self) -> None:
-        """Close everything. Parked queries get no answer."""
+        """Close all sockets and connections. Queries that still wait for catalog data get no reply."""
         if self._ticker is not None:
             self._ticker.cancel()
         for transport in self._udp:
@@ -157,7 +158,10 @@ class DnsServer:
         self.resolver.close()
 
     def answer(self, packet: bytes, reply: Reply, *, tcp: bool, began: float = 0.0) -> None:
-        """Answer a query now, later or never, without raising. `reply` is called at most once."""
+        """Resolve a query and pass the reply to `reply`, at once or later. Never raises.
+
+        `reply` is called at most once, and not at all for a packet that must be ignored.
+        """
         try:
             if not began and self._timed < TIMED_MAX:
                 began = perf_counter()
@@ -270,7 +274,9 @@ class DnsServer:
         await recursor.find_dead()
 
     def _reply_with(self, known: dict[Ask, list[ParsedRecord]], packet: bytes, reply: Reply, tcp: bool) -> None:
-        """Reply with the recursor results known so far: at least the CNAME itself."""
+        """Reply with the part of a CNAME chain that recursors have resolved so far, which is at least the first
+        CNAME.
+        """
         try:
             answer = self.resolver.resolve(packet, tcp=tcp, known=known, may_ask=False)
         except Exception:
@@ -485,7 +491,9 @@ class _TcpConnection(asyncio.Protocol):
                 self._transport.close()
 
     def _resume(self) -> None:
-        """Handle the buffered queries now, or when the scheduler gives this connection its turn."""
+        """Handle the buffered queries now or, if the event loop's time budget is spent, when the scheduler
+        calls back.
+        """
         if self._is_in_line:
             return
         if self._turns.begin():

@@ -1,8 +1,9 @@
-"""The interface through which DNS reads the catalog, and its value types.
+"""The interface through which DNS reads the catalog, and the types of the values that it returns.
 
-Reads are synchronous and put no load on the servers. One watch supplies all service names, so unknown names are refused
-from memory. A service's instances come from a watch that its first query starts; `ServiceView.ready` is the only wait.
-While the servers are unreachable, views serve their last known data.
+DNS reads from *views*: local copies of catalog data that watches on the servers keep current. Reads are therefore
+synchronous and put no load on the servers. One watch supplies all service names, so a query for an unknown name is
+answered from memory. The first query for a service starts the watch of its instances, and `ServiceView.ready` is the
+only call that waits. While the servers are unreachable, views serve their last known data.
 """
 
 from __future__ import annotations
@@ -17,7 +18,10 @@ Status = Literal["passing", "warning", "critical"]
 
 
 def _packed_ips(address: str, ipv4: object, ipv6: object) -> tuple[bytes, ...]:
-    """Return what A and AAAA queries get, if a tagged address makes that differ from `address` alone; else nothing."""
+    """Return the packed IPs for A and AAAA answers, where the tagged addresses `ipv4` and `ipv6` override `address`.
+
+    Return () if there is no tagged address that could change the answer.
+    """
     if not ipv6 and (not ipv4 or ipv4 == address):
         return ()
     by_size = {len(ip := pack_address(address)): ip}
@@ -63,7 +67,7 @@ class Instance:
         ipv4: object = None,
         ipv6: object = None,
     ) -> None:
-        """Create an instance. `row` is the source's own data, for prepared queries. `ports` has lower-case names.
+        """Create an instance. `row` is the catalog row, which prepared queries filter on. `ports` has lower-case names.
 
         `ipv4` and `ipv6` are the tagged addresses `lan_ipv4` and `lan_ipv6` of the service, or of the node if the
         service has no address.
@@ -86,7 +90,7 @@ class Instance:
 
 
 class Node:
-    """One node: its address and its metadata. `ip` is empty and `host` set where the address is a name."""
+    """A node's address and metadata. If the address is a host name, it is in `host`, and `ip` is empty."""
 
     __slots__ = ("datacenter", "host", "ip", "ips", "meta", "name")
 
@@ -107,17 +111,18 @@ class Node:
 
 
 class LiveRows(Protocol):
-    """A live view of catalog data, which may still be loading, and reports its changes."""
+    """A local copy of some catalog data that a watch keeps current. It may still be loading, and it reports changes."""
 
     @property
     def is_ready(self) -> bool: ...
 
     async def ready(self, timeout_s: float) -> bool:
-        """Wait until the view has loaded. Return False on timeout."""
+        """Wait until the data has been loaded for the first time. Return False on timeout."""
 
     def on_change(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call `callback` on the event loop after each change. Return a remover; the view stays alive until it is
-        called.
+        """Call `callback` on the event loop after each change of the data.
+
+        Return a function that unregisters the callback. The watch keeps running at least until that function is called.
         """
 
 
@@ -139,7 +144,9 @@ class NodesView(LiveRows, Protocol):
 
 class AddressesView(LiveRows, Protocol):
     def service_at(self, ip: bytes) -> str:
-        """Return the name of a service with an instance whose own address is this packed one, or ""."""
+        """Return the name of a service that has an instance with the service address `ip` (packed), or "" if
+        none has.
+        """
 
 
 class PreparedQuery(Protocol):
@@ -173,13 +180,13 @@ class Source(Protocol):
         """Return the seconds since the data was last known to be current; 0 while connected."""
 
     def service(self, name: str) -> ServiceView | None:
-        """Return the live view of the service with this lower-case name, or None if it is not registered."""
+        """Return the watched instances of the service with this lower-case name, or None if it is not registered."""
 
     def connect(self, name: str) -> ServiceView | None:
-        """Return the live view of a service's mesh endpoints, or None."""
+        """Return the watched mesh endpoints of a service, or None."""
 
     def ingress(self, name: str) -> ServiceView | None:
-        """Return the live view of the ingress gateways that expose a service, or None."""
+        """Return the watched instances of the ingress gateways that expose a service, or None."""
 
     def virtual(self, name: str) -> bytes:
         """Return a service's packed virtual IP for transparent proxies, or b"" if it is not registered."""

@@ -1,4 +1,7 @@
-"""Record types and replies as text. dnslib parses the replies, which are our own (ADR 9)."""
+"""Parses the names of record types, and converts DNS replies to text for display.
+
+dnslib parses the replies. That is safe here, because only our own resolver produces them (ADR 9).
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Pack many small rows into compressed blocks, for files and frames.
+"""Pack many small rows into compressed blocks, which are stored in files or sent over RPC.
 
-One block is small enough for one step of the event loop. zlib's checksum detects damage.
+A block is small enough to be encoded or decoded without stalling the event loop. zlib's checksum detects damage.
 """
 
 from __future__ import annotations

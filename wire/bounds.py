@@ -1,7 +1,8 @@
-"""Size limits on what agents send to servers. Servers enforce them, and agents refuse excess input early.
+"""Size limits on what agents send to servers. Servers enforce the limits, and agents also check them before sending.
 
-Every server must be able to apply whatever is in the Raft log, indefinitely. `server/rpc/endpoint.py` checks incoming
-requests; `agent/registration/bounds.py` and `agent/config/rules.py` check user input.
+The limits keep a command out of the Raft log if a server could fail to apply it, now or at any later replay.
+`server/rpc/endpoint.py` checks incoming requests; `agent/registration/bounds.py` and `agent/config/rules.py` check user
+input.
 """
 
 from __future__ import annotations
@@ -34,7 +35,8 @@ def is_node_name(name: str) -> bool:
 def check_arguments(args: object, items_max: int = ITEMS_MAX) -> None:
     """Check the size and nesting of a command's or query's fields. Raises BadRequest or TooLarge.
 
-    Nesting matters most: a logged map that exceeds the recursion limit would stop every server, on every restart.
+    Nesting matters most. If a map in the Raft log exceeded Python's recursion limit, every server would stop on
+    applying it, and again after every restart.
     """
     if type(args) is not dict:
         raise BadRequest("the fields must be a map")

@@ -1,7 +1,7 @@
-"""The caller of a request: its token, trace context and address, passed from the agent to the deciding server.
+"""The caller of a request: its ACL token, trace context and address, which travel to the server that handles it.
 
-On the wire it is an extensible map, whose unknown keys are ignored. A plain token string, as sent before 0.1.0, is
-still accepted.
+On the wire a caller is a map, whose unknown keys are ignored so that keys can be added. A plain token string, as sent
+before 0.1.0, is still accepted.
 """
 
 from __future__ import annotations
@@ -15,8 +15,9 @@ TOKEN_CHARS_MAX, TRACE_CHARS_MAX, ADDRESS_CHARS_MAX, FIELDS_MAX = 255, 128, 64, 
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """The origin of a request. `token` is its secret ("": anonymous), and `trace` a W3C `traceparent` or "".
+    """The origin of a request.
 
+    `token` is the secret of the client's ACL token ("" for anonymous), and `trace` is a W3C `traceparent` or "".
     `address` is the client's address as its agent reports it, or "" for a client on the agent's host.
     """
 

@@ -1,9 +1,10 @@
 """Encode a command or query (a dataclass with a `kind`) as (kind, {field: value}), and decode it with type checks.
 
-Fields that hold their default are omitted, so an older peer accepts a new field until it is used. A default can
-therefore never change. A receiver ignores an unknown field of a query, and answers as before the field existed. It
-refuses an unknown field of a command, whose effect would differ from the request. The checks are built once per type
-from its annotations, because they run for every request and log entry.
+Fields that hold their default are omitted, so an older peer never sees a new field until that field is used. A default
+can therefore never change. A receiver ignores an unknown field of a query, and responds as it did before the field
+existed. It refuses a command with an unknown field, because ignoring the field would make a different change than the
+sender requested. The type checks are built once per type from its annotations, because they run for every request and
+Raft log entry.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ _FLAT = frozenset((str, bytes, int, bool, type(None)))
 
 
 class Unknown(BadRequest):
-    """A kind or a field that this version does not have."""
+    """A peer sent a kind of command or query, or a field, that this version does not know."""
 
 
 class _WrongInside(Exception):
@@ -77,9 +78,9 @@ class Vocabulary:
         )
 
     def decode(self, kind: str, fields: object) -> Any:
-        """Decode a value that a peer sent. Raises BadRequest naming the invalid kind or field.
+        """Decode a command or query that a peer sent. Raises BadRequest naming the invalid kind or field.
 
-        Raises the subclass Unknown for what only a newer version can have sent.
+        For an unknown kind, or an unknown field of a command, the error is the subclass Unknown: the peer may be newer.
         """
         try:
             decode = self.decoders[kind]

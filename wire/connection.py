@@ -1,8 +1,9 @@
-"""An asyncio connection that carries frames (`frames.py`), for both RPC and Raft.
+"""An asyncio connection that carries length-prefixed frames (`frames.py`), for both RPC and Raft.
 
-Sends are batched and written once per turn of the event loop, so a batch costs one system call. The owner sets
-`on_frame(payload)` and `on_lost(reason)`, which must not block. `on_lost` runs exactly once, after the last frame.
-Incoming frames are throttled by `scheduler.py`. Reading pauses while frames wait, which limits the buffer to one read.
+Outgoing frames are batched and written once per event loop iteration, so a batch costs one system call. The
+connection's owner sets the callbacks `on_frame(payload)` and `on_lost(reason)`, which must not block. `on_lost` runs
+exactly once, after the last frame. Incoming frames are handled within the time budget of `scheduler.py`. While received
+frames wait for budget, the socket is not read, so at most one read's data is buffered.
 """
 
 from __future__ import annotations
@@ -21,7 +22,10 @@ BACKLOG_BYTES_MAX = 64 << 20
 
 
 class FrameConnection(asyncio.Protocol):
-    """One peer. Usable with `loop.create_connection`, `create_server`, `create_unix_*`, with or without `ssl=`."""
+    """A framed connection to one peer, as an asyncio protocol.
+
+    It works with `loop.create_connection`, `create_server` and `create_unix_*`, with or without `ssl=`.
+    """
 
     def __init__(
         self,
@@ -59,7 +63,10 @@ class FrameConnection(asyncio.Protocol):
         return self.ssl_object
 
     def first_frame(self) -> asyncio.Future[bytes]:
-        """Await the first frame, or ConnectionError. This replaces `on_frame` and `on_lost`."""
+        """Return a future of the first frame, which raises ConnectionError if the connection is lost first.
+
+        This call overwrites the callbacks `on_frame` and `on_lost`.
+        """
         first: asyncio.Future[bytes] = self._loop.create_future()
         first.add_done_callback(lambda f: f.cancelled() or f.exception())  # avoids asyncio's "never retrieved" warning
         self.on_frame = lambda payload: None if first.done() else first.set_result(payload)
@@ -67,7 +74,9 @@ class FrameConnection(asyncio.Protocol):
         return first
 
     def send(self, payload: bytes) -> None:
-        """Queue one frame. If the connection is lost, drop it silently: `on_lost` has notified the owner."""
+        """Queue one frame. If the connection is lost, the frame is dropped silently: `on_lost` has already reported
+        that.
+        """
         if self._lost or self._transport is None:
             return
         self._out.append(len(payload).to_bytes(HEADER_BYTES, "big") + payload)
@@ -76,7 +85,7 @@ class FrameConnection(asyncio.Protocol):
             self._loop.call_soon(self.flush)
 
     def flush(self) -> None:
-        """Write what is queued now instead of at the end of this turn of the loop."""
+        """Write the queued frames now, without waiting for the end of this event loop iteration."""
         self._flush_scheduled = False
         if not self._out or self._lost or self._transport is None:
             return
@@ -87,7 +96,7 @@ class FrameConnection(asyncio.Protocol):
             self.abort("peer does not read")
 
     def close(self) -> None:
-        """Flush, then close. Bytes that were not handled yet are dropped."""
+        """Write the queued frames and close the connection. Received frames that were not handled yet are dropped."""
         self.flush()
         self._decoder.clear()
         if self._transport is not None:
@@ -120,7 +129,7 @@ class FrameConnection(asyncio.Protocol):
         self._decoder.raise_bound(frame_bytes_max)
 
     def is_of_the_cluster(self) -> None:
-        """Move this connection to the cluster's scheduler budget, so that other traffic cannot delay its frames."""
+        """Mark this connection as cluster traffic, which has its own time budget so that clients cannot delay it."""
         self.turns = get_scheduler(CLUSTER)
 
     # -- what asyncio calls -------------------------------------------------------------------------------------
@@ -141,7 +150,7 @@ class FrameConnection(asyncio.Protocol):
             self.turns.queue(self._go_on)
 
     def _handle(self) -> bool:
-        """Handle the buffered frames within this turn's budget. Return True if none remain."""
+        """Handle buffered frames until the scheduler's time budget is spent. Return True if no frames remain."""
         decoder, room = self._decoder, self.turns.has_budget
         try:
             while (payload := decoder.take()) is not None:

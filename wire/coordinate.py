@@ -1,7 +1,8 @@
 """Network coordinates in Consul's format: points whose distances estimate round-trip times, in seconds.
 
-A point has a height, for the node's link into the network, and an adjustment, a measured correction of its distances.
-Agents compute their own (`agent/cluster/coordinate.py`); those of other nodes can be reported through the API.
+Besides its vector, a coordinate has a height, which models the latency of the node's access link, and an adjustment,
+which corrects its distances by the measured error. Each agent computes its own coordinate
+(`agent/cluster/coordinate.py`). Coordinates of other nodes can be set through the API.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Rostra's error types: eight codes, independent of HTTP and DNS, that cross the wire as (code, message).
+"""Rostra's error types: eight codes, independent of HTTP and DNS, that are sent over RPC as (code, message).
 
-`agent/http/errors.py` maps each code to an HTTP status. DNS never sees them: `agent/views/dns_source.py` keeps serving
-its last results. A program that cannot start prints the message, and the CLI prints the HTTP response. `message` is
-written for the operator: what failed, where, and what to do.
+`agent/http/errors.py` maps each code to an HTTP status. These errors never reach DNS clients, because
+`agent/views/dns_source.py` keeps serving its last results. A program that cannot start prints the message, and the CLI
+prints the HTTP response. `message` is written for the operator: what failed, where, and what to do.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ MESH_DISABLED = "Connect must be enabled in order to use this endpoint"
 
 
 class BadRequest(RostraError):
-    """The request can never succeed as it stands."""
+    """The request is invalid, so retrying it unchanged cannot succeed."""
 
     code = "bad_request"
 
 
 class Denied(RostraError):
-    """The token, certificate or enrolment does not permit the request."""
+    """Permission is denied: the caller's ACL token, certificate or enrolment does not allow the request."""
 
     code = "denied"
 
@@ -41,7 +41,7 @@ class NotFound(RostraError):
 
 
 class Conflict(RostraError):
-    """The request conflicts with the current state: a name bound to another key, a directory in use."""
+    """The request conflicts with the current state, for example a node name that belongs to another node's key."""
 
     code = "conflict"
 
@@ -60,7 +60,10 @@ class NoLeader(RostraError):
 
 
 class Timeout(RostraError):
-    """The request may or may not have been carried out. Retry a write only with the same (client id, sequence)."""
+    """The request timed out, and may or may not have been carried out.
+
+    Retry a write only with the same client ID and sequence number, by which the servers detect a duplicate.
+    """
 
     code = "timeout"
 

@@ -1,8 +1,9 @@
-"""Feature levels: one number for the features that a version supports, announced in every hello.
+"""Feature levels: one number that says which commands and fields a version of Rostra supports.
 
-A server must apply every log entry, and stops at an unknown command. So each new command and field declares its minimum
-level. A cluster has a current level (`ClusterRow.level`) that all its servers support, and the leader refuses commands
-that need more. Raise LEVEL once per release that adds something.
+Every node announces its level in the hello, the first frame of a connection. A server must apply every Raft log entry,
+and stops if it meets an unknown command. So each new command and field declares its minimum level. A cluster has a
+current level (`ClusterRow.level`) that all its servers support, and the leader refuses commands that need a higher one.
+Raise LEVEL once per release that adds a command or field.
 """
 
 from __future__ import annotations
@@ -51,9 +52,10 @@ def newer_fields(cls: type) -> Mapping[str, int]:
 
 
 def width_at(row: Any, level: int) -> int | None:
-    """Return how many leading fields of a row type exist at this feature level, or None if all do.
+    """Return how many leading fields of the row type `row` exist at this feature level, or None if all of them do.
 
-    New fields go at the end. `row` need not be a type, since not all tables have one.
+    New fields are always added at the end of a row. Not every table has a row type, so if `row` is not a type, the
+    result is None.
     """
     newer = newer_fields(row) if isinstance(row, type) else {}
     unknown = sum(since > level for since in newer.values())
@@ -61,11 +63,14 @@ def width_at(row: Any, level: int) -> int | None:
 
 
 class Needs:
-    """The minimum feature levels of commands and their fields. `kind in needs` if any exceeds the first level.
+    """The minimum feature levels of commands and their fields.
 
-    A command declares `since`, and a field `Since`. A command's `maps` names the fields that hold a row's fields as a
-    map (or a list of maps), with the row's type. `made_of` names the field that holds nested commands, as (kind,
-    fields).
+    `kind in needs` is true if that command, or one of its fields, needs more than FIRST_LEVEL. The levels come from the
+    command classes:
+
+    - `since` is the level of the command itself, and a `Since` annotation is the level of a field.
+    - `maps` gives the row type of each field that holds a row as a map, or a list of such maps.
+    - `made_of` names the field that holds nested commands, each as (kind, fields).
     """
 
     def __init__(self, commands: Iterable[Any]) -> None:

@@ -33,8 +33,9 @@ class FrameTooLarge(Exception):
 
 
 class FrameDecoder:
-    """Splits a byte stream into payloads: `feed` bytes, then `take` payloads one by one. Waiting ones stay
-    undecoded.
+    """Splits a byte stream into frames: `feed` it bytes, then `take` the payloads one by one.
+
+    A frame is not parsed until it is taken.
     """
 
     __slots__ = ("_at", "_bytes_max", "_data", "_unfinished")
@@ -73,7 +74,7 @@ class FrameDecoder:
         return None
 
     def _lacks(self, unfinished: bytearray) -> int:
-        """Return how many bytes the frame at this offset still lacks (0 or less: none). Raises FrameTooLarge."""
+        """Return how many more bytes the frame in `unfinished` needs; 0 or less if complete. Raises FrameTooLarge."""
         if len(unfinished) < HEADER_BYTES:
             return HEADER_BYTES - len(unfinished)
         (length,) = _length(unfinished)
@@ -97,7 +98,9 @@ class FrameDecoder:
         self._unfinished.clear()
 
     def raise_bound(self, bytes_max: int) -> None:
-        """Raise the frame size limit, as a Raft connection does after the hello."""
+        """Raise the frame size limit. A Raft connection does so once the peer has identified itself in its
+        first frame.
+        """
         self._bytes_max = bytes_max
 
 
@@ -127,9 +130,12 @@ def pack(message: object) -> bytes:
 def unpack_request(payload: bytes) -> Any:
     """Decode an untrusted peer's message, within limits. Raises ValueError, or any error of the msgpack library.
 
-    1 MiB of empty maps would take 80 MB and block the loop for 170 ms, and 1 MiB of short strings 150 ms; a legitimate
-    large request has one large value. Map keys must be strings or bytes, because the hashes of arrays and numbers can
-    be made to collide. A map of 4,500 such keys takes two seconds, here and wherever the log is read.
+    The number of containers and items is limited. Otherwise 1 MiB of empty maps would take 80 MB and block the event
+    loop for 170 ms, and 1 MiB of short strings would block it for 150 ms. A legitimate large request has one large
+    value instead.
+
+    Map keys must be strings or bytes, because an attacker can make the hashes of arrays and numbers collide. A map of
+    4,500 colliding keys takes two seconds to decode, both here and whenever the Raft log is read.
     """
     if len(payload) <= _COUNTED_BYTES:
         return msgpack.unpackb(payload, use_list=False, strict_map_key=True)
@@ -155,7 +161,7 @@ def unpack_request(payload: bytes) -> Any:
 
 
 def unpack_first(payload: bytes) -> Any:
-    """Decode a message like `unpack`, with the limits for an untrusted peer."""
+    """Decode an untrusted peer's message within the limits of `unpack_request`. Raises only ValueError."""
     try:
         return unpack_request(payload)
     except Exception as e:

@@ -57,7 +57,7 @@ class SyntaxProblem(ValueError):
 
 
 class Document:
-    """A parsed file: `value` is plain data, `where()` tells where a piece of it was written."""
+    """A parsed file. `value` is its content as plain dicts and lists, and `where()` returns a key's source position."""
 
     def __init__(self, file: str, text: str) -> None:
         self.file = file
@@ -82,7 +82,8 @@ class Document:
 def parse_hcl(text: str, file: str = "", *, is_stored: bool = False) -> Document:
     """Parse HCL text. Text that starts with `{` is JSON, as in Consul. Raises SyntaxProblem.
 
-    `is_stored`: the text was accepted earlier, perhaps by a version that allowed huge numbers and lone surrogates.
+    Set `is_stored` for text that was accepted and stored earlier. Huge numbers and lone surrogates are then tolerated,
+    because an older version may have allowed them.
     """
     if _is_json(text):
         return parse_json(text, file, is_stored=is_stored)
@@ -419,7 +420,7 @@ class _Hcl(_Scanner):
 
 
 class _KeepsEntries(_Scanner):
-    """Stores each entry of a block under its position, so that no entry replaces or joins another."""
+    """A parser mixin that keys each entry of a block by its position, so that repeated keys are all kept, unmerged."""
 
     def put(self, found: dict[Any, object], name: str, value: object, at: int) -> None:
         entry = found[len(found)] = {name: value}

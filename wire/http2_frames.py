@@ -1,7 +1,8 @@
 """Find HTTP/2 frame boundaries (RFC 9113 §4.1), so that a reader can feed the h2 library one frame at a time.
 
-h2 handles all its input at once, and takes a second for a megabyte of headers. Health checks and xDS therefore split
-the input here first. Only frame headers are read; h2 detects all other errors.
+h2 processes all the input that it is given in one call, and a megabyte of headers would block the event loop for a
+second. Health checks and xDS therefore split their input here first. Only frame headers are read; h2 detects all other
+errors.
 """
 
 from __future__ import annotations
@@ -11,15 +12,20 @@ _HEADERS, _SETTINGS, _PUSH_PROMISE, _CONTINUATION = 1, 4, 5, 9
 
 
 class Frames:
-    """The frame splitter of one connection. Headers and settings cost up to 1 µs a byte, hence `block_bytes_max`."""
+    """The frame splitter of one connection.
+
+    `block_bytes_max` limits the size of a header block or SETTINGS frame, because h2 needs up to 1 µs per byte of them.
+    """
 
     def __init__(self, block_bytes_max: int, preface_bytes: int = 0) -> None:
         self._block_bytes_max, self._block_bytes = block_bytes_max, 0
         self._head, self._left = b"", preface_bytes
 
     def cut(self, data: memoryview) -> tuple[bytes, memoryview]:
-        """Split off a piece that ends at most one frame; return it and the rest. Raises ValueError for too long a
-        block.
+        """Split `data` at the end of the current frame. Return the bytes up to there, and the rest.
+
+        If the frame does not end within `data`, the rest is empty. Raises ValueError if a header block or SETTINGS
+        frame is too large.
         """
         end = 0
         if not self._left:

@@ -1,6 +1,7 @@
 """Ping intervals and reconnection jitter, which grow with the number of nodes to avoid a thundering herd.
 
-Agents use these delays, and the leader allows for them. A ping costs a server about 0.1 ms, and a handshake 2 ms.
+Agents wait for these delays, and the leader takes them into account before it declares an agent failed. The delays are
+sized by the cost to a server: about 0.1 ms for a ping, and 2 ms for a TLS handshake.
 """
 
 from __future__ import annotations
@@ -16,7 +17,10 @@ OFTEN_PINGING_MAX, RESPITE_MAX_S = 1000, 0.5
 
 
 def respite_s(fleet: int) -> float:
-    """Return the extra time between an agent's pings in a large fleet, which also extends its allowed silence."""
+    """Return the extra time between an agent's pings in a cluster of `fleet` nodes.
+
+    The time for which the agent may stay silent before it counts as failed grows accordingly.
+    """
     return RESPITE_MAX_S * min(1.0, max(0.0, fleet / OFTEN_PINGING_MAX - 1))
 
 
@@ -26,10 +30,16 @@ def spread_s(fleet: int, *, is_first: bool = False) -> float:
 
 
 def patience_s(fleet: int) -> float:
-    """Return the extra time that an agent waits for a slow server. Each agent that leaves costs another a handshake."""
+    """Return the extra time that an agent waits for a slow server, in a cluster of `fleet` nodes.
+
+    Every agent that gives up reconnects to another server, and burdens that server with a TLS handshake.
+    """
     return min(fleet / NODES_EACH_SECOND, PATIENCE_MAX_S)
 
 
 def search_pause_s(fleet: int) -> float:
-    """Return the pause before each search for moved servers. A search costs every join address a handshake."""
+    """Return how long an agent pauses before each search for servers that have changed their address.
+
+    The pause grows with the number of nodes, `fleet`, because a search makes a TLS handshake with every join address.
+    """
     return min(fleet / SEARCHES_EACH_SECOND, SEARCH_PAUSE_MAX_S)

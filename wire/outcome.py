@@ -1,4 +1,4 @@
-"""The receiver of the result of a request or a Raft proposal."""
+"""`Outcome`, the Future-like interface to which the result of an RPC request or a Raft proposal is delivered."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any, Protocol
 
 
 class Outcome(Protocol):
-    """A Future-like receiver of one result. It is called in the middle of other work, so it must return quickly."""
+    """A Future-like receiver of one result. Its methods are called synchronously, so they must return quickly."""
 
     def done(self) -> bool:
         """Return True if the result is no longer awaited."""

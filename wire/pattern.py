@@ -21,10 +21,11 @@ _STEPS_MAX, _GROUPS_MAX = 400, 16
 
 
 def pattern(text: str) -> Callable[[str], bool]:
-    """Compile a regular expression into a function that tests whether it matches anywhere in a text.
+    """Compile a regular expression into a function that tests whether it matches anywhere in a string.
 
-    Raises BadRequest with the reason; so does the function if a text would take too long. An ordinary expression has
-    about 30 steps, and can be used on any check output.
+    Raises BadRequest if the expression is invalid or too large. The returned function raises BadRequest if the string's
+    length times the size of the RE2 program exceeds WORK_MAX. An ordinary expression has about 30 instructions, and
+    stays within that limit on any check output.
     """
     return _bounded(text, _compiled(text).search)
 
@@ -49,9 +50,10 @@ def _bounded(text: str, search: Callable[[str], object]) -> Callable[[str], bool
 
 
 def groups(text: str) -> Callable[[str], tuple[str, ...]]:
-    """Compile a regular expression for extracting the first match and its groups ("" if unused), or () if none.
+    """Compile a regular expression into a function that returns the first match in a string, followed by its groups.
 
-    Raises BadRequest like `pattern`, also if matching would take too long.
+    The function gives "" for a group that did not participate, and () if nothing matches. Raises BadRequest like
+    `pattern`, and also if the expression is too complex for its groups to be extracted quickly.
     """
     compiled = _compiled(text)
     if compiled.programsize > _STEPS_MAX or compiled.groups > _GROUPS_MAX:

@@ -1,4 +1,4 @@
-"""An agent's report of the service registrations that the servers refuse: its rows and its limits."""
+"""The format and limits of the report in which an agent lists its service registrations that the servers refused."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
 """An incremental, sans-IO parser of HTTP/1 responses, for HTTP checks and for proxies that query their agent.
 
-`feed` takes bytes, and each `step` does a small piece of work, so the caller can yield even if the peer sends endless
-headers, bodies or one-byte chunks. The head and body are limited in size, and only the body's last bytes are kept. The
-parser is as lenient as Go's client and uses its messages: bare line feeds, no reason phrase, any HTTP version. A
-truncated, late or damaged body ends the response without `is_whole`.
+`feed` takes bytes, and each `step` parses a small piece, so the caller can yield to the event loop even if the peer
+sends endless headers, bodies or one-byte chunks. The head and body are limited in size, and only the body's last bytes
+are kept. Like Go's client, the parser accepts bare line feeds, a missing reason phrase and any HTTP version, and its
+error messages are Go's. If the body is truncated, late or damaged, the response ends with `is_whole` false.
 """
 
 from __future__ import annotations
@@ -27,9 +27,10 @@ class Malformed(Exception):
 
 
 class Response:
-    """The parser of one HTTP response.
+    """The parser of one HTTP response. The last `keep` bytes of the body are kept in `tail`.
 
-    `has_body`: the request allows a response body. `unpacks`: decompress the body. `also`: further headers to keep.
+    `has_body` says whether the request allows a response body. With `unpacks`, a gzip body is decompressed. `also`
+    names further headers to keep in `fields`.
     """
 
     def __init__(
@@ -63,7 +64,10 @@ class Response:
         self._data += data
 
     def step(self) -> bool:
-        """Do one piece of parsing. Return False if more bytes are needed, or none. Raises Malformed until `decided`."""
+        """Parse one small piece. Return False if more input is needed, or if the response has ended.
+
+        Raises Malformed for an invalid status line or header. An invalid body only ends the response.
+        """
         return not self.ended and self._next()
 
     def end_of_stream(self) -> None:

@@ -1,9 +1,10 @@
 """Resume a watch on another server without resending the rows that the agent already has.
 
-The agent sends an *offer*: a *mark* (a hash of key and content) for each row. The server computes the first result as
-usual but omits the offered rows, and ends with the positions of the offered marks that it did not find. The agent thus
-gets that server's full result, however the state and permissions changed meanwhile. No server keeps history, and none
-reveals a key that the caller may not see. An older server ignores the offer and sends everything.
+The agent sends an *offer*: one *mark* (a hash of key and content) for each row that it holds. The server computes the
+initial result as usual but omits the offered rows. At the end it sends the positions of the offered marks that match no
+row of the result, and the agent deletes those rows. The agent thus has that server's full result, however the state and
+its permissions changed meanwhile. Servers keep no history for this, and never reveal a key that the caller may not see.
+An older server ignores the offer and sends everything.
 """
 
 from __future__ import annotations
@@ -46,7 +47,9 @@ class Held:
         self.is_resumed = False  # whether the latest initial result was resumed
 
     async def offer(self) -> bytes | None:
-        """Return the marks of the held rows for the next stream, or None if no server has responded yet."""
+        """Return the hashes of the rows received so far, to send when the watch resumes. None if no server has
+        responded.
+        """
         if self._rows is None or self._offer is not None:
             return self._offer
         # Sorted by key, so that agents with the same rows make the same offer, which a server compares only once.
@@ -65,7 +68,11 @@ class Held:
         return self._offer
 
     def take(self, chunk: Chunk) -> Chunk | None:
-        """Return the chunk as it would have been without an offer. A resumed result comes as one chunk, at its end."""
+        """Update the held rows from `chunk`, and return the chunk as a watch that was not resumed would have received
+        it.
+
+        While the initial result of a resumed watch is arriving, return None. At its end, return all rows as one chunk.
+        """
         self._offer = None
         if chunk.flags & FULL or self._rows is None:
             self.is_resumed = bool(chunk.flags & RESUMED)

@@ -1,23 +1,26 @@
-"""The RPC: requests, answers and streams over one `FrameConnection`. Both sides of it, without knowing what is asked.
+"""The RPC protocol: requests, responses and streams over one `FrameConnection`, for both the client and the server.
 
-Frames are msgpack arrays. From the caller: `[id, verb, *arguments]`; `id` counts up from 1 on each connection.
+This module knows nothing about individual methods. The first frame in each direction is a map, the *hello* (see `hello`
+and `check_hello`). All later frames are msgpack arrays. A request is `[id, verb, *arguments]`, where `id` counts up
+from 1 on each connection. The client may follow a request with:
 
-    [id, "credit", n]      n more chunks of stream `id` may be sent: as many as have been taken, so never more than came
-    [id, "bytes", data]    a chunk for a stream of bytes: at most CHUNK_BYTES, and only with credit; b"" is the last
-    [id, "cancel"]         the answer of `id` is no longer wanted: once for a request at most
+    [id, "credit", n]      the client has consumed n chunks of stream `id`, so the server may send n more
+    [id, "bytes", data]    an uploaded chunk of at most CHUNK_BYTES; it needs credit, and b"" ends the upload
+    [id, "cancel"]         the response is no longer wanted; at most once per request
 
-From the server, each carrying the id of its request:
+The server's frames carry the `id` of their request:
 
-    [id, "ok", value]                                                 the answer
-    [id, "err", code, message]                                        refused; codes are those of `errors.py`
-    [id, "rows", flags, index, watch_keys, rows, removed]             a chunk of a stream: at most 64 KiB of rows
-    [id, "bytes", data]                                               a chunk of a stream of bytes, which "ok" ends
-    [id, "credit", n]                                                 n more chunks of the caller will be taken
+    [id, "ok", value]                                        the response
+    [id, "err", code, message]                               an error, with a code of `errors.py`
+    [id, "rows", flags, index, watch_keys, rows, removed]    a chunk of a row stream, with at most 64 KiB of rows
+    [id, "bytes", data]                                      a chunk of a byte stream; "ok" ends the stream
+    [id, "credit", n]                                        the client may upload n more chunks
 
-`flags`: FULL begins a first answer, DONE ends it, END ends the stream; HIDES: there are rows that the caller may not
-see; RESUMED, with FULL: see `resume.py`. A stream starts with CREDIT_CHUNKS of credit, so that one slow reader holds at
-most CREDIT_CHUNKS * CHUNK_BYTES of a server's memory; the caller's own chunks begin with none. The first frame each way
-is a map, the hello, before any request; see `hello` and `check_hello`.
+In `flags`, FULL marks the first chunk of an initial result, DONE its last chunk, and END the end of the stream. HIDES
+means that ACLs filtered out some rows. RESUMED, together with FULL, is explained in `resume.py`.
+
+Credit is the flow control. The server starts each stream with credit for CREDIT_CHUNKS chunks, so one slow reader holds
+at most CREDIT_CHUNKS * CHUNK_BYTES of a server's memory. An upload starts without credit.
 """
 
 from __future__ import annotations
@@ -73,12 +76,12 @@ def check_hello(payload: bytes) -> dict[str, object]:
 
 
 def hello_error(error: RostraError) -> bytes:
-    """Build a hello that refuses the connection. The peer raises the error in it."""
+    """Build a hello (the first frame) that refuses the connection. The peer's `check_hello` then raises `error`."""
     return pack({"rostra": PROTOCOL_VERSION, "error": [error.code, error.message]})
 
 
 class Chunk:
-    """One `rows` frame as the caller sees it."""
+    """One chunk of a row stream, as the client decodes it from a `rows` frame."""
 
     __slots__ = ("flags", "watch_keys", "index", "removed", "rows")
 
@@ -90,7 +93,7 @@ class Chunk:
 
 
 class _End:
-    """The base of a stream's two ends, each of which can wait for the other."""
+    """The base class of a stream's sending and receiving ends. It lets a task wait until credit or a chunk arrives."""
 
     __slots__ = ("_waiter",)
 
@@ -172,7 +175,7 @@ class Taking(_End):
 
 
 class Stream(Taking):
-    """The caller's end of a stream of rows: a `Chunk` each."""
+    """The client's end of a stream of rows. `next` returns one `Chunk` at a time."""
 
     __slots__ = ("_client", "_taken", "id")
 
@@ -182,7 +185,7 @@ class Stream(Taking):
         self._taken = 0
 
     def close(self) -> None:
-        """Tell the server that the rest is not wanted."""
+        """Cancel the stream, so that the server sends no further chunks."""
         if self._client.streams.pop(self.id, None) is not None:
             self._client.notify(self.id, "cancel")
             self._end()
@@ -196,7 +199,7 @@ class Stream(Taking):
 
 
 class ByteStream(Stream):
-    """The caller's end of a stream of bytes: it may send as well, and the server ends it with a value."""
+    """The client's end of a byte stream, for downloads and uploads. The server ends the stream with a result value."""
 
     __slots__ = ("_sending", "value")
 
@@ -238,7 +241,10 @@ S = TypeVar("S", bound=Stream)
 
 
 class RpcClient:
-    """The client side of an RPC connection. The owner has exchanged hellos, and passes frames to `on_frame`."""
+    """The client side of an RPC connection.
+
+    Create it after both sides have exchanged their first frames (hellos), and pass every later frame to `on_frame`.
+    """
 
     def __init__(
         self,
@@ -247,7 +253,9 @@ class RpcClient:
         *,
         request_bytes_max: int = RPC_FRAME_BYTES_MAX,
     ) -> None:
-        """Wrap a connection. `hello` is the peer's, or None to assume this version, as tests do."""
+        """Wrap a connection. `hello` is the peer's first frame. With None, as in tests, the peer has our
+        feature level.
+        """
         self._connection = connection
         self.level, self.version = (LEVEL, "") if hello is None else (level_in(hello), version_in(hello))
         self._request_bytes_max = request_bytes_max
@@ -353,10 +361,10 @@ class RpcClient:
 
 
 class Lost(NoLeader):
-    """The connection was lost.
+    """The connection to the server was lost.
 
-    If `was_sent`, the request may have been carried out: retry it only with the same ids. Otherwise it certainly was
-    not.
+    If `was_sent` is true, the request may have been carried out, so retry a write only with the same client ID and
+    sequence number. If it is false, the request was certainly not carried out.
     """
 
     def __init__(self, reason: str = "connection lost", *, was_sent: bool = True) -> None:
@@ -365,7 +373,7 @@ class Lost(NoLeader):
 
 
 class ServedStream(Sending):
-    """The server's end of a stream: `send` while `credit` lasts, else `await more()`."""
+    """The server's end of a stream. Call `send` while `credit` is positive, and `await more()` when it runs out."""
 
     __slots__ = ("_served", "id", "on_cancel")
 
@@ -379,7 +387,7 @@ class ServedStream(Sending):
         return self._served
 
     def send(self, packed_rest: bytes, *, end: bool = False) -> None:
-        """Send a chunk encoded by `pack_rows`. Streams that get the same chunk share those bytes."""
+        """Send a chunk that `pack_rows` has encoded. A chunk can thus be encoded once and sent on many streams."""
         if self.cancelled:
             return
         if len(packed_rest) > ANSWER_FRAME_BYTES_MAX - 16:
@@ -417,7 +425,7 @@ class ServedStream(Sending):
 
 
 class ServedBytes(ServedStream):
-    """The server's end of a stream of bytes: it sends them, or takes those of the caller, and ends it with a value."""
+    """The server's end of a byte stream. It sends a download or receives an upload, and ends with a result value."""
 
     __slots__ = ("taken",)
 
@@ -602,7 +610,11 @@ class Served:
         self.connection.abort("malformed bytes: more than there was room for")
 
     def count_question(self) -> None:
-        """Count a ping or barrier, and drop a peer that sends too many without waiting for their responses."""
+        """Count a ping or read barrier request, and disconnect a peer that sends too many in one socket read.
+
+        Such a peer is not waiting for the responses. A read barrier asks for the index that a consistent read must
+        reach.
+        """
         arrivals = self.connection.arrivals
         if self._asked_in != arrivals:
             self._asked_in, self._asked_at_once = arrivals, 0

@@ -1,9 +1,12 @@
-"""Fair scheduling of readers: each turn (iteration) of the event loop has a time budget, after which readers wait.
+"""Fair sharing of the event loop among *readers*, the protocol objects that handle input from the network.
 
-It throttles all network input: RPC and Raft frames, DNS, HTTP, check targets and proxy snapshots. The readers of a loop
-share one `Scheduler`, so eight hostile connections block the loop no longer than one. Cluster traffic has a separate
-one. A reader calls `begin` when bytes arrive and `has_budget` before each further unit. If either returns False, it
-pauses its transport, keeps the unread bytes and passes a resume callback to `queue`.
+Each *turn* (one iteration of the event loop) has a time budget. Once the budget is spent, readers wait for a later
+turn. This throttles all network input: RPC and Raft frames, DNS, HTTP, check targets and proxy snapshots. The readers
+of a loop share one `Scheduler`, so eight hostile connections block the loop no longer than one connection does. Cluster
+traffic has a separate `Scheduler`.
+
+A reader calls `begin` when bytes arrive, and `has_budget` before each further frame or request. If either returns
+False, the reader pauses its transport, keeps the unread bytes and passes a resume callback to `queue`.
 """
 
 from __future__ import annotations
@@ -28,10 +31,10 @@ FLOOD_PAUSE_S = 0.002
 
 
 class Scheduler:
-    """A time budget that the readers of one event loop share.
+    """A time budget per event loop iteration, shared by the connections that handle network input on that loop.
 
-    `call_soon(f)` calls `f` in the next turn; `clock()` is monotonic, in seconds. With `call_later`, the rounds of a
-    flood are `pause_s` apart.
+    `call_soon(f)` must call `f` in the next iteration, and `clock()` returns monotonic seconds. If `call_later` is
+    given, connections that keep exceeding the budget (a flood) are resumed only at intervals of `pause_s`.
     """
 
     def __init__(
@@ -65,9 +68,10 @@ class Scheduler:
         self._slice_ends = self._ends = 0.0  # the current reader's deadlines: if others wait, and if none do
 
     def begin(self) -> bool:
-        """Return True if a reader may handle new input now. If False, this turn's budget is spent: call `queue`.
+        """Return True if a connection may handle new input now. If False, the time budget is spent: call `queue`.
 
-        Queued readers have a smaller, separate budget, so that a reader with little input does not wait behind them.
+        Queued connections run on a smaller, separate budget, so that a connection with little input does not wait
+        behind them.
         """
         now = self._clock()
         self._had_some = False
@@ -83,18 +87,20 @@ class Scheduler:
         return True
 
     def has_budget(self) -> bool:
-        """Return True if the current reader may handle one more unit before it queues.
+        """Return True if the current connection may handle one more frame or request. If False, it must call `queue`.
 
-        If no reader waits, it may use the rest of the turn: input that arrives together is best handled together.
+        If no other connection waits, the current one may use the whole remaining budget of this event loop iteration,
+        because input that arrives together is best handled together.
         """
         return self._clock() < (self._slice_ends if self._waiting or self._unfinished else self._ends)
 
     def queue(self, resume: Callable[[], None], *, of_many: bool = False) -> None:
-        """Call `resume` after the readers already queued. It may use `has_budget` at once, and queue again.
+        """Call `resume` after the callbacks that are already queued. `resume` may call `has_budget` at once, and queue
+        again.
 
-        Queue right after `begin` or `has_budget` returned False, and only once at a time, which limits the queues'
-        length. Set `of_many` if the remaining input is from other senders than the input handled so far, as with
-        datagrams.
+        Call this right after `begin` or `has_budget` returned False. A connection must not be queued twice at the same
+        time, which limits the length of the queues. Set `of_many` if the remaining input is from other senders than the
+        input handled so far, as with datagrams.
         """
         (self._unfinished if self._had_some and not of_many else self._waiting).append(resume)
         if not self._armed:
@@ -103,12 +109,12 @@ class Scheduler:
             self._call_soon(self._next_turn)
 
     async def wait_turn(self) -> None:
-        """Wait until there is budget. A task calls this before each piece of work of at most one slice."""
+        """Wait until the time budget allows more work. A task calls this before each step of at most SLICE_S."""
         if not self.begin():
             await self._in_line()
 
     async def yield_to_waiting(self) -> None:
-        """Wait until every queued reader that has not run yet has run. Call this before starting expensive work."""
+        """Let the queued connections run that have had no time yet. Call this before starting expensive work."""
         if self._waiting:
             await self._in_line()
 
@@ -154,7 +160,7 @@ class Scheduler:
             now = self._clock()
 
     def _wake(self) -> None:
-        """Resume unfinished readers after a flood pause, unless a turn is already scheduled."""
+        """Resume the connections that were paused for flooding, unless the scheduler is already due to run."""
         self._wakes = False
         if not self._armed:
             self._armed = True
@@ -173,7 +179,7 @@ _of_loop: WeakKeyDictionary[asyncio.AbstractEventLoop, dict[str, Scheduler]] = W
 
 
 def get_scheduler(budget: str = GENERAL) -> Scheduler:
-    """Return the running loop's `Scheduler` for this budget, creating it on first use."""
+    """Return the running loop's `Scheduler` for `budget` (GENERAL, CLUSTER or HANDSHAKES), creating it on first use."""
     loop = asyncio.get_running_loop()
     shares = _of_loop.get(loop)
     if shares is None:

@@ -1,6 +1,7 @@
 """Single-flight calls: concurrent requests share one call, which always starts after they arrived.
 
-At most one call (a round) runs, and one waits. Agents share barriers this way, and servers share ReadIndex rounds.
+At most one call (a *round*) runs at a time, and requests that arrive meanwhile share the next round. Agents use this to
+ask a server once for the index that many consistent reads must reach, and servers use it to share ReadIndex rounds.
 """
 
 from __future__ import annotations
@@ -16,7 +17,9 @@ T = TypeVar("T")
 
 
 class SingleFlight(Generic[T]):
-    """Shares calls of `run(since)`, where `since` is the `clock` time at which the round's first waiter arrived."""
+    """Lets concurrent waiters share one call of `run(since)`. `since` is the `clock` time at which the first one
+    joined.
+    """
 
     def __init__(
         self,
@@ -30,8 +33,9 @@ class SingleFlight(Generic[T]):
         self._task: asyncio.Task[object] | None = None
 
     def join(self) -> asyncio.Future[T]:
-        """Return a future of the next round's result. It raises the round's RostraError, or NoLeader for other
-        failures.
+        """Return a future of the result of the next call of `run`.
+
+        If that call raises a RostraError, so does the future. If it fails in any other way, the future raises NoLeader.
         """
         if not self._next:
             self._since = self._clock()

@@ -32,9 +32,10 @@ METADATA: Final = tuple(
 
 
 class Targets:
-    """The allowed `networks` (CIDR). With none, everything but cloud metadata is allowed.
+    """The networks (CIDR) to which checks and proxies may connect.
 
-    Raises ValueError for an invalid network.
+    If `networks` is empty, every address except cloud metadata addresses is allowed. Raises ValueError for an invalid
+    network.
     """
 
     def __init__(self, networks: Iterable[str] = ()) -> None:

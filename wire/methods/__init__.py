@@ -28,12 +28,21 @@ RowFields = tuple[object, ...]
 
 
 class Method(str, Generic[Request, Reply]):
-    """The wire name of a method that is called with the verb "act". Agents call it with `Servers.call`."""
+    """The name of a request-response RPC method, typed with its request and reply. Agents call it with `Servers.call`.
+
+    On the wire, such a call has the verb "act".
+    """
 
     def call(self, server: RpcClient, request: Request, *caller: object) -> Future[Reply]:
-        """Call the method on another server. To pass a token on, `caller` is the result of `on_behalf_of`."""
+        """Call the method from one server on another. To forward a client's token, pass `on_behalf_of(...)` as
+        `caller`.
+        """
         return server.call("act", self, request, *caller)
 
 
 class StreamMethod(str, Generic[Request, Reply]):
-    """The wire name of a method with a byte stream (verb "stream"). Use `Servers.download` or `Servers.upload`."""
+    """The name of an RPC method that transfers a byte stream. Agents call it with `Servers.download` or
+    `Servers.upload`.
+
+    On the wire, such a call has the verb "stream".
+    """

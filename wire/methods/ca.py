@@ -1,4 +1,7 @@
-"""RPC methods of the mesh CA, the cluster CA and the keys that seal their secrets."""
+"""RPC methods for the mesh CA (service certificates), the cluster CA (node certificates) and the seal keys.
+
+The seal keys encrypt the secrets of both CAs.
+"""
 
 from collections.abc import Mapping, Sequence
 from typing import NotRequired, TypedDict

@@ -29,7 +29,11 @@ class HostFlows(FlowBlocks):
 
 
 class GatheredFlows(FlowBlocks, total=False):
-    """Merged flows. A calling server gets only `hosts` besides the blocks, and only of the called server's agents."""
+    """The flow log records that were gathered from several hosts and merged.
+
+    If the caller is another server, the reply covers only the agents of the called server, and adds only `hosts` to the
+    fields of `FlowBlocks`.
+    """
 
     hosts: Required[dict[str, int]]  # clock skew in milliseconds, by node
     hides: bool
