@@ -383,9 +383,7 @@ def session_json(row: Row) -> Json:
 
 
 def ttl_text(ms: int) -> str:
-    """Format a TTL in milliseconds as a duration string, or "" for 0. Used if the client's original string was not
-    stored.
-    """
+    """Format milliseconds as a duration string such as "15s". Return "" for 0."""
     if not ms:
         return ""
     return f"{ms // 1000}s" if ms % 1000 == 0 else format_duration(ms * 1_000_000)
