@@ -1,7 +1,7 @@
-"""Pending writes on the leader: those that are queued, and those that are appended but not yet applied.
+"""Pending writes (proposals) on the leader: those that are queued, and those that are appended but not yet applied.
 
-One Raft entry is in flight at a time, and proposals that arrive meanwhile share the next one (group commit). A proposal
-fails with NoLeader if it will never be applied, and with Timeout if its outcome is unknown.
+Only one Raft entry is uncommitted at a time. Proposals that arrive meanwhile are batched into the next entry (group
+commit). A proposal fails with NoLeader if it will never be applied, and with Timeout if its outcome is unknown.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def fail_all(outcomes: Iterable[Outcome], error: Callable[[], RostraError]) -> N
 
 @dataclass(slots=True)
 class _Batch:
-    """Proposals in one Raft entry of this leadership."""
+    """The proposals that this leader has appended as one Raft entry, and the callers that wait for their results."""
 
     term: int
     entries: list[bytes]

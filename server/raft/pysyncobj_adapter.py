@@ -1,12 +1,13 @@
-"""The adapter for pysyncobj, and the only module that knows its private names.
+"""The adapter for the Raft library pysyncobj, and the only module that knows the library's private names.
 
-pysyncobj (0.3.17) decides elections and commits. It gets our journal and transport; its own snapshots, pickling, thread
-and sockets are disabled. It asks its `Owner` whether to campaign, and leaves replication and apply to it. Because this
-relies on private names, `check_library` compares the library's source with the tested one.
+pysyncobj (0.3.17) decides elections and commits. It uses Rostra's journal and transport; its own snapshots, pickling,
+thread and sockets are disabled. Through the `Owner` callbacks, Rostra decides whether an election may start, replicates
+entries and applies them. Because the adapter relies on private names, `check_library` verifies that the installed
+source is the tested version.
 
-Callers rely on these facts of the library. The log is never empty (entry 1 of term 0 is a no-op on every server). A
-leader counts itself on append, not on durability. `_onTick` does elections, commit, apply and heartbeats in that order.
-Its clock is CLOCK_MONOTONIC_RAW.
+Callers rely on these facts about the library. The log is never empty (entry 1 of term 0 is a no-op on every server). A
+leader counts itself toward the majority as soon as it appends an entry, before the entry is durable. `_onTick` runs
+elections, commit, apply and heartbeats in that order. The library's clock is CLOCK_MONOTONIC_RAW.
 """
 
 from __future__ import annotations
@@ -51,7 +52,9 @@ def check_library() -> None:
 
 
 def _create_journal(journal: object = None, _original: Callable[[object], object] = library.createJournal) -> object:
-    """Pass our journal object through. pysyncobj expects a file name here."""
+    """Replace pysyncobj's `createJournal`, so that its configuration may hold a journal object instead of a
+    file name.
+    """
     return journal if isinstance(journal, SyncObjJournal) else _original(journal)
 
 
@@ -70,7 +73,8 @@ class Timing:
 class Server(str, Node):  # type: ignore[misc]
     """A server's ID as a pysyncobj node.
 
-    pysyncobj's nodes hash and compare their IDs in Python, dozens of times per entry; a `str` does it in C.
+    It subclasses `str` for speed: nodes are hashed and compared dozens of times per entry, which pysyncobj's `Node`
+    does in Python and `str` does in C.
     """
 
     def __new__(cls, node_id: str) -> Server:
@@ -83,7 +87,9 @@ def server(node_id: str) -> Server:
 
 
 class _NoPoller:
-    """A poller that does nothing. pysyncobj has no sockets, and polling would cost a system call in each turn."""
+    """A socket poller that does nothing. pysyncobj has no sockets here, and polling would cost a system call
+    per tick.
+    """
 
     def subscribe(self, *_: object) -> None: ...
     def unsubscribe(self, *_: object) -> None: ...
@@ -106,7 +112,9 @@ class Owner(Protocol):
 
 
 class SyncObjAdapter(library.SyncObj):  # type: ignore[misc]
-    """One server's consensus state."""
+    """One server's pysyncobj instance, with accessors for its private Raft state and overrides of its private
+    methods.
+    """
 
     def __init__(
         self,
@@ -156,7 +164,7 @@ class SyncObjAdapter(library.SyncObj):  # type: ignore[misc]
         """Do nothing: entries go straight into the journal, and pysyncobj's queue stays empty."""
 
     def _SyncObj__tryLogCompaction(self) -> None:
-        """Do nothing: pysyncobj's own snapshots can lose acknowledged entries (H3 H4 H22)."""
+        """Do nothing: pysyncobj's own log compaction can lose acknowledged entries (hazards H3, H4 and H22)."""
 
     def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:
         raise Internal("the core tried to load a snapshot of its own")  # H9: it would swallow a failure
@@ -165,7 +173,9 @@ class SyncObjAdapter(library.SyncObj):  # type: ignore[misc]
         raise Internal("the core tried to apply an entry by itself")  # H15 H16
 
     def _SyncObj__parseChangeClusterRequest(self, command: bytes) -> None:
-        """Do nothing: pysyncobj would unpickle (H20 H21). Members are set through `set_peers`."""
+        """Ignore membership entries, which pysyncobj would unpickle (hazards H20 and H21). `set_peers` sets the
+        members.
+        """
 
     # -- accessors for private state
 
@@ -183,7 +193,7 @@ class SyncObjAdapter(library.SyncObj):  # type: ignore[misc]
         return leader.id if leader is not None else None
 
     def forget_leader(self) -> None:
-        """Report no leader until one is heard from."""
+        """Clear the known leader, so that `leader_id` returns None until a leader sends a message."""
         self._SyncObj__raftLeader = None
 
     def adopt_term(self, term: int) -> None:
@@ -211,7 +221,7 @@ class SyncObjAdapter(library.SyncObj):  # type: ignore[misc]
         self._SyncObj__raftLog.setRaftCommitIndex(index)
 
     def noop_index(self) -> int | None:
-        """Return the index of the no-op that began this server's last leadership."""
+        """Return the index of the no-op entry that this server appended when it last became the leader, or None."""
         return self._SyncObj__noopIDx  # type: ignore[no-any-return]
 
     def is_established(self) -> bool:

@@ -1,7 +1,9 @@
-"""ReadIndex: a read is served after a majority has confirmed this leader since the read arrived.
+"""Consistent reads by Raft's ReadIndex: a read waits until a majority has confirmed that this server is still the
+leader.
 
-Waiting reads share the next heartbeat round, and never join a round in flight. The result is an index that covers all
-writes acknowledged before the read. It is returned when that index is applied on this server.
+All waiting reads share the next round of heartbeats. A read never uses a round that was sent before the read arrived.
+The result is a log index that covers all writes acknowledged before the read, and is returned once this server has
+applied that index.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ class ReadIndex:
         self.rounds.append((self._replication.round, index, waiters))
 
     def settle(self) -> None:
-        """Complete the reads whose round a majority has echoed and whose index is applied."""
+        """Complete the reads whose heartbeat round a majority has acknowledged, and whose read index is applied."""
         if not self.rounds:
             return
         answered, applied = self._replication.quorum_round(), self._syncobj.applied_index()

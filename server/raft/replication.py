@@ -1,9 +1,10 @@
-"""The leader's side of replication: rounds, flow control, and the followers' responses.
+"""The leader's side of log replication: sends AppendEntries with flow control, and handles the followers' responses.
 
-Every append carries a *round*: the leader's clock (CLOCK_BOOTTIME, ns) when it was sent, made strictly increasing.
-Followers echo it. The round that a majority has echoed starts the lease, and confirms reads that arrived before it
-(ReadIndex). Rounds also distinguish responses to old messages from new ones. A response for entries that are not yet
-durable on the leader is held back, because pysyncobj counts the leader as having them.
+Every AppendEntries carries a *round*: the leader's clock (CLOCK_BOOTTIME, ns) when the message was sent, made strictly
+increasing. Followers echo the round in their responses. The leader lease starts at the latest round that a majority has
+echoed, and that round confirms the reads that arrived before it (ReadIndex). Rounds also distinguish responses to old
+messages from responses to new ones. A follower's acknowledgement is held back until the entries are durable on the
+leader too, because pysyncobj always counts the leader toward the majority and would commit too early.
 """
 
 from __future__ import annotations
@@ -133,7 +134,10 @@ class Replication:
         return self.round
 
     def send_appends(self) -> int:
-        """Send each connected follower at least one append, and as many as its window allows. Return the round."""
+        """Send each connected follower a heartbeat, or as many new entries as flow control allows.
+
+        Return the round: the timestamp that these messages carry.
+        """
         if self._begun_lsn is None:
             self._begun_lsn = self._journal.lsn  # the term and its no-op are among the records up to here
         if self._began_alone and self._journal.durable_lsn < self._begun_lsn:
@@ -213,7 +217,7 @@ class Replication:
         self._accept(follower, message)
 
     def release_held(self) -> None:
-        """Count the held responses whose entries have become durable on the leader."""
+        """Pass on to pysyncobj the followers' acknowledgements that were waiting for the leader's own disk sync."""
         if not self._syncobj.is_leader():
             return
         durable = self._journal.durable_index
@@ -236,7 +240,9 @@ class Replication:
             self.is_due = True
 
     def heard(self, peer_id: str, round_: int) -> None:
-        """Record that the follower has responded to `round_` in this term, here to a snapshot chunk."""
+        """Record that a follower answered a snapshot chunk sent at time `round_`, which counts like a heartbeat
+        response.
+        """
         follower = self.followers[peer_id]
         follower.echoed = max(follower.echoed, round_)
 
@@ -252,7 +258,10 @@ class Replication:
     # -- what a majority has answered
 
     def quorum_round(self) -> int:
-        """Return the latest round that a majority of voters, with this one, has echoed. A sole voter gets the clock."""
+        """Return the send time (round) of the latest message that a majority of the voters has acknowledged.
+
+        The leader counts toward that majority, so for a sole voter the result is the current time.
+        """
         needed = (self._other_voters + 1) // 2
         if needed == 0:
             return self._clock()

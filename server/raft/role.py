@@ -1,4 +1,8 @@
-"""Changes between follower, candidate and leader: the callbacks of pysyncobj, and what a step-down cancels."""
+"""Handles this server's changes between follower, candidate and leader.
+
+`Role` implements pysyncobj's callbacks. When a leader steps down, it fails the pending writes, membership changes and
+reads.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,9 @@ class _Counters:
 
 @dataclass(eq=False)
 class Role:
-    """Implements the adapter's `Owner`, and reports each change to `on_role_change(is_leader, leader_id, term)`."""
+    """Implements pysyncobj's callbacks (`Owner`), and calls `on_role_change(is_leader, leader_id, term)` on each
+    change.
+    """
 
     syncobj: SyncObjAdapter
     elections: Elections

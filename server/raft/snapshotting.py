@@ -1,9 +1,11 @@
-"""Takes snapshots, sends them to followers that need compacted entries, and installs received ones.
+"""Takes snapshots, sends them to followers that need compacted entries, and installs received snapshots.
 
-All three use the disk's SNAPSHOT lane, and never block the loop. To take a snapshot, apply pauses while the tables are
-copied (rows are immutable); they are then encoded and written in slices. To send one, a single chunk is in flight per
-follower, which says where to continue. To install one, the complete file is verified, loaded in slices, and then one
-short step swaps the log, indexes, members and state. pysyncobj's own snapshots are unsafe (H3 H9 H22).
+File I/O runs on a worker thread, so it never blocks the event loop. To take a snapshot, the server stops applying
+entries while it copies the state tables; a shallow copy suffices because rows are immutable. The copy is then encoded
+and written in small steps. To send a snapshot, the leader keeps one chunk in flight per follower, and each response
+gives the offset of the next chunk. To install a snapshot, the follower verifies the complete file, loads it in small
+steps, and then replaces its log, indexes, members and state at once. pysyncobj's own snapshots are unsafe and are not
+used (hazards H3, H9 and H22 in docs/internals/raft.md).
 """
 
 from __future__ import annotations
@@ -68,7 +70,11 @@ class StateMachine(Protocol):
         """Apply proposals in log order, and return their results. Called on every server, and again after a restart."""
 
     def capture(self) -> Iterator[bytes | None]:
-        """Yield the state as of the first step, in chunks. None means still copying: apply nothing until a chunk."""
+        """Yield the state, as it is when iteration starts, in encoded chunks.
+
+        While the tables are still being copied, the iterator yields None. The caller must apply no entries until it
+        gets the first chunk.
+        """
 
     def loader(self) -> StateLoader: ...
 
@@ -77,7 +83,8 @@ class StateMachine(Protocol):
 class Limits:
     """Size limits of the log and of snapshots, in bytes.
 
-    A snapshot is due after `snapshot_log_bytes` of applied entries. At `log_bytes_max` in memory, writes wait for one.
+    A snapshot is due after `snapshot_log_bytes` of applied entries. When the log in memory reaches `log_bytes_max`,
+    writes wait until a snapshot has compacted it.
     """
 
     segment_bytes: int = 16 << 20
@@ -98,10 +105,11 @@ class _Sending:
 
 
 class Snapshots:
-    """The snapshots of one server.
+    """Takes, sends and installs the snapshots of one server.
 
-    `send(peer_id, message)` queues a message, and `schedule()` requests a turn. The owner sets `is_idle()`, which says
-    that no entry is partly applied, and `on_installed()`, before it calls `attach`.
+    `send(peer_id, message)` queues a message, and `schedule()` asks the Raft driver to run again. Before calling
+    `attach`, set two callbacks: `is_idle()` returns True if no entry is partly applied, and `on_installed()` runs after
+    a received snapshot is installed.
     """
 
     def __init__(
@@ -208,14 +216,18 @@ class Snapshots:
 
     @property
     def has_room(self) -> bool:
-        """True if the log may grow. Its first entry is not counted, because it cannot be dropped."""
+        """True if the log in memory is below its size limit. The first entry is not counted, because it cannot be
+        dropped.
+        """
         journal = self._journal
         kept = journal.log_bytes - journal.cost(journal.first_index)
         return kept < self._limits.log_bytes_max or self._keeps_all
 
     @property
     def _keeps_all(self) -> bool:
-        """True in a cluster without disks (tests, benchmarks), whose followers can catch up only from the log."""
+        """True if the log must never be compacted: there is no disk for a snapshot (tests, benchmarks), but there are
+        followers.
+        """
         return self._disk is None and bool(self._replication.followers)
 
     def take_if_due(self) -> None:
@@ -262,7 +274,11 @@ class Snapshots:
         self._is_taking = True
 
     async def copied(self, capture: Iterator[T | None]) -> Iterator[T | None]:
-        """Run `_copied` for another user of the state, between entries and never during a snapshot."""
+        """Advance `capture` until it has copied the state tables, and return an iterator of the remaining chunks.
+
+        This is for state copies other than Raft snapshots. It first waits until no entry is partly applied and no
+        snapshot is being taken or installed. No entries are applied during the copy.
+        """
         await self._begin_taking()
         try:
             return await self._copied(capture)
@@ -271,7 +287,10 @@ class Snapshots:
             self._schedule()
 
     async def _copied(self, capture: Iterator[T | None]) -> Iterator[T | None]:
-        """Advance `capture` until it has copied the tables, and return the rest of it. Apply pauses meanwhile."""
+        """Advance `capture` until it has copied the state tables, and return an iterator of the remaining chunks.
+
+        No entries are applied during the copy.
+        """
         self.holds_apply = True
         for chunk in capture:
             if chunk is not None:
@@ -282,7 +301,9 @@ class Snapshots:
         return itertools.chain((chunk,), capture)
 
     async def _take_nothing(self) -> None:
-        """Skip the snapshot: a single server without a disk has no restart and no follower that could need it."""
+        """Skip the snapshot. A single server without a disk needs none, because it has no followers and restores
+        nothing.
+        """
         self._applied_bytes = 0
 
     async def _take_file(self) -> Snapshot:
@@ -447,12 +468,17 @@ class Snapshots:
             self._close(sending.file)
 
     def _close(self, file: File) -> None:
-        """Close `file` in the lane, because the last close of a deleted file frees its blocks, which is slow."""
+        """Close `file` on the worker thread, because the last close of a deleted file frees its blocks, which
+        is slow.
+        """
         assert self._disk is not None
         self._disk.submit(SNAPSHOT, file.close, lambda _result, _error: None)
 
     def check(self) -> None:
-        """Report a full log, and ask silent followers for their snapshot offset. Called on a timer."""
+        """Log an error if the Raft log stays full, and ask followers with a stalled snapshot transfer where to resume.
+
+        Called on a timer.
+        """
         now = self._loop.time()
         self._watch_room(now)
         for peer_id, sending in self._sending.items():
@@ -481,7 +507,7 @@ class Snapshots:
     # -- receiving
 
     def on_chunk(self, peer_id: str, message: Message) -> None:
-        """Store a chunk of the leader's snapshot, or answer its request for our offset."""
+        """Store a chunk of the leader's snapshot, or tell the leader how many bytes of the snapshot this server has."""
         assert self._disk is not None
         if message["index"] <= self._syncobj.commit_index():  # we already have all that it covers
             self._answer(message, message["size"], done=True)
@@ -542,7 +568,10 @@ class Snapshots:
         incoming.finish(self._or_fail(verified))
 
     async def _install(self, snapshot: Snapshot, message: Message) -> None:
-        """Load a verified, durable snapshot file and swap it in. After a crash, the next start finds the file."""
+        """Load a verified, durable snapshot file and replace the state with it.
+
+        If the process crashes meanwhile, the next start restores the state from that file.
+        """
         try:
             while self._is_taking:
                 await asyncio.sleep(0.001)
@@ -590,7 +619,10 @@ class Snapshots:
                 await asyncio.sleep(0)
 
     def _answer(self, message: Message, offset: int, *, done: bool = False) -> None:
-        """Respond to the current leader, which recognizes the snapshot by its ID or ignores the response."""
+        """Tell the current leader how much of the snapshot in `message` is stored here.
+
+        A new leader ignores the response unless it is sending a snapshot with the same ID.
+        """
         leader_id = self._syncobj.leader_id()
         if leader_id is None or self._syncobj.is_leader():
             return
@@ -625,14 +657,14 @@ class Snapshots:
     # -- work beside the loop
 
     async def _in_lane(self, work: Callable[[], T]) -> T:
-        """Run `work` in the SNAPSHOT lane, and return its result or raise its exception."""
+        """Run `work` on the snapshot worker thread, and return its result or raise its exception."""
         assert self._disk is not None
         future: asyncio.Future[T] = self._loop.create_future()
         self._disk.submit(SNAPSHOT, work, lambda result, error: _settle(future, result, error))
         return await future
 
     def _or_fail(self, done: Done) -> Done:
-        """Wrap a disk callback so that its exceptions end the process (H8)."""
+        """Wrap the disk callback `done` so that an exception in it ends the process (hazard H8)."""
 
         def run(result: object, error: Exception | None) -> None:
             try:

@@ -1,7 +1,8 @@
 """Detects pauses of this process, and a stalled disk.
 
-After a pause, pending messages are read before any peer is considered silent. A leader counts only its durable entries
-toward a majority, so another server should lead while its disk is stalled.
+After a pause, the peers' messages are still unread, so the server reads them before it treats any peer as silent. A
+leader with a stalled disk cannot commit, because entries must be durable on the leader first. So it should step down
+and let another server lead.
 """
 
 from __future__ import annotations
@@ -19,7 +20,11 @@ HUNG_DISK_S = 3.0
 
 
 class StallDetector:
-    """Detects stalls. A gap of `pause_s` between turns is a process pause, and calls `on_pause()`."""
+    """Detects process pauses and a stalled disk.
+
+    If `pause_s` seconds or more pass between two calls of `was_paused`, the process was paused, and `on_pause()` is
+    called.
+    """
 
     def __init__(self, journal: Journal, pause_s: float, on_pause: Callable[[], None]) -> None:
         self._journal, self._pause_s, self._on_pause = journal, pause_s, on_pause
@@ -32,7 +37,8 @@ class StallDetector:
     def was_paused(self) -> bool:
         """Return whether this process was paused since the last call.
 
-        Never true twice in a row: if every turn is that slow, the work must still be done.
+        The caller skips its Raft processing after a pause. So the result is never True twice in a row, or an overloaded
+        server would make no progress.
         """
         now = self._loop.time()
         since_s, self._looked_s = now - self._looked_s, now
@@ -44,7 +50,10 @@ class StallDetector:
         return self._stood_still
 
     def disk_hangs(self, *, others_vote: bool) -> bool:
-        """Return whether the disk is stalled, and log changes. `others_vote` says that another server could lead."""
+        """Return whether the disk is stalled, and write to the process log when a stall begins or ends.
+
+        `others_vote` is True if the cluster has other voters; it only affects the message.
+        """
         journal, now = self._journal, self._loop.time()
         still_s = now - self._disk_moved_s
         if journal.is_durable or journal.durable_lsn != self._disk_lsn:

@@ -1,9 +1,10 @@
-"""The Raft transport: at most one connection per pair of servers, and no acknowledgement before it is durable.
+"""The Raft transport: keeps at most one connection (a *link*) to each other server, and sends messages over it.
 
 Connections arrive authenticated, through `accept` or `dial`; the server with the higher ID dials. A new connection
-replaces the old one. A silent link is dropped, because a network failure closes no connection. On a link, messages are
-ordered and never repeated; a lost link loses its queue. Responses and votes wait until the journal is durable; appends
-and pre-votes do not.
+replaces the old one. A link that stays silent is closed, because a network failure does not close a TCP connection by
+itself. On a link, messages are ordered and never repeated. When a link is lost, its queued messages are dropped.
+Responses and votes are sent only after the journal is durable, so that a crash cannot undo them. AppendEntries and
+pre-vote requests are sent at once.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ Dial = Callable[[Member], Awaitable[FrameConnection]]
 
 
 class Link:
-    """The connection to one member, while there is one."""
+    """The state of the connection to one member. `connection` is None while the member is disconnected."""
 
     __slots__ = ("connection", "dialer", "heard_s", "is_up", "lost", "member", "node", "spoke_s")
 
@@ -86,7 +87,7 @@ class Links(Transport):  # type: ignore[misc]
     # -- the life of links
 
     def set_members(self, members: Members) -> None:
-        """Keep a link to each of `members` except this server, and close all other links (H21)."""
+        """Keep a connection to each of `members` except this server, and close all other connections (hazard H21)."""
         wanted = {member.id: member for member in members if member.id != self._node_id}
         for gone in [link for peer_id, link in self.links.items() if peer_id not in wanted]:
             del self.links[gone.member.id]
@@ -203,7 +204,9 @@ class Links(Transport):  # type: ignore[misc]
                 self._send_now(link, {"type": "ping"})
 
     def forgive_silence(self) -> None:
-        """Reset the silence timers after a pause of this process, when the peers' messages are still unread."""
+        """Restart the peers' idle timeouts after a pause of this process, because their messages may still be
+        unread.
+        """
         now = self._loop.time()
         for link in self.links.values():
             link.heard_s = now
@@ -228,7 +231,7 @@ class Links(Transport):  # type: ignore[misc]
             connection.abort("bad message")
 
     def send(self, node: Server, message: Message) -> bool:
-        """Rewrite and send a message from pysyncobj."""
+        """Send a message from pysyncobj, after the `rewrite` callback has converted it to wire form."""
         message, is_urgent = self.rewrite(message)
         self.post(node.id, message)
         if is_urgent and self._waiting:
@@ -262,7 +265,7 @@ class Links(Transport):  # type: ignore[misc]
             self._unflushed[connection] = None
 
     def flush(self) -> None:
-        """Flush the connections that were written to in this turn."""
+        """Flush the connections that were written to since the last flush."""
         unflushed, self._unflushed = self._unflushed, {}
         for connection in unflushed:
             connection.flush()
@@ -281,4 +284,4 @@ class Links(Transport):  # type: ignore[misc]
         return True
 
     def destroy(self) -> None:
-        """Do nothing. pysyncobj calls this, but the owner calls `stop`."""
+        """Do nothing. pysyncobj calls this on shutdown, but `RaftLog` closes the connections with `stop`."""

@@ -1,4 +1,4 @@
-"""Coalesces requests for a turn of the Raft layer. `driver.py` has what a turn does."""
+"""Schedules iterations (*turns*) of the Raft main loop in `driver.py`, merging repeated requests into one iteration."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 
 class Turns:
-    """Calls `on_turn` in the next iteration of the event loop, once, however often `schedule` was called."""
+    """Calls `on_turn` once in the next iteration of the event loop, however often `schedule` was called before."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()

@@ -1,8 +1,9 @@
-"""File access for quorum recovery: inspect data directories, and write a new member list into one of them.
+"""File access for recovery from quorum loss: inspect data directories, and write a new member list into one of them.
 
-`look` reads what a server would find at startup, without locking or changing anything, so it also works on copies and
-read-only directories. `write` is the only writer. It takes the locks of a running server, and backs up what it changes.
-It uses the real journal, so the result is what a server would have written. `plan.py` decides what to write.
+`look` reads what a server would find at startup. It locks and changes nothing, so it also works on copies and read-only
+directories. Only `write` changes files. It takes the same locks as a running server, and first backs up the files that
+it changes. It writes through the server's own `Journal` class, so the result is a normal Raft log. `plan.py` decides
+what to write.
 """
 
 from __future__ import annotations
@@ -47,7 +48,10 @@ class DataPaths:
 
 
 def find(directory: Path) -> DataPaths:
-    """Locate a data directory, given itself, its server/ or its server/raft/. Raises BadRequest."""
+    """Return the paths of a data directory. `directory` may be that directory, its server/ or its server/raft/.
+
+    Raises BadRequest.
+    """
     directory = Path(os.path.abspath(directory))
     if not directory.is_dir():
         raise BadRequest(f"{directory}: {'not a directory' if directory.exists() else 'no such directory'}")
@@ -113,7 +117,10 @@ def _look(place: DataPaths) -> Found:
 
 
 def _identity(place: DataPaths, cluster_id: str, node_id: str) -> tuple[Membership | None, list[str]]:
-    """Return the bootstrap record of the cluster, and the reasons why a server would not start with this identity."""
+    """Return the membership in bootstrap.json or None, and a message for each problem with the server's identity.
+
+    A problem is a bootstrap.json, node-id or node key that is missing or does not match the Raft log.
+    """
     wrong = []
     path = place.data / "server" / FILE_NAME
     founded = None
@@ -166,10 +173,10 @@ def peers_files(data: Path) -> Iterator[Path]:
 
 
 def write(change: Change) -> Path:
-    """Write a membership change into the kept directory. Return the path of the backup.
+    """Append the new member list to the Raft log of the directory `change.keep`. Return the path of the backup.
 
-    Raises Conflict (the directory is in use, or has changed since `look`), BadRequest or Internal. Nothing was changed
-    then, unless the message says so.
+    Raises Conflict (the directory is in use, or has changed since `look`), BadRequest or Internal. After an exception
+    nothing was changed, unless its message says so.
     """
     keep = change.keep
     place = find(Path(keep.path))
@@ -212,9 +219,10 @@ def _check_unchanged(keep: Found, entries: list[tuple[bytes, int, int]], place: 
 
 
 def _append(disk: DirectoryDisk, change: Change) -> tuple[int, int]:
-    """Append the change to the journal, and return the journal's new position.
+    """Append the new member list to the journal, and return the journal's new position.
 
-    It is one write, so a crash leaves either the old state or a member list that the kept server commits itself.
+    This takes a single write. So a crash leaves either the old log, or a log with the new list, which the server
+    commits after it starts.
     """
     keep, failures = change.keep, list[str]()
     journal = Journal.open(disk, cluster_id=keep.cluster_id, node_id=keep.node_id)
@@ -244,7 +252,10 @@ def _check_written(change: Change, disk: DirectoryDisk, backup: Path) -> None:
 
 
 def _backup(place: DataPaths) -> Path:
-    """Copy the files that recovery changes, or that the server later removes. Snapshots are hard-linked."""
+    """Back up the Raft log, snapshots, bootstrap.json and peers.json, and return the backup directory.
+
+    Recovery changes these files, or the server later removes them. Snapshots are hard-linked if possible.
+    """
     server = place.data / "server"
     backup = server / time.strftime("before-recovery-%Y%m%dT%H%M%SZ", time.gmtime())
     for number in range(2, 1000):

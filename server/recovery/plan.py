@@ -1,14 +1,14 @@
-"""Plans the recovery from quorum loss: which data directory to continue from, and which entries that loses.
+"""Plans the recovery from quorum loss: which server's data directory to keep, and which log entries are then lost.
 
-`plan_recovery` compares what `disk.py` has read; `choose` validates a choice and returns what to write. No I/O.
+`plan_recovery` compares the directories that `disk.py` has read. `choose` validates the operator's choice and returns
+the member list to write. This module does no I/O. The reasoning:
 
-The reasoning:
-- Two logs with an entry of the same index and term are equal up to there (Raft's log matching).
-- A majority of the voters has every acknowledged entry, and each of them always keeps an entry of the term in which
-  it was committed, or of a later one. Among the logs that hold all entries *known* to be committed, the one that
-  Raft would elect (last term, then last index) holds every entry that a surviving server helped to acknowledge.
-- Entries that only the missing servers acknowledged cannot be detected. They can exist only if the missing servers
-  are a majority themselves.
+- If two logs have an entry with the same index and term, they are equal up to that entry (Raft's log matching).
+- Every acknowledged entry is on a majority of the voters, and each of those voters always keeps an entry from the
+  term of that commit or from a later term. Consider the logs that hold all entries *known* to be committed. The
+  one that Raft would elect (by last term, then last index) holds every entry that a surviving server helped commit.
+- Entries that only the missing servers acknowledged cannot be detected. They can be committed only if the missing
+  servers are a majority themselves.
 """
 
 from __future__ import annotations
@@ -47,7 +47,10 @@ class SnapshotFound:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Found:
-    """The content of one data directory. With `problems`, a server would not start on it, or would lack data."""
+    """What was read from one server's data directory: its identity, log, snapshot and member list.
+
+    `problems` lists the reasons why a server would not start on this directory, or would lack data.
+    """
 
     path: str
     node_id: str
@@ -106,7 +109,7 @@ class Found:
         return max(self.commit_index, self.snapshot.index if self.snapshot else 0)
 
     def entries_between(self, first: int, last: int) -> Sequence[Entry]:
-        """Return the entries in this range that are not compacted."""
+        """Return the entries with indexes `first` to `last`, inclusive, omitting any that were compacted."""
         if not self.entries:
             return ()
         start = self.entries[0][1]
@@ -151,10 +154,10 @@ def effective(
 
 @dataclass(frozen=True, slots=True)
 class Shared:
-    """The common prefix of two logs, which ends at entry `up_to`.
+    """The result of comparing two logs: they are known to be equal up to index `up_to`.
 
-    Up to `unknown_to` they could not be compared, because one has only a snapshot. `contradiction` is an entry with the
-    same index and term but different content.
+    The entries after that, up to `unknown_to`, could not be compared, because one log has compacted them into a
+    snapshot. `contradiction` is the index of an entry with the same term but different content in the two logs, or 0.
     """
 
     up_to: int
@@ -237,7 +240,10 @@ def newest_command_ms(found: Found) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Loss:
-    """The entries `first` to `last` that a choice discards from one directory, counted by their commit status."""
+    """The log entries `first` to `last` of directory `of` that are lost if another directory is kept.
+
+    The counts classify those entries by whether they were committed.
+    """
 
     of: Found
     first: int
@@ -255,7 +261,10 @@ class Loss:
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """The option to continue from one directory. `followers` are the directories whose log is a prefix of its log."""
+    """One recovery option: continue from the directory `keep`, and accept `losses`.
+
+    `followers` are the other directories whose log is a prefix of the kept log, so their servers can keep their data.
+    """
 
     keep: Found
     losses: tuple[Loss, ...]
@@ -263,7 +272,7 @@ class Choice:
 
     @property
     def loses_known(self) -> int:
-        """The discarded entries that are known to be committed."""
+        """The largest number of entries known to be committed that this option discards from any one directory."""
         return max((loss.committed for loss in self.losses), default=0)
 
 
@@ -285,7 +294,10 @@ class RecoveryPlan:
 
     @property
     def term(self) -> int:
-        """The highest term in any directory. Snapshots count, because one may be durable before its term is."""
+        """The highest term in any directory.
+
+        A snapshot's term counts too, because a server may have stored a snapshot and crashed before it stored the term.
+        """
         return max((max(f.term, f.last_term) for f in self.found), default=0)
 
     def choice(self, keep: Found) -> Choice | None:
@@ -299,7 +311,7 @@ def plan_recovery(found: Sequence[Found]) -> list[RecoveryPlan]:
 
 
 def name_of(found: Found, others: Iterable[Found]) -> str:
-    """Return a server's name, from any directory that knows it."""
+    """Return the name of the server that owns the directory `found`, from its member list or those of `others`."""
     for each in (found, *others):
         for member in each.members:
             if member.id == found.node_id:
@@ -308,7 +320,7 @@ def name_of(found: Found, others: Iterable[Found]) -> str:
 
 
 class _Cluster:
-    """The directories of one cluster while they are compared."""
+    """Compares the data directories of one cluster, and builds their `RecoveryPlan`."""
 
     def __init__(self, found: list[Found]) -> None:
         self.found = found
@@ -358,7 +370,9 @@ class _Cluster:
         return len(voting - self.newest.keys())
 
     def _contradictions(self) -> tuple[str, ...]:
-        """Describe the differences between logs that Raft rules out, and that an operator must examine."""
+        """Return a message for each difference between two logs that is impossible under Raft, for an operator to
+        examine.
+        """
         texts = []
         for a, b in combinations(self.found, 2):
             shared, names = self.shared(a, b), f"{a.path} and {b.path}"
@@ -375,7 +389,11 @@ class _Cluster:
         return all(self.shared(f, keep).unknown_to >= f.committed for f in self.found)
 
     def _startable(self) -> tuple[Found, ...]:
-        """Return the directories that can elect a leader without recovery, all in its member list, or ()."""
+        """Return the directories whose servers can simply be started, or () if recovery is needed.
+
+        No recovery is needed if one of the servers can win an election among those present. The result is then every
+        intact directory of a server in its member list.
+        """
         for leader in sorted(self.newest.values(), key=lambda f: f.order, reverse=True):
             voting = voters(leader.members)
             for_it = [f for f in self.newest.values() if f.node_id in voting and f.order <= leader.order]
@@ -433,7 +451,11 @@ class _Cluster:
         )
 
     def _standing(self, other: Found, index: int) -> str:
-        """Classify entry `index` of `other`, which is not known to be committed, by whether it may have been."""
+        """Return whether entry `index` of `other` may have been committed: "possible", "overtaken" or "never" (see
+        `Loss`).
+
+        Called only for entries that are not known to be committed.
+        """
         if self.contradictions:
             return "possible"
         entry = other.entries_between(index, index)
@@ -480,10 +502,10 @@ class Change:
 
 
 def choose(plan: RecoveryPlan, keep: Found, wanted: Sequence[Member], lose: Iterable[str]) -> Change:
-    """Return the change that makes `wanted` the members, with the log of `keep`. Raises Conflict or BadRequest.
+    """Return the change that continues the cluster from the log of `keep`, with `wanted` as its members.
 
-    `lose` has the names or paths of the servers whose entries are discarded. It must name every server with entries
-    that `keep` lacks.
+    `lose` has the names or paths of the servers whose extra entries the operator agrees to discard. It must name every
+    server with entries that `keep` lacks. Raises Conflict or BadRequest.
     """
     given_up = set(lose)
     names = {id(f): name_of(f, plan.found) for f in plan.found}
@@ -545,7 +567,9 @@ def _check_keep(plan: RecoveryPlan, keep: Found, names: Mapping[int, str]) -> No
 
 
 def standing(loss: Loss) -> str:
-    """Describe a loss, for example `3 known to be committed, 1 certainly never acknowledged`."""
+    """Summarize the commit status of lost entries, such as `3 known to be committed, 1 certainly never
+    acknowledged`.
+    """
     parts = [
         (loss.committed, "known to be committed"),
         (loss.possible, "possibly acknowledged"),
@@ -563,7 +587,10 @@ def _entries(count: int) -> str:
 
 
 def members_by_name(plan: RecoveryPlan, keep: Found, names: Sequence[str]) -> Members:
-    """Look up servers by name. Each keeps its suffrage, but the kept one becomes a voter. Raises BadRequest."""
+    """Return the members with these `names`. Raises BadRequest.
+
+    Each keeps its suffrage, except that the server of the directory `keep` becomes a voter.
+    """
     known = _known(plan, keep)
     chosen = []
     for name in dict.fromkeys(names):
@@ -640,9 +667,10 @@ def _canonical(host: str) -> str:
 
 
 def _known(plan: RecoveryPlan, keep: Found) -> list[Member]:
-    """Return every member that any directory knows, as in the newest list that has it, the most likely first.
+    """Return every server that any directory lists as a member, each with its newest known address and suffrage.
 
-    A server that was wiped and rejoined has the same name and address as its previous identity.
+    A server that was wiped and rejoined appears twice with the same name and address, and callers take the first match.
+    So the server of `keep` comes first, then the current members, then servers whose directory was given.
     """
     known: dict[str, Member] = {}
     for found in sorted(plan.found, key=lambda f: (f.members_index, f.order)):

@@ -1,4 +1,7 @@
-"""Formats the output of `rostra recover` as lines. Shows keys but never values, and escapes control characters."""
+"""Formats the output of `rostra recover` as lines of text.
+
+For lost KV writes it shows the keys but never the values. Control characters are escaped.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,9 @@ KEYS_SHOWN, KEY_CHARS = 8, 64
 
 
 def describe(found: Found, others: Sequence[Found]) -> Iterator[str]:
-    """Describe one directory. `others` may know the name of its server."""
+    """Yield the lines that describe the data directory `found`. The server's name may come from the lists of
+    `others`.
+    """
     yield f"{found.path}: server {_shown(name_of(found, others))}"
     yield f"    node {found.node_id or 'unknown'}, cluster {found.cluster_id or 'unknown'}"
     if found.is_empty:
@@ -114,7 +119,7 @@ def describe_plan(plan: RecoveryPlan) -> Iterator[str]:
 
 
 def describe_change(change: Change, plan: RecoveryPlan, backup: Path) -> Iterator[str]:
-    """Describe what was written, and the operator's next steps."""
+    """Yield the lines that describe the member list that recovery wrote, and the operator's next steps."""
     kept = _shown(name_of(change.keep, plan.found))
     yield f"Written into {change.keep.path}: entry {change.index} of term {change.term}, which makes the members"
     for member in change.members:
@@ -190,7 +195,10 @@ def _contents(contents: Contents) -> Iterator[str]:
 
 
 def _command(choice: Choice, plan: RecoveryPlan, names: dict[str, str]) -> str:
-    """Return the command that applies a choice. It lists every voter that can continue, and all that lose entries."""
+    """Return the `rostra recover apply` command line for a recovery option.
+
+    `-members` lists every voter that can keep its data, and `-lose` every server whose entries are discarded.
+    """
     voting = {m.id for m in plan.members if m.votes}
     followers = [f for f in choice.followers if f.node_id in voting]
     members = ",".join(name_of(f, plan.found) for f in (choice.keep, *followers))

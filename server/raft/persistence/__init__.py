@@ -1,6 +1,8 @@
 """The Raft log and snapshots on disk.
 
-journal.py    the durable log, with `journal_format.py`, `journal_replay.py` and `journal_writer.py`
-snapshots.py  snapshot files
-disk.py       file access on worker threads; `storage.py` opens and closes the files
+- `journal.py`: the journal, which stores the Raft log, term and vote. `journal_format.py` defines its files,
+  `journal_replay.py` reads them and `journal_writer.py` writes them.
+- `snapshots.py`: snapshot files.
+- `disk.py`: file access on worker threads.
+- `storage.py`: opens and closes the journal.
 """

@@ -1,8 +1,8 @@
-"""The journal: the Raft log in memory, as pysyncobj reads and writes it, and its way to the disk.
+"""The journal: keeps the Raft log, term and vote in memory for pysyncobj, and writes every change to disk as a record.
 
-Records are buffered. `start_sync` writes and syncs all of them at once, with at most one sync in flight. Each record
-has a log sequence number (`lsn`): to wait for durability, note `lsn` and wait until `durable_lsn` reaches it. A disk
-error is never retried, because it is unknown what a failed fsync has lost: the owner must stop the process.
+Records are buffered. `start_sync` writes and syncs all buffered records at once, with at most one sync in flight. Each
+record has a log sequence number. To wait for durability, read `lsn` and wait until `durable_lsn` reaches that value. A
+failed write or fsync is never retried, because it is unknown which data was lost. The server must stop instead.
 """
 
 from __future__ import annotations
@@ -59,7 +59,9 @@ ENTRY_OVERHEAD_BYTES = 200
 
 
 class Journal(SyncObjJournal):  # type: ignore[misc]
-    """The log in memory and its files. Without a disk (`-dev`) everything counts as durable at once."""
+    """The Raft log in memory, backed by segment files. Without a disk (`-dev`), every write counts as durable
+    at once.
+    """
 
     def __init__(self, disk: Disk | None, writer: SegmentWriter | None, found: Replay, segment_bytes: int) -> None:
         self._disk, self._writer, self._header = disk, writer, found.header
@@ -174,7 +176,7 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
         return self._entries[at]
 
     def cost(self, index: int) -> int:
-        """Return the number of bytes that entry `index` adds to `log_bytes`."""
+        """Return the bytes of memory that entry `index` takes, as counted in `log_bytes`."""
         return len(self.entry(index)[0]) + ENTRY_OVERHEAD_BYTES
 
     def entries_from(self, index: int, bytes_max: int) -> list[Entry]:
@@ -191,7 +193,7 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
 
     @property
     def durable_index(self) -> int:
-        """The last entry that is on this server's disk."""
+        """The index of the last entry that is durable on this server's disk."""
         return self._undurable[0][1] - 1 if self._undurable else self._entries[-1][1]
 
     @property
@@ -287,12 +289,14 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
         return min(self._commit, self._entries[-1][1])  # H24
 
     def onOneSecondTimer(self) -> None:
-        """Record the commit index and the durable offset, if nothing else is being written."""
+        """Write the commit index and the durable file offset to disk, if they changed and no other write is pending."""
         if not self._buffer and self._noted != (self._commit, self._synced):
             self._sync()
 
     def _begin_log(self, index: int) -> None:
-        """Note in all segments that the log restarts at entry `index`."""
+        """Set the first live index of every segment to `index`, because the log was emptied and restarts at
+        that entry.
+        """
         for segment in self._segments:
             segment.first = index
 
@@ -347,7 +351,10 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
         self._submit(work, partial(self._synced_up_to, self.lsn, end if following is None else self._tail))
 
     def _next_segment(self) -> tuple[Header, bytes]:
-        """Switch to a new segment. Return its header and the opening records, which make older segments deletable."""
+        """Switch to a new segment file, and return its header and its first records.
+
+        Those records repeat the term, vote, commit index and first log index, so that older segments can be deleted.
+        """
         assert self._header is not None
         end = self._tail
         header = self._header = Header(self._header.cluster_id, self._header.node_id, self._header.number + 1, end)
@@ -391,7 +398,9 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
         self.bytes = sum(segment.end for segment in self._segments[:-1]) + self._synced
 
     def _remove_segments(self) -> None:
-        """Delete the segments whose entries were all dropped or replaced by durable records."""
+        """Delete the oldest segment files once all their entries are compacted or truncated, and that change is
+        durable.
+        """
         segments = self._segments
         if len(segments) < 2 or self._is_removing or self.durable_lsn < self._forget_lsn:
             return
@@ -433,7 +442,9 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
         )
 
     def close(self) -> None:
-        """Sync everything, unless the disk has failed, and close the file. Blocks, so do not call it on the loop."""
+        """Sync all records, unless the disk has failed, and close the file. Blocks, so do not call it on the event
+        loop.
+        """
         writer, self._writer = self._writer, None
         if writer is None:
             return
@@ -452,4 +463,4 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
         writer.close()
 
     def _destroy(self) -> None:
-        """Do nothing. pysyncobj calls this, but the owner calls `close`."""
+        """Do nothing. pysyncobj calls this on shutdown, but `Storage` closes the journal with `close`."""

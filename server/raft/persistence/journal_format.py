@@ -1,13 +1,14 @@
 """The file format of the journal, which stores the Raft log, the term and the vote.
 
-The journal is a series of segments, `journal-00000001`, `journal-00000002`, ... Each is written once, front to back,
-and later deleted whole. After its header come frames: `u32 length, u32 crc32(body, seed = segment salt ^ offset)`,
-little-endian, and a body that is one record.
+The journal is a series of segment files, `journal-00000001`, `journal-00000002`, ... Each is written once, front to
+back, and later deleted whole. A segment has a header and then frames. A frame is `u32 length, u32 crc32(body, seed =
+segment salt ^ offset)`, little-endian, and a body that is one record.
 
-The format distinguishes a torn tail from damage. A segment is created atomically, after the previous one is durable,
-and records where that one ended. In the last segment, each write ends with a COMMIT record that holds the offset up to
-which the file was durable. A bad frame below such an offset is damage, and the journal refuses to open. Any other bad
-frame was being written when the power failed: it was never acknowledged, and is erased.
+The format distinguishes an incomplete last write (a torn tail) from damage. A segment is created atomically, after the
+previous segment is durable, and its header records where the previous segment ended. In the last segment, each write
+ends with a COMMIT record that holds the offset up to which the file was durable. A bad frame below such an offset is
+damage, and the journal refuses to open. Any other bad frame was being written when the power failed: it was never
+acknowledged, and is erased.
 """
 
 from __future__ import annotations
@@ -173,7 +174,8 @@ def frames(data: bytes, salt: int) -> Iterator[tuple[int, bytes]]:
 def logged(path: str, data: bytes, number: int) -> Iterator[tuple[int, int, bytes]]:
     """Yield (record type, index, command) of each ENTRY, TRUNC_FROM, RESET and COMMIT record of a segment.
 
-    For readers of retired segments. Raises DamagedJournal if anything but zeros follows the last frame.
+    This is for reading old segments that the journal no longer uses. Raises DamagedJournal if anything but zeros
+    follows the last frame.
     """
     end, salt = HEADER_BYTES, decode_header(path, data, number).salt
     for at, body in frames(data, salt):
@@ -185,7 +187,11 @@ def logged(path: str, data: bytes, number: int) -> Iterator[tuple[int, int, byte
 
 
 def synced_beyond(data: bytes, bad_at: int, junk_end: int, salt: int) -> int | None:
-    """Return the offset of a later COMMIT record which proves that `bad_at` was durable, or None."""
+    """Search `data` after the bad frame at offset `bad_at` for a COMMIT record that says the frame was once durable.
+
+    Return that record's offset, or None. Such a record shows that the bad frame is damage and not an incomplete last
+    write.
+    """
     at = bad_at + 1
     while at < junk_end:
         match = _FRAME_CANDIDATE.search(data, at, junk_end)

@@ -41,7 +41,11 @@ from rostra.wire.errors import Internal
 
 @dataclass(slots=True)
 class Segment:
-    """A segment file. `first` is its first live entry, or the next entry if it has none; `end` is its used size."""
+    """A segment file of the journal.
+
+    `first` is the index of its first entry that is still valid, or of the next entry if it has none. `end` is the
+    number of bytes in use.
+    """
 
     number: int
     first: int
@@ -49,7 +53,7 @@ class Segment:
 
 
 class Replay:
-    """The state that results from the records of all segments, up to the first damage."""
+    """The Raft log, term and vote as rebuilt from the journal's segment files, up to the first damaged record."""
 
     def __init__(self) -> None:
         self.header: Header | None = None  # of the last segment read
@@ -68,7 +72,11 @@ class Replay:
         return (self.segments[-1].number, self.segments[-1].end) if self.segments else START_POSITION
 
     def read(self, disk: Disk, *, cluster_id: str | None = None, node_id: str | None = None) -> None:
-        """Replay the segments. Raises DamagedJournal, NewerFormat or WrongJournal, and keeps what was read so far."""
+        """Replay the journal's segment files into this object.
+
+        Raises DamagedJournal, NewerFormat or WrongJournal. After an exception, the object still holds what was read up
+        to the error.
+        """
         numbers = segment_numbers(disk)
         first = len(numbers) - 1
         while first > 0 and numbers[first - 1] == numbers[first] - 1:
@@ -173,7 +181,9 @@ class Replay:
             )
 
     def _rebase(self, index: int) -> None:
-        """Note that the log restarts at entry `index`, which is in the current segment."""
+        """Set the first live index of every segment to `index`, because the log was emptied and restarts at
+        that entry.
+        """
         for segment in self.segments:
             segment.first = index
 
@@ -185,8 +195,9 @@ class Replay:
 class Inspection:
     """The readable content of a stopped server's journal.
 
-    A server would refuse to start with `damage`, and would erase `torn_bytes`. Indexes are 0 if there is no entry.
-    `members` is the last member list in the log, or None.
+    `damage` describes a problem that would keep the server from starting, or is "". `torn_bytes` is the size of an
+    incomplete last write, which the server would erase. Indexes are 0 if there is no entry. `members` is the last
+    member list in the log, or None.
     """
 
     cluster_id: str = ""

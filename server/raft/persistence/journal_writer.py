@@ -1,6 +1,6 @@
-"""Write and sync journal segments. Runs in the disk's JOURNAL lane, one call at a time.
+"""Writes and syncs the journal's segment files. The calls run one at a time on the journal's worker thread.
 
-Space is zeroed before it is used, so that fdatasync has no metadata to write.
+File space is filled with zeros before it is used, so that fdatasync need not write a new file size or other metadata.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from rostra.server.raft.persistence.journal_format import Header, segment_name
 
 
 class SegmentWriter:
-    """The segment that is being written."""
+    """Writes to the journal's current segment file."""
 
     def __init__(self, disk: Disk, file: File, number: int, segment_bytes: int, allocate_bytes: int) -> None:
         self._disk, self._file, self.name = disk, file, segment_name(number)
@@ -40,7 +40,7 @@ class SegmentWriter:
         file.sync()
 
     def next(self, header: Header, beginning: bytes) -> None:
-        """Continue in a new segment. The current one must be durable."""
+        """Create the next segment file and write to it from now on. The current segment must already be durable."""
         self.name = segment_name(header.number)
         new = self.create(self._disk, header, beginning, self._segment_bytes, self._allocate_bytes)
         self._file.close()
@@ -51,7 +51,7 @@ class SegmentWriter:
 
 
 class DiskJob:
-    """Disk work that runs exactly once: in the lane, or in `Journal.close` if that comes first."""
+    """A disk operation that runs exactly once: on the worker thread, or in `Journal.close` if that comes first."""
 
     def __init__(self, work: Callable[[], None]) -> None:
         self._work = work
@@ -61,7 +61,9 @@ class DiskJob:
         self._seconds = 0.0
 
     def run(self) -> float:
-        """Run the work unless it has run, and return its duration in seconds. Raises the work's exception."""
+        """Run the disk operation unless it has already run, and return its duration in seconds. Re-raises its
+        exception.
+        """
         with self._lock:
             if not self._is_done:
                 started = time.perf_counter()

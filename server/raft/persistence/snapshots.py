@@ -1,9 +1,10 @@
 """Snapshot files: the whole state as of one log entry, written once and verified before use.
 
-`snapshot-<index>-<term>` is a series of frames `u32 length, u32 crc32(body, seed = offset)`, little-endian. The first
-byte of a body is its kind. HEADER is a msgpack map. CHUNK holds opaque data of the state machine. END holds the number
-of chunks and bytes, and the crc32 of everything before it. Until a file is complete and durable, it is named
-`snapshot-taking.new`, or `incoming-…` if it is received. Callers are on the loop; file work runs in the SNAPSHOT lane.
+`snapshot-<index>-<term>` is a series of frames: `u32 length, u32 crc32(body, seed = offset)`, little-endian, and a
+body. The first byte of a body is its kind. HEADER is a msgpack map. CHUNK holds opaque data of the state machine. END
+holds the number of chunks and bytes, and the crc32 of all earlier frames. Until a file is complete and durable, it is
+named `snapshot-taking.new`, or `incoming-…` if it comes from the leader. The writers are called on the event loop, and
+do their file I/O on the snapshot worker thread.
 """
 
 from __future__ import annotations
@@ -48,7 +49,10 @@ class DamagedSnapshot(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """A complete snapshot file of `size` bytes. `members` applied at `index`, and come from entry `members_index`."""
+    """A complete snapshot file of `size` bytes, which covers the log up to entry `index`.
+
+    `members` is the Raft configuration at that point, and `members_index` is the index of the entry that set it.
+    """
 
     name: str
     index: int
@@ -148,9 +152,9 @@ def verify(file: File, path: str, cluster_id: str | None = None) -> Snapshot:
 
 
 def newest(disk: Disk, cluster_id: str | None) -> tuple[Snapshot | None, list[str]]:
-    """Return the newest intact snapshot, and the problems of any newer ones. Blocks; changes nothing.
+    """Return the newest intact snapshot or None, and an error message for each newer snapshot that is unusable.
 
-    Raises NewerFormat. A snapshot of a cluster other than `cluster_id` counts as damaged.
+    Blocks; changes nothing. Raises NewerFormat. A snapshot of a cluster other than `cluster_id` counts as damaged.
     """
     problems: list[str] = []
     for _, name in sorted(_complete(disk), reverse=True):
@@ -266,7 +270,10 @@ class SnapshotWriter:
             self._disk.submit(SNAPSHOT, lambda: self._guarded(lambda: self._write(block)), lambda *_: self._wrote(size))
 
     def finish(self, done: Callable[[Snapshot | None, Exception | None], None]) -> None:
-        """Complete the file, and call `done(snapshot, None)` when it is durable, or remove it and pass the error."""
+        """Complete the file, and call `done(snapshot, None)` when it is durable.
+
+        On failure, remove the file and call `done(None, error)`.
+        """
         block, size = self._take()
 
         def finished(snapshot: Snapshot | None, error: Exception | None) -> None:
@@ -348,9 +355,10 @@ class SnapshotWriter:
 
 
 class Incoming:
-    """A snapshot that is being received, of which `offset` of `size` bytes are stored. It survives a restart.
+    """A snapshot that is being received from the leader, of which `offset` of `size` bytes are stored.
 
-    Only one exists at a time. Call its methods on the loop, each after the previous one has completed.
+    The partial file survives a restart, so the transfer can resume. Only one such file exists at a time. Call the
+    methods on the event loop, each after the previous call has completed.
     """
 
     def __init__(self, disk: Disk, cluster_id: str, snapshot_id: str, index: int, term: int, size: int) -> None:

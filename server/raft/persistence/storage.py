@@ -1,4 +1,6 @@
-"""Opens and closes the journal off the event loop, and reports its durable position."""
+"""Opens and closes the journal (the Raft log on disk) in a worker thread, and reports how far the journal is
+durable.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +64,9 @@ class Storage:
         return self._journal
 
     def report_position(self) -> None:
-        """Report the durable position if it has changed. Called on a timer."""
+        """Call `on_position` if the journal's durable end has moved, at most once per POSITION_EVERY_S. Called on a
+        timer.
+        """
         now = asyncio.get_running_loop().time()
         if now >= self._next_s and self._journal.position != self._reached:
             self._reached, self._next_s = self._journal.position, now + POSITION_EVERY_S
