@@ -1,7 +1,8 @@
 """Report the expiry of each certificate that this host presents or trusts, in the format of Consul's API.
 
-A leaf is valid for three days, so thresholds in days would make every leaf critical. A certificate that is renewed
-automatically is rated by the fraction of its lifetime that is left.
+The severity of a manually managed certificate depends on the days until it expires. A leaf is valid for only three
+days, so those thresholds would make every leaf critical. An automatically renewed certificate is therefore rated by the
+fraction of its lifetime that is left.
 """
 
 from __future__ import annotations
@@ -90,7 +91,10 @@ def _of_host(agent: Agent) -> Iterator[Held]:
 
 
 def _row(held: Held, config: Config, now: float) -> Json | None:
-    """Return one certificate's entry, or None if it is unreadable. The code that uses it reports that error."""
+    """Return one certificate's entry for the report, or None if the certificate is unreadable.
+
+    That error is not reported here, because the code that loads the certificate for TLS reports it.
+    """
     from cryptography import x509
 
     try:

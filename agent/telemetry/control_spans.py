@@ -1,6 +1,6 @@
-"""Control plane spans: a write at its agent, its commit and apply at the leader, and an xDS push to Envoy.
+"""Trace spans of the control plane: for a write at the agent, its commit and apply at the leader, and an xDS push.
 
-A span names the kind of a command, never its fields: readers of traces must not see keys and values.
+A span names only the kind of a write command, never its fields, so that readers of traces cannot see keys and values.
 """
 
 from __future__ import annotations
@@ -31,7 +31,9 @@ class ControlPlane:
     send: Callable[[Span], None]
 
     def write(self, kind: str, caller: Caller) -> tuple[Caller, Callable[[Exception | None], None]]:
-        """Start a write span. Return the caller with its trace context, and a callback that ends the span."""
+        """Start the span of a write. Return `caller`, with the span's trace context if sampled, and a function that
+        ends it.
+        """
         began_ns, came = time.monotonic_ns(), _TRACEPARENT.match(caller.trace)
         is_sampled = bool(int(came[3], 16) & 1) if came else self._draw()
         trace, parent, own = came[1] if came else new_id(32), came[2] if came else "", new_id()
@@ -45,7 +47,10 @@ class ControlPlane:
         return replace(caller, trace=f"00-{trace}-{own}-01") if is_sampled else caller, end
 
     def applied(self, traceparent: str, kind: str, start_ns: int, commit_ns: int, apply_ns: int) -> None:
-        """Emit the commit and apply spans that the local server process reports as leader (`server/node/spans.py`)."""
+        """Emit the spans for the Raft commit and the apply of one write.
+
+        This host's server process reports their times while it is the leader (`server/node/spans.py`).
+        """
         if came := _TRACEPARENT.match(traceparent):
             for name, times in (("commit", (start_ns, commit_ns)), ("apply", (start_ns + commit_ns, apply_ns))):
                 self.send(Span(ROSTRA, f"{name} {kind}", "internal", came[1], new_id(), came[2], *times, self._tags))

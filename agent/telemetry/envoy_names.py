@@ -1,6 +1,7 @@
 """Merge the stats of several proxies into one Prometheus page, with Envoy's names and Consul's labels. No I/O.
 
-A built-in proxy reports only values. The agent adds names and labels, so no proxy can impersonate another.
+A built-in proxy reports only its counter values. The agent adds the metric names and labels, so that no proxy can
+report metrics in the name of another.
 """
 
 from __future__ import annotations
@@ -102,7 +103,10 @@ def _opening(labels: Mapping[str, str]) -> bytes:
 
 
 def _source(service: str, series: bytes = b"") -> dict[str, str]:
-    """Return the source labels as a shared Envoy spells them, except those that `series` already has."""
+    """Return the labels that name `service` as the source, except those that `series` already has.
+
+    The name is sanitized as it is in the stats of an Envoy that several sidecars share.
+    """
     names = [name for name in ("local_cluster", "consul_source_service") if f'{name}="'.encode() not in series]
     return dict.fromkeys(names, re.sub(r"[^\w-]", "_", service))
 
@@ -117,7 +121,10 @@ def _read(report: str) -> dict[str, dict[str, int]]:
 
 
 def _parts(snapshot: ProxySnapshot) -> Iterator[tuple[str, str, dict[str, str]]]:
-    """Yield each report key with the Envoy component that it corresponds to, and that component's labels."""
+    """Yield how the sections of a built-in proxy's stats map to Envoy's metrics.
+
+    Each item is the section's key, the Envoy component (such as "listener" or "cluster"), and the labels to use.
+    """
     yield "", "server", {}
     yield "", "listener", {}
     if snapshot.public:

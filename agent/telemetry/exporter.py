@@ -1,6 +1,7 @@
-"""Export as `telemetry/global` configures: queues to the collector, and the agent's own spans, metrics and logs.
+"""Send spans, logs and metrics to the collector that the config entry `telemetry/global` names.
 
-The queues survive a change of the config entry, unless it names a different backend.
+This module has one queue for each of the three, and feeds the agent's own spans, metrics and process log into them.
+Queued items are kept when the config entry changes, unless its `Backend` changes.
 """
 
 from __future__ import annotations
@@ -111,7 +112,11 @@ class Exporter:
         return await self._collector.post(url.rstrip("/").removesuffix(path) + path, body(batch, self._host))
 
     async def _push(self, every_s: float) -> None:
-        """Push metrics periodically, in parts, as a page can exceed the queue. The next push makes up for a loss."""
+        """Push all metrics every `every_s` seconds.
+
+        They are sent in batches, because together they can exceed the queue's size limit. Failed batches are dropped:
+        the metrics are cumulative, so the next push replaces them.
+        """
         box = self._boxes["metrics"]
         while True:
             series = formats.otlp_metrics(await as_prometheus(self._agent), self._since_ns, time.time_ns())

@@ -1,6 +1,7 @@
-"""Encode spans, log lines and metrics as the JSON of OTLP, Zipkin and Datadog. No I/O.
+"""Encode spans, log lines and metrics in the JSON formats of OTLP, Zipkin and Datadog. No I/O.
 
-Each item is encoded when it is created, so a queue knows its size in bytes and a request body only joins items.
+Each item is encoded before it is queued. A queue therefore knows its size in bytes, and building a request body only
+concatenates the encoded items.
 """
 
 from __future__ import annotations
@@ -79,7 +80,10 @@ def zipkin_span(span: Span, host: Json) -> Json:
 
 
 def datadog_span(span: Span, host: Json) -> list[Json]:
-    """Encode a span as a trace chunk of its own. Its priority tells Datadog's agent not to sample it again."""
+    """Encode a span as a Datadog trace chunk with only that span.
+
+    The sampling priority is set so that Datadog's agent keeps the span instead of sampling a second time.
+    """
     more = {"span.kind": span.kind, "_dd.p.tid": span.trace[:16], "error.message": span.error or None}
     found = {
         "trace_id": int(span.trace[16:], 16),
@@ -133,7 +137,11 @@ def otlp_metrics(page: str, since_ns: int, now_ns: int) -> Iterator[Json]:
 
 
 def _series(page: str) -> dict[tuple[str, str, tuple[tuple[str, str], ...]], dict[str, float]]:
-    """Parse a Prometheus page by name, type and labels. Inner keys are a bound, a quantile, `_sum`, `_count` or ""."""
+    """Parse Prometheus text into a dict of series, keyed by (name, type, labels).
+
+    Each series is a dict of its samples. A counter or gauge has only the key "". A histogram or summary has a key for
+    each bucket bound or quantile, and the keys `_sum` and `_count`.
+    """
     kinds = dict(re.findall(r"^# TYPE (\S+) (counter|gauge|histogram|summary)$", page, re.MULTILINE))
     found: dict[tuple[str, str, tuple[tuple[str, str], ...]], dict[str, float]] = {}
     for sample in filter(None, map(_SAMPLE.match, page.split("\n"))):

@@ -54,7 +54,10 @@ async def as_json(agent: Agent) -> Json:
 
 
 async def seen_now(agent: Agent) -> Metrics:
-    """Return a snapshot of the agent's metrics and the computed ones. It is safe to render in a thread."""
+    """Return a copy of the agent's recorded metrics, plus the metrics of the host and its server process.
+
+    The copy is safe to render in a worker thread.
+    """
     config, core = agent.config, await server_stats(agent)
     found = Metrics(config.metrics_prefix, config.metrics_filter, config.metrics_filter_default)
     found.take("server", {name: core[name] for name in core if name not in APART}, counters=COUNTERS)
@@ -65,7 +68,7 @@ async def seen_now(agent: Agent) -> Metrics:
 
 
 async def server_stats(agent: Agent) -> Json:
-    """Return the metrics of this host's server process. A client agent has none: they belong to another host."""
+    """Return the metrics of this host's server process, or {} on a client agent, which has no server process."""
     if agent.server_process is None and not (agent.config.server or agent.config.dev):
         return {}
     now = time.monotonic()
@@ -77,7 +80,10 @@ async def server_stats(agent: Agent) -> Json:
 
 
 async def ask_servers(agent: Agent, method: Method[NoArguments, Reply], default: Reply) -> Reply:
-    """Call an RPC method, or return `default`: an endpoint about this agent must work without a server."""
+    """Call an RPC method, and return `default` if the call fails.
+
+    This is for HTTP endpoints that describe this agent, which must work while no server responds.
+    """
     try:
         return await agent.servers.call(method, {}, timeout_s=ASK_SERVERS_S) or default
     except (RostraError, TimeoutError):

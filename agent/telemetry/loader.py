@@ -1,7 +1,9 @@
-"""Load the telemetry exporter on demand. Until then the agent has only one watch, and a FIFO for each Envoy.
+"""Import and start the telemetry exporter only when it is needed.
 
-The FIFOs are open from the start. Otherwise a restarted agent would first send Envoy listeners without them, and Envoy
-would drain the existing ones.
+Until then, the agent only watches the config entry `telemetry/global` and reads one FIFO for each Envoy, to which Envoy
+writes its spans and access logs. The FIFOs are opened at startup because their paths are part of Envoy's listener
+configuration. Otherwise a restarted agent would first send listeners without those paths, and that change would make
+Envoy drain its existing listeners.
 """
 
 from __future__ import annotations

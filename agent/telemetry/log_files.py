@@ -34,7 +34,10 @@ def write_lines(logs: Json, directory: Path | None, lines: list[bytes]) -> None:
 
 
 def _to_stream(fd: int, lines: Iterable[bytes]) -> None:
-    """Write line by line, so as not to interleave with the process log. Times out: a hung thread would block exit."""
+    """Write the lines one by one, so that they are not mixed up with lines of the process log.
+
+    Raises Refused if `fd` stays unwritable, because a thread that blocks here would keep the agent from exiting.
+    """
     ready = select.poll()
     ready.register(fd, select.POLLOUT)
     for line in lines:

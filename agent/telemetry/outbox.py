@@ -99,7 +99,9 @@ class Outbox:
         self._throttled_until = 0.0
 
     async def run(self) -> None:
-        """Deliver until cancelled. Retries back off with jitter, so that agents do not all return at once."""
+        """Deliver queued items until cancelled. Retries back off with jitter, so that agents do not all retry
+        at once.
+        """
         backoff_s = pause_s = GATHER_S
         while True:
             await self._came.wait()
@@ -165,9 +167,11 @@ class Outbox:
 
 
 class Collector:
-    """An HTTP client that posts JSON, only to addresses that checks may connect to, and follows no redirect.
+    """An HTTP client that posts JSON to a telemetry collector.
 
-    The URL may name any server that the agent can reach, so no part of a response body but `partialSuccess` is shown.
+    It connects only to addresses that health checks may connect to, and follows no redirect. A config entry can point
+    it at any server that the agent can reach, so no part of a response body is ever logged or returned except OTLP's
+    `partialSuccess`.
     """
 
     def __init__(self, targets: Callable[[], Targets], roots_pem: str) -> None:
@@ -219,7 +223,10 @@ class Collector:
 
 
 def _partial_success(content: bytes) -> PartialSuccess | None:
-    """Read an OTLP export response. Any other body, such as Zipkin's or Datadog's, means full success."""
+    """Return the `partialSuccess` of an OTLP export response, or None if the whole batch was accepted.
+
+    Any other body, such as Zipkin's or Datadog's, also gives None.
+    """
     with suppress(ValueError, TypeError, LookupError, AttributeError):
         partial = orjson.loads(content)["partialSuccess"]
         rejected = max(0, *(int(partial.get(name) or 0) for name in _REJECTED_FIELDS))  # a string or a number
@@ -230,7 +237,10 @@ def _partial_success(content: bytes) -> PartialSuccess | None:
 
 
 def _retry_after_s(header: str) -> float:
-    """Read seconds or an HTTP date (RFC 9110, 10.2.3). Return 0 if the header is neither, or the date is past."""
+    """Parse a `Retry-After` header, which has seconds or an HTTP date (RFC 9110, 10.2.3), into seconds to wait.
+
+    Return 0 if the header is invalid or the date is in the past.
+    """
     wait_s = 0.0
     with suppress(ValueError, OverflowError):
         if header.isdecimal():
@@ -241,9 +251,9 @@ def _retry_after_s(header: str) -> float:
 
 
 def _credentials(url: str) -> dict[str, str]:
-    """Return the headers from OTEL_EXPORTER_OTLP_HEADERS, but only for the collector that the environment names.
+    """Return the headers from OTEL_EXPORTER_OTLP_HEADERS, but only if `url` belongs to OTEL_EXPORTER_OTLP_ENDPOINT.
 
-    A config entry therefore cannot redirect the credentials.
+    The headers hold credentials, which a config entry must not be able to send to another collector.
     """
     if url.rpartition("/v1/")[0] != (os.environ.get("OTEL_EXPORTER_OTLP_ENDPOINT") or "none").rstrip("/"):
         return {}

@@ -1,4 +1,7 @@
-"""Turn the records of this host's proxies into spans and access logs, as each service's telemetry policy says."""
+"""Turn the proxies' records of requests and connections into spans and access log lines.
+
+Each service's telemetry policy decides which of the two are produced, and where the log lines go.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,10 @@ from rostra.runtime import log as _log
 
 
 class Proxies:
-    """The dispatcher of proxy records. Its owner must run the outbox `lines`, which writes the access logs."""
+    """Converts the proxies' records to spans and access log lines, and queues them for delivery.
+
+    The caller must run `self.lines.run()` as a task, which writes the queued log lines to a file or stream.
+    """
 
     def __init__(self, agent: Agent, exporter: Exporter) -> None:
         self._agent, self._exporter = agent, exporter

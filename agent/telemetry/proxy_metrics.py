@@ -1,7 +1,8 @@
 """Collect the stats of this host's proxies, and serve them at each `envoy_prometheus_bind_addr`.
 
-The agent listens there instead of the proxy: a sidecar may be two processes, and many sidecars may name one address. As
-in Consul, the page requires no token. It shows only the proxies that name its address. See ADR 28.
+The agent listens on that address instead of the proxy, because one sidecar may consist of two processes (Envoy and the
+built-in proxy), and many sidecars may configure the same address. As in Consul, scraping requires no token. Each
+address shows only the proxies that configure it. See ADR 28.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ CONNECTIONS_MAX, HEAD_BYTES_MAX, _PIECE_BYTES = 16, 8192, 256 << 10
 
 
 async def text_of(envoys: Envoys, proxy_ids: Iterable[str]) -> bytes:
-    """Return the Prometheus page of these proxies. An Envoy that was started by hand is skipped: it serves its own."""
+    """Return the metrics of these proxies as Prometheus text.
+
+    An Envoy that was started by hand is skipped, because it serves its metrics itself.
+    """
     page, adding, served = Page(), asyncio.Lock(), dict[str, set[str]]()
     rows = [row for one in proxy_ids if (row := envoys.proxy(one)) and one not in envoys.feeds.values()]
     for row in rows:
@@ -54,7 +58,9 @@ async def text_of(envoys: Envoys, proxy_ids: Iterable[str]) -> bytes:
 
 
 async def serve_proxy_metrics(envoys: Envoys) -> None:
-    """Keep a listener open at each address that a proxy configures, and retry failed ones, until cancelled."""
+    """Serve `/metrics` at each address that a proxy configures, until cancelled. Retry addresses that cannot be
+    bound.
+    """
     changed, ports = asyncio.Event(), dict[str, _Port]()
     tellers = envoys.on_change, envoys.configs.on_page
     for teller in tellers:

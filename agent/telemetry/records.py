@@ -1,6 +1,7 @@
 """Convert a proxy's record of one request or connection to an access log line and a span. No I/O.
 
-A record has the keys of `mesh/log_format.py`, and a few more for spans. Envoy and the built-in proxy share this form.
+`of_envoy` and `of_builtin` first bring the output of both kinds of proxy into a common form, the record. It is a dict
+with the keys of `mesh/log_format.py`, and a few more keys for spans.
 """
 
 from __future__ import annotations
@@ -83,9 +84,9 @@ def of_envoy(told: Json, traffic: Traffic) -> Json:
 
 
 def of_builtin(row: Any, service: str, policy: Policy) -> Json:
-    """Build a record from a row of `connect_proxy/records.py`. Raises ValueError.
+    """Build a record from a row that the built-in proxy sent (`connect_proxy/records.py`). Raises ValueError.
 
-    The proxy's own end of the connection is always `service`, whatever the row says.
+    The local end of the connection is always named `service`, so a proxy cannot report traffic as another service.
     """
     match row:
         case [[str(peer), str(decision), str(rule), str(subset), *_], bool(is_outbound), bool(has_relayed), *rest]:
@@ -127,7 +128,11 @@ def of_builtin(row: Any, service: str, policy: Policy) -> Json:
 
 
 def as_span(record: Json, tags: Json) -> Span:
-    """Build a record's span. Its name has no caller-chosen text, and its path omits the query, which may be secret."""
+    """Build the span for a record.
+
+    The span's name contains no text that a client can choose freely. Its URL path omits the query string, which may
+    contain secrets.
+    """
     method = record.get("method")
     verb = method if method in _METHODS else "HTTP" if record.get("protocol") else "TCP"
     own = {tag: record.get(key) for tag, key in _TAGS.items()} | {

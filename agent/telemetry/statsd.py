@@ -1,7 +1,8 @@
-"""Push the metrics of the agent and its server process to statsd, statsite and DogStatsD, under Consul's keys.
+"""Push the metrics of the agent and its server process to statsd, statsite and DogStatsD, under Consul's names.
 
-Requests send nothing: a thread sends the changes every ten seconds. A timer is therefore sent as one value per bucket,
-with a sample rate that encodes the bucket's count. Failed sends are counted, and their lines are dropped.
+Nothing is sent while a request is handled: a worker thread sends the accumulated changes every ten seconds. Individual
+timings are no longer known by then, so a timer is sent as one value per histogram bucket, with a sample rate of 1/n for
+a bucket of n timings. Failed sends are counted, and their lines are dropped.
 """
 
 from __future__ import annotations
@@ -37,7 +38,10 @@ class Change(NamedTuple):
 
 
 class Changes:
-    """Converter of cumulative metrics to deltas. A total that has decreased means that the server process restarted."""
+    """Converts cumulative metrics to the deltas that statsd expects.
+
+    If a total has decreased, the server process has restarted, and the whole new total is used as the delta.
+    """
 
     def __init__(self) -> None:
         self._before: dict[Series, list[float]] = {}
@@ -64,7 +68,7 @@ class Changes:
 
 
 async def push_to_statsd(agent: Agent, every_s: float = EVERY_S) -> None:
-    """Push the changes to every configured sink each `every_s`, until cancelled."""
+    """Push the metrics to every configured statsd, statsite or DogStatsD address every `every_s`, until cancelled."""
     config, changes, limited = agent.config, Changes(), _log.RateLimited(log, TELL_S)
     sinks = {"statsd": config.statsd_address, "statsite": config.statsite_address, "dogstatsd": config.dogstatsd_addr}
     sinks = {sink: address for sink, address in sinks.items() if address}

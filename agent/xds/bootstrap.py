@@ -35,7 +35,10 @@ _CONNECTIONS = extension(
 
 
 class Start(NamedTuple):
-    """The bootstrap's inputs. Addresses are `host:port` or `unix://PATH`. A shared Envoy has no `service`."""
+    """The inputs of Envoy's bootstrap configuration. Addresses are `host:port` or `unix://PATH`.
+
+    `service` is "" for an Envoy that several sidecars share.
+    """
 
     proxy_id: str
     service: str
@@ -92,9 +95,11 @@ def bootstrap(start: Start) -> Json:
 
 
 def add_pages(compiled: Compiled, config: Json) -> None:
-    """Add the stats listeners of a supervised Envoy by xDS: in the bootstrap, a port in use would stop Envoy.
+    """Add the listeners that serve the stats of an Envoy that the agent runs.
 
-    They have no scope, because all proxies of one Envoy share them. The agent itself serves the Prometheus page.
+    They are sent by xDS, because a bootstrap listener whose port is in use would keep Envoy from starting. Their names
+    have no per-proxy prefix, because all proxies of one Envoy share them. The Prometheus listener is omitted: the agent
+    serves that address itself.
     """
     pages = _pages(config | {PAGE: ""})
     compiled.resources |= {(LISTENERS, page["name"]): page | {"enable_reuse_port": False} for page in pages}

@@ -1,4 +1,7 @@
-"""Compile a cluster for each resolver of a chain: endpoints, load balancing, limits, outlier detection, failover."""
+"""Compile an Envoy cluster for each resolver node of a discovery chain.
+
+This covers endpoints, load balancing, connection limits, outlier detection and failover.
+"""
 
 from __future__ import annotations
 
@@ -159,7 +162,7 @@ def _last_one_stays() -> Json:
 
 
 def _is_last(outbound: Outbound, targets: list[Json]) -> bool:
-    """Return whether no target after the first has an endpoint to fail over to."""
+    """Return whether `targets[0]` is the last usable failover target, because no later target has an endpoint."""
     return not any(outbound.endpoints.get(target["ID"]) for target in targets[1:])
 
 
@@ -178,7 +181,11 @@ def _to_target(compiled: Compiled, target: Json) -> Json:
 
 
 def _customized(outbound: Outbound, target: Json) -> str:
-    """Return a cluster name prefix, or "": upstreams to one target may differ in settings, and `a.b` is ambiguous."""
+    """Return a hash prefix that makes the name of the cluster for `target` unique, or "" if none is needed.
+
+    Two upstreams may reach the same target with different settings. And a name such as `a.b` could mean either the
+    service `a.b` or the subset `a` of the service `b`.
+    """
     mark = outbound.chain.get("CustomizationHash", "")
     settings = some(**outbound.config | {"protocol": outbound.chain["Protocol"] in ("http2", "grpc")})
     if (target["Service"] != outbound.name and settings) or "." in target["Service"]:
@@ -189,7 +196,11 @@ def _customized(outbound: Outbound, target: Json) -> str:
 
 
 def _may_dial(compiled: Compiled, targets: Targets, host: str) -> bool:
-    """Return whether `check_targets` allows the host; if not, add a note. Envoy resolves names out of our sight."""
+    """Return whether the `check_targets` setting allows connecting to `host`. If not, add a note to `compiled`.
+
+    If that setting lists networks, host names are refused too, because the agent cannot see what Envoy resolves them
+    to.
+    """
     why = targets.refusal(host) if is_address(host) or targets.networks else ""
     compiled.notes += [f"an endpoint is left out: {why}"] if why else []
     return not why

@@ -1,7 +1,8 @@
-"""Decide which of a gateway's hosts serve the requests for each domain.
+"""Map the hosts that a gateway is configured with, `domain` or `domain:port`, to Envoy's virtual hosts.
 
-Envoy picks a virtual host by domain and ignores the port, so that a host without a port matches every port. A host with
-a port therefore becomes routes that test the port, in the virtual host of its domain.
+Envoy is set to ignore the port when it picks a virtual host, so that a host without a port matches requests for every
+port. A host with a port therefore cannot be a virtual host of its own. It becomes routes that test the port, inside the
+virtual host of its domain.
 """
 
 from __future__ import annotations
@@ -15,7 +16,10 @@ from rostra.mesh.hosts import Host
 
 
 class Candidate(NamedTuple):
-    """A host that serves requests for a domain: only those that name `port`, or all if `port` is ""."""
+    """A configured gateway host that may serve requests for a domain.
+
+    If `port` is not "", it serves only requests whose Host header has that port.
+    """
 
     host: Host
     port: str
@@ -27,10 +31,13 @@ class Candidate(NamedTuple):
 
 
 def candidates(targets: Mapping[Host, object]) -> dict[str, list[list[Candidate]]]:
-    """Return, for each domain, groups of hosts in the order in which they are tried. Equal targets have equal routes.
+    """Return, for each domain, the groups of hosts that may serve its requests, in the order in which they are tried.
 
-    The domain's own hosts come first. If each of them has a port, the wildcards that cover the domain get the other
-    requests. If none takes them and the hosts all have the same target, that target serves every port.
+    `targets` maps each host to what it routes to; hosts with equal values have the same routes.
+
+    The domain's own hosts come first. If each of them has a port, requests for other ports go to the wildcard hosts
+    that cover the domain. If no wildcard takes those requests and the domain's own hosts all have the same target, that
+    target serves every port.
     """
     by_domain: dict[str, list[Candidate]] = {}
     for host in sorted(targets, key=lambda host: (not host.port, host)):

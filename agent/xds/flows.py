@@ -1,11 +1,12 @@
-"""Configure the Envoy access log that feeds the flow log. `agent/flows/lines.py` parses it.
+"""Configure the Envoy access log from which the agent counts calls between services (`agent/flows/lines.py`).
 
-A line has these tab-separated fields. A caller controls only the last two, and cannot put a line break in them.
+A line has these tab-separated fields. A client controls only the last two, and cannot put a line break in them.
 
     when  microseconds  tries  sent  received  |  kind  service  peer  port  status  detail  |  method  path
 
-A request or connection is counted when it ends. Until then, periodic lines show that it is still open. An Envoy
-outlives upgrades of its agent, so a new line format needs a new `kind`.
+A request or connection is counted when it ends. Until then, periodic lines show that it is still open. Envoy keeps
+running while its agent is upgraded, so the agent may read lines in an older format. A changed format therefore needs a
+new value of `kind`.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ _RULE = f"%DYNAMIC_METADATA({rbac.FILTER}:{rbac.RULE})%"
 
 
 def of_target(own: Own, target: Json) -> Json:
-    """Return the cluster metadata from which a log line takes the service and subset."""
+    """Return the cluster metadata that lets Envoy's access log name the target's service and subset."""
     named = "/".join(quote(target.get(name, ""), "") for name in ("Service", "ServiceSubset"))
     return some(metadata=(own.flow_log or own.records) and {"filter_metadata": {"rostra": {"target": named}}})
 
@@ -49,7 +50,10 @@ def of_connections(own: Own, into: str = "", *, is_plain: bool = False) -> Json:
 
 
 def of_handshakes(own: Own, into: str = "") -> Json:
-    """Return a listener's access log for refused TLS handshakes. Without `into`, the SNI names the service."""
+    """Return a listener's access log settings for refused TLS handshakes.
+
+    `into` is the destination service to log. If it is "", the SNI is logged instead.
+    """
     name = _name(into) or "?%REQUESTED_SERVER_NAME%"
     about = "handshake", name, "-\t%DOWNSTREAM_LOCAL_PORT%", "-", "%DOWNSTREAM_TRANSPORT_FAILURE_REASON%"
     return _log(own, "0\t1\t0\t0", *about, "", "")

@@ -1,4 +1,8 @@
-"""Compile the listeners of gateways. They route like sidecars, and a terminating gateway also enforces intentions."""
+"""Compile the listeners of ingress, API and terminating gateways.
+
+Ingress and API gateways route requests as a sidecar routes its upstreams. A terminating gateway enforces intentions, as
+a sidecar's public listener does.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,10 @@ _UNAUTHORIZED = shapes.local_reply({"metadata_filter": _LACKS_TOKEN}, shapes.hea
 def add_terminating(
     compiled: Compiled, own: Inbound, binds: tuple[Address, ...], services: tuple[Linked, ...], roots: tuple[str, ...]
 ) -> None:
-    """Add a terminating gateway's listeners. SNI selects the service and subset; any other name is closed."""
+    """Add a terminating gateway's listeners.
+
+    The SNI selects the service and subset. A connection with an unknown SNI is closed.
+    """
     chains: list[Json] = []
     owners: dict[str, str] = {}
     for linked in sorted(services, key=lambda one: -len(one.inbound.service)):  # service a.b wins over b's subset a
@@ -140,7 +147,9 @@ def _ingress_hosts(compiled: Compiled, listener: Json, found: list[tuple[Outboun
 
 
 def _then_changed(route: Json, changes: Json) -> Json:
-    """Return the route with header changes that apply after its own, as they would on its virtual host."""
+    """Return a copy of `route` that applies the header `changes` after its own, as a virtual host's changes would
+    apply.
+    """
     merged: Json = {}
     for add, remove in ((f"{side}_headers_to_add", f"{side}_headers_to_remove") for side in ("request", "response")):
         removed = {name.lower() for name in changes.get(remove, ())}
@@ -150,9 +159,10 @@ def _then_changed(route: Json, changes: Json) -> Json:
 
 
 def _server_names(compiled: Compiled, listener: Json, services: list[Json]) -> Iterator[tuple[Json, list[str]]]:
-    """Yield the `SDS` settings of each service that has its own certificate, with the server names that select it.
+    """Yield the `SDS` settings of each service that has its own certificate, with the TLS server names that select it.
 
-    A server name has no port, and Envoy rejects a listener that has one name twice. The host without a port wins.
+    A server name has no port, and Envoy rejects a listener that lists a name twice. If the hosts of two services differ
+    only in their port, the name goes to the service whose host has no port, or else to the first service.
     """
     certified = [one for one in services if "CertResource" in one.get("TLS", {}).get("SDS", {})]
     claims = [(Host.of(written), one) for one in certified for written in one["Hosts"]]
@@ -213,7 +223,10 @@ def add_api(compiled: Compiled, own: Inbound, binds: tuple[Address, ...], upstre
 def _hosts(
     compiled: Compiled, bound: list[tuple[Json, Json]], upstreams: Upstreams, guards: dict[str, list[Json]]
 ) -> dict[str, Json]:
-    """Return an API gateway's virtual hosts, with routes in Gateway API order. `guards`: each service's JWT rules."""
+    """Return an API gateway's virtual hosts by domain, with routes in the Kubernetes Gateway API's order of precedence.
+
+    `bound` has the (listener, route) pairs of one port. `guards` maps each service to its JWT requirements.
+    """
     ranked: dict[Host, list[tuple[tuple[int, ...], list[Json]]]] = {}
     has_tokens = False
     for listener, route in bound:
@@ -239,7 +252,7 @@ def _hosts(
     first = [routes.refusal(odd, 400, "ambiguous_path")] * has_tokens
 
     def in_order(group: list[domains.Candidate]) -> Iterator[Json]:
-        """Yield routes, most specific match first. Among equal ones, a host with a port comes first."""
+        """Yield the group's routes, most specific match first. For equal matches, a host with a port comes first."""
         pairs = [(rank, one.restrict(its)) for one in group for rank, its in ranked[one.host]]
         return (route for _, its in sorted(pairs, key=itemgetter(0), reverse=True) for route in its)
 
@@ -250,7 +263,10 @@ def _hosts(
 
 
 def _other_spellings(match: Json) -> Json:
-    """Return a route that refuses `/a%3Ab` after the rule for `/a:b`, or it could match a rule without a JWT."""
+    """Return a route that refuses percent-encoded spellings of the path of `match`, such as `/a%3Ab` for `/a:b`.
+
+    It follows a rule that requires a JWT. Without it, such a request could fall through to a rule that requires none.
+    """
     route = routes.refusal(shapes.route_match(match | {"PathRegex": rbac.may_fit(match)}), 400, "ambiguous_path")
     return shapes.narrowed(route, {"name": ":path", "string_match": shapes.regex(r"[^?]*%\C*")})
 
@@ -312,7 +328,10 @@ def _http_match(given: Json) -> Json:
 
 
 def _tokens(listener: Json, rule: Json) -> list[Json]:
-    """Return the JWT requirements that all apply: the listener's override, and the rule's or else the default."""
+    """Return the JWT requirements that a request must all meet.
+
+    These are the listener's `Override`, and the rule's own requirements or, if it has none, the listener's `Default`.
+    """
     asked = (holder.get("Filters", {}).get("JWT") for holder in (rule, *rule.get("Services", ())))
     own = list(filter(None, asked)) or [listener.get("Default", {}).get("JWT")]
     return list(filter(None, (listener.get("Override", {}).get("JWT"), *own)))
@@ -336,7 +355,11 @@ def _add_certificate(compiled: Compiled, entry: Json) -> Json:
 
 
 def _of_requests(compiled: Compiled, own: Inbound, listener: Json, hosts: Mapping[str, Json]) -> Json:
-    """Return the HTTP filter of an edge listener. It hides intention names, and rate limits by client address."""
+    """Return the HTTP connection manager for a listener of an ingress or API gateway.
+
+    Its clients are outside the mesh, so it rate limits by client address, and removes the response header that names a
+    denying intention.
+    """
     table = some(
         virtual_hosts=[host | {"domains": [name]} for name, host in sorted(hosts.items())],
         ignore_port_in_host_matching=True,
@@ -383,7 +406,10 @@ def _speaks(upstreams: Upstreams, name: str, protocol: str) -> bool:
 
 
 def _discovered(sds: Json) -> list[Json]:
-    """Return the secret config for a certificate from the operator's SDS server, whose cluster is in the bootstrap."""
+    """Return the SDS secret config that fetches a certificate from the operator's own SDS server, or [] if none is set.
+
+    The operator must define that server's cluster in Envoy's bootstrap configuration.
+    """
     service = {"envoy_grpc": {"cluster_name": sds.get("ClusterName")}}
     source = {"api_config_source": {"api_type": "GRPC", "grpc_services": [service]}}
     return [{"name": sds["CertResource"], "sds_config": source}] if "CertResource" in sds else []

@@ -1,8 +1,9 @@
-"""Compile the header tests of permissions to RBAC rules that treat repeated headers as acl/headers.py defines.
+"""Compile the header matches of L7 intentions to RBAC rules. Repeated headers are treated as acl/headers.py defines.
 
-Depending on its version, Envoy's RBAC matches either the joined value or any single value; it cannot require all values
-to match. So headers.lua runs first: it joins the lines, which RBAC's header matcher then sees, and records the results
-for the single values in dynamic metadata.
+For a repeated header, Envoy's RBAC matches either the joined value or any single value, depending on Envoy's version.
+It cannot require that all values match. So the Lua filter headers.lua runs before RBAC. It joins the repeated headers
+into one, which RBAC's header matcher then sees. It also tests each single value, and records the results in dynamic
+metadata for the RBAC rules to read.
 """
 
 from __future__ import annotations
@@ -46,7 +47,9 @@ def per_route(tests: Iterable[Json]) -> Json:
 
 
 def rule(test: Json, is_deny: bool) -> Json:
-    """Return the RBAC rule for one header test of a deny or an allow."""
+    """Return the RBAC rule for one header match of an intention's permission. `is_deny` is true if the permission
+    denies.
+    """
     found = {"header": shapes.header_test(test)}
     if headers.compares_values(test) and headers.needs_every_value(test, is_deny):
         found = all_of([found, _every_value(test)])

@@ -24,7 +24,10 @@ def secured(compiled: Compiled, inbound: Inbound, roots: tuple[str, ...]) -> Jso
 
 
 def filters(compiled: Compiled, inbound: Inbound, name: str, action: Json) -> list[Json]:
-    """Return the network filters. `name` names the stats and routes; `action` is a route action with a `cluster`."""
+    """Return the network filters that enforce intentions on a service's inbound traffic and forward it.
+
+    `name` is the stat prefix and the name of the route configuration. `action` is a route action with a `cluster`.
+    """
     most, limit = inbound.config.get("max_inbound_connections"), "filters.network.connection_limit.v3.ConnectionLimit"
     limited = [extension(limit, stat_prefix="inbound_connection_limit", max_connections=most)] if most else []
     if inbound.protocol != "tcp":

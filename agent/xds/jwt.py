@@ -1,4 +1,8 @@
-"""Compile jwt-provider entries to Envoy's JWT filter. It only records valid tokens; rbac.py allows or denies."""
+"""Compile jwt-provider config entries to Envoy's JWT filter.
+
+The filter rejects no request. It only records each valid token in dynamic metadata, and the RBAC rules of rbac.py then
+allow or deny the request.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """Compile rate limits and fault injection, which both apply at the destination's proxy.
 
-Before it routes, Envoy writes the caller's identity and the time into two headers, and removes them afterwards. So a
-route can match only some callers, and a fault expires on time even while the agent is down.
+Before it selects a route, Envoy writes the caller's identity and the current time into two request headers; it removes
+them before forwarding. By matching the first header, a limit or fault applies to some callers only. By matching the
+second, an injected fault expires on time even while the agent is down.
 """
 
 from __future__ import annotations
@@ -25,13 +26,16 @@ _BUCKETS_MAX = 1024
 
 
 def early_headers(source: str) -> list[Json]:
-    """Return `early_header_mutation_extensions`, which set both headers. `source` is an Envoy format variable."""
+    """Return the `early_header_mutation_extensions` that write the caller's identity and the time into request headers.
+
+    `source` is the Envoy format variable that yields the identity.
+    """
     sets = [{"append": header(SOURCE, source)}, {"append": header(_NOW, "%START_TIME(%s)%")}]
     return [extension("http.early_header_mutation.header_mutation.v3.HeaderMutation", mutations=sets)]
 
 
 def http_filters() -> list[Json]:
-    """Return the rate limit and fault filters. They are disabled, and free, until a route configures them."""
+    """Return the rate limit and fault filters. They are disabled, and cost nothing, unless a route configures them."""
     return [one | {"disabled": True} for one in (extension(_RATE, stat_prefix="rate_limit"), extension(_FAULT))]
 
 
@@ -85,7 +89,10 @@ def rates(inbound: Inbound) -> Json:
 
 
 def _buckets(rate: Json, conditions: list[Json]) -> Iterator[tuple[list[Json], Json]]:
-    """Yield the conditions and rate of each bucket. A request uses the first route that it matches, else `rate`."""
+    """Yield the match conditions and the rate of each token bucket of one rate limit.
+
+    A request uses the bucket of the first of `rate["Routes"]` that it matches, or else the bucket of `rate` itself.
+    """
     for route in rate.get("Routes", ()):
         tests = [shapes.path_test(route), *shapes.header_tests(route)]
         yield [*conditions, _holds(tests, True)], route

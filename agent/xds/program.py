@@ -65,7 +65,9 @@ def altered(path: str, descriptor: int | None = None) -> str:
 
 
 def unusable(path: str) -> str:
-    """Verify and run the binary. Return one line on why it is unusable and how to fix that, or "" if it is usable."""
+    """Check the binary's SHA-256 and its `--version`. Return "" if it is usable, else one line with the reason and a
+    fix.
+    """
     if not path:
         return f"Envoy is not installed: {HOW_TO_GET}"
     try:
@@ -85,7 +87,10 @@ def unusable(path: str) -> str:
 
 
 def features_of(path: str) -> tuple[str, ...]:
-    """Return the wanted runtime flags that this binary knows. Envoy logs an unknown flag as an internal bug."""
+    """Return those of the runtime flags that Rostra enables which this Envoy binary supports.
+
+    An unsupported flag must not be set, because Envoy logs it as an internal bug.
+    """
     with (
         suppress(OSError, ValueError),
         open(path, "rb") as file,
@@ -96,7 +101,9 @@ def features_of(path: str) -> tuple[str, ...]:
 
 
 def user_ids() -> tuple[int, int]:
-    """Return the UID and GID for an Envoy that this process starts: its own, unless it runs as root."""
+    """Return the UID and GID to run Envoy as: those of this process or, if it is root, those of the user
+    rostra-envoy.
+    """
     if os.geteuid():
         return os.geteuid(), os.getegid()
     try:

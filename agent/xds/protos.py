@@ -1,6 +1,7 @@
 """Encode xDS resources and ADS messages as protobuf, using a private descriptor pool.
 
-deploy/packages/envoy_api.py generates `envoy_api.bin`. Loading it takes a tenth of a second: import this in a thread.
+The descriptors are in `envoy_api.bin`, which deploy/packages/envoy_api.py generates. Loading them takes a tenth of a
+second, so import this module in a thread rather than on the event loop.
 """
 
 from __future__ import annotations
@@ -74,10 +75,11 @@ def response(update: Update, is_delta: bool) -> object:
 
 
 def _payload(resource: Encoded) -> bytes:
-    """Make a certificate differ from every earlier transmission of it.
+    """Return the bytes to send for a resource. A certificate gets a random password, so its bytes differ each time.
 
-    Envoy remembers the hash of a secret even if it rejects it. It would then acknowledge the same bytes without loading
-    them, which hides the error and never rereads the files. The password is ignored for an unencrypted key.
+    Envoy remembers the hash of a secret even if it rejects the secret. If the same bytes were resent, Envoy would
+    acknowledge them without loading them: the error would be hidden, and the certificate's files never reread. Envoy
+    ignores the password, because the key is not encrypted.
     """
     if not resource.is_certificate:
         return resource.data

@@ -1,8 +1,11 @@
-"""Compile intentions to Envoy's RBAC, and to the callers that TLS accepts. This must agree with `acl/`.
+"""Compile intentions to Envoy's RBAC filters, and to the client identities that the TLS handshake accepts.
 
-Every policy is a reason to deny, and its name is reported to the caller. Envoy checks a request as the application
-receives it: without dot segments. If applications can still read a path in several ways, a deny applies if it *may*
-match, and an allow only if it *surely* does. headers.py does the same for repeated headers.
+The decisions must agree with those of the package `acl`. Every RBAC policy is a deny policy, and the name of the
+matching policy is reported to the denied caller.
+
+Envoy checks a request's path as the application receives it, with `.` and `..` segments resolved. Applications may
+still interpret that path in different ways. A deny therefore applies if any interpretation matches, and an allow only
+if every interpretation does. headers.py treats repeated headers in the same way.
 """
 
 from __future__ import annotations
@@ -41,7 +44,10 @@ _ODD = r"\C*(?:[;#\\]|//|/\./|%(?:00|2[13-9a-fA-F]|3[0-9abdfABDF]|[46][[:xdigit:
 
 
 def winners(inbound: Inbound) -> dict[str, HttpIntention | None]:
-    """Return the deciding intention for each named source, and at `*` for all others. None means the default."""
+    """Return the intention that decides for each named source, and under `*` the intention for all other sources.
+
+    None means that no intention matches, so the default policy applies.
+    """
     by_source: dict[str, list[HttpIntention]] = {ANY: []}
     for one in inbound.intentions:
         if one.source == ANY or can_be_service(one.source):
@@ -56,7 +62,11 @@ def source_suffix(service: str) -> str:
 
 
 def callers(compiled: Compiled, inbound: Inbound) -> list[Json]:
-    """Return SAN matchers for the sources that may send anything. RBAC alone would leak a server's first bytes."""
+    """Return SAN matchers for the sources that intentions allow at least some traffic.
+
+    Other sources are refused in the TLS handshake. With RBAC alone, they would receive the first bytes from a server
+    that speaks before its client.
+    """
 
     def may_pass(one: HttpIntention | None) -> bool:
         if one is None or inbound.protocol == "tcp" or compiled.own.is_behind or not (one.permissions or one.jwt):
@@ -84,14 +94,19 @@ def of_connections(own: Own, inbound: Inbound) -> Json:
 
 
 def http_filters() -> list[Json]:
-    """Return HTTP filters that deny by default. The rules are in the routes, so changes reach open connections."""
+    """Return the HTTP filters that enforce intentions. They deny all requests unless the routes configure rules.
+
+    The rules are kept in the routes, because a route update, unlike a listener update, also applies to open
+    connections.
+    """
     return [headers.http_filter(), *judging()]
 
 
 def judging(*, allows: bool = False) -> list[Json]:
-    """Return two RBAC filters: one decides and one enforces, because a denying filter names its rule too late.
+    """Return two RBAC filters: the first decides in shadow mode, and the second enforces that decision.
 
-    With `allows`, routes without rules allow all requests.
+    A single enforcing filter would record the name of the denying rule too late for the response to include it. If
+    `allows` is true, a route without rules allows all requests; otherwise it denies them.
     """
     is_allowed = metadata(FILTER, ["shadow_engine_result"], {"string_match": {"exact": "allowed"}})
     rules = _denying([("intentions", ALL, negated(is_allowed))])
@@ -139,7 +154,10 @@ def has_token(jwt: Json, *, with_claims: bool = True) -> Json:
 
 
 def may_fit(match: Json) -> str:
-    """Return a regular expression for every spelling of a match's paths. For a PathRegex, use its literal prefix."""
+    """Return a regular expression for every path that an application might interpret as a path of `match`.
+
+    For a `PathRegex`, this covers every path that begins with the pattern's literal prefix.
+    """
     if "PathExact" in match:
         path = plain_path(match["PathExact"])
         return _spellings(path, True) + f"{_DOT}?" * path.endswith("/") + _CUT
@@ -214,7 +232,10 @@ def _literal_begin(pattern: str) -> str:
 
 
 def _none_of(words: list[str]) -> str:
-    """Return a regular expression for any segment except the sorted `words`. RE2 has no negation."""
+    """Return a regular expression for any path segment that is not in `words`, which must be sorted.
+
+    The alternatives are spelled out character by character, because RE2 has no negative lookahead.
+    """
     rests = {first: [word[1:] for word in those] for first, those in groupby(words, lambda word: word[:1])}
     ways = [re.escape(first) + _none_of(those) for first, those in rests.items() if first]
     ways.append(f"[^/{re.escape(''.join(rests))}][^/]*")

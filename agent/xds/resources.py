@@ -1,4 +1,8 @@
-"""Compile a proxy's snapshot and traffic to its xDS resources. Only the parts whose inputs changed are rebuilt."""
+"""Compile a proxy's `ProxySnapshot` and `Traffic` configuration to its xDS resources.
+
+The resources are compiled in parts, such as one upstream or the public listener. A part is compiled again only when its
+inputs have changed.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,10 @@ _Part = tuple[str, Callable[..., object], tuple[object, ...]]
 
 
 class Compiler:
-    """The caching xDS compiler of one proxy. It is deterministic, and an unchanged part keeps the same objects."""
+    """The caching xDS compiler of one proxy.
+
+    Equal inputs give equal resources. Resources whose inputs are unchanged since the last call are the same objects.
+    """
 
     def __init__(self, scope: str = "") -> None:
         self._scope = scope
@@ -49,7 +56,7 @@ class Compiler:
 
 
 def dump(compiled: Compiled) -> Json:
-    """Return the resources by kind for display, with keys redacted."""
+    """Return the resources grouped by kind, for display. Private keys and local JWKS are redacted."""
     ordered = sorted(compiled.resources.items())
     return {kind: [_redacted(body) for (its, _), body in ordered if its == kind] for kind in KINDS}
 

@@ -1,7 +1,8 @@
 """Compile a discovery chain to routes: matches, weights, retries, timeouts, mirrors and session affinity.
 
-Every route retries a request that reached no application. Unless its config entry sets retries, it also retries safe
-requests (RFC 9110, 9.2.1) after a reset, and hedges them to another instance after a third of their timeout.
+By default, a route retries any request that never reached an application. Unless its config entry has retry settings,
+it also retries requests with a safe method (RFC 9110, 9.2.1) after a reset, and hedges them: if there is no response
+after a third of the timeout, a second attempt goes to another instance.
 """
 
 from __future__ import annotations
@@ -29,7 +30,11 @@ _ELSEWHERE = {
 
 
 class Step(NamedTuple):
-    """One route of a chain: its HTTP match, its `Destination`, and the nodes for its requests and their mirrors."""
+    """One route of a discovery chain.
+
+    `to` is the route's `Destination`. `node` names the chain node that gets its requests, and `mirror` the node that
+    gets copies of them, if any.
+    """
 
     match: Json
     to: Json
@@ -38,7 +43,7 @@ class Step(NamedTuple):
 
 
 class Leg(NamedTuple):
-    """A resolver that gets a share of a route's requests, and the changes to their headers."""
+    """One weighted destination of a route: a resolver node, with the header changes for its requests and responses."""
 
     outbound: Outbound
     resolver: str
@@ -77,7 +82,11 @@ def of_chain(compiled: Compiled, outbound: Outbound) -> list[Json]:
 
 
 def of_step(compiled: Compiled, step: Step, legs: list[Leg]) -> list[Json]:
-    """Return the Envoy route for one step, preceded by a separate one if safe requests get extra retries."""
+    """Return the Envoy routes for one route of a discovery chain.
+
+    There are two if requests with a safe method, such as GET, get extra retries: the first route matches those
+    requests.
+    """
     to, match = step.to, shapes.route_match(step.match)
     for leg in legs:  # even at weight 0, to keep connections and stats
         add_resolver(compiled, leg.outbound, leg.resolver)

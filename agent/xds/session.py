@@ -1,9 +1,11 @@
 """The state machine of one ADS stream: what Envoy has, what it should have, and what to send next. No I/O.
 
-Make before break: listeners and routes wait until Envoy has acknowledged their clusters, which it does once they are
-warm. A cluster is removed some time after its last route. Envoy keeps the last good version of a resource that it
-rejects (NACK), and the new one is resent with backoff: a port may be free by then. Times are monotonic seconds. See
-Envoy's "xDS REST and gRPC protocol".
+Updates are ordered make-before-break. Listeners and routes are sent only after Envoy has acknowledged their clusters,
+which it does once the clusters have warmed up. A cluster is removed some time after the last route that used it.
+
+If Envoy rejects a resource (NACK), it keeps the last good version. The rejected version is resent with backoff, because
+the cause may be temporary, such as a port that is in use. Times are monotonic seconds. See Envoy's "xDS REST and gRPC
+protocol".
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ _WHOLE = (CLUSTERS, LISTENERS)
 
 
 class Encoded(NamedTuple):
-    """A serialized resource. `is_certificate` marks a secret with a private key: see `protos.response`."""
+    """A serialized xDS resource. `is_certificate` marks a secret with a private key: see `protos._payload`."""
 
     version: str
     data: bytes
@@ -35,7 +37,11 @@ class Encoded(NamedTuple):
 
 
 class Asked(NamedTuple):
-    """A discovery request. `names`: new subscriptions if incremental, else all. `has`: versions from a past stream."""
+    """A discovery request from Envoy.
+
+    `names` has the new subscriptions on an incremental stream, and all subscriptions on a state-of-the-world stream.
+    `has` maps the resources that Envoy received on an earlier stream to their versions.
+    """
 
     kind: str
     nonce: str = ""
@@ -69,8 +75,10 @@ class _Sent(NamedTuple):
 
 
 class Session:
-    """One ADS stream. Call `want` and `receive`; then `updates` yields what to send, and `due_at` when to call
-    again.
+    """The protocol state of one ADS stream.
+
+    Pass the desired resources to `want`, and Envoy's requests to `receive`. Then `updates` yields the responses to
+    send, and `due_at` returns the time at which `updates` must be called again.
     """
 
     def __init__(self, is_delta: bool, took_ms: Callable[[float], None] = lambda ms: None) -> None:
@@ -89,7 +97,7 @@ class Session:
         self.unknown: tuple[str, ...] = ("",)
 
     def want(self, changes: Mapping[Key, Encoded | None], now: float) -> None:
-        """Set the desired version of each resource. None schedules its removal."""
+        """Set the desired content of each resource in `changes`. A value of None schedules the resource's removal."""
         for key, encoded in changes.items():
             if encoded is None:
                 self._leave(key, now)

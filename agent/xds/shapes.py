@@ -1,4 +1,7 @@
-"""Builders for the small parts of Envoy's API v3 that resources share, and the collection of compiled resources."""
+"""Builders for small messages of Envoy's API v3, such as addresses, durations and header matchers.
+
+This module also defines `Compiled`, which collects a proxy's xDS resources while they are compiled.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,10 @@ _DURATION_NS_MAX = 10**9 * SECOND
 
 
 class Own(NamedTuple):
-    """The proxy that resources are compiled for. In a shared Envoy, their names begin with its `scope`."""
+    """The identity and settings of the proxy whose resources are being compiled.
+
+    If several proxies share one Envoy, `scope` is the prefix of this proxy's resource names. Otherwise it is "".
+    """
 
     service: str
     trust_domain: str
@@ -65,14 +71,21 @@ class Own(NamedTuple):
     shares_ports: bool = False
 
     def stat(self, name: str) -> str:
-        """Return a stat prefix. In a shared Envoy it names the source service, which bootstrap.py makes a tag."""
+        """Return the stat prefix for `name`.
+
+        If several proxies share the Envoy, this proxy's service is appended, and bootstrap.py turns it into a stats
+        tag.
+        """
         source = re.sub(r"[^\w-]", "_", self.service)
         return name.replace(":", "_") + (f".source~{source}" if self.scope else "")
 
 
 @dataclass
 class Compiled:
-    """Compiled resources, with messages on what differs from the operator's request. `notes` need no fix here."""
+    """A proxy's compiled xDS resources, with messages about configuration that could not be applied as written.
+
+    An operator has to fix `problems`. `notes` are for information only.
+    """
 
     own: Own
     resources: dict[Key, Json] = field(default_factory=dict)
@@ -93,9 +106,11 @@ class Compiled:
         self.add(LISTENERS, f"{name}:{at.path or f'{at.host}:{at.port}'}", body | some(**more))
 
     def movable(self, at: Address) -> Json:
-        """Return the options that allow a listener's handover (`agent/envoy/handover.py`). They cannot be added later.
+        """Return the socket options (SO_REUSEPORT) that let the built-in proxy take over this listener's port.
 
-        A socket that comes from a hot restart is already bound, so the option is set in both states.
+        See `agent/envoy/handover.py`. Envoy rejects adding socket options to an existing listener, so they are set from
+        the start. They are set both before and after binding, because a socket inherited in a hot restart is already
+        bound.
         """
         option = {"level": socket.SOL_SOCKET, "name": socket.SO_REUSEPORT, "int_value": 1}
         options = [option | {"state": state} for state in ("STATE_PREBIND", "STATE_BOUND")]
@@ -126,7 +141,10 @@ def address(host: str, port: int) -> Json:
 
 
 def duration(ns: int) -> str:
-    """Format a protobuf duration. A negative one becomes 0 (no limit); a positive one is at least Envoy's 2 ms."""
+    """Format nanoseconds as a protobuf duration.
+
+    A negative value becomes 0, which means no limit. A positive value is raised to at least 2 ms, Envoy's minimum.
+    """
     ms = max(2, min(ns, _DURATION_NS_MAX) // MILLISECOND) if ns > 0 else 0
     return f"{ms // 1000}.{ms % 1000:03}s".replace(".000s", "s")
 
@@ -170,7 +188,7 @@ def value_test(test: Json) -> Json:
 
 
 def header_test(test: Json) -> Json:
-    """Return `value_test` for a header. Envoy calls the Host header `:authority`."""
+    """Convert a config entry's test of a header to Envoy's matcher, in which the Host header is called `:authority`."""
     return value_test(test | {"Name": ":authority"} if test["Name"].lower() == "host" else test)
 
 
@@ -253,5 +271,8 @@ def http_proxy(
 
 
 def grpc_stats(protocol: str) -> list[Json]:
-    """Return the gRPC stats filter, if needed. No per-method stats: callers could fill Envoy's memory with them."""
+    """Return a list with the gRPC stats filter if `protocol` is "grpc", else an empty list.
+
+    Per-method stats stay off, because clients could fill Envoy's memory by calling arbitrary method names.
+    """
     return [extension("filters.http.grpc_stats.v3.FilterConfig")] if protocol == "grpc" else []

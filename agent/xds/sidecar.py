@@ -61,7 +61,10 @@ def add_public(
 
 
 def add_drained_public(compiled: Compiled, *given: Any) -> None:
-    """Do `add_public` without the listener, so that its draining connections still get changes of intentions."""
+    """Add the resources of `add_public`, except the listener itself.
+
+    Use this while the removed listener drains, so that changes of intentions still apply to its open connections.
+    """
     add_public(compiled, *given)
     compiled.resources = {key: body for key, body in compiled.resources.items() if key[0] != LISTENERS}
 
@@ -71,8 +74,10 @@ def _port_is(port: int) -> Json:
 
 
 def add_exposed(compiled: Compiled, paths: tuple[Json, ...], at: Address, local: Address) -> None:
-    """Add a plaintext listener for exposed paths. Envoy's default limits stay: clients are untrusted, paths may
-    loop.
+    """Add a plaintext listener for exposed paths.
+
+    Its clusters keep Envoy's default circuit breakers, because the clients are untrusted and a misconfigured path may
+    lead back to this listener.
     """
     name, found = re.sub(r"[^A-Za-z0-9]", "", paths[0]["path"]), []
     for path in paths:
@@ -105,7 +110,10 @@ def add_upstream(compiled: Compiled, outbound: Outbound, config: Json) -> None:
 
 
 def add_redirected(compiled: Compiled, at: Address, upstreams: tuple[Outbound, ...], config: Json) -> None:
-    """Add the transparent proxy listener, which routes by original destination. A chain without filters closes."""
+    """Add the transparent proxy listener, which picks a filter chain by a connection's original destination.
+
+    Destinations that must be refused get a filter chain without filters, which closes the connection.
+    """
 
     def to(network: str, bits: int, *filters: Json) -> Json:
         ranges = [{"address_prefix": network, "prefix_len": bits}]
@@ -153,7 +161,7 @@ def _add_local(compiled: Compiled, name: str, at: Address, settings: Json) -> st
 
 
 def _add_guarded(compiled: Compiled, hatch: Json, secured: Json, intentions: Json) -> None:
-    """Add an operator's own public listener, with the mesh's TLS and intentions in each of its filter chains."""
+    """Add the listener from `envoy_public_listener_json`, with the mesh's TLS and intentions in every filter chain."""
 
     def plain(part: Json) -> Json:
         return {re.sub("[A-Z]", lambda upper: f"_{upper[0].lower()}", key): value for key, value in part.items()}

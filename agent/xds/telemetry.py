@@ -1,8 +1,8 @@
 """Add tracing and access logs to listeners and routes that are otherwise complete.
 
-Envoy reports only to its agent, one JSON record per line, which `agent/telemetry/records.py` reads. Envoy samples the
-requests itself, so the others cost the agent nothing. Sampling is set in the routes, where a change closes no
-connection.
+Envoy reports only to its agent, one JSON record per line, which `agent/telemetry/records.py` reads. Envoy does the
+sampling itself, so a request that is not sampled costs the agent nothing. The trace sampling rate is set in the routes,
+because changing a route, unlike changing a listener, closes no connection.
 """
 
 from __future__ import annotations
@@ -73,7 +73,10 @@ def _listener(own: Own, body: Json) -> Json:
 
 
 def _filter(own: Own, one: Json, direction: str) -> Json:
-    """Return a network filter with tracing and access logs added. An exposed path has no `direction`, so no spans."""
+    """Return the network filter `one` with tracing and access logs added.
+
+    `direction` is "" for the listener of an exposed path, which gets access logs but no spans.
+    """
     config, is_http = dict(one.get("typed_config", {})), one.get("name") == _HTTP
     if not ("rds" in config if is_http else one.get("name") == _TCP and config):
         return one
@@ -98,7 +101,11 @@ def _script() -> Json:
 
 
 def _logger(own: Own, purpose: str, direction: str, condition: Json) -> Json:
-    """Return an access logger that writes to the agent's FIFO or, without one, Consul's keys to Envoy's stdout."""
+    """Return an access logger that writes JSON records to the agent's FIFO.
+
+    If the proxy has no FIFO, the logger writes to Envoy's stdout instead, with the fields of Consul's access log
+    format.
+    """
     extras = log_format.extras(own.telemetry.logs) if purpose == "log" else []
     operators = log_format.KEYS | {operator: operator for operator in extras}
     form = {key: f"%{one}:1024%" if "(" in one else f"%{one}%" for key, one in operators.items()}

@@ -1,4 +1,8 @@
-"""Compile TLS contexts. Leaves, roots and accepted callers are SDS secrets, so changing them closes no connection."""
+"""Compile Envoy's TLS contexts.
+
+Leaf certificates, CA roots and the accepted client identities are delivered as SDS secrets. Changing them therefore
+changes no listener or cluster, and closes no connection.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +55,10 @@ def to_mesh(own: Own, sni: str, identity: str) -> Json:
 
 
 def to_outside(trusted: Json, name: str, shown: Iterable[Json] = ()) -> Json:
-    """Return a cluster's TLS settings for a server outside the mesh. Its `name` is verified, unless empty."""
+    """Return a cluster's TLS settings for a server outside the mesh.
+
+    Unless `name` is empty, the server's certificate must have `name` as a SAN.
+    """
     trust = {"trusted_ca": trusted} | _names(
         "IP_ADDRESS" if is_address(name) else "DNS", [{"exact": name}] * bool(name)
     )
@@ -60,7 +67,10 @@ def to_outside(trusted: Json, name: str, shown: Iterable[Json] = ()) -> Json:
 
 
 def from_callers(settings: Json, protocol: str, shown: list[Json], callers: str = "") -> Json:
-    """Return a filter chain's TLS settings. With `callers`, a validation secret, clients need a certificate."""
+    """Return a filter chain's TLS settings.
+
+    If `callers` names a validation context secret, clients must present a certificate that this context accepts.
+    """
     context = some(
         tls_params=_parameters(settings),
         tls_certificate_sds_secret_configs=shown,

@@ -1,7 +1,8 @@
-"""Envoy's configuration beyond a `ProxySnapshot`: whole discovery chains, L7 intentions, and config entries.
+"""`Traffic`, the configuration that Envoy needs in addition to a `ProxySnapshot`.
 
-The agent builds both from the same watches (`agent/proxycfg/envoy_snapshots.py`). These values never leave its process,
-so they are not a contract between versions. They are never modified, so a thread may read them.
+It has whole discovery chains, L7 intentions, and config entries. The agent builds the snapshot and `Traffic` from the
+same watches (`agent/proxycfg/envoy_snapshots.py`). The types here never leave the agent's process, so they may change
+between versions. Their values are never modified, so a worker thread may read them.
 """
 
 from __future__ import annotations
@@ -21,9 +22,11 @@ Priorities = tuple[tuple[Endpoint, ...], ...]
 
 
 class Outbound(NamedTuple):
-    """One upstream: its chain (mesh/chain.py), its config (mesh/proxy_config.py), and its endpoints by target.
+    """One upstream: its discovery chain (mesh/chain.py), its config (mesh/proxy_config.py), and its endpoints by
+    target.
 
-    `variant` names an upstream to a prepared query or a named port, which shares no resource with the service's own.
+    `variant` is set if the upstream leads to a prepared query or a named port. It gives the upstream's xDS resources
+    names that differ from those of a plain upstream to the same service.
     """
 
     chain: Json
@@ -47,7 +50,10 @@ class Outbound(NamedTuple):
 
 
 class Inbound(NamedTuple):
-    """A service whose inbound mesh traffic the proxy accepts. A gateway uses only `entries` and `config`."""
+    """A service whose inbound mesh traffic the proxy accepts.
+
+    The type also describes a gateway itself, for which only `entries` and `config` are used.
+    """
 
     service: str
     config: Json
@@ -64,7 +70,11 @@ class Inbound(NamedTuple):
 
 
 class Linked(NamedTuple):
-    """A service behind a terminating gateway: `link` is its part of the entry, `endpoints` by subset ("" is all)."""
+    """A service behind a terminating gateway.
+
+    `link` is the service's item in the `Services` of the gateway's config entry. `endpoints` is keyed by subset name,
+    and the key "" has all instances.
+    """
 
     inbound: Inbound
     leaf: Leaf
@@ -73,7 +83,11 @@ class Linked(NamedTuple):
 
 
 class Traffic(NamedTuple):
-    """One proxy's traffic configuration. `binds` are a gateway's addresses, `redirected` a transparent proxy's."""
+    """The part of one proxy's configuration that only Envoy needs: its inbound service, upstreams and listeners.
+
+    `binds` has a gateway's listen addresses, and `redirected` those at which a transparent proxy receives outbound
+    traffic.
+    """
 
     kind: str
     own: Inbound
