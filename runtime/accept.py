@@ -1,4 +1,4 @@
-"""Accepts plain connections for the listeners on which `Handshakes` decides when TLS starts."""
+"""Accepts connections without starting TLS, so that `tls.contexts.Handshakes` can limit the concurrent handshakes."""
 
 from __future__ import annotations
 

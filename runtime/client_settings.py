@@ -1,6 +1,7 @@
 """Choose the address, the ACL token and the TLS files with which a client calls its agent.
 
-The CLI, `rostra connect proxy` and `rostra.connect` all choose them here, so they agree.
+The CLI, `rostra connect proxy` and `rostra.connect` all use this module, so flags and environment variables mean the
+same to each of them.
 """
 
 from __future__ import annotations
@@ -29,15 +30,16 @@ class Token(NamedTuple):
 
 
 def address_from(environ: Mapping[str, str]) -> str:
-    """Return the agent's address that the environment names, or ""."""
+    """Return the agent's address from ROSTRA_HTTP_ADDR or CONSUL_HTTP_ADDR, or "" if neither is set."""
     return next(filter(None, (environ.get(f"{prefix}_HTTP_ADDR", "").strip() for prefix in _PREFIXES)), "")
 
 
 def choose_token(environ: Mapping[str, str], token: str = "", token_file: str = "", *, flag: str = "-token") -> Token:
-    """Return the token from the first source that is set. Raises InputError. `flag` names `token` in messages.
+    """Return the ACL token from the first source that is set. Raises InputError.
 
-    The order is Consul's: flags before the environment, and in both a file before a value. As in Consul, only one file
-    is read. If it is empty, the next value applies.
+    The order is Consul's: flags come before environment variables, and within each a token file comes before a literal
+    token. As in Consul, only the first file is read; if it is empty, the next literal token applies. `flag` is the name
+    by which error messages refer to `token`.
     """
     sources = [(token_file, token, flag)]
     for variable in (f"{prefix}_HTTP_TOKEN" for prefix in _PREFIXES):

@@ -1,9 +1,8 @@
-"""TLS contexts for connections to servers outside the cluster: check targets, providers, collectors, the HTTPS API.
+"""TLS contexts for connections to health check targets, external providers, telemetry collectors and the HTTPS API.
 
-Certificates are verified by the rules of Go's client, which Consul uses, and not by the defaults of the running
-Python, which changed in 3.13. Pass a context from here to every library that would otherwise make its own.
-Connections between nodes (`runtime/tls/contexts.py`) and between proxies (`connect_proxy/tls.py`) have their own
-contexts.
+Certificates are verified by the rules of Go's client, which Consul uses, and not by the defaults of the running Python,
+which changed in 3.13. Pass a context from here to every library that would otherwise create its own. Connections
+between nodes (`runtime/tls/contexts.py`) and between proxies (`connect_proxy/tls.py`) have their own contexts.
 """
 
 from __future__ import annotations

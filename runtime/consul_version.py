@@ -1,4 +1,7 @@
-"""The values of the setting `consul_api`, the version of Consul that each announces, and the default."""
+"""The `consul_api` setting, which selects the Consul version whose API the agent imitates and announces.
+
+The default is "1.8", or "1.22" if the program was started under the name `consul`.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ def default_consul_api() -> str:
 
 
 def consul_api_for(version: str) -> str | None:
-    """Return the value that is closest to this version of Consul, or None if it is no version."""
+    """Return the `consul_api` value that best matches this Consul version, or None if `version` cannot be parsed."""
     found = re.match(r"v?([0-9]{1,4})\.([0-9]{1,4})", version)
     if found is None:
         return None
@@ -33,6 +36,6 @@ def consul_api_for(version: str) -> str | None:
 
 
 def node_meta(consul_api: str, configured: dict[str, str]) -> dict[str, str]:
-    """Return a node's metadata with the keys that this version of Consul adds."""
+    """Return the `configured` node metadata, plus the keys that Consul itself adds in the version `consul_api`."""
     version = {"consul-version": ANNOUNCED[CURRENT]} if consul_api == CURRENT else {}
     return {"consul-network-segment": "", **version, **configured}

@@ -1,8 +1,9 @@
 """Disables core dumps for the processes that hold keys: the agent, the server, the proxies, and their children.
 
-The limit is 1 byte, not 0, because a core_pattern that is a pipe ignores 0, and Linux skips its helper only at 1.
-PR_SET_DUMPABLE would also hide /proc/self from the process's own user and from debuggers, and is reset by every exec.
-The hard limit stays, so that an operator can still enable a dump.
+The soft RLIMIT_CORE is set to 1 byte, not 0. If core_pattern pipes dumps to a helper program, Linux ignores a limit of
+0 and skips the helper only for a limit of 1. The hard limit is unchanged, so that an operator can still enable a dump.
+PR_SET_DUMPABLE is not used, because it would also hide /proc/self from the process's own user and from debuggers, and
+every exec resets it.
 """
 
 from __future__ import annotations

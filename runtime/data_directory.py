@@ -1,6 +1,6 @@
 """Locks a data directory, and checks its format version and the ownership of its files.
 
-<data_dir>/format    the format version of the directory
+The format version is stored in the file `<data_dir>/format`.
 """
 
 from __future__ import annotations
@@ -83,7 +83,11 @@ class DataDirectory:
         return cls(directory, fd)
 
     def release(self) -> None:
-        """Release the lock. The file stays, because two processes could otherwise lock different files of that name."""
+        """Release the lock.
+
+        The lock file is not deleted. Otherwise one process could lock the deleted file while another locks a new file
+        of the same name.
+        """
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
@@ -96,7 +100,7 @@ class DataDirectory:
 
 
 def is_locked(directory: Path, holder: str) -> bool:
-    """Return whether a process holds this lock of `DataDirectory.lock`."""
+    """Return whether any process holds the lock file `holder` in `directory` (see `DataDirectory.lock`)."""
     try:
         with open(directory / holder, "rb") as file:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -128,7 +132,7 @@ def _check_format(directory: Path) -> None:
 
 
 def _check_access(directory: Path) -> None:
-    """Report files of another user and a read-only file system now, instead of at a later write."""
+    """Raise BadRequest if this user cannot read and write the files, so that startup fails instead of a later write."""
     for path in (directory, *_entries(directory, 2)):
         wanted = os.R_OK | os.W_OK | (os.X_OK if path.is_dir() else 0)
         if os.access(path, wanted, effective_ids=True) or not os.path.lexists(path):
@@ -148,7 +152,10 @@ def _check_access(directory: Path) -> None:
 
 
 def _entries(directory: Path, depth: int) -> Iterator[Path]:
-    """Yield a sample of each directory's entries. If another user created one file, it usually created more."""
+    """Yield a sample of the entries of `directory`, and of its subdirectories down to `depth` levels.
+
+    A sample is enough to find wrong ownership: if another user created one file, that user usually created many.
+    """
     try:
         found = [Path(entry.path) for entry in islice(os.scandir(directory), ENTRIES_LOOKED_AT)]
     except OSError:

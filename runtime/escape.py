@@ -28,7 +28,9 @@ def escape_block(text: str) -> str:
 
 
 def escape_json(document: str) -> str:
-    """Escape the characters that a JSON encoder has left in the strings of `document`. Its value does not change."""
+    """Escape the unsafe characters that JSON encoders leave unescaped. The JSON text still decodes to the same
+    value.
+    """
     return re.sub(f"[{_BEYOND_C0}]", lambda found: f"\\u{ord(found[0]):04x}", document)
 
 

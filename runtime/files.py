@@ -13,9 +13,10 @@ from typing import IO
 
 @contextmanager
 def atomic_file(path: Path, *, mode: int = 0o600, put: Callable[[str, Path], None] = os.replace) -> Iterator[IO[bytes]]:
-    """Yield a temporary file that atomically and durably replaces `path` when the block ends.
+    """Yield a temporary file that atomically and durably replaces `path` when the `with` block ends.
 
-    If the block fails, `path` is unchanged and the file is removed. `put` gives the file its name.
+    If the block fails, `path` is unchanged and the temporary file is removed. `put(temporary, path)` moves the file
+    into place; pass `os.link` to refuse to overwrite `path`.
     """
     fd, name = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
     try:
@@ -67,7 +68,10 @@ def write_once(path: Path, data: bytes) -> None:
 
 @contextmanager
 def exclusive(directory: Path) -> Iterator[None]:
-    """Lock a directory for the block. The agent and the server process open the same identity at first start."""
+    """Hold an exclusive lock on a directory during the `with` block, waiting for it if necessary.
+
+    The agent and the server process use it so that they do not both create the node's key at first start.
+    """
     fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX)

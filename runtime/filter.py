@@ -47,7 +47,11 @@ class Kind(Enum):
 
 
 class Fields:
-    """An object's fields by their names in the API: a `Kind`, or what holds objects: `Fields`, `Each`, `ByName`."""
+    """The fields of an object that a filter may select, by their names in the API.
+
+    Each field is described by a `Kind` (a plain value), `Fields` (a nested object), `Each` (a list of objects) or
+    `ByName` (a map).
+    """
 
     def __init__(self, **fields: Kind | Fields | Each | ByName) -> None:
         self.of = fields
@@ -58,7 +62,7 @@ class Fields:
 
 @dataclass(frozen=True, eq=False)
 class Each:
-    """A list of objects. A comparison matches if any of them does."""
+    """A field that holds a list of objects. A comparison matches if it matches any object in the list."""
 
     fields: Fields
 
@@ -72,17 +76,19 @@ class ByName:
 
 @functools.lru_cache(maxsize=512)
 def compiled(expression: str, fields: Fields, unknown: Paths = frozenset()) -> Test:
-    """Compile an expression into a predicate on objects, which may omit empty fields. Raises BadRequest.
+    """Compile a filter expression into a predicate on objects. The objects may omit empty fields. Raises BadRequest.
 
-    A comparison of an `unknown` field is neither true nor false, like SQL's NULL: the object matches only if the other
-    fields decide that it does.
+    A comparison of a field that is listed in `unknown` is neither true nor false, like SQL's NULL: the object matches
+    only if the expression holds whatever that comparison's result.
     """
     tests = tuple(test for _, test in conditions(expression, fields, unknown))
     return tests[0] if len(tests) == 1 else lambda row: all(test(row) for test in tests)
 
 
 class _Clock:
-    """Measures this thread's CPU time for the current object, so that other load does not count."""
+    """The time limit for filtering one object. It counts only this thread's CPU time, so other load cannot
+    exhaust it.
+    """
 
     until = 0.0
 
@@ -104,7 +110,7 @@ class _Clock:
 def conditions(expression: str, fields: Fields, unknown: Paths = frozenset()) -> list[tuple[str, Test]]:
     """Split an expression at its top-level `and`s, into the text and predicate of each part. Raises BadRequest.
 
-    Evaluate the first predicate first for each object, because it starts the clock.
+    For each object, call the first predicate before the others, because it starts the object's time limit.
     """
     if len(expression) > EXPRESSION_CHARS_MAX:
         raise BadRequest(f"the expression is longer than {EXPRESSION_CHARS_MAX} characters")
@@ -158,7 +164,9 @@ _GRAMMAR = r"""
 
 @functools.cache
 def _parser() -> lark.Lark:
-    """Build the parser on first use, because loading its library takes longer than most agents need to start."""
+    """Build the parser on first use, because importing lark would take longer than the rest of a typical
+    agent's start.
+    """
     import lark
 
     return lark.Lark(_GRAMMAR, parser="lalr", maybe_placeholders=False, propagate_positions=True)
@@ -230,9 +238,10 @@ def _test(tree: Any, fields: Fields, depth: int, clock: _Clock, unknown: Paths, 
 
 
 def _loop(tree: Any, fields: Fields, depth: int, clock: _Clock, unknown: Paths, is_negated: bool) -> Test:
-    """Return the test of `any` or `all`: `SELECTOR as KEY, VALUE { … }`.
+    """Compile an `any` or `all` expression, `any SELECTOR as KEY, VALUE { … }`, into a predicate.
 
-    A single variable is the key of a map, or the item of a list. The body also sees the fields of the whole object.
+    If only one variable is named, it is bound to the keys of a map, or to the items of a list. The body also sees the
+    fields of the whole object.
     """
     quantifier, selector, *variables, body = tree.children
     path = tuple(_names(selector))
@@ -286,7 +295,7 @@ def _item_of(place: object) -> Kind | Fields:
 def _match(
     match: _Match, operands: list[lark.Token | lark.ParseTree], fields: Fields, clock: _Clock
 ) -> tuple[tuple[str, ...], Test]:
-    """Return the path of the field that is compared, and the comparison."""
+    """Compile one comparison. Return the path of the compared field, and the predicate."""
     selector, value = operands[0], operands[-1]
     if not match.selector_first:
         selector, value = value, selector
@@ -403,7 +412,9 @@ def _has(wanted: str, value: Container[str] | None) -> bool:
 
 
 def _reach(path: tuple[str, ...], place: Kind | Fields | Each | ByName, leaf: _Leaf, at: int = 0) -> Test:
-    """Return the predicate that follows the rest of `path` from a value of type `place`, and applies `leaf`."""
+    """Return a predicate that descends along `path[at:]` from a value described by `place`, and compares with
+    `leaf`.
+    """
     if at == len(path):
         return leaf.test(place)
     name = path[at]

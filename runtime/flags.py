@@ -1,7 +1,7 @@
 """Parses command-line flags as Go does: one or two dashes, `-f=v` or `-f v`, and no flag after an argument.
 
-Used by all programs and the CLI, which each handle their own names and errors. Every command imports this module, so it
-imports nothing.
+All programs and the CLI use it, and each checks the flag names and reports errors itself. Every command imports this
+module at startup, so it must stay free of slow imports.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ BOOLEANS = {
 
 
 def take_flags(words: list[str], is_switch: Callable[[str], bool | None]) -> Iterator[tuple[str, str | None]]:
-    """Remove the leading flags from `words`, and give each as its name and its value, or None without a value.
+    """Remove the leading flags from `words`, and yield each as (name, value). The value is None if it is missing.
 
-    `is_switch(name)` says whether a flag needs no value. It returns None for an unknown flag, which then takes the next
-    word unless that is a flag.
+    `is_switch(name)` says whether a flag is a boolean, which needs no value. It returns None for an unknown flag, which
+    then takes the next word as its value unless that word is a flag.
     """
     while words and words[0].startswith("-") and words[0] != "-":
         word = words.pop(0)

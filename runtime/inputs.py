@@ -133,7 +133,7 @@ def parse_json(text: str, name: str = "") -> Any:
 def read_secret(name: str) -> str:
     """Return the token in a file, or "" if the file is empty.
 
-    From standard input only the first line is read, so that a user can paste it and press Enter.
+    From standard input only the first line is read, so that a user can paste the token and press Enter.
     """
     if name == STDIN:
         return clean_secret(next(read_lines(name, SECRET_CHARS_MAX), ""), name)
@@ -162,14 +162,14 @@ def read_pem(name: str) -> str:
 
 @contextmanager
 def pem_path(name: str) -> Iterator[str]:
-    """Give the path of an in-memory copy of `read_pem(name)`. The `ssl` module reads keys only from files."""
+    """Yield the path of an in-memory copy of `read_pem(name)`, because the `ssl` module reads keys only from files."""
     with in_memory(read_pem(name)) as path:
         yield path
 
 
 @contextmanager
 def in_memory(pem: str) -> Iterator[str]:
-    """Give the path of a file in memory with this text."""
+    """Yield the path of an in-memory file (memfd) that contains `pem`."""
     with open(os.memfd_create("pem"), "w", encoding="ascii") as file:
         file.write(pem)
         file.flush()
@@ -191,7 +191,7 @@ def _chunks(name: str) -> Generator[bytes, None, None]:
 
 
 def _decoded(chunks: Iterator[bytes]) -> Iterator[str]:
-    """Yield the text of the chunks. Bytes that are invalid in its encoding become surrogates."""
+    """Detect the encoding of the chunks, and yield their text. Invalid bytes become surrogates."""
     head = b""
     while len(head) < 4 and head != b"\n" and (chunk := next(chunks, b"")):
         head += chunk
@@ -208,7 +208,7 @@ def _decoded(chunks: Iterator[bytes]) -> Iterator[str]:
 
 
 def _checked(name: str, pieces: Iterator[str]) -> Iterator[str]:
-    """Yield the pieces, up to the first one that is not text."""
+    """Yield the decoded pieces of a file. Raises InputError at the first NUL or invalid byte."""
     line = 1
     for piece in pieces:
         if ("\0" in piece or not piece.isascii()) and (wrong := re.search(r"[\x00\ud800-\udfff]", piece)):

@@ -1,8 +1,10 @@
-"""A child process that exits with its parent. The *lifeline* is a socketpair of which each holds one end.
+"""Child processes that exit when their parent does.
 
-It carries a few frames (`wire/frames.py`) at startup: configuration down, readiness up. After that, end of file tells
-the child that the parent is gone. A dedicated thread then ends the child, because its loop may be busy. The child has
-no session or process group of its own. It ignores SIGINT, because the parent stops it in order.
+Parent and child each hold one end of a socketpair, the *lifeline*. At startup it carries a few frames
+(`wire/frames.py`): the parent sends the configuration, and the child reports that it is ready. After that, end of file
+tells the child that the parent is gone. A dedicated thread then ends the child, because the child's event loop may be
+busy. The child stays in the parent's session and process group. It ignores SIGINT, so that after Ctrl-C the parent can
+shut it down in an orderly way.
 """
 
 from __future__ import annotations
@@ -26,17 +28,20 @@ FLAG = "-lifeline-fd"
 
 
 class LifelineClosed(Exception):
-    """The process at the other end of the lifeline is gone."""
+    """The parent or child process has exited, or has closed its end of the socketpair that connects the two."""
 
 
 # -- the child's side ------------------------------------------------------------------------------------------------
 
 
 class Lifeline:
-    """The child's end. First `receive` and `send` as needed (blocking, before the loop runs), then `watch`."""
+    """The child's end of the socketpair to its parent.
+
+    Use the blocking `receive` and `send` before the event loop starts, and then call `watch`.
+    """
 
     def __init__(self, fd: int) -> None:
-        """Takes over `fd`. SIGINT is ignored from here on when called by the main thread."""
+        """Take ownership of `fd`. If called on the main thread, also ignore SIGINT from now on."""
         self._socket = socket.socket(fileno=fd)
         self._socket.set_inheritable(False)
         self._socket.setblocking(True)
@@ -69,10 +74,11 @@ class Lifeline:
             pass
 
     def watch(self, on_end: Callable[[], object] | None = None, *, grace_s: float = 5.0) -> None:
-        """End this process when the parent is gone: at once with status 0, unless there is an `on_end`.
+        """Start a thread that ends this process, with status 0, when the parent is gone.
 
-        `on_end` runs on a thread (use `loop.call_soon_threadsafe`), and has `grace_s` for an orderly exit. Later
-        messages from the parent are dropped.
+        Without `on_end`, the process exits at once. Otherwise `on_end` is called on that thread (use
+        `loop.call_soon_threadsafe`), and the process has `grace_s` for an orderly exit. Further messages from the
+        parent are dropped.
         """
 
         def wait() -> None:
@@ -162,7 +168,7 @@ class Child:
         return status
 
     def close(self) -> None:
-        """Close the lifeline, which makes a running child exit."""
+        """Close the socketpair to the child. A child that is still running notices this and exits."""
         self._socket.close()
 
 
@@ -173,9 +179,10 @@ def spawn(
     cwd: str | None = None,
     pass_fds: Sequence[int] = (),
 ) -> Child:
-    """Start `argv` with `-lifeline-fd N` added. It inherits stdout, stderr and `pass_fds`; stdin is empty.
+    """Start `argv` with `-lifeline-fd N` added. The child inherits stdout, stderr and `pass_fds`; its stdin is empty.
 
-    Raises OSError, and then no child runs. A returned child can always be waited for, even without free descriptors.
+    If this raises OSError, no child is left running. The child's pidfd is opened here, so `Child.wait` works even if
+    file descriptors run out later.
     """
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
     # SIGINT stays blocked in the child until it ignores it: Ctrl-C during its imports must not kill it.
@@ -208,7 +215,7 @@ def spawn(
 async def child_process(
     argv: Sequence[str], stop_within_s: float, pass_fds: Sequence[int] = ()
 ) -> AsyncIterator[Child]:
-    """Run a child process for the duration of the block, and wait for its exit however the block ends."""
+    """Run a child process during the `with` block. However the block ends, stop the child and wait for its exit."""
     # Starting a process can take longer than a step of the loop may; the lifeline does not depend on the thread.
     starting = asyncio.get_running_loop().run_in_executor(None, partial(spawn, argv, pass_fds=pass_fds))
     try:

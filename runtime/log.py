@@ -1,9 +1,10 @@
-"""Log lines to stderr in the shape of Consul's: levels trace, debug, info, warn, err; text or one JSON object a line.
+"""The process log, written to stderr in Consul's format: as text, or as one JSON object per line.
 
-A module asks once for `log = get("agent.sync")` and logs a constant event with its data in fields. `configure` is
-called by the composition roots. structlog is imported here only, and only when the first line is really written:
-programs that log nothing do not pay for it. Fields that are named like secrets, and anything that looks like a private
-key, are printed as `***`. Pure code does not log.
+The levels are trace, debug, info, warn and err. A module creates its logger once, as in `log = get("agent.sync")`, and
+logs a constant message with the variable data in keyword fields. Each program calls `configure` at startup. Only this
+module imports structlog, and only when the first line is written, so programs that log nothing start faster. Fields
+that are named like secrets, and anything that looks like a private key, are printed as `***`. Modules without I/O do
+not log.
 """
 
 from __future__ import annotations
@@ -66,7 +67,7 @@ def configure(level: str = "info", *, as_json: bool = False, stream: TextIO | No
 
 
 def copy_to(copies: Sequence[Callable[[str, str], None]]) -> None:
-    """From now on, call each with the level and text of every line that goes to standard error."""
+    """From now on, call each function in `copies` with the level and text of every line that goes to standard error."""
     global _copies
     _copies = tuple(copies)
 
@@ -106,7 +107,7 @@ def follow(take: Callable[[str], None], level: str, *, as_json: bool = False) ->
 
 
 def followers() -> int:
-    """Return the number of followers of the log."""
+    """Return the number of callbacks that are currently registered with `follow`."""
     return len(_followers)
 
 
@@ -128,7 +129,9 @@ def get(name: str) -> Log:
 
 
 class Log:
-    """The logger of one part. It is cheap to create, and cheap to call below the log level."""
+    """The logger of one component. It is cheap to create, and calls below the configured log level cost almost
+    nothing.
+    """
 
     __slots__ = ("name",)
 
@@ -252,7 +255,7 @@ def _structlog() -> _Emitter:
             stream.flush()
 
     def tell(_logger: object, _method: str, fields: MutableMapping[str, object]) -> str:
-        """Pass the line to the followers in their formats, and return it for our own stream."""
+        """Pass the line to each `follow` callback in that callback's format, and return the line for standard error."""
         level_name = str(fields["level"])
         level, lines = LEVELS[level_name], dict[bool, str]()
         for follower in _followers:

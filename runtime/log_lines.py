@@ -1,6 +1,7 @@
-"""Buffers process log lines for a follower: an HTTP client, or the agent of a server process.
+"""Buffers lines of the process log for a reader that streams them.
 
-Logging never waits for a slow reader. The reader loses lines instead, and is told how many.
+The reader is an HTTP client, or an agent that reads the log of its server process. Logging never waits for a slow
+reader. The reader loses lines instead, and is told how many.
 """
 
 from __future__ import annotations
@@ -56,7 +57,10 @@ class LogLines:
 
 @contextmanager
 def follow_log(level: str, *, as_json: bool) -> Iterator[LogLines]:
-    """Follow the log of this process. Raises ValueError for a bad level, and Conflict for too many followers."""
+    """Yield a buffer that receives this process's log lines at `level` or above during the `with` block.
+
+    Raises ValueError for an invalid level, and Conflict if the log already has FOLLOWERS_MAX readers.
+    """
     if logging.followers() >= FOLLOWERS_MAX:
         raise Conflict(f"the log already has {FOLLOWERS_MAX} readers: stop one of them first")
     lines = LogLines()

@@ -1,8 +1,8 @@
 """Copies of the process log in a rotated file and in syslog.
 
-An agent and its server process write to the same file. Each appends whole lines, follows a rename by the other or by
-logrotate, and rotates under a lock. An output that fails never stops the process: it warns once on standard error and
-is tried again.
+An agent and its server process write to the same file. Each appends whole lines, and rotates the file under a lock. If
+the other process or logrotate has renamed the file, writing continues in a new file of the configured name. A failing
+output never stops the process: one warning goes to standard error, and the output is retried later.
 """
 
 from __future__ import annotations
@@ -46,7 +46,10 @@ _SEVERITIES = {"trace": 7, "debug": 6, "info": 5, "warn": 4, "err": 3}
 
 
 class LogOutputs(NamedTuple):
-    """The extra log outputs. `max_files` rotated files are kept (0: all, -1: none). An empty facility is no syslog."""
+    """The settings of the log file and syslog.
+
+    `max_files` rotated files are kept (0: all, -1: none). An empty `file` or `syslog_facility` disables that output.
+    """
 
     file: str = ""
     rotate_bytes: int = 0
@@ -123,7 +126,9 @@ class LogFile(_Output):
         return (is_full or is_old) and stat.S_ISREG(about.st_mode) and not os.path.islink(self._path)
 
     def _rotate(self, fd: int, about: os.stat_result) -> bool:
-        """Rename the file. False if another process is doing that now; the line then goes to the old file."""
+        """Rotate the log file. Return False if another process is rotating it now; the line then goes to the
+        old file.
+        """
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -154,7 +159,9 @@ class LogFile(_Output):
 
 
 class Syslog(_Output):
-    """The local syslog daemon. Lines are dropped while it does not read, so that the process never waits for it."""
+    """The output to the local syslog daemon. If the daemon does not keep up, lines are dropped, so logging never
+    blocks.
+    """
 
     def __init__(self, facility: str, path: str = SYSLOG_SOCKET, now: Callable[[], float] = time.monotonic) -> None:
         super().__init__(now)

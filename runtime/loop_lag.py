@@ -1,11 +1,12 @@
-"""Measures event loop lag with a timer that notes how late it fires. `/v1/agent/metrics` shows the result.
+"""Measures how long callbacks block the event loop, from how late a periodic timer fires.
 
-Lateness alone would include time that other processes took. So a step counts as the lateness minus the wait for a CPU,
-and at most as this thread's CPU time since the last tick.
+`/v1/agent/metrics` shows the result. The timer is also late when other processes have the CPU. So each sample is the
+timer's lateness minus this thread's wait for a CPU, capped at the thread's CPU time since the previous sample.
 
-A tick misses the part of a step before it is due: of 3 ms steps, one in a hundred counts as over 2 ms. That reveals
-frequent long steps at almost no cost. ROSTRA_LOOP_TICK_MS in the environment makes the ticks finer, for
-bench/agent/loop_lag.py: 1 costs 3%, and 0 measures every turn of the loop and never sleeps.
+A sample misses the part of a callback that ran before the timer was due. Of callbacks that take 3 ms, only one in a
+hundred is recorded as over 2 ms, which still reveals frequent long callbacks at almost no cost. The environment
+variable ROSTRA_LOOP_TICK_MS shortens the timer's interval, for bench/agent/loop_lag.py: 1 ms costs 3% CPU, and 0
+measures every loop iteration and never sleeps.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ TICK_S = float(os.environ.get("ROSTRA_LOOP_TICK_MS") or 100) / 1000
 
 
 class LoopSteps:
-    """Records the duration of event loop steps in the histogram `seen`, between `start` and `stop`."""
+    """Samples how long callbacks block the event loop, into the histogram `seen`, between `start` and `stop`."""
 
     def __init__(self, seen: Histogram | None = None, *, tick_s: float = TICK_S) -> None:
         self.seen = seen or Histogram()
@@ -32,7 +33,7 @@ class LoopSteps:
         self._schedstat = -1
 
     def start(self) -> None:
-        """Begin on the running loop. Must be called on the thread that runs it."""
+        """Start measuring the running event loop. Must be called on that loop's thread."""
         self._loop = asyncio.get_running_loop()
         try:
             self._schedstat = os.open("/proc/thread-self/schedstat", os.O_RDONLY | os.O_CLOEXEC)

@@ -1,8 +1,9 @@
 """Counters, gauges and histograms, and their JSON and Prometheus formats.
 
-An agent counts by name, as in `metrics.count("http.hot")`; the caller keeps the number of labels small. A call costs a
-dictionary lookup and never raises. The server process and the proxy count in dataclass fields, which is cheaper:
-`counters_to_map` turns those into a nested map, and `Metrics.take` imports such a map.
+An agent updates a metric by name, as in `metrics.count("http.hot")`; the caller must keep the number of label values
+small. A call costs a dictionary lookup and never raises. The server process and the proxy keep their counters in
+dataclass fields instead, which is cheaper. `counters_to_map` turns such a dataclass into a nested map, and
+`Metrics.take` imports that map.
 """
 
 from __future__ import annotations
@@ -33,7 +34,9 @@ T = TypeVar("T")
 
 
 class Histogram:
-    """Counts per bucket, with sum, sum of squares, least and greatest, all in the unit of `bounds`."""
+    """A histogram: counts per bucket, and the values' sum, sum of squares, minimum and maximum in the unit of
+    `bounds`.
+    """
 
     __slots__ = ("_before", "_looked", "_looked_at", "bounds", "buckets", "count", "high", "low", "squares", "total")
 
@@ -65,8 +68,9 @@ class Histogram:
         self.low = 0.0
 
     def follow(self, told: Mapping[str, Any], *, times: float = 1) -> None:
-        """Copy a histogram of another process, from `counters_to_map`. `times` converts its unit to that of
-        `bounds`.
+        """Overwrite this histogram with `told`, another process's histogram as `counters_to_map` encodes it.
+
+        `times` is the factor that converts the values of `told` to the unit of `bounds`.
         """
         self.buckets = list(told["buckets"].values())
         if sum(self.buckets) < self.count:  # that process has restarted
@@ -87,7 +91,10 @@ class Histogram:
         return math.sqrt(max(0.0, variance))
 
     def quantiles(self, now: float | None = None) -> dict[float, float]:
-        """Return the quantiles of the values since an earlier call, at least RECENT_S ago. NaN if there are none."""
+        """Return the quantiles of the recent values, or NaN for each if there are none.
+
+        The window starts at an earlier call of this method that is at least RECENT_S ago.
+        """
         now = time.monotonic() if now is None else now
         if now - self._looked_at >= RECENT_S:
             self._before, self._looked, self._looked_at = self._looked, self.buckets[:], now
@@ -126,8 +133,10 @@ def plain(value: object) -> object:
 
 class Metrics:
     def __init__(self, prefix: str = "consul", rules: Iterable[str] = (), shows_others: bool = True) -> None:
-        """Create a registry. `rules` are `+prefix` and `-prefix`; the longest match decides whether a metric is
-        shown.
+        """Create a metrics registry. `prefix` is prepended to every metric's name.
+
+        Each rule is `+NAME` to show, or `-NAME` to hide, the metrics that start with NAME. The longest matching rule
+        wins, and `shows_others` applies if none matches.
         """
         self._prefix = f"{prefix}." if prefix else ""
         self._rules = sorted([*rules, "+" if shows_others else "-"], key=lambda rule: (len(rule), rule), reverse=True)
@@ -150,7 +159,9 @@ class Metrics:
         self._gauges[name, _labels(labels)] = value
 
     def histogram(self, name: str, labels: Mapping[str, str] | None = None) -> Histogram:
-        """Return the named histogram, creating it on first use. Fast paths keep it and call `add`."""
+        """Return the named histogram, creating it on first use. Callers on fast paths keep the result and call its
+        `add`.
+        """
         series = (name, _labels(labels))
         found = self._histograms.get(series)
         if found is None:
@@ -171,7 +182,9 @@ class Metrics:
         return self._counters.get((name, _labels(labels)), 0)
 
     def include(self, other: Metrics) -> None:
-        """Copy the metrics of `other`, evaluating its functions now so that a thread can format the result."""
+        """Copy the metrics of `other`. Its callback metrics are evaluated now, so that another thread can format the
+        copy.
+        """
         self._gauges |= other._read_gauges()
         self._counters |= other._read_counters()
         self._histograms |= other._histograms
@@ -249,7 +262,10 @@ class Metrics:
         }
 
     def to_prometheus(self) -> str:
-        """Return the text format 0.0.4. Summaries cannot be aggregated, so each is also given as a histogram."""
+        """Return the metrics in Prometheus's text format 0.0.4.
+
+        Summaries cannot be aggregated across agents, so each summary is also exported as a histogram.
+        """
         families: dict[str, list[str]] = {}
 
         def add(name: str, kind: str, samples: Iterable[tuple[str, Labels, float]]) -> None:

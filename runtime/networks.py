@@ -1,4 +1,4 @@
-"""`serf_lan_allowed_cidrs`: the networks from which other nodes may connect."""
+"""The allow list of networks from which other nodes may connect, as set by `serf_lan_allowed_cidrs`."""
 
 from __future__ import annotations
 

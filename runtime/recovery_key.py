@@ -1,7 +1,8 @@
-"""A recovery key and its file. Servers know only the public half, and encrypt to it with HPKE (RFC 9180).
+"""The recovery key, which decrypts the recovery data in a saved snapshot, and the format of its file.
 
-The file has one line: `rostra-recovery1.CLUSTER_ID.KEY_ID.BASE64URL(X25519 private key)`. The cluster's ID only serves
-error messages. A key's ID is the start of the SHA-256 of its public half, so it is also the key's checksum.
+Servers know only the public key, and encrypt to it with HPKE (RFC 9180). The file has one line:
+`rostra-recovery1.CLUSTER_ID.KEY_ID.BASE64URL(X25519 private key)`. The cluster ID is used only in error messages. The
+key ID is the start of the SHA-256 of the public key, so it also serves as a checksum.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ class RecoveryKey:
 
     @classmethod
     def parse(cls, text: str) -> RecoveryKey:
-        """Parse the line of a key file. Raises BadRequest, which does not repeat the text."""
+        """Parse the line of a key file. Raises BadRequest, whose message never quotes the secret `text`."""
         if (found := _LINE.fullmatch(text.strip())) is None:
             raise BadRequest(f"not a recovery key, or a damaged one: expected one line that starts with {PREFIX}")
         key = cls(found[1], X25519PrivateKey.from_private_bytes(base64.urlsafe_b64decode(found[3] + "=")))

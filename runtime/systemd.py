@@ -55,13 +55,18 @@ def stored_socket(what: str, host: str, port: int) -> socket.socket | None:
 
 
 def store_socket(what: str, host: str, port: int, fd: int) -> None:
-    """Store a listening socket for the next start, unless its port is 0, which differs each time."""
+    """Hand a listening socket to systemd to keep across a restart. Port 0 is skipped: its real port differs
+    each time.
+    """
     if port:
         _tell(f"FDSTORE=1\nFDNAME={_name(what, host, port)}", fd)
 
 
 def forget_sockets() -> None:
-    """Close and remove the stored sockets that were not claimed, because the program listens elsewhere now."""
+    """Close the sockets that systemd kept but `stored_socket` never claimed, and remove them from systemd's store.
+
+    Such sockets remain if the listen addresses have changed since the last start.
+    """
     while _kept:
         name, fd = _kept.popitem()
         os.close(fd)

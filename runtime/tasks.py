@@ -1,9 +1,10 @@
-"""Owned and supervised background tasks, and exponential backoff.
+"""Background tasks that have an owner and are supervised, and exponential backoff.
 
-Every part with background work owns a `Tasks`. `start` runs work that ends; an exception is logged and reported to the
-owner. `supervise` runs work that must not end: it is restarted with backoff, or the owner's `on_crash` ends the
-process. No task fails silently, outlives `stop`, or is created elsewhere (tests/unit/test_owners.py). Threads have no
-owner: an uncaught exception in one ends the process (`exit_on_thread_crash`).
+Every component with background work owns a `Tasks`. `start` runs a task that is expected to finish; an exception is
+logged and reported to the owner. `supervise` runs a task that must not finish: if it does, it is restarted with
+backoff, or the owner's `on_crash` ends the process. No task fails silently or outlives `stop`, and
+tests/unit/test_owners.py checks that no other module creates tasks. Threads have no owner: an uncaught exception in a
+thread ends the process (`exit_on_thread_crash`).
 """
 
 from __future__ import annotations
@@ -37,14 +38,18 @@ class Tasks:
     """The background tasks of one owner. Use as `async with Tasks("sync") as tasks`, or call `stop` yourself."""
 
     def __init__(self, owner: str, on_crash: Callable[[str, BaseException], None] | None = None) -> None:
-        """`on_crash(name, error)` runs on the loop after the crash was logged; with it, nothing is restarted."""
+        """Create a task group that logs under the name `owner`.
+
+        `on_crash(name, error)` is called on the event loop after a task's crash was logged. If it is given, supervised
+        tasks are not restarted.
+        """
         self._log = _log.get(owner)
         self._on_crash = on_crash
         self._running: dict[asyncio.Task[object], str] = {}
         self._stopped = False
 
     def start(self, name: str, coro: Coroutine[object, object, T]) -> asyncio.Task[T]:
-        """Run `coro` until it ends or `stop` is called. After `stop` it is closed unrun and RuntimeError is raised."""
+        """Run `coro` as a task until it ends or `stop` is called. After `stop`, close `coro` and raise RuntimeError."""
         if self._stopped:
             coro.close()
             raise RuntimeError(f"task {name!r} started after its owner stopped")
@@ -169,7 +174,7 @@ def backoff(
 ) -> Iterator[float]:
     """Yield delays that grow from `first_s` to `most_s`, each shortened by up to half at random (jitter).
 
-    It never ends; create a new one after a success.
+    The generator is endless. To reset the backoff after a success, create a new generator.
     """
     delay_s = first_s
     while True:

@@ -1,7 +1,8 @@
 """All settings of Python's garbage collector and thread scheduler, for the agent, the server process and the proxy.
 
-A collection stops the event loop, and reference counting already frees what requests and rows leave behind
-(tests/attack/test_cycles.py). So the agent collects rarely, and the server process only when its memory has doubled.
+A garbage collection blocks the event loop. It is rarely needed, because requests and state changes create no reference
+cycles, so reference counting frees their objects (tests/attack/test_cycles.py). So the agent collects rarely, and the
+server process only when its memory has doubled.
 """
 
 from __future__ import annotations
@@ -28,10 +29,10 @@ def shorten_thread_switch_interval() -> None:
 
 
 def collect_rarely() -> None:
-    """Raise the collector's thresholds so that only real growth reaches them.
+    """Raise the garbage collector's thresholds, so that short-lived objects do not trigger a collection.
 
-    A collection walks all young objects in one step: 300 blocking queries hold 40,000, which take 8 ms. Imports also
-    create many objects and little garbage.
+    A collection scans all young objects while the event loop is blocked: 300 blocking queries hold 40,000 objects,
+    which take 8 ms. Imports, too, create many objects but little garbage.
     """
     gc.set_threshold(100_000, 20, 1000)
 
@@ -71,11 +72,12 @@ class MemoryUse(NamedTuple):
 
 
 class DoublingCollector:
-    """Runs a full collection when memory has doubled since the last one, so that reference cycles cannot leak for ever.
+    """Runs a full garbage collection whenever memory use has doubled, so that reference cycles cannot leak for ever.
 
-    The pause is about 6 µs per service instance with a check: 0.1 s for 20,000, and 1.3 s for 200,000. From about
-    60,000 on it exceeds the shortest election timeout, and a leader may lose its leadership. That loses no write, and
-    it is rare: once per doubling of the state, and never at a constant size without a leak.
+    A collection pauses the process for about 6 µs per service instance with a check: 0.1 s for 20,000 instances, and
+    1.3 s for 200,000. Above about 60,000 instances the pause exceeds the shortest election timeout, and a leader may
+    lose its leadership. No write is lost by that, and it is rare: it happens once per doubling of the state, and never
+    at a constant size without a leak.
     """
 
     def __init__(
@@ -85,7 +87,11 @@ class DoublingCollector:
         self._baseline: MemoryUse | None = None
 
     def check(self) -> int | None:
-        """Collect if due, and return the number of unreachable objects, else None. The first call sets the baseline."""
+        """Collect garbage if memory use has doubled, and return the number of unreachable objects. Otherwise return
+        None.
+
+        The first call only records the baseline.
+        """
         now = self._measure()
         self._baseline = self._baseline or now
         if all(used < 2 * before for used, before in zip(now, self._baseline)):

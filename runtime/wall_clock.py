@@ -1,6 +1,7 @@
 """Waits for a wall-clock time, such as a certificate's renewal, even if the clock is set or the machine suspended.
 
-The loop's timers use monotonic time, which notices neither. So one timer polls the wall clock for all waiters.
+The event loop's timers use monotonic time, which notices neither a clock change nor a suspend. So a single timer polls
+the wall clock for all waiters.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ LOOK_S = 2.0
 
 
 class WallClock:
-    """The wall clock of one loop. `now` is in seconds since 1970."""
+    """Lets the tasks of one event loop wait for a wall-clock time. `now()` returns seconds since 1970."""
 
     def __init__(self, now: Callable[[], float] = time.time, *, look_s: float = LOOK_S) -> None:
         self.now = now

@@ -1,9 +1,10 @@
-"""TLS contexts for nodes and HTTPS listeners, admission of handshakes, and access to the peer's certificate.
+"""TLS contexts for nodes and HTTPS listeners, limits on concurrent handshakes, and access to the peer's certificate.
 
-Between nodes, both sides use TLS 1.3 and present a certificate that chains to a trust anchor. Names are not compared,
-because the hash of its key identifies a peer. The contexts use the newest certificate and anchors at each handshake, so
-they are created once per process. `Handshakes` keeps untrusted clients from locking others out. Nothing here knows
-which peer is a server, or what a peer may do.
+Between nodes, both sides use TLS 1.3 and present a certificate that chains to a trusted CA (a *trust anchor*). Host
+names are not verified, because a peer is identified by the hash of its public key. A context picks up the newest
+certificate and CAs at each handshake, so it is created only once per process. `Handshakes` keeps untrusted clients from
+locking out others by stalling or flooding handshakes. This module does not know which peer is a server, or what a peer
+may do.
 """
 
 from __future__ import annotations
@@ -96,7 +97,10 @@ def client_context(identity: Identity) -> ssl.SSLContext:
 
 
 class _Handing(ssl.SSLContext):
-    """A context that delegates each handshake to the newest one, because anchors cannot be removed from a context."""
+    """An SSLContext that delegates each handshake to a replaceable inner context.
+
+    The whole inner context is replaced on a change, because a trusted CA cannot be removed from an SSLContext.
+    """
 
     _current: ssl.SSLContext
 
@@ -118,7 +122,7 @@ class _Handing(ssl.SSLContext):
 
 
 class Reloading(_Handing):
-    """A context that is rebuilt whenever the identity's version changes."""
+    """An SSLContext that is rebuilt whenever the node's certificate or trusted CAs change (`identity.version`)."""
 
     _identity: Identity
     _version: int
@@ -138,7 +142,9 @@ class Reloading(_Handing):
         pass
 
     def renew(self) -> None:
-        """Rebuild the context now. Call it from a thread, to keep that work off the loop."""
+        """Rebuild the context now. Call this from a thread, so that the next handshake need not do it on the event
+        loop.
+        """
         with self._making:
             version = self._identity.version
             self._current, self._version = self._make(self.protocol, self._identity), version
@@ -189,7 +195,9 @@ class HttpsFiles(NamedTuple):
         return context
 
     def expiry(self, now: datetime | None) -> str:
-        """Say when the certificate expired; "" if it has not by `now`. Raises ValueError if it cannot be read."""
+        """Return an error message if the certificate has expired by `now`, else "". Raises ValueError if it is
+        unreadable.
+        """
         from cryptography import x509
 
         pem = _read_pem(self.cert)
@@ -219,7 +227,9 @@ class HttpsFiles(NamedTuple):
         return files
 
     def anchors(self) -> str:
-        """Read the CAs of clients, as PEM. Raises ValueError with what is wrong with a file."""
+        """Return the CA certificates that verify clients, as PEM. Raises ValueError, naming the file, if one is
+        unusable.
+        """
         found = []
         for path in self.ca_files():
             text = "\n".join(_CERTIFICATE.findall(_read_pem(path)))
@@ -280,7 +290,7 @@ def own_https_context(
 
 
 class HttpsContext(_Handing):
-    """The context of an HTTPS listener, which `follow` replaces after a reload."""
+    """The TLS context of an HTTPS listener. After a configuration reload, `follow` switches it to new settings."""
 
     def __new__(cls, first: ssl.SSLContext) -> HttpsContext:
         self = super().__new__(cls, ssl.PROTOCOL_TLS_SERVER)
@@ -325,7 +335,11 @@ class ClosedWithoutData(ConnectionResetError):
 
 
 class Pace(NamedTuple):
-    """A listener's limits on starting handshakes. With `gives_way`, established connections are served first."""
+    """A listener's limits on TLS handshakes.
+
+    There are `at_once` slots, and a handshake holds one for at most `place_s`. With `gives_way`, established
+    connections are served before a handshake starts.
+    """
 
     at_once: int
     place_s: float
@@ -339,8 +353,9 @@ OF_NODES = Pace(HANDSHAKES_AT_ONCE, PLACE_S, gives_way=True)
 class Handshakes:
     """Runs the TLS handshakes of accepted connections, a few at a time and with a timeout, whatever the peer does.
 
-    A handshake starts when a whole first record has arrived, and holds its slot only briefly. So a silent or stalled
-    peer costs only a file descriptor for HANDSHAKE_S. The wait for a slot has a separate timeout of the same length.
+    A handshake takes one of the few slots only when the peer's first TLS record has fully arrived, and holds the slot
+    only briefly. So a silent or stalled peer costs only a file descriptor for HANDSHAKE_S. The wait for a slot has a
+    separate timeout of the same length.
     """
 
     def __init__(
@@ -374,8 +389,9 @@ class Handshakes:
         return True
 
     def _end_oldest(self, limits: dict[socket.socket, asyncio.Timeout]) -> None:
-        """Evict from the group with the most among the oldest, so that a new handshake never pays for its
-        neighbours.
+        """Evict one connection in `limits`: among the oldest connections, the oldest of the group that has the most.
+
+        A new handshake is thus never evicted just because other connections of its group have stalled.
         """
         old = {one: self._groups.get(one) for one in islice(limits, _OLDEST)}
         largest = Counter(old.values()).most_common(1)[0][0]
@@ -386,10 +402,11 @@ class Handshakes:
     async def handshake(
         self, accepted: socket.socket, protocol: Callable[[], asyncio.Protocol], group: asyncio.Lock | None = None
     ) -> None:
-        """Complete the handshake, and then create `protocol`. On OSError, SSLError or TimeoutError, close and raise.
+        """Complete the TLS handshake on `accepted`, and then connect it to a new `protocol()`.
 
-        Only one connection of a `group` queues at a time, so others do not wait for all of it. Eviction hits the
-        largest group.
+        On OSError, SSLError or TimeoutError, close the socket and raise. Connections that share a `group` lock, such as
+        those from one host, queue for a handshake slot one at a time, so a large group cannot starve the others. If too
+        many connections are pending, one of the largest group is evicted.
         """
         loop = asyncio.get_running_loop()
         if len(self._pending) >= self._strangers_max:
@@ -439,7 +456,7 @@ class Handshakes:
 
 
 async def yield_to_established() -> None:
-    """Wait until the readers that are now queued have had their turn, or for GIVE_WAY_S."""
+    """Wait until established connections with queued input have been served, but at most for GIVE_WAY_S."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(GIVE_WAY_S):
             await get_scheduler().yield_to_waiting()
@@ -497,10 +514,10 @@ def peer_key_hash(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> str:
 
 
 def peer_public_key(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> bytes:
-    """Return the peer's SubjectPublicKeyInfo as DER. The handshake has proved that it holds the private key.
+    """Return the peer's SubjectPublicKeyInfo as DER. The handshake has proved that the peer holds the private key.
 
-    Raises ValueError without a certificate, or if it expired more than LAPSED_S ago. OpenSSL's own time check is off,
-    so that a node which was down or has a wrong clock can rejoin.
+    Raises ValueError if there is no certificate, or if it expired more than LAPSED_S ago. This check replaces OpenSSL's
+    own check of the validity period, so that a node which was down or has a wrong clock can rejoin.
     """
     der = ssl_object.getpeercert(True) if ssl_object is not None else None
     if ssl_object is None or not der:
@@ -515,9 +532,10 @@ def peer_public_key(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> bytes:
 
 
 def peer_node(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> tuple[str, str]:
-    """Return (node ID, node name) from the peer's certificate. Raises ValueError if it is not a node's.
+    """Return (node ID, node name) from the peer's certificate. Raises ValueError if it is not a node certificate.
 
-    Under the enrolment CA a peer chooses both itself, so bind them to its key hash before trusting them.
+    Any holder of the cluster secret can issue itself a certificate with any ID and name. So check both against the
+    peer's key hash before trusting them.
     """
     found: dict[str, Any] = (ssl_object.getpeercert() if ssl_object is not None else None) or {}
     ids = [v[len(NODE_URI) :] for k, v in found.get("subjectAltName", ()) if k == "URI" and v.startswith(NODE_URI)]
@@ -528,10 +546,10 @@ def peer_node(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> tuple[str, st
 
 
 def peer_join_token(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> str:
-    """Return the ID of the join token whose CA certified the peer, or "" for any other CA.
+    """Return the ID of the join token whose CA issued the peer's certificate, or "" for any other CA.
 
-    This uses the trust anchor that OpenSSL verified. The issuer name in the certificate is unreliable, because OpenSSL
-    ignores its case and spaces.
+    The ID is read from the root of the chain that OpenSSL verified. The issuer name in the peer's certificate is
+    unreliable, because OpenSSL ignores case and spaces when it matches that name.
     """
     chain = ssl_object._sslobj.get_verified_chain() if ssl_object is not None else None  # type: ignore[union-attr]
     if not chain:
@@ -541,7 +559,10 @@ def peer_join_token(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> str:
 
 
 def peer_ca_key(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> bytes:
-    """Return the public key (DER) of the peer's issuer if only the enrolment CA vouches for it, or else b""."""
+    """Return the public key (DER) of the peer's issuing CA if that CA is not trusted directly, or else b"".
+
+    Such a CA was accepted only because the enrolment CA, which is derived from the cluster secret, has cross-signed it.
+    """
     chain = ssl_object._sslobj.get_verified_chain() if ssl_object is not None else None  # type: ignore[union-attr]
     return public_key_of(chain[1].public_bytes(_ENCODING_DER)) if chain and len(chain) > 2 else b""
 

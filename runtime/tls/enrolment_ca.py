@@ -1,7 +1,8 @@
-"""The enrolment CA, which every holder of the cluster secret derives identically.
+"""The enrolment CA, which certifies a new node until the cluster CA has issued it a certificate.
 
-HKDF(secret) yields an Ed25519 key; `server/ca/sealing.py` derives another one, under its own label. `cryptography` is
-imported inside the functions that need it, to keep `rostra keygen` fast.
+Every holder of the cluster secret (`encrypt`) derives the same CA: HKDF(secret) yields its Ed25519 key.
+`server/ca/sealing.py` derives a different key from the same secret, with another HKDF label. `cryptography` is imported
+inside the functions that need it, to keep `rostra keygen` fast.
 """
 
 from __future__ import annotations
@@ -46,12 +47,18 @@ if TYPE_CHECKING:
 
 
 def enrolment_authority(secret: Secret) -> Authority:
-    """Derive the enrolment CA of a secret. It is identical on every holder: Ed25519 signatures are deterministic."""
+    """Derive the enrolment CA's certificate and key from the cluster secret.
+
+    Every holder of the secret gets an identical certificate, because Ed25519 signatures are deterministic.
+    """
     return _authority(secret.value, _HKDF_INFO, "Rostra enrolment CA {:.8}", path_length=1)
 
 
 def join_authority(secret: bytes) -> Authority:
-    """Derive the CA of a join token. It can certify only nodes, so the issuer's name identifies the token."""
+    """Derive a CA from a join token's secret.
+
+    The CA cannot issue intermediates, so the issuer of a node's certificate always identifies the token.
+    """
     return _authority(secret, _JOIN_INFO, JOIN_NAME + "{:.16}", path_length=0)
 
 
@@ -109,7 +116,7 @@ def issue_enrolment(
 
 
 def cross_certify(authority: Authority, anchor_pem: str) -> x509.Certificate:
-    """Return a certificate by `authority` for the name and key of the CA in `anchor_pem`."""
+    """Cross-sign the CA in `anchor_pem`: return a certificate for its name and key, issued by `authority`."""
     from cryptography import x509
 
     anchor = x509.load_pem_x509_certificate(anchor_pem.encode())

@@ -1,14 +1,15 @@
-"""A node's identity: its key, certificate and trust anchors.
+"""A node's identity: its key, its certificate and the CA certificates that it trusts (*anchors*).
 
-Every node creates its own P-256 key at first start and never shares it; servers identify the node by its hash. Until
-the cluster CA, which the first leader creates, has issued a certificate (`install_certificate`), the node uses one from
-the enrolment CA (`enrolment_ca.py`). No network I/O here. `cryptography` is imported inside functions.
+Every node creates its own P-256 key at first start and never shares it. Servers identify the node by the hash of the
+public key. The first leader creates the cluster CA. Until that CA has issued the node a certificate
+(`install_certificate`), the node issues itself one from the enrolment CA, which is derived from the cluster secret
+(`enrolment_ca.py`). This module does no network I/O, and imports `cryptography` inside functions.
 
     <data_dir>/node-id           UUID
     <data_dir>/tls/node.key      PKCS#8, 0600
-    <data_dir>/tls/trust.json    anchors of the cluster and whether the enrolment CA is still one
-    <data_dir>/tls/issued.pem    certificate issued by the cluster CA, when there is one
-    <data_dir>/tls/node.pem, anchors.pem   what TLS uses; rebuilt from the above at each start
+    <data_dir>/tls/trust.json    the cluster's CA certificates, and whether the enrolment CA is still trusted
+    <data_dir>/tls/issued.pem    the certificate issued by the cluster CA, if there is one
+    <data_dir>/tls/node.pem, anchors.pem   the files that TLS uses; rebuilt from the above at each start
     <data_dir>/tls/lived.json    marks that a server has run with this key, see server/members/incarnation.py
 """
 
@@ -56,7 +57,9 @@ log = _log.get("identity")
 
 
 class NodeIdentity:
-    """This node's id, key, certificate and trust anchors. `version` grows when what TLS must use has changed."""
+    """This node's ID, key, certificate and trusted CAs. `version` increases whenever the certificate or the CAs
+    change.
+    """
 
     def __init__(self, directory: Path, node_id: str, node_name: str, key_hash: str, secrets: tuple[Secret, ...]):
         self.node_id = node_id
@@ -95,8 +98,8 @@ class NodeIdentity:
     ) -> NodeIdentity:
         """Load or create the identity in `data_dir`. The agent and the server process may do so at the same time.
 
-        A configured `node_id` replaces the one on disk. Without secrets, the cluster CA must already have issued a
-        certificate. Raises BadRequest.
+        A configured `node_id` replaces the one on disk. If `secrets` is empty, the node must already have a certificate
+        from the cluster CA. Raises BadRequest.
         """
         if not is_node_name(node_name):
             raise BadRequest(f"node name {node_name!r}: {NODE_NAME_RULE}")
@@ -117,9 +120,10 @@ class NodeIdentity:
     def joining(
         cls, data_dir: str | os.PathLike[str], node_name: str, token: JoinToken, *, node_id: str = ""
     ) -> NodeIdentity:
-        """Open the identity of a node that joins with a token. Pass the servers' response to `joined`.
+        """Open the identity of a node that joins with a join token. Pass the servers' response to `joined`.
 
-        It presents a certificate from the token's CA, and trusts only the cluster CA. Raises BadRequest.
+        Until then, the node presents a certificate from the CA derived from the token, and trusts only the cluster CA
+        named in the token. Raises BadRequest.
         """
         if not is_node_name(node_name):
             raise BadRequest(f"node name {node_name!r}: {NODE_NAME_RULE}")
@@ -146,7 +150,7 @@ class NodeIdentity:
         joining.unlink(missing_ok=True)
 
     def set_join_token_cas(self, join_token_cas_pem: str) -> None:
-        """Accept join requests with certificates from these CAs. Takes 0.14 ms per CA, so call it off the loop."""
+        """Accept join requests with certificates from these CAs. Takes 0.14 ms per CA, so call it from a thread."""
         if join_token_cas_pem != self.join_token_cas_pem:
             self.join_token_cas_pem = join_token_cas_pem
             if self._server_context is not None:
@@ -154,11 +158,15 @@ class NodeIdentity:
 
     @property
     def anchor_hashes(self) -> tuple[str, ...]:
-        """The sorted hex SHA-256 of each anchor, which the node reports so that the leader can track a CA rotation."""
+        """The sorted hex SHA-256 of each trusted CA certificate. The leader tracks a CA rotation by these hashes."""
         return tuple(sorted(map(_hash_of, split_pem(self.anchors_pem))))
 
     def trusts(self, ca_pem: str, anchors: Sequence[str], trusts_secret: bool) -> bool:
-        """Return whether this node trusts exactly `anchors` and the secret as given, and is certified by `ca_pem`."""
+        """Return whether this node's certificate and trust settings match the arguments.
+
+        They match if `ca_pem` issued the certificate, the trusted cluster CAs are exactly `anchors`, and
+        `trusts_secret` says correctly whether holders of the cluster secret are trusted.
+        """
         is_known = sorted(self._cluster_pem) == sorted(pem for one in anchors for pem in split_pem(one))
         return is_known and self.issuer == _hash_of(ca_pem) and self._trusts_secret == trusts_secret
 
@@ -202,10 +210,11 @@ class NodeIdentity:
         return self._client_context
 
     def install_certificate(self, pem_chain: str, anchors_pem: str, *, trust_enrolment: bool = True) -> None:
-        """Use the certificate that the cluster CA issued, and trust `anchors_pem` from now on, durably.
+        """Store and use the certificate that the cluster CA issued, and trust the CAs in `anchors_pem` from now on.
 
-        `trust_enrolment=False` also ends the trust in everyone who knows the secret: only when every node has a
-        certificate of the cluster CA. Raises BadRequest when the certificate is not for this node.
+        With `trust_enrolment=False`, the node stops trusting peers that only know the cluster secret. Pass that only
+        once every node has a certificate from the cluster CA. Raises BadRequest if the certificate is not for this
+        node.
         """
         with exclusive(self._directory):
             key = _node_key(self.key_path)
@@ -218,12 +227,12 @@ class NodeIdentity:
             self._refresh(key)
 
     def reload(self) -> None:
-        """Load what another process has installed; the agent and the server process share the directory."""
+        """Reload the certificate and trusted CAs from disk. The agent and the server process share these files."""
         with exclusive(self._directory):
             self._refresh(_node_key(self.key_path))
 
     def _refresh(self, key: ec.EllipticCurvePrivateKey) -> None:
-        """Rebuild the chain and anchors from the files on disk, and write them where TLS reads them."""
+        """Rebuild the certificate chain and the trusted CAs from the files on disk, and write the PEM files for TLS."""
         trust = _read_trust(self._directory / "trust.json")
         enrolment = [enrolment_authority(s) for s in self._secrets] if trust["enrolment"] else []
         cluster_pem: list[str] = trust["anchors_pem"]
@@ -252,7 +261,11 @@ class NodeIdentity:
         self.renew_at = renew_at
 
     def discard_certificate(self) -> None:
-        """Discard a certificate that servers no longer accept, to enrol again. Raises BadRequest without a secret."""
+        """Discard a certificate that the servers no longer accept, so that the node enrols again with the cluster
+        secret.
+
+        Raises BadRequest if the node has no secret, or if enrolment with the secret is disabled.
+        """
         with exclusive(self._directory):
             if not self._secrets or not _read_trust(self._directory / "trust.json")["enrolment"]:
                 raise BadRequest(f"node {self.node_name} needs a join token: set `join_token` and start it again")
@@ -260,7 +273,10 @@ class NodeIdentity:
             self._refresh(_node_key(self.key_path))
 
     def _issued_chain(self, cluster_pem: list[str], enrolment: list[Authority]) -> tuple[str, float, str]:
-        """Return the chain from the cluster CA, its renewal time and its issuer's hash, or ("", 0, "") if unusable."""
+        """Return the certificate chain that the cluster CA issued, its renewal time and its issuer's hash.
+
+        Return ("", 0, "") if there is no usable certificate.
+        """
         from cryptography import x509
 
         try:
@@ -368,13 +384,19 @@ def has_certificate(data_dir: str | os.PathLike[str]) -> bool:
 
 
 def _has_lapsed(certificate: x509.Certificate) -> bool:
-    """Return whether the grace period after expiry is over. The start is ignored: a host's clock may be unset."""
+    """Return whether the certificate expired more than LAPSED_S ago.
+
+    The start of its validity is not checked, because the host's clock may not be set yet.
+    """
     now = datetime.datetime.now(datetime.UTC)
     return now > certificate.not_valid_after_utc + datetime.timedelta(seconds=LAPSED_S)
 
 
 def is_of_newer_ca(data_dir: str | os.PathLike[str], ca_pem: str) -> bool:
-    """Return whether `ca_pem` is newer than every CA that this node trusts, so that its certificate is useless."""
+    """Return whether `ca_pem` is newer than every CA that this node trusts.
+
+    If so, the node has missed a rotation of the cluster CA, and its own certificate is no longer accepted.
+    """
     from cryptography import x509
 
     try:

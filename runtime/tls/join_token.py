@@ -2,8 +2,9 @@
 
     rostra1.BASE64URL(msgpack [secret, certificate of the cluster CA as DER, [[host:port, key] of a server, …]])
 
-Both sides derive a CA from the secret (`enrolment_ca.py`). Servers store only its certificate, and the node never sends
-the secret. The node trusts only the cluster CA, and only the listed servers: `key` is a prefix of a server's key hash.
+The issuing server and the new node each derive the same CA from the secret (`enrolment_ca.py`). Servers store only that
+CA's certificate, and the node never sends the secret. The node trusts only the cluster CA, and only the listed servers:
+`key` is a prefix of the hash of a server's public key.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class JoinToken:
 
 
 def parse_join_token(text: str) -> JoinToken:
-    """Parse a join token. Raises BadRequest, which does not repeat the text."""
+    """Parse a join token. Raises BadRequest, whose message never quotes the secret `text`."""
     text = "".join(text.split())  # a terminal may have broken the line
     body = text.removeprefix(PREFIX)
     if body == text or len(text) > CHARS_MAX:

@@ -1,7 +1,7 @@
-"""TLS listeners for untrusted clients: HTTPS, and gRPC for Envoy. Imported only by an agent that has one.
+"""TLS listeners for untrusted clients: HTTPS, and gRPC for Envoy. An agent imports this only if it has such a listener.
 
-The servers of asyncio and uvloop process all pending ClientHellos in one turn, and keep any number of stalled
-handshakes. Here `Handshakes` limits them, and client addresses take turns.
+The TLS servers of asyncio and uvloop process all pending ClientHellos in one event loop iteration, and keep any number
+of stalled handshakes. Here `Handshakes` limits both, and client addresses are served round-robin.
 """
 
 from __future__ import annotations

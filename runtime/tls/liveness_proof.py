@@ -1,6 +1,7 @@
 """A node's proof of liveness: its signature over its name and a fresh nonce from the leader.
 
-Other agents relay the nonce and the proof. They cannot forge a proof, so they need not be trusted.
+In an indirect probe, other agents relay the nonce to the node and the proof back. They cannot forge a proof, so they
+need not be trusted.
 """
 
 from __future__ import annotations
@@ -49,5 +50,7 @@ def is_proof(proof: object, name: str, key_hash: str, nonce: bytes) -> bool:
 
 
 def _signed(name: str, nonce: bytes) -> bytes:
-    """Return the bytes to sign. The prefix separates them from handshakes and lines of the audit chain."""
+    """Return the bytes to sign. The prefix keeps the signature from being valid for a TLS handshake or the
+    audit log.
+    """
     return b"rostra: this node lives\0" + name.encode() + b"\0" + nonce

@@ -1,6 +1,7 @@
 """Generates, parses, validates and locates the cluster secret (`encrypt`).
 
-The secret only proves that a node may enrol. `rostra keygen` prints one.
+A node uses the secret only to prove that it may join the cluster and get a certificate. `rostra keygen` prints a new
+secret.
 """
 
 from __future__ import annotations
@@ -81,12 +82,12 @@ def _warn_guessable() -> None:
 
 
 def _is_guessable(raw: bytes) -> bool:
-    """Return whether the bytes are all printable or barely vary, as in under one in a million random secrets."""
+    """Return whether the bytes are all printable or barely vary. Fewer than one in a million random secrets match."""
     return len(set(raw)) * 2 <= len(raw) or all(0x20 <= b < 0x7F for b in raw)
 
 
 def _is_thought_up(text: str, raw: bytes) -> bool:
-    """Return whether this looks like a passphrase or a sequence, as do under one in a million random secrets."""
+    """Return whether a secret looks like a passphrase or a sequence. Fewer than one in a million random secrets do."""
     if len(set(raw)) * 4 <= len(raw):
         return True
     steps = len({(b - a) % 256 for a, b in itertools.pairwise(raw)})
@@ -139,9 +140,11 @@ def resolve_secrets(
     local_key: Path | None = None,
     environ: Mapping[str, str] | None = None,
 ) -> tuple[Secret, ...]:
-    """Return the secrets to enrol with. Without `encrypt`, use this user's local one if all addresses are loopback.
+    """Return the cluster secrets with which this node enrols.
 
-    `addresses` are all that this node binds, advertises or joins. `local_key` replaces the user's file, for -dev.
+    `addresses` are all addresses that the node binds, advertises or joins. If `encrypt` is not set and they are all
+    loopback, the secret comes from this user's key file (`local_secret_path`), or from `local_key`, as with -dev.
+    Raises BadRequest if `encrypt` is not set and an address is not loopback.
     """
     if secrets := parse_secrets(encrypt):
         if any(_is_guessable(s.value) for s in secrets):
@@ -158,7 +161,7 @@ def resolve_secrets(
 
 
 def is_loopback(address: str) -> bool:
-    """Return whether an address, `host:port` or `[v6]:port` is loopback. The only such name is localhost."""
+    """Return whether a host, `host:port` or `[v6]:port` is loopback. `localhost` and Unix socket paths also count."""
     host = address.strip()
     if host.startswith("["):
         host = host[1:].partition("]")[0]

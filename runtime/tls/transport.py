@@ -1,9 +1,10 @@
-"""A TLS transport for accepted connections that uses little memory while idle: a server has one per agent.
+"""A TLS transport for accepted connections that uses little memory while idle, because a server has one per agent.
 
-The TLS of asyncio and uvloop gives each connection a 256 KiB read buffer and two buffers that never shrink. After one
-large response a connection holds 570 kB there, and 34 kB here; no setting changes that. Here all connections of a
-listener share two buffers. Each is emptied before the loop continues, so no data can leak between connections. A
-partial record waits inside OpenSSL, and outgoing bytes in the plain transport below.
+The TLS transports of asyncio and uvloop give each connection a 256 KiB read buffer and two buffers that never shrink,
+and no setting changes that. After one large response, a connection holds 570 kB with those transports, and 34 kB with
+this one. Here all connections of a listener share two buffers. Both are emptied before control returns to the event
+loop, so no data can leak between connections. A partly received record is buffered inside OpenSSL, and unsent bytes in
+the underlying plain transport.
 """
 
 from __future__ import annotations
@@ -39,7 +40,11 @@ class Buffers:
 
 
 class TlsLayer(asyncio.Protocol):
-    """A TLS layer: the protocol of a plain transport, and after the handshake the transport of `above()`."""
+    """The TLS layer between a plain transport and an application protocol.
+
+    To the plain transport it acts as the protocol. After the handshake it creates the application protocol with
+    `above()`, and acts as that protocol's transport.
+    """
 
     __slots__ = (
         "_above",
@@ -91,8 +96,10 @@ class TlsLayer(asyncio.Protocol):
             self._below.resume_reading()
 
     def _turns(self) -> Scheduler:
-        """Return the scheduler budget: that of handshakes, as stalled ones may all resume at once, then the
-        protocol's.
+        """Return the `Scheduler` whose time budget this connection's input is charged to.
+
+        During the handshake that is a separate budget, because many stalled handshakes may resume at once. Afterwards
+        it is the budget of the application protocol.
         """
         if not self._is_open:
             return get_scheduler(HANDSHAKES)
@@ -162,7 +169,10 @@ class TlsLayer(asyncio.Protocol):
             self.resume_reading()
 
     def eof_received(self) -> bool:
-        """Close here, because a plain transport that closes itself waits for ever for a peer that does not read."""
+        """Close the connection with a timeout if unsent data remains when the peer closes its side.
+
+        Left to close itself, the plain transport would wait for ever for a peer that does not read.
+        """
         if not self._below.get_write_buffer_size():
             return False
         self.close()
@@ -218,7 +228,10 @@ class TlsLayer(asyncio.Protocol):
         self.write(b"".join(pieces))
 
     def close(self) -> None:
-        """Close our side, and discard further input: a reset could make the peer lose our last data."""
+        """Close our side, but keep reading and discarding input for a while.
+
+        Closing a socket with unread input sends a TCP reset, which could make the peer lose the last data that we sent.
+        """
         if self.is_closing():
             return
         self._is_closing = True
