@@ -88,7 +88,8 @@ def _parse_inside(labels: Labels, qtype: int, zone: Labels, datacenter: str) -> 
             keyword, parts, suffix = "service", labels[: at + 1], labels[at + 1 :]
             break
     else:
-        # A suffix, or one that lacks its first label: `_web._tcp.consul` and `web.service.default.ap.consul` lie below.
+        # A (partial) suffix is an empty non-terminal: `_web._tcp.consul` and `web.service.default.ap.consul` lie below
+        # one.
         tails = (labels, labels[1:]) if labels[0] == "_tcp" else (labels, ("default", *labels), (datacenter, *labels))
         is_above = any(_parse_suffix(tail, datacenter)[0] == datacenter for tail in tails)
         return Lookup(Kind.EMPTY, zone=zone) if is_above else unknown

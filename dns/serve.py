@@ -62,7 +62,7 @@ LINE_BYTES_MAX = 2 << 20
 _KEPT_BYTES = 300
 #: Check for overload after this many datagrams.
 _LOOK_EVERY = 64
-#: Linux's option for the memory of a socket: of its nine numbers, the bytes that wait and the datagrams that were lost.
+#: Linux's SO_MEMINFO socket option returns nine numbers. We read two: the queued bytes and the dropped datagrams.
 _SO_MEMINFO, _MEMINFO = 55, struct.Struct("I28xI")
 
 #: 127.0.0.53:53, where systemd-resolved listens, as the kernel's table of sockets has it.

@@ -12,7 +12,7 @@ import sys
 from rostra import CONSUL_API_VERSION
 
 LEGACY, CURRENT = "1.8", "1.22"
-#: Plain versions: Nomad takes any suffix that contains "ent" for Consul Enterprise.
+#: No version suffix is announced, because Nomad takes any suffix that contains "ent" to mean Consul Enterprise.
 ANNOUNCED = {LEGACY: CONSUL_API_VERSION, CURRENT: "1.22.0"}
 #: The release of Consul that changed most of the responses in which the two values differ.
 _CHANGED_IN = (1, 15)

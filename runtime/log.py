@@ -22,12 +22,12 @@ from typing import Protocol, TextIO
 from rostra.runtime.escape import escape_block, escape_json
 
 LEVELS: dict[str, int] = {"trace": 5, "debug": 10, "info": 20, "warn": 30, "err": 40}
-#: What Consul's `-log-level` also takes.
+#: Other spellings that Consul's `-log-level` accepts.
 _ALIASES = {"warning": "warn", "error": "err"}
 _TAGS = {"trace": "[TRACE]", "debug": "[DEBUG]", "info": "[INFO] ", "warn": "[WARN] ", "err": "[ERROR]"}
 _JSON_NAMES = {"warn": "warn", "err": "error"}
 
-#: Of one field, and of a traceback.
+#: Length limits of one field's value, and of a traceback.
 VALUE_CHARS_MAX, TRACE_CHARS_MAX = 4096, 8192
 
 _SECRET_NAMES = ("secret", "secretid", "token", "encrypt", "key_pem", "password", "authorization")

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 NODES_EACH_SECOND = 1000
 SPREAD_MAX_S = 20.0
-#: The delay before the first attempt. An agent cannot tell whether it alone lost its connection, and its clients wait.
+#: The maximum jitter before the first reconnection attempt. It is short, because the agent may be the only one that
+#: lost its connection, and its clients are waiting.
 FIRST_SPREAD_MAX_S = 2.0
 PATIENCE_MAX_S = 5.0
 SEARCHES_EACH_SECOND, SEARCH_PAUSE_MAX_S = 100, 60.0

@@ -612,8 +612,8 @@ class Served:
     def count_question(self) -> None:
         """Count a ping or read barrier request, and disconnect a peer that sends too many in one socket read.
 
-        Such a peer is not waiting for the responses. A read barrier asks for the index that a consistent read must
-        reach.
+        Such a peer is not waiting for the responses. With a read barrier, an agent checks that its cached results are
+        current.
         """
         arrivals = self.connection.arrivals
         if self._asked_in != arrivals:

@@ -21,8 +21,9 @@ from weakref import WeakKeyDictionary
 TURN_BUDGET_S = 0.0015
 BACKLOG_BUDGET_S = 0.0005
 SLICE_S = 0.00025
-#: Unfinished readers run only every so many turns. One read through an agent takes about ten turns, and would otherwise
-#: wait for the floods in each. Idle turns take no time, so this delays unfinished readers little.
+#: Readers that did not finish within their slice run only once in this many turns. A read request through an agent
+#: takes about ten turns, and would otherwise wait for flooding connections in each. Idle turns take no time, so this
+#: delays unfinished readers little.
 BACKLOG_EVERY_TURNS = 6
 #: A backlog that lasts more rounds than this is a flood, and its rounds are then FLOOD_PAUSE_S apart. At full speed it
 #: would take the CPUs from the other processes on this host.

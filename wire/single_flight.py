@@ -1,7 +1,8 @@
 """Single-flight calls: concurrent requests share one call, which always starts after they arrived.
 
-At most one call (a *round*) runs at a time, and requests that arrive meanwhile share the next round. Agents use this to
-ask a server once for the index that many consistent reads must reach, and servers use it to share ReadIndex rounds.
+At most one call (a *round*) runs at a time, and requests that arrive meanwhile share the next round. Agents use this so
+that many reads need only one request to a server to check that cached results are current. Servers use it to share
+ReadIndex rounds.
 """
 
 from __future__ import annotations

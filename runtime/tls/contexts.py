@@ -313,7 +313,7 @@ def _context(protocol: int, identity: Identity) -> ssl.SSLContext:
     context.load_cert_chain(identity.cert_path, identity.key_path)
     context.load_verify_locations(cadata=identity.anchors_pem)
     if protocol == ssl.PROTOCOL_TLS_SERVER:  # clients need not trust them: they certify no servers
-        for guest_pem in split_pem(identity.join_token_cas_pem):  # one by one: each holds up the other threads
+        for guest_pem in split_pem(identity.join_token_cas_pem):  # one at a time: each call blocks other threads
             context.load_verify_locations(cadata=guest_pem)
     context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_COMPRESSION
     if protocol == ssl.PROTOCOL_TLS_SERVER:

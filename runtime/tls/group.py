@@ -2,6 +2,6 @@
 
 import ssl
 
-#: The host's openssl.cnf may begin with P-384, which costs five times as much. Python can name just one group, and
-#: TLS 1.3 demands this one of every peer. From 3.5 on OpenSSL offers ML-KEM, which we do not take away.
+#: The host's openssl.cnf may prefer P-384, which costs five times as much as P-256. Python can set only one group, and
+#: TLS 1.3 requires every peer to support P-256. OpenSSL 3.5 and later offer ML-KEM, so there the default stays.
 GROUP = "prime256v1" if ssl.OPENSSL_VERSION_INFO < (3, 5) else ""

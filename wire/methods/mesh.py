@@ -12,7 +12,8 @@ HostConnections = TypedDict("HostConnections", {"id": int, "about": bytes, "rows
 CONNECTIONS_RESPOND = Method[HostConnections, Done]("connections.answer")
 
 ConnectionsQuery = TypedDict("ConnectionsQuery", {"source": str, "destination": str, "node": str, "ends": bool})
-#: `hosts` has (node, about, rows), both packed. `about` is None for a silent host, and `rows` also if space ran out.
+#: `hosts` has (node, about, rows), the last two as msgpack. Both are None for a host that did not respond, and `rows`
+#: is also None if the reply ran out of space.
 AllConnections = TypedDict("AllConnections", {"hosts": Sequence[tuple[str, bytes | None, bytes | None]], "hides": bool})
 ConnectionsByNode = dict[str, tuple[bytes, bytes | None]]
 #: List the matching connections of all hosts or, if `ends`, close them.
