@@ -173,7 +173,7 @@ class Server:
         self._tasks.start("join the cluster", self._join())
         self._tasks.supervise("own certificate", self._own_certificate.keep)
         self._tasks.supervise("mesh CA", self._mesh_ca.keep)
-        self._tasks.supervise("tokens for Vault", lambda: keep_tokens(self.node, self._seal_keys))
+        self._tasks.supervise("tokens for Vault", lambda: keep_tokens(self.node, self._seal_keys, s.token_dirs))
         if s.acl_enabled:
             self._tasks.supervise("token secrets", self._token_secrets.keep)
         self._tasks.supervise("tell systemd", systemd.run_watchdog)

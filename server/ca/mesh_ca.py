@@ -115,8 +115,8 @@ class MeshCa:
         keys: SealKeys,
         bound: Callable[[Peer], MemberRow],
         first_config: str,
-        trust_domain: str = "",
-        token_dirs: Sequence[str] = (),
+        trust_domain: str,
+        token_dirs: Sequence[str],
     ) -> None:
         self._node, self._keys, self._bound, self.first_config = node, keys, bound, first_config
         self._trust_domain, self._token_dirs = trust_domain, token_dirs

@@ -94,7 +94,7 @@ def provider_of(
 
 
 def new_provider(
-    config: dict[str, object], supplied: dict[str, str], trust_domain: str, now_ms: int, token_dirs: Sequence[str] = ()
+    config: dict[str, object], supplied: dict[str, str], trust_domain: str, now_ms: int, token_dirs: Sequence[str]
 ) -> Provider:
     """Create the provider for a new configuration. A root is generated unless `supplied` has one or Vault already has
     one.

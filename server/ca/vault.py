@@ -43,7 +43,7 @@ class Vault:
 
     config: ProviderConfig
     credential: str
-    token_dirs: Sequence[str] = ()
+    token_dirs: Sequence[str]
     create_for: str = ""
 
     def secrets(self) -> dict[str, str]:

@@ -21,10 +21,10 @@ from rostra.wire.errors import RostraError
 log = get("mesh-ca")
 
 LOOK_S, AFTER_FAILURE_S, BETWEEN_S_MAX = 1.0, 15.0, 3600.0
-_MEND = "set a new token with `rostra connect ca set-config`"
+_FIX = "set a new token with `rostra connect ca set-config`"
 
 
-async def keep_tokens(node: ServerNode, keys: SealKeys, token_dirs: Sequence[str] = ()) -> None:
+async def keep_tokens(node: ServerNode, keys: SealKeys, token_dirs: Sequence[str]) -> None:
     """Renew the tokens while this server leads, until cancelled."""
     due: dict[str, float] = {}  # by sealed token, so a replaced token is due at once
     alarms = RateLimited(log, BETWEEN_S_MAX)
@@ -48,6 +48,6 @@ async def keep_tokens(node: ServerNode, keys: SealKeys, token_dirs: Sequence[str
                     left_s, is_renewed = await call_provider(Vault(config["Config"], token, token_dirs).renew)
                     due[sealed] = node.clock() + min(left_s / 2, BETWEEN_S_MAX)
                     if not is_renewed:
-                        alarms.warn("the Vault token cannot be extended and will expire", ends_in_s=left_s, then=_MEND)
+                        alarms.warn("the Vault token cannot be extended and will expire", ends_in_s=left_s, then=_FIX)
             except RostraError as error:
-                alarms.warn("cannot renew the Vault token; retrying", error=error.message, if_it_has_ended=_MEND)
+                alarms.warn("cannot renew the Vault token; retrying", error=error.message, if_it_has_ended=_FIX)

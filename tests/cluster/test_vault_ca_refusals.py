@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import socket
 
@@ -13,6 +14,7 @@ from tests.cluster.test_seal_keys import leaf
 from tests.support.acl_cluster import acl_cluster, manage
 from tests.support.processes import free_port, new_host
 from tests.support.servers import Cluster
+from tests.support.waiting import eventually
 
 
 def config(**fields):
@@ -45,6 +47,20 @@ async def test_credential_files_need_acl_write_and_respect_token_dirs(tmp_path, 
             token = (await manage(api, "PUT", "acl/token", {"Policies": [{"Name": f"p{n}"}]}))["SecretID"]
             reply = await api.call("PUT", "/v1/connect/ca/configuration", body, {"X-Consul-Token": token})
             assert (reply.status, text in reply.text) == (status, True), reply.text
+
+
+async def test_token_renewal_is_started_with_token_dirs(tmp_path, monkeypatch):
+    allowed, started_with = (str(tmp_path / "allowed"),), []
+
+    async def renew(node, keys, token_dirs=()):
+        started_with.append(token_dirs)
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr("rostra.server.run.keep_tokens", renew)
+    async with Cluster(tmp_path, size=1, token_dirs=allowed):
+        await eventually(lambda: started_with)
+
+    assert started_with == [allowed]
 
 
 async def test_newer_fields_wait_for_the_feature_level(tmp_path, monkeypatch):

@@ -89,7 +89,7 @@ class World:
         self.servers.apply(ca.command("a test"))
 
     def begin(self, *, is_crossed: bool = False, forced: tuple[str, ...] = ()) -> str:
-        ca, key_pem, provider = self.ca, issue.create_key(), new_provider({}, {}, TRUST_DOMAIN, self.now_ms)
+        ca, key_pem, provider = self.ca, issue.create_key(), new_provider({}, {}, TRUST_DOMAIN, self.now_ms, ())
         chain = provider.sign(issue.intermediate_request(key_pem, TRUST_DOMAIN), self.now_ms, 1000 * 3600)
         root = issue.root_row(x509.load_pem_x509_certificates(chain.encode()), TRUST_DOMAIN)
         secrets = {kind + root.id: key for kind, key in (provider.secrets() | {INTERMEDIATE_KEY: key_pem}).items()}
