@@ -57,7 +57,7 @@ async def test_token_renewal_is_started_with_token_dirs(tmp_path, monkeypatch):
         await asyncio.Event().wait()
 
     monkeypatch.setattr("rostra.server.run.keep_tokens", renew)
-    async with Cluster(tmp_path, size=1, token_dirs=allowed):
+    async with acl_cluster(tmp_path, token_dirs=allowed):
         await eventually(lambda: started_with)
 
     assert started_with == [allowed]
