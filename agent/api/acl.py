@@ -237,9 +237,9 @@ async def row_of(request: Request, agent: Agent, of: Callable[..., Query[object]
 
 
 async def _among(request: Request, agent: Agent, of: _Linkable, wanted: Iterable[str]) -> Mapping[Key, Row]:
-    """Return the policies or roles whose ID or name is in `wanted`, keyed by ID.
+    """Return the rows of the policies or roles whose ID or name is in `wanted`, keyed by ID.
 
-    An older server ignores the selection, so the result may also contain all other policies or roles.
+    An older server cannot filter this query, so the result may also contain all other policies or roles.
     """
     only = tuple(sorted(set(wanted)))
     return await rows_of(request, agent, of(only=only)) if only else {}
@@ -315,7 +315,8 @@ def decode_body(request: Request, table: Table, what: str) -> Json:
 def _id(request: Request, given: str, what: str) -> str:
     """Return the object ID in the path, or "" if the request creates an object.
 
-    Raises BadRequest if `given`, the ID in the body, is set for a new object or differs from the ID in the path.
+    `given` is the ID in the request body. Raises BadRequest if the body sets an ID for a new object, or if the two IDs
+    differ.
     """
     wanted = request.params.get("id", "")
     if not wanted and given:
@@ -420,7 +421,10 @@ async def roles(request: Request, agent: Agent) -> Response:
 
 
 async def _for_list(request: Request, agent: Agent, of: _Linkable, linked: set[str]) -> Mapping[Key, Row]:
-    """Return the policies or roles with the `linked` IDs, or all that exist if `linked` has more than LINKS_MAX IDs."""
+    """Fetch the policies or roles that a list response links to, keyed by ID.
+
+    `linked` holds their IDs. If there are more than `LINKS_MAX` IDs, all policies or roles are fetched instead.
+    """
     return await (rows_of(request, agent, of()) if len(linked) > LINKS_MAX else _among(request, agent, of, linked))
 
 
@@ -570,11 +574,13 @@ async def own_token(request: Request, agent: Agent) -> Response:
 
 
 async def token_shown(request: Request, agent: Agent, row: Row, secret: str, **more: object) -> Response:
-    """Respond with a token and the names of its policies and roles. `more` are additional JSON fields.
+    """Respond with a token and the names of its policies and roles. `more` holds additional JSON fields.
 
-    `secret` is HIDDEN unless the token is new. For a new token, the names are read using that token's secret, because a
-    client that logs in or bootstraps may have no permission to read ACLs. If reading the names fails, the response
-    shows IDs instead, so that the client still receives the new secret.
+    `secret` is the secret of a newly created token, or the placeholder `HIDDEN` for an existing token.
+
+    For a new token, the names are read using that token's secret, because a client that logs in or bootstraps may have
+    no permission to read ACLs. If reading the names fails, the response shows IDs instead, so that the client still
+    receives the new secret.
     """
     token = read_row(TokenRow, row)
     try:

@@ -164,7 +164,8 @@ async def apply(request: Request, agent: Agent) -> Response:
     """Writes the entries in `Write` and deletes each `KIND/NAME` in `Delete`, if the entries in `CAS` have the given
     indexes.
 
-    Better: it is one transaction, in any order. Consul accepts entries one at a time, in dependency order.
+    Better: all changes are one transaction, so their order does not matter. Consul accepts entries one at a time, in
+    dependency order.
     """
     command = await changes_in(request)
     check_arguments(encode_value(command)[1])  # a server disconnects an agent that sends an oversized command
@@ -245,7 +246,10 @@ async def warnings_header(request: Request, agent: Agent, entry: Json) -> dict[s
 
 
 def as_header(warnings: Sequence[str]) -> dict[str, str]:
-    """Return a header with as many of the warnings as fit."""
+    """Return the `X-Rostra-Warnings` header, or {} if there are no warnings.
+
+    Long warnings are truncated, and the last ones are dropped if the header would exceed its size limit.
+    """
     found = [text[:400] for text in warnings]
     while len(json.dumps(found)) > _HEADER_CHARS_MAX:
         found.pop()
@@ -324,9 +328,10 @@ def _reads_service(can: Authorizer, request: Request, agent: Agent) -> bool:
 
 
 def _chain_json(service: str, chain: Json, find: entries.Find, options: Options) -> Json:
-    """Return the discovery chain's JSON with the fields that current Consul shows but proxies do not need.
+    """Return the discovery chain's JSON, extended with the fields that current Consul versions show.
 
-    These are `Default`, `ServiceMeta` and the timeout of each target.
+    The added fields are `Default`, `ServiceMeta` and each target's `ConnectTimeout`. The compiled chain lacks them
+    because proxies do not need them.
     """
 
     def with_timeout(target: Json) -> Json:

@@ -114,9 +114,9 @@ def _id(request: Request, during: str) -> str:
 
 
 def _given(table: Table, raw: object, *, unread: list[str]) -> dict[str, object]:
-    """Decode a prepared query's body, returning only the fields that are present in it.
+    """Decode a prepared query's request body, returning only the fields that are present in it.
 
-    Unlike the default decoder, `read`, this preserves the difference between null and [].
+    Unlike the default body decoder, this preserves the difference between null and [].
     """
     body = given(table, raw, unread=unread)
     unread += drop_empty_unknown(_SERVICE, body.get("service"))
@@ -127,7 +127,10 @@ def _given(table: Table, raw: object, *, unread: list[str]) -> dict[str, object]
 
 
 def _checked(body: dict[str, Any]) -> dict[str, object]:
-    """Validate a body and return its fields of QueryRow, omitting defaults."""
+    """Validate a prepared query's request body, and convert it to the fields of a stored query (`QueryRow`).
+
+    Fields that have their default value are omitted. Raises HttpError if the query is invalid.
+    """
     service = body["service"]
     template, failover = body.get("template") or {}, service.pop("failover")
     found = {name: body.get(name) for name in ("name", "session", "token")} | service

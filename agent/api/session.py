@@ -76,8 +76,9 @@ async def create(request: Request, agent: Agent) -> Response:
 
 
 def _checks(body: dict[str, Any]) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return a new session's (`NodeChecks`, legacy `Checks`). If the body sets either field to empty, both are
-    empty.
+    """Return the health checks of a new session, as the pair (`NodeChecks`, legacy `Checks`).
+
+    If the request body explicitly sets either field to an empty value, both results are empty.
     """
     if any(name in body and not body[name] for name in ("checks", "node_checks")):
         return (), ()

@@ -59,8 +59,10 @@ class _Service:
 
     @property
     def follows_intentions(self) -> bool:
-        """True if intentions determine the service's upstreams, because it can call services that it does not
-        declare.
+        """True if the service's upstreams must be derived from intentions.
+
+        This applies to Connect-native services and to those with a transparent proxy, which can call services without
+        declaring them as upstreams.
         """
         return any(self.transparent) or self.is_native
 
@@ -93,8 +95,10 @@ class _Mesh:
         return self._services.setdefault(name.lower(), _Service(name))
 
     def protocol(self, service: _Service, kind: str) -> str:
-        """Return a service's protocol. For a gateway: tcp if any listener uses tcp, else http, or "" without
-        listeners.
+        """Return the protocol of a service or gateway.
+
+        A gateway's protocol is "tcp" if any of its listeners uses TCP, and "http" otherwise. It is "" if the gateway
+        has no listeners.
         """
         if not kind:
             return protocol_of(service.name, self._entries.get)[0]
@@ -190,9 +194,9 @@ class _Mesh:
 
 
 def _source(decision: Json) -> str:
-    """Return the `Source` of a link that intentions allow: a specific intention, a wildcard, or the default policy.
+    """Return the `Source` field of a topology link, which says why calls between the two services are allowed.
 
-    Return "" if the intentions allow no request at all.
+    The reason is a specific intention, a wildcard intention or the default policy. Return "" if all calls are denied.
     """
     if not decision["Allowed"] and not decision["HasPermissions"]:
         return ""

@@ -108,8 +108,8 @@ async def gateway_services(request: Request, agent: Agent) -> Response:
 
 
 async def overview(request: Request, agent: Agent) -> Response:
-    """Counts by status (passing, warning, critical): the nodes, the instances of each service, and the checks with each
-    name.
+    """Counts how many nodes, service instances and checks are passing, warning and critical. Instances are grouped by
+    service, and checks by name.
     """
     found = await read_lists(request, agent, Nodes(), Services(), Checks())
     of_nodes, of_services, of_checks = (entry.rows for entry in found.entries)
@@ -161,8 +161,8 @@ async def metrics_proxy(request: Request, agent: Agent) -> Response:
 async def read_lists(request: Request, agent: Agent, *queries: Query[object], watch: bool = False) -> Lists:
     """Read the rows of all queries. With `?index=`, block until one of the results has changed since that index.
 
-    If `watch` is true, the queries are watched, and a changed row ends the wait at once. Otherwise they are polled once
-    a second. Polling also detects an index that advances while the rows stay the same.
+    If `watch` is true, the agent watches the queries, and a changed row ends the wait at once. Otherwise it polls them
+    once a second. Unlike watching, polling also notices when a result's index advances although its rows stay the same.
     """
     versions: dict[Live[object], int] = {}
     options, results = read_options(request, agent), agent.results
@@ -195,9 +195,9 @@ async def read_lists(request: Request, agent: Agent, *queries: Query[object], wa
 
 
 async def _any_change(versions: Mapping[Live[object], int], timeout_s: float) -> None:
-    """Wait until a watch in `versions` changes from the version given for it, or for `timeout_s` at most.
+    """Wait until any of the watches has changed, or for `timeout_s` seconds at most.
 
-    If a watch fails, its error is raised.
+    `versions` maps each watch to the version that the caller last saw. If a watch fails, its error is raised.
     """
     waits = [asyncio.ensure_future(live.wait_change(version, timeout_s)) for live, version in versions.items()]
     try:

@@ -136,8 +136,10 @@ class HttpServer:
         self._agent.fast_path.follow(config)
 
     def _update_fast_path(self) -> None:
-        """Enable the fast path, unless aiohttp is incompatible or a rate limit or access rule must check each
-        request.
+        """Enable or disable the fast path, which answers repeated requests without parsing them.
+
+        The fast path is disabled if the installed aiohttp is incompatible with it, or if a rate limit is set. An access
+        rule that could refuse a KV request disables it for writes only.
         """
         self.fast_reads.enabled = self._fits and self._rates.is_open and self._rpc_rate.is_open
         self.fast_writes.enabled = self.fast_reads.enabled and self._access.is_open
@@ -402,7 +404,10 @@ class HttpServer:
         return response
 
     async def _while_allowed(self, request: Request, may: May, pieces: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:
-        """Yield the chunks of a streamed response (`pieces`) for as long as the caller passes the ACL check `may`."""
+        """Yield the chunks of a streamed response, and stop when the caller loses the permission to read it.
+
+        `may` is the route's ACL check, which is repeated while the stream runs. Raises Denied if it fails.
+        """
         async with aclosing(pieces):
             checked = time.monotonic()
             try:
@@ -415,8 +420,9 @@ class HttpServer:
                 raise Denied(e.message) if e.status == 403 else e from None
 
     async def _pieces(self, base: BaseRequest, route: Route) -> AsyncIterator[bytes]:
-        """Yield the request body in chunks as it arrives. The time limit is REQUEST_S per chunk, and BODY_S in
-        total.
+        """Yield the request body in chunks as it arrives.
+
+        The time limit is `REQUEST_S` seconds per chunk, and `BODY_S` seconds for the whole body.
         """
         until, size = time.monotonic() + BODY_S, 0
         _expect_body(base, route)
@@ -505,7 +511,9 @@ class Deadlines:
     _timer: asyncio.TimerHandle | None = None
 
     def begin(self, seconds: float) -> None:
-        """Cancel the current task unless it calls `end` within about `seconds`."""
+        """Set a deadline for the current task: it is cancelled after about `seconds` seconds, unless it calls `end`
+        first.
+        """
         task = asyncio.current_task()
         assert task is not None
         self._due[task] = time.monotonic() + seconds

@@ -403,7 +403,7 @@ class Connection(RequestHandler):
         return self._close
 
     def refuse(self, status: int, text: str) -> None:
-        """Queue an error response after the pending ones, and ignore further input."""
+        """Queue an error response behind the responses that are still pending, and ignore further input."""
         if self._broken or self.transport is None:
             return
         self._stop_understanding()
@@ -440,7 +440,10 @@ class Connection(RequestHandler):
     # -- where messages begin and end -------------------------------------------------------------------------------
 
     def _take(self, data: bytes, at: int = 0, begun: bool = False) -> None:
-        """Feed `data[at:]` to the parser in pieces until the scheduler's time slice is used up, and buffer the rest."""
+        """Feed `data`, from the offset `at`, to the parser in small pieces.
+
+        When this connection's time slice on the event loop is used up, the remaining input is buffered for later.
+        """
         end = len(data)
         at += self._step(data, at)
         while at < end and not self._stopped:

@@ -65,9 +65,10 @@ def _is_valid_request(request: Request, outcome: Outcome) -> bool:
 
 
 def _unknown_object(request: Request, outcome: Outcome) -> bool:
-    """Return whether the requested ACL object does not exist.
+    """Return whether the handler's result says that the requested ACL object does not exist.
 
-    If the caller's own token is unknown, the result is `Denied`. That does not count here, so it remains a 403.
+    An unknown token of the caller is a different case: the handler raises `Denied`, this function returns False, and
+    the response remains a 403.
     """
     return isinstance(outcome, HttpError) and (outcome.status, outcome.message) in ((403, _NOT_FOUND), (404, ""))
 
@@ -138,8 +139,10 @@ _SERVER_META = {api: b'"serf_protocol_min":"1","version":"%s"' % ANNOUNCED[api].
 async def respond(
     request: Request, route: Route, agent: Agent, handle: Callable[[Request, Route], Awaitable[Response]]
 ) -> Response:
-    """Run `handle` and pass on its response or error, replaced by Consul 1.22's if the setting `consul_api` asks for
-    that.
+    """Run the request handler `handle`, and return its response or raise its error.
+
+    Handlers respond as Consul 1.8 does. If the setting `consul_api` is "1.22" and that version would respond
+    differently, its response is used instead.
     """
     name = f"{route.method} {route.path}"
 
@@ -184,8 +187,9 @@ def _error(difference: Difference, request: Request, route: Route, outcome: Outc
 
 
 async def _lacks_service_read(request: Request, agent: Agent) -> bool:
-    """Return whether the caller lacks `service:read` on the requested service, or False if resolving the token times
-    out.
+    """Return whether the caller lacks `service:read` on the requested service.
+
+    Return False if the caller's permissions cannot be determined, because resolving its token fails or times out.
     """
     if agent.authorize is not None:
         with suppress(RostraError, TimeoutError):

@@ -20,10 +20,12 @@ from rostra.runtime.filter import Test
 
 
 def explained(view: Rendering, expression: str, conditions: Sequence[tuple[str, Test]]) -> Rendering:
-    """Return a `Rendering` that lists every row with the reasons why the normal rendering, `view`, includes or omits
-    it.
+    """Return the `Rendering` (the recipe for a response body) that answers an `?explain` request.
 
-    `view.shape.named` must be set. `conditions` are the parts of the `?filter` `expression`, as (text, predicate).
+    `view` is the rendering of the normal response, and its `shape.named` must be set. The new rendering lists every
+    row, with the reasons why the normal response includes or omits the row.
+
+    `expression` is the text of `?filter`. `conditions` holds each condition of that filter as a (text, predicate) pair.
     """
     shape, rules, keep = view.shape, view.rules, view.keep
 
@@ -54,7 +56,8 @@ def candidate(named: Json, is_in: bool, why: Iterable[Reason]) -> Json:
 def with_source(candidates: bytes, mode: Mode, barrier: Barrier, age_s: float | None) -> bytes:
     """Return the `?explain` body: the encoded `candidates`, and a `Source` object that says how fresh the rows are.
 
-    `age_s` is None unless the rows came from the agent's cache; see `about_watch`.
+    `age_s` is None if the rows came from a server. For rows from the agent's cache, it is the number of seconds since
+    the agent lost its connection to the servers, or 0 if the agent is connected.
     """
     if age_s is not None:
         source = about_watch(age_s)

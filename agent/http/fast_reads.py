@@ -1,14 +1,16 @@
-"""Fast path for reads: a GET that is byte for byte the same as an earlier one is answered without parsing.
+"""Fast path for reads: a GET that is byte for byte the same as an earlier one is answered from a cache, without
+parsing.
 
-A response's cache key is its request, re-serialized from what aiohttp parsed; the raw bytes received are never stored
-as a key. When an idle connection (`connection.py`) receives exactly the bytes of a key as its next request, the agent
-first performs a barrier, as for any read: it asks a server which Raft index a read in this consistency mode must
-reflect. If the cached response is still valid after that, it is sent; otherwise aiohttp handles the request.
+A response's cache key is its request, re-serialized from what aiohttp parsed. The raw bytes received are never stored
+as a key. The ACL token is part of the key. Requests with `index`, `near` or `hash` are never cached here.
 
-A `?cached` response comes from a watch, and is valid while that watch is unchanged and connected. Such a request
-performs a barrier only if ACLs are enabled, to learn of changed permissions, and is answered even if the barrier fails.
+When an idle connection (`connection.py`) receives exactly the bytes of a key, the agent first asks a server which Raft
+index the read must reflect, as it does for any read. The code calls this round trip a "barrier". If the cached response
+is still current at that index, it is sent. Otherwise aiohttp handles the request.
 
-The token is part of the cache key. Requests with `index`, `near` or `hash` are never cached here.
+The response to a `?cached` request comes from one of the agent's watches on the servers. It is valid while that watch
+is unchanged and connected. Such a request needs the round trip only if ACLs are enabled, to learn of changed
+permissions. It is answered even if the round trip fails.
 """
 
 from __future__ import annotations
@@ -55,7 +57,8 @@ def key_of(request: BaseRequest) -> bytes | None:
 class CachedResponse:
     """An encoded HTTP response in the fast path's cache.
 
-    It is sent as `before`, the current X-Consul-KnownLeader, X-Consul-LastContact and Date headers, `after` and `body`.
+    The response head is stored in two parts, `before` and `after`. Current values of the X-Consul-KnownLeader,
+    X-Consul-LastContact and Date headers are inserted between the parts each time the response is sent.
     """
 
     __slots__ = ("after", "before", "body", "cost", "mode", "source")
@@ -84,7 +87,10 @@ class FastPathConnection(Protocol):
 
 @dataclass(eq=False, repr=False)
 class FastReads:
-    """The fast path's size-limited response cache, and the requests that wait for a server to confirm it is current."""
+    """The fast path's response cache, which is limited in size.
+
+    It also queues the requests that have a cached response, until a server confirms that the response is still current.
+    """
 
     _results: Results
     _metrics: Metrics

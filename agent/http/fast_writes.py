@@ -37,9 +37,10 @@ _PLAIN_LINES = re.compile(PLAIN_LINES + rb"(?i:content-length): ([0-9]{1,9})\r\n
 
 @dataclass(slots=True, eq=False)
 class Form:
-    """A remembered block of request headers (`lines`), with the body length and the caller that it specifies.
+    """The remembered headers of a KV write, with which a later write that has the same headers can skip parsing.
 
-    The response to a successful write is `before`, the Date header, and `after`.
+    `lines` is the raw header block. `body_bytes` and `caller` were parsed from it. `before` and `after` are the parts
+    of the encoded success response that precede and follow the Date header.
     """
 
     lines: bytes
@@ -116,7 +117,9 @@ class FastWrites:
 
 
 class _Write:
-    """A fast-path write in flight, which receives its outcome like a future."""
+    """A fast-path write in flight. It has the interface of a future, and responds to the client when its result
+    is set.
+    """
 
     __slots__ = ("_began", "_connection", "_form", "_writes")
 

@@ -121,9 +121,10 @@ def parameters(names: str = "") -> frozenset[str]:
 
 
 def read_parameters(names: str = "") -> frozenset[str]:
-    """Return `parameters(names)` plus those for blocking and consistency, for a route that uses `reads.answer`.
+    """Return the query parameters that a read route accepts, for a route that responds with `reads.answer`.
 
-    List `cached`, `filter` and `explain` in `names` if the route supports them.
+    These are the space-separated `names`, the parameters common to all routes, and those for blocking queries and
+    consistency modes. Include `cached`, `filter` and `explain` in `names` if the route supports them.
     """
     return parameters(names) | MODES | BLOCKING
 
@@ -197,7 +198,10 @@ def read_body(
 
 
 def definition_in(request: Request, table: Table) -> dict[str, object]:
-    """Return the definition of a service or check in the body, without empty unknown fields. Raises BadRequest."""
+    """Return the service or check definition in the request body. Raises BadRequest.
+
+    Unknown fields with empty values are removed, and named in the response's warning header.
+    """
     body = request.json_object()
     note_unknown(request, drop_empty_unknown(table, body, is_json=False))
     return body

@@ -59,12 +59,17 @@ def operator_write(can: Authorizer, request: Request, agent: Agent) -> bool:
 
 
 def acl_write(can: Authorizer, request: Request, agent: Agent) -> bool:
-    """Require `acl:write`. This is checked before a streamed body, which may be large, is read."""
+    """Require `acl:write`. The agent checks this itself, so that it can refuse a large upload before reading
+    the body.
+    """
     return can.acl_write()
 
 
 def writes_service(can: Authorizer, request: Request, agent: Agent) -> bool:
-    """Require `service:write` on the name of the local service `{id}`, or `node:write` if it does not exist."""
+    """Require `service:write` on the local service whose ID is in the path.
+
+    If the agent has no service with that ID, require `node:write` on the agent's node instead.
+    """
     found = agent.local.services.get(request.params["id"])
     return can.service_write(found.row.name) if found is not None else can.node_write(agent.node_name)
 

@@ -105,7 +105,7 @@ class RpcRateLimit:
 
 
 def kind_of(request: Request, path: str) -> str:
-    """Classify a request as one of the keys of RESERVED_SHARE."""
+    """Return the request's priority class for the RPC rate limit: "lists", "reads", "writes" or "renewals"."""
     if request.method not in READS:
         return "renewals" if path == "/v1/session/renew/{session}" else "writes"
     if path == "/v1/kv/{key}":

@@ -49,10 +49,14 @@ class ReadOptions:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class FastRead:
-    """Tells the fast path when it may reuse a response: `source` must still be valid after the check named by `mode`.
+    """The condition under which the fast path may send a cached response again.
 
-    For a consistency mode, the check asks a server which index a read in that mode must reflect. "rights" checks only
-    for changed permissions (`Results.check_permissions`). None means no check.
+    `source` is the query result from which the response was built. It must still be valid after a check that `mode`
+    selects:
+
+    - A consistency mode: ask a server which Raft index a read in that mode must reflect.
+    - "rights": check only whether ACL permissions have changed (`Results.check_permissions`).
+    - None: do not contact a server.
     """
 
     source: Entry[object] | Moment
@@ -121,11 +125,13 @@ async def answer(
     headers: dict[str, str] | None = None,
     adapt: Callable[[Rendering], Rendering] | None = None,
 ) -> Response:
-    """Run `query` with the request's read options, and respond with the rows, filtered and encoded by `view`.
+    """Run `query` with the request's read options, and respond with the resulting rows.
 
-    If `cacheable` is true, the route supports `?cached`. `always_cached` is for public data: it serves every request
-    from the cache, without a permission check. With `missing_is_404`, an empty result gives a 404 without a body.
-    `adapt` transforms `view` after `?filter` has been applied to it.
+    - `view` specifies how the rows are filtered and encoded.
+    - `cacheable`: the route supports `?cached`.
+    - `always_cached`: serve every request from the agent's cache, without a permission check. For public data only.
+    - `missing_is_404`: an empty result gives a 404 without a body.
+    - `adapt`: a function that transforms `view` after `?filter` has been applied.
     """
     options = options or read_options(request, agent)
     is_explained, near = False, ""
@@ -195,16 +201,19 @@ def consistency_headers(mode: Mode, index: int, barrier: Barrier) -> dict[str, s
 
 
 def acl_filtered_header(request: Request, hides: bool) -> dict[str, str]:
-    """Return the header that says ACLs hid some results. Callers without a token do not get it: with a filter, they
-    could probe for what exists.
+    """Return the `X-Consul-Results-Filtered-By-ACLs` header if ACLs hid some results.
+
+    Callers without a token never get the header. Otherwise they could combine it with `?filter` to find out which
+    hidden objects exist.
     """
     return {"X-Consul-Results-Filtered-By-ACLs": "true"} if hides and request.token else {}
 
 
 def anonymous(request: Request, agent: Agent) -> dict[str, str]:
-    """Return `X-Rostra-Anonymous` if the request has no token under default deny, to warn that results may be filtered.
+    """Return the `X-Rostra-Anonymous` header if the request has no token and the default ACL policy is deny.
 
-    The header does not depend on the results, so it reveals nothing about them.
+    The header warns that ACLs may have filtered the results. It does not depend on the results, so it reveals nothing
+    about them.
     """
     config = agent.config
     is_restricted = config.acl_enabled and config.acl_default_policy == "deny" and not request.token
@@ -274,8 +283,9 @@ async def _block(
 
 
 def _shared(entry: Entry[object], live: Live[object] | None) -> RowSet[object]:
-    """Return the watch `live` if it has the same index and rows as the fetched `entry`; otherwise return `entry`.
+    """Choose which copy of a query's result to build the response from.
 
-    The watch is preferred because its rows are already encoded.
+    `entry` was just fetched from a server, and `live` is the agent's watch on the same query. The watch is returned if
+    it has the same index and rows, because its rows are already encoded. Otherwise `entry` is returned.
     """
     return live if live is not None and live.is_ready and live.index == entry.index and live.confirm(entry) else entry

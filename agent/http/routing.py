@@ -269,7 +269,10 @@ class Request:
         return value
 
     def json_object(self) -> dict[str, object]:
-        """Return the body as a JSON object. Raises BadRequest; for an empty body, with Go's text (`EOF`)."""
+        """Return the body as a JSON object. Raises BadRequest if it is not one.
+
+        For an empty body, the error message ends in `EOF`, like that of Go's JSON decoder.
+        """
         if not self.body.strip():
             raise BadRequest("Request decode failed: EOF")
         value = load_json(self.body)

@@ -45,7 +45,10 @@ class StaticFiles:
         self._reading = asyncio.Lock()
 
     async def answer(self, path: str, asked: Mapping[str, str]) -> Response:
-        """Return the file for `path` (`/`, `/ui` or below). `asked` holds the request's headers."""
+        """Serve the web UI's file for a path below `/ui/`, or redirect `/` and `/ui` to `/ui/`.
+
+        `asked` holds the request's headers.
+        """
         if not path.startswith("/ui/"):
             return Response(302, b"", {"Location": "/ui/"})
         async with self._reading:

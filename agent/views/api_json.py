@@ -486,7 +486,9 @@ class Shape:
         join: Callable[[list[bytes]], bytes] | None = None,
         rules: tuple[Rule, ...] = (),
     ) -> Rendering:
-        """Return a `Rendering` that encodes, in this format, the rows that pass `keep` (or `rules`, if `keep` is None).
+        """Return a `Rendering` (a recipe for a response body) that filters rows and encodes them in this format.
+
+        The predicate `keep` selects the rows. If `keep` is None, `rules` select them.
 
         Renderings with an equal `cache_key` share their cached body, so the key must include every value that `keep`,
         `rules` and `join` depend on.
@@ -495,7 +497,7 @@ class Shape:
 
 
 def filtered(view: Rendering, expression: str, is_meant: Test) -> Rendering:
-    """Return a copy of the rendering `view` that omits objects which do not match a `?filter`.
+    """Return a copy of a `Rendering` (a recipe for a response body) that omits objects which do not match `?filter`.
 
     `expression` is the filter's text, and `is_meant` is its compiled predicate.
     """
@@ -513,7 +515,7 @@ def filtered(view: Rendering, expression: str, is_meant: Test) -> Rendering:
 
 
 def member(name: object, shown: object) -> bytes:
-    """Encode `"name":value`, for `as_object`."""
+    """Encode one member of a JSON object as `"name":value`. `as_object` joins such members."""
     return orjson.dumps(name) + b":" + orjson.dumps(shown)
 
 

@@ -97,9 +97,10 @@ class CatalogSource:
         return self._nodes
 
     def expect(self, fleet: int) -> None:
-        """Start watching the nodes before any DNS query needs them, if the cluster's node count `fleet` is small.
+        """Start watching the catalog's nodes ahead of any DNS query, if the cluster is small. `fleet` is its node
+        count.
 
-        Node names then still resolve if the servers become unreachable before the first such query.
+        This lets node names resolve even if the servers become unreachable before the first DNS query for a node.
         """
         if self._nodes is None and fleet <= NODES_AHEAD_MAX:
             self._watch_nodes()
@@ -118,7 +119,10 @@ class CatalogSource:
         return _is_usable(self._names)
 
     def on_refusal(self, tell: Callable[[Denied], object]) -> None:
-        """Register `tell` to be called, possibly repeatedly, when the servers refuse the token."""
+        """Register the callback `tell`, which is called when the servers reject the agent's DNS token.
+
+        The callback may be called more than once.
+        """
 
         def look() -> None:
             if self._names.refusal:
@@ -154,7 +158,7 @@ class CatalogSource:
         )
 
     def _is_listed(self, name: str) -> bool:
-        """Return whether a mesh service is in the catalog, either itself or as a sidecar with the usual name."""
+        """Return whether the catalog has a service called `name`, or its sidecar `NAME-sidecar-proxy`."""
         return bool(self._spelling.all_of(name) or self._spelling.all_of(name + SIDECAR_SUFFIX))
 
     def service(self, name: str) -> _Service | None:
@@ -315,11 +319,12 @@ class _Queries(_Watched):
         return None if row is None else _Query(row, lambda node: self._nearness(node, client))
 
     def _nearness(self, node: str, client: Subnet | None) -> Nearness:
-        """Return the estimated round-trip times from `node` to other nodes. None are known until the coordinates have
-        loaded.
+        """Return the estimated round-trip times from `node` to the other nodes.
 
-        The `node` value `_ip` means a node in the client's subnet, or this node if the client is unknown or on
-        loopback.
+        No times are known until the network coordinates have loaded.
+
+        If `node` is `_ip`, times are measured from a node in the DNS client's subnet. If the client's address is
+        unknown or is a loopback address, they are measured from the agent's own node.
         """
         coordinates = self._results.live(Coordinates(), token=self._token)
         if self._distances_of != (version := coordinates.version) or len(self._distances) >= ORIGINS_MAX:

@@ -57,7 +57,10 @@ class Nearness:
 
 
 async def nearness(results: Results, node: str, *, own: str, token: str) -> Nearness:
-    """Return the distances from `node`. OWN_NODE stands for the agent's node, `own`."""
+    """Return the estimated round-trip times from `node` to all other nodes.
+
+    If `node` is `_agent`, they are measured from the agent's own node, whose name is `own`.
+    """
     live = results.live(Coordinates(), token=token)
     try:
         await live.ready(_READY_S)
@@ -70,9 +73,11 @@ async def nearness(results: Results, node: str, *, own: str, token: str) -> Near
 
 
 def apart(view: Rendering) -> Rendering:
-    """Return a variant of the rendering `view` that prefixes each encoded row with its node name, for `pieces_in`.
+    """Return a variant of a `Rendering` (a recipe for a response body) that prefixes each encoded row with its node
+    name.
 
-    The rows are then encoded only once, and each request can sort them by distance from its own `?near` node.
+    `pieces_in` splits the resulting body into rows again. The rows are thus encoded only once, although each request
+    may sort them by distance from a different `?near` node.
     """
 
     def encode(key: Key, row: Row) -> bytes:
@@ -92,9 +97,10 @@ def pieces_in(body: bytes) -> list[tuple[str, bytes]]:
 
 
 async def nearest_first(pieces: list[tuple[str, bytes]], near: Nearness | None) -> list[bytes]:
-    """Return the encoded rows of `pieces` sorted by their node's distance, or in their given order if `near` has none.
+    """Sort (node name, encoded row) pairs by the node's distance, nearest first, and return the encoded rows.
 
-    The distances for a long list are computed over several event loop iterations.
+    If no distances are available, the order is unchanged. The distances for a long list are computed over several event
+    loop iterations.
     """
     if near:
         for at in range(0, len(pieces), SLICE_ROWS):

@@ -209,7 +209,8 @@ class Matching(NamedTuple):
 class Among(NamedTuple):
     """Selects checks or services by the Meta of their node, for `?node-meta`.
 
-    Their rows do not contain the node's Meta, so the caller passes in `names`: the nodes or services that match.
+    The rows of checks and services do not contain the node's Meta. The caller therefore finds the matching nodes or
+    services beforehand, and passes their names as `names`.
     """
 
     names: frozenset[Key]

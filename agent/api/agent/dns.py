@@ -60,9 +60,9 @@ async def explain(request: Request, agent: Agent) -> Response:
 
 
 async def in_lines(agent: Agent, name: bytes) -> list[str]:
-    """Return the TXT lines that answer `_explain.NAME`, using the agent's DNS token.
+    """Return the lines of the TXT response to a DNS query for `_explain.NAME`, using the agent's DNS token.
 
-    Excluded instances are listed first, because the list is cut after LINES_MAX instances.
+    At most `LINES_MAX` instances are listed. Excluded instances come first, so that they are the last to be cut off.
     """
     text = ".".join(labels_of(name))
     told = await _explained(agent, text, "SRV" if text.startswith("_") else "ANY", agent.tokens.dns)
@@ -140,10 +140,10 @@ class _Asked(NamedTuple):
 def _behind(
     lookup: Lookup, qtype: int, config: DnsConfig, source: CatalogSource, rows_of: Callable[[Query[object]], list[Row]]
 ) -> _Asked | None:
-    """Return the instances that a service or prepared-query lookup refers to. Return None for any other or unknown
-    name.
+    """Return the instances that a DNS lookup of a service or prepared query refers to.
 
-    `rows_of(query)` returns the rows of the resolver's watch for `query`.
+    Return None for other kinds of lookup, and if the service or prepared query is unknown. `rows_of(query)` must return
+    the rows that the resolver has cached for a catalog query.
     """
     name, is_connect, query = lookup.name, lookup.kind is Kind.CONNECT, None
     if lookup.kind is Kind.QUERY:
@@ -198,7 +198,8 @@ _NO_SUCH_RECORD = "its address does not yield a record of this type"
 def _objections(row: Row, wants: str, is_chosen: Callable[[Row], bool]) -> list[Reason]:
     """Return the reasons why DNS excludes this instance, or [] if there are none.
 
-    `is_chosen` is run on the instance without its checks, to test tags and metadata, and then with each check alone.
+    `is_chosen` is the predicate with which DNS selects instances. It is first called on the instance without any
+    checks, to test tags and metadata. It is then called once per check, to find the checks that exclude the instance.
     """
     node, service, checks = row
     if not is_chosen((node, service, ())):

@@ -251,7 +251,10 @@ async def service(request: Request, agent: Agent) -> Response:
     watched = WatchSet(agent.results, changed.set, token=request.token)
 
     def now() -> tuple[Json, bool]:
-        """Return the service's current JSON, and whether all of its proxy-defaults and service-defaults are known."""
+        """Return the service's current JSON, and whether that JSON is complete.
+
+        A proxy's JSON is incomplete if its proxy-defaults and service-defaults are not yet available to merge in.
+        """
         found = agent.local.services.get(request.params["id"])
         if found is None:
             raise NotFound(f"unknown service ID: {request.params['id']}")

@@ -106,9 +106,10 @@ async def report(request: Request, agent: Agent) -> Response:
 
 
 def _call(own: str, row: Row) -> tuple[Flow, Counts]:
-    """Decode one flow that a proxy has reported (see `connect_proxy/flows.py`). Raises BadRequest.
+    """Decode one row of a proxy's traffic report into a flow and its counters. Raises BadRequest.
 
-    One end of the flow is always `own`, the proxy's service, so a proxy cannot report calls between other services.
+    `own` is the reporting proxy's service. It always becomes the flow's source or destination, so a proxy cannot report
+    calls between other services. `connect_proxy/flows.py` writes the rows.
     """
     match row:
         case [

@@ -76,8 +76,8 @@ async def agent_roots(request: Request, agent: Agent) -> Response:
 async def _answer_roots(request: Request, agent: Agent, *, always_cached: bool = False) -> Response:
     """Respond with the CA roots.
 
-    Each root's `DaysRemaining` is computed for the next full hour. It is therefore never too high, and the encoded
-    response can be reused until that hour.
+    Each root's `DaysRemaining` is counted from the start of the next hour instead of from now. The value is therefore
+    never too high, and the encoded response can be reused until that hour starts.
     """
     hour = int(time.time()) // _HOUR_S + 1
 
@@ -230,9 +230,10 @@ async def put_exact(request: Request, agent: Agent) -> Response:
 
 
 async def _warnings(request: Request, agent: Agent, given: SetIntention) -> dict[str, str]:
-    """Return the header with warnings about the intention `given`.
+    """Return the response header that warns of likely mistakes in an intention that is being written.
 
-    If the intention has no L7 permissions and no drain time, only its service names are checked, which needs no RPC.
+    If the intention has no L7 permissions and no drain time for open connections, only its service names are checked,
+    which needs no RPC.
     """
     if given.permissions or given.drain_ms:
         entry, faults = decode(given.entry)
@@ -249,10 +250,13 @@ async def delete_exact(request: Request, agent: Agent) -> Response:
 
 
 async def _delete_replaced(request: Request, agent: Agent, given: SetIntention, found: list[IntentionRow]) -> None:
-    """Delete the intentions in `found` whose source or destination differs from that of `given`, which replaces them.
+    """Delete the previous versions of an intention after an update has renamed it.
 
-    Older servers leave the previous intention in place when an update renames it or changes the case of a name. Call
-    this after writing `given`, so that a failure between the two writes never leaves the connection without an
+    `given` is the update, and `found` holds the stored intentions that it replaces. Those with a different source or
+    destination are deleted. This is needed because older servers keep the previous intention when an update changes a
+    name, or only the case of a name.
+
+    Call this after writing the update, so that a failure between the two writes never leaves the connection without an
     intention.
     """
     pair = (given.source, given.destination)

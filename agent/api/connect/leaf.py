@@ -106,9 +106,10 @@ async def proxy(request: Request, agent: Agent) -> Response:
 
 
 async def close_proxy(request: Request, agent: Agent) -> Response | None:
-    """Replace the 403 for a running proxy whose token is refused with a snapshot that makes the proxy stop serving.
+    """Tell a running proxy to stop serving, after its request for a configuration snapshot was denied.
 
-    Return None to keep the 403. A running proxy is recognized by `?order`, which no other client sends.
+    Return a snapshot that closes the proxy, to be sent instead of the 403. Return None if the 403 should be sent. A
+    running proxy is recognized by the parameter `?order`, which no other client sends.
     """
     query = request.query
     # A proxy that could not resolve a host name polls without a hash. It then names its snapshot with `uses`.

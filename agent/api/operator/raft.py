@@ -187,8 +187,9 @@ async def _change(
 ) -> RaftServer | T:
     """Request a Raft membership change once, without retries, and return the affected server.
 
-    After a timeout or NotFound, the change may still have been applied. In that case, return `done(current servers)` if
-    it gives a result, and re-raise the error otherwise.
+    After a timeout or NotFound, the change may still have been applied. The current list of servers is then read and
+    passed to `done`. If `done` returns a result, the change took effect and that result is returned. Otherwise the
+    original error is raised.
     """
     try:
         return await agent.servers.call(method, args, caller=request.caller, timeout_s=CHANGE_S, once=True)
