@@ -67,11 +67,10 @@ def follow(
     *,
     may_ask: bool,
 ) -> AliasChain | Ask | Pending:
-    """Follow the CNAME `first`. Return the whole chain, or the query that a recursor must answer before it can
-    continue.
+    """Follow a CNAME chain from its first step. Return the whole chain, or else the next query to send to a recursor.
 
     `own(name, qtype)` returns a chain for a name in our zones, and None for other names. Any other result of `own`
-    means that its data is still loading, and is returned unchanged. `known` holds the recursors' answers so far. If
+    means that catalog data is still loading, and is returned unchanged. `known` holds the recursors' answers so far. If
     `may_ask` is false, the chain ends at the first outside name that is not in `known`.
     """
     if qtype == TYPE_ANY:
@@ -114,7 +113,10 @@ def _within(found: Sequence[ParsedRecord], ask: Ask, seen: set[bytes]) -> AliasC
 
 
 def place(chain: AliasChain, offset: int) -> tuple[list[bytes], list[Record]]:
-    """Encode a chain for an Answer section at `offset`. Return the CNAMEs, and the records of the last name."""
+    """Encode a CNAME chain for an Answer section that starts at byte `offset` of the reply.
+
+    Return the encoded CNAMEs, and the records of the chain's last target.
+    """
     owner, lead = pointer(12), list[bytes]()
     for step in chain.steps:
         wire = encode_record(owner, TYPE_CNAME, step.ttl_s, step.target)

@@ -102,11 +102,12 @@ class AnswerPlan(NamedTuple):
     """The rcode and records of a reply, before the resolver shuffles and truncates `records`.
 
     - `is_cname`: the records are CNAMEs, of which a reply may have only one.
-    - `lead`: a CNAME chain that precedes the records. `extras` go into the Additional section if there is room.
+    - `lead`: a CNAME chain that precedes the records.
+    - `extras`: records for the Additional section, which are sent if there is room.
     - `needs_all_records`: the records are not interchangeable, so their number is not limited.
     - `is_ordered`: the records are sorted by distance, and must not be shuffled.
     - `is_for_client`: that order depends on the query's client subnet.
-    - `is_cacheable`: the plan may be cached. Names that do not exist are not, or random names would fill the cache.
+    - `is_cacheable`: the plan may be cached. NXDOMAIN is never cached, because random names would fill the cache.
     """
 
     rcode: int = NOERROR
@@ -192,7 +193,7 @@ def _plan_instances(
 
 
 def encode_ahead(config: DnsConfig, name: str, instances: Sequence[Instance]) -> None:
-    """Encode and cache the SRV records of some instances of a service, so that `plan_service` finds them ready."""
+    """Encode and cache the SRV records of these instances in advance, so that a later query need not encode them."""
     zone, ttl_s = config.zone, config.ttl_of(name)
     for instance in instances:
         _srv_record(instance, zone, ttl_s, config)
@@ -219,8 +220,9 @@ def _address_records(found: Sequence[Instance] | Sequence[Node], qtype: int, ttl
 
 
 def _srv_record(instance: Instance, zone: Labels, ttl_s: int, config: DnsConfig, port: str = "") -> Record | None:
-    """Return an instance's SRV record with its glue, cached. `port` names one of its ports, or is "" for the
-    default.
+    """Return an instance's SRV record with its glue, or None if the target name is not valid in DNS.
+
+    The record is cached on the instance. `port` is the name of one of the instance's ports, or "" for its default port.
     """
     key = (ttl_s, config.node_ttl_s, zone, port)
     made = instance.encoded.get(key)

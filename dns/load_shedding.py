@@ -31,8 +31,9 @@ class Backlog:
         self.is_behind = False
 
     def admits(self, sender: Hashable) -> bool:
-        """Return whether to answer a datagram. `sender` includes the port, because a host's clients share one
-        address.
+        """Return whether to answer a datagram from this sender.
+
+        `sender` must include the source port, so that clients on the same host are counted separately.
         """
         if (now := self._clock()) >= self._looked_at + WINDOW_S:
             self._begin_window(now)

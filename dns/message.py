@@ -82,7 +82,7 @@ class Query(NamedTuple):
         return Subnet(option[8:].ljust(4 if option[5] == 1 else 16, b"\0"), option[6])
 
     def for_its_client(self) -> Query:
-        """Return a copy whose reply is scoped to the client's subnet."""
+        """Return a copy of this query whose reply will be marked as valid only for the client's subnet (RFC 7871)."""
         option = self.subnet
         return self._replace(subnet=option[:7] + option[6:7] + option[8:]) if option else self
 
@@ -301,11 +301,14 @@ def assemble(
     lead: Sequence[bytes] = (),
     extras: Sequence[bytes] = (),
 ) -> Sections:
-    """Assemble a reply's sections from as many `records`, with their glue, as fit into `room` bytes.
+    """Assemble a reply's sections from as many records as fit into `room` bytes.
 
-    `offset` is where the Answer section starts. `lead` precedes the records; `extras` are optional Additional records.
-    If all answers fit but not all glue, glue is left out and nothing is truncated (RFC 2181 §9): clients query it
-    separately. If answers do not fit, those that do keep their glue, because some clients never retry over TCP.
+    `offset` is where the Answer section starts. `lead` is a CNAME chain that precedes the records, and `extras` are
+    optional Additional records.
+
+    If all answers fit, any glue that does not fit is left out. The reply is then not marked as truncated (RFC 2181 §9),
+    and clients query the missing addresses separately. If only some answers fit, each of them keeps its glue, because
+    some clients never retry over TCP.
     """
     lead_bytes = sum(map(len, lead)) if lead else 0
     fixed = sum(map(len, authority)) + sum(map(len, additional)) + lead_bytes
@@ -343,7 +346,10 @@ def assemble(
 
 
 def _fitting(records: Sequence[Record], room: int) -> Sequence[Record]:
-    """Return the leading records that fit together with their glue, or else the first one if it fits alone."""
+    """Return as many leading records as fit into `room` bytes together with their glue.
+
+    If the first record fits only without its glue, return just that record.
+    """
     left = room
     for count, record in enumerate(records):
         left -= len(record.wire) + (2 + len(record.glue) if record.glue else 0)
@@ -449,7 +455,7 @@ def _whole_rdata(packet: bytes, rtype: int, at: int, size: int) -> bytes | None:
 
 
 def _read_name(packet: bytes, at: int) -> tuple[bytes, int] | None:
-    """Decompress the name at `at`. Return it with the offset after it, or None if it is malformed."""
+    """Decompress the name at this offset. Return the name and the offset after it, or None for a malformed name."""
     out, end, lowest = bytearray(), 0, at
     while at < len(packet):
         size = packet[at]

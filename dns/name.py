@@ -1,8 +1,9 @@
-"""The parser from a query's name to a Lookup. Pure; every name gives a result.
+"""Parses the name in a DNS query into a `Lookup`, which says what is requested: a service, a node, an address, etc.
 
-Labels are lower case here, because DNS ignores case. As in Consul, the rightmost keyword gives the kind of a name:
-`v1.web.service.dc1.consul` is tag `v1` of service `web`. Empty non-terminals such as `service.consul` are `EMPTY`, not
-`UNKNOWN`: resolvers that minimise query names would otherwise conclude that nothing exists below them (RFC 8020).
+Parsing does no I/O and never fails. Labels are lower case here, because DNS ignores case. As in Consul, the rightmost
+keyword gives the kind of a name: `v1.web.service.dc1.consul` is tag `v1` of service `web`. Empty non-terminals such as
+`service.consul` have the kind `EMPTY` (NODATA), not `UNKNOWN` (NXDOMAIN). Resolvers that minimise query names would
+otherwise conclude that nothing exists below them (RFC 8020).
 """
 
 from __future__ import annotations

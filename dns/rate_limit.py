@@ -28,8 +28,9 @@ _PREFIX_BYTES = {4: 3, 16: 7}
 
 
 class UntrustedClients:
-    """The rate limiter for untrusted clients: `rate` replies per second and network (0: no limit). Call `tick` every
-    second.
+    """The rate limiter for untrusted clients. Call `tick` every second.
+
+    Each client network (/24 or /56) gets at most `rate` replies per second. A rate of 0 disables the limit.
     """
 
     def __init__(self, trusted: Sequence[str], rate: int) -> None:
@@ -40,8 +41,9 @@ class UntrustedClients:
         self._answered: dict[bytes, int] = {}
 
     def can_reach(self, host: str) -> bool:
-        """Return whether untrusted clients can reach the listen address `host`: always, unless it is trusted
-        loopback.
+        """Return whether untrusted clients can reach a listener on this address.
+
+        The result is False only for a loopback address, and only if the trusted networks include loopback.
         """
         ends = ("::1",) if ":" in host else ("127.0.0.0", "127.255.255.255")
         return not (host == "::1" or host.startswith("127.")) or not all(map(self.is_trusted, ends))

@@ -1,10 +1,10 @@
 """The resolver: turns a query packet into a reply packet. It has caches, but no sockets.
 
-Answers are built from the agent's local copies of catalog data (*views*, see `source.py`), and cached at two levels. A
-`_Rotation` holds the records for one name, type and reply size, encoded in several orders for round-robin, and is
-reshuffled every second. `fast_path` holds whole replies, keyed by the query packet without its ID. Both caches are
-invalidated as soon as a service changes. A query for an unregistered name is answered from memory and never cached, so
-a flood of such queries is cheap.
+Answers are built from the agent's local copies of catalog data (see `source.py`), and cached at two levels. The first
+cache holds the records for each name, type and reply size, encoded in several orders for round-robin (`_Rotation`).
+These records are reshuffled every second. The second cache, `fast_path`, holds whole replies, keyed by the query packet
+without its ID. Both caches are invalidated as soon as a service changes. A query for an unregistered name is answered
+from memory and never cached, so a flood of such queries is cheap.
 """
 
 from __future__ import annotations
@@ -104,11 +104,14 @@ class Wait(NamedTuple):
 
 
 class Forward:
-    """The name is outside our domains: forward the query to a recursor."""
+    """A result of `resolve`: the name is outside our domains, so the caller must forward the query to a recursor."""
 
 
 class AliasLookup(NamedTuple):
-    """A result of `resolve`: a CNAME target needs these queries to recursors. Resolve again with their results."""
+    """A result of `resolve`: the answer has CNAME targets outside our domains.
+
+    Send the queries in `asks` to the recursors, and then call `resolve` again with the results.
+    """
 
     asks: tuple[Ask, ...]
 
@@ -165,7 +168,11 @@ class _Wheel:
         self._stride = next(n for n in count(round(orders * 0.618)) if math.gcd(n, orders) == 1)
 
     def order(self, number: int, spokes: int, take: int) -> list[Record]:
-        """Return order `number`: first the records at `spokes` evenly spaced points of the wheel, then the others."""
+        """Return one ordering of the records for a weighted round-robin reply. `number` selects the ordering.
+
+        The records are laid out as on a roulette wheel, each with an arc sized by its weight. `spokes` is how many
+        evenly spaced points of the wheel are sampled. The records at those points come first, and other records follow.
+        """
         whole = self._ends[-1]
         at = self._start + number * self._stride % self._orders * whole // self._orders
         hit = dict.fromkeys(bisect_right(self._ends, (at + n * whole // spokes) % whole) for n in range(spokes))
@@ -178,9 +185,9 @@ class _Wheel:
 class _Rotation:
     """The records of one answer, encoded in several orders for round-robin replies.
 
-    A reply has at most `take` records; without `udp_answer_limit` it could have `most`. The records are shuffled once
-    per *round*, and the round's replies each start at a different record. So all records appear, and come first,
-    equally often.
+    The records are shuffled once per *round* of replies, and each reply of the round starts at a different record. So
+    all records appear, and come first, equally often. `take` is the maximum number of records in a reply. `most` is
+    what that maximum would be without `udp_answer_limit`.
     """
 
     __slots__ = (
@@ -695,8 +702,9 @@ class Resolver:
         rotation.fast_path_keys.append(fast_path_key)
 
     def _nothing(self, query: Query, plan: AnswerPlan, tcp: bool) -> bytes:
-        """Encode an NXDOMAIN or NODATA reply without the round-robin machinery, so that a flood of bad names stays
-        cheap.
+        """Encode an NXDOMAIN or NODATA reply.
+
+        This bypasses the round-robin cache, so that a flood of queries for unknown names stays cheap.
         """
         if plan.rcode == NXDOMAIN:
             self._add("nxdomain")

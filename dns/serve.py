@@ -274,8 +274,9 @@ class DnsServer:
         await recursor.find_dead()
 
     def _reply_with(self, known: dict[Ask, list[ParsedRecord]], packet: bytes, reply: Reply, tcp: bool) -> None:
-        """Reply with the part of a CNAME chain that recursors have resolved so far, which is at least the first
-        CNAME.
+        """Send a reply with as much of a CNAME chain as has been resolved, without querying the recursors again.
+
+        The reply has at least the first CNAME.
         """
         try:
             answer = self.resolver.resolve(packet, tcp=tcp, known=known, may_ask=False)
@@ -432,7 +433,8 @@ class _OpenUdpProtocol(_UdpProtocol):
 class _TcpConnection(asyncio.Protocol):
     """A DNS connection over TCP. Queries may be pipelined, and replies are sent in any order (RFC 7766).
 
-    Reading is paused while complete queries wait for the scheduler, for answers, or for the client to read.
+    The socket is not read while complete queries are buffered. Such queries wait until the event loop has time for
+    them, until earlier queries are answered, or until the client has read earlier replies.
     """
 
     def __init__(self, server: DnsServer) -> None:

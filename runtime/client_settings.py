@@ -37,9 +37,9 @@ def address_from(environ: Mapping[str, str]) -> str:
 def choose_token(environ: Mapping[str, str], token: str = "", token_file: str = "", *, flag: str = "-token") -> Token:
     """Return the ACL token from the first source that is set. Raises InputError.
 
-    The order is Consul's: flags come before environment variables, and within each a token file comes before a literal
-    token. As in Consul, only the first file is read; if it is empty, the next literal token applies. `flag` is the name
-    by which error messages refer to `token`.
+    The order is Consul's: flags come before environment variables. Among both flags and variables, a token file comes
+    before a literal token. As in Consul, only the first token file is read. If that file is empty, the next literal
+    token applies. `flag` is the name by which error messages refer to the `token` argument.
     """
     sources = [(token_file, token, flag)]
     for variable in (f"{prefix}_HTTP_TOKEN" for prefix in _PREFIXES):

@@ -36,6 +36,8 @@ def consul_api_for(version: str) -> str | None:
 
 
 def node_meta(consul_api: str, configured: dict[str, str]) -> dict[str, str]:
-    """Return the `configured` node metadata, plus the keys that Consul itself adds in the version `consul_api`."""
+    """Return the node metadata from the configuration, plus the keys that the imitated Consul version adds by
+    itself.
+    """
     version = {"consul-version": ANNOUNCED[CURRENT]} if consul_api == CURRENT else {}
     return {"consul-network-segment": "", **version, **configured}

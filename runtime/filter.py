@@ -78,8 +78,8 @@ class ByName:
 def compiled(expression: str, fields: Fields, unknown: Paths = frozenset()) -> Test:
     """Compile a filter expression into a predicate on objects. The objects may omit empty fields. Raises BadRequest.
 
-    A comparison of a field that is listed in `unknown` is neither true nor false, like SQL's NULL: the object matches
-    only if the expression holds whatever that comparison's result.
+    A comparison of a field that is listed in `unknown` is neither true nor false, like SQL's NULL. An object then
+    matches only if the expression would be true for either result of that comparison.
     """
     tests = tuple(test for _, test in conditions(expression, fields, unknown))
     return tests[0] if len(tests) == 1 else lambda row: all(test(row) for test in tests)
@@ -412,8 +412,9 @@ def _has(wanted: str, value: Container[str] | None) -> bool:
 
 
 def _reach(path: tuple[str, ...], place: Kind | Fields | Each | ByName, leaf: _Leaf, at: int = 0) -> Test:
-    """Return a predicate that descends along `path[at:]` from a value described by `place`, and compares with
-    `leaf`.
+    """Return a predicate that follows a selector's path into a value, and compares the field at the end of the path.
+
+    `place` describes the value's type, `at` is the index of the next step in `path`, and `leaf` is the comparison.
     """
     if at == len(path):
         return leaf.test(place)

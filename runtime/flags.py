@@ -16,10 +16,10 @@ BOOLEANS = {
 
 
 def take_flags(words: list[str], is_switch: Callable[[str], bool | None]) -> Iterator[tuple[str, str | None]]:
-    """Remove the leading flags from `words`, and yield each as (name, value). The value is None if it is missing.
+    """Remove the leading flags from `words`, and yield each as (name, value). A missing value is None.
 
-    `is_switch(name)` says whether a flag is a boolean, which needs no value. It returns None for an unknown flag, which
-    then takes the next word as its value unless that word is a flag.
+    `is_switch(name)` returns True for a boolean flag, which needs no value, and None for an unknown flag. An unknown
+    flag takes the next word as its value, unless that word starts with a dash.
     """
     while words and words[0].startswith("-") and words[0] != "-":
         word = words.pop(0)

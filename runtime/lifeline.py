@@ -76,9 +76,9 @@ class Lifeline:
     def watch(self, on_end: Callable[[], object] | None = None, *, grace_s: float = 5.0) -> None:
         """Start a thread that ends this process, with status 0, when the parent is gone.
 
-        Without `on_end`, the process exits at once. Otherwise `on_end` is called on that thread (use
-        `loop.call_soon_threadsafe`), and the process has `grace_s` for an orderly exit. Further messages from the
-        parent are dropped.
+        Without an `on_end` callback, the process exits at once. Otherwise the new thread calls `on_end`, and the
+        process has `grace_s` seconds for an orderly exit. The callback must use `loop.call_soon_threadsafe` to reach
+        the event loop. Further messages from the parent are dropped.
         """
 
         def wait() -> None:

@@ -89,9 +89,11 @@ def only(level: str) -> Iterator[None]:
 
 
 def follow(take: Callable[[str], None], level: str, *, as_json: bool = False) -> Callable[[], None]:
-    """Pass every further line to `take`, until the returned function is called. Raises ValueError for a bad level.
+    """Subscribe the callback `take` to all further log lines at this level or above. Return a function that
+    unsubscribes.
 
-    `take` runs on the thread that logs. It must be quick, and must not log.
+    The callback runs on the thread that logs. It must be quick, and must not log. Raises ValueError for an invalid
+    level.
     """
     global _followers
     follower = _Follower(LEVELS[parse_level(level)], as_json, take)

@@ -1,12 +1,15 @@
 """Measures how long callbacks block the event loop, from how late a periodic timer fires.
 
-`/v1/agent/metrics` shows the result. The timer is also late when other processes have the CPU. So each sample is the
-timer's lateness minus this thread's wait for a CPU, capped at the thread's CPU time since the previous sample.
+`/v1/agent/metrics` shows the result. The timer is also late when other processes have the CPU, so the time that this
+thread waited for a CPU is subtracted. Each sample is also capped at the CPU time that the thread has used since the
+previous sample.
 
-A sample misses the part of a callback that ran before the timer was due. Of callbacks that take 3 ms, only one in a
-hundred is recorded as over 2 ms, which still reveals frequent long callbacks at almost no cost. The environment
-variable ROSTRA_LOOP_TICK_MS shortens the timer's interval, for bench/agent/loop_lag.py: 1 ms costs 3% CPU, and 0
-measures every loop iteration and never sleeps.
+A sample misses the part of a callback that ran before the timer was due. With the default interval of 100 ms, only one
+in a hundred callbacks that take 3 ms is recorded as over 2 ms. That is enough to reveal frequent long callbacks, and
+costs almost nothing.
+
+For benchmarks (bench/agent/loop_lag.py), the environment variable ROSTRA_LOOP_TICK_MS sets the interval. An interval of
+1 ms costs 3% CPU. With 0, every loop iteration is measured, and the loop never sleeps.
 """
 
 from __future__ import annotations
@@ -21,7 +24,9 @@ TICK_S = float(os.environ.get("ROSTRA_LOOP_TICK_MS") or 100) / 1000
 
 
 class LoopSteps:
-    """Samples how long callbacks block the event loop, into the histogram `seen`, between `start` and `stop`."""
+    """A sampler of how long callbacks block the event loop. It adds its samples to a histogram from `start` until
+    `stop`.
+    """
 
     def __init__(self, seen: Histogram | None = None, *, tick_s: float = TICK_S) -> None:
         self.seen = seen or Histogram()

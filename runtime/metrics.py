@@ -68,9 +68,9 @@ class Histogram:
         self.low = 0.0
 
     def follow(self, told: Mapping[str, Any], *, times: float = 1) -> None:
-        """Overwrite this histogram with `told`, another process's histogram as `counters_to_map` encodes it.
+        """Overwrite this histogram with one that another process has reported, in the format of `counters_to_map`.
 
-        `times` is the factor that converts the values of `told` to the unit of `bounds`.
+        `times` is the factor that converts the reported values to this histogram's unit.
         """
         self.buckets = list(told["buckets"].values())
         if sum(self.buckets) < self.count:  # that process has restarted
@@ -91,9 +91,10 @@ class Histogram:
         return math.sqrt(max(0.0, variance))
 
     def quantiles(self, now: float | None = None) -> dict[float, float]:
-        """Return the quantiles of the recent values, or NaN for each if there are none.
+        """Return the quantiles of the recent values, or NaN for each quantile if there are no such values.
 
-        The window starts at an earlier call of this method that is at least RECENT_S ago.
+        Values are recent if they were added since an earlier call of this method. The call that is used for this is at
+        least `RECENT_S` seconds old.
         """
         now = time.monotonic() if now is None else now
         if now - self._looked_at >= RECENT_S:
@@ -193,7 +194,8 @@ class Metrics:
     def take(self, name: str, value: object, *, counters: Container[str] = (), grows: bool = False) -> None:
         """Import a nested map as metrics with dotted names.
 
-        A map with `buckets` is a histogram. Values at or below a key in `counters` are counters, and all others gauges.
+        A map that has the key `buckets` becomes a histogram. A number becomes a counter if its own key, or the key of
+        an enclosing map, is listed in `counters`. All other numbers become gauges.
         """
         if isinstance(value, dict):
             rest = self._take_histogram(name, value) if isinstance(value.get("buckets"), dict) else value
@@ -287,7 +289,9 @@ class Metrics:
         return "".join(line for lines in families.values() for line in lines)
 
     def _shown(self, values: Mapping[Series, T]) -> list[tuple[Series, T]]:
-        """Return the series that the rules allow, sorted and with the prefix added."""
+        """Return the series that the show and hide rules allow, sorted by name, with the metric prefix added to each
+        name.
+        """
         named = (((self._prefix + name, labels), values[name, labels]) for name, labels in sorted(values))
         return [one for one in named if next(r for r in self._rules if one[0][0].startswith(r[1:]))[0] == "+"]
 

@@ -1,9 +1,11 @@
 """Notifies systemd of readiness, reloads, shutdown and liveness (sd_notify(3)), and stores listening sockets.
 
-A unit with `Type=notify` counts as started once it is ready. With `WatchdogSec=`, systemd ends a program whose loop
-hangs. With `FileDescriptorStoreMax=`, it keeps listening sockets open across a restart, so clients wait instead of
-being refused. Without systemd, all of this does nothing. Importing this module removes systemd's variables from the
-environment, so that children cannot use them; import it before starting any.
+A unit with `Type=notify` counts as started once the program reports that it is ready. With `WatchdogSec=`, systemd ends
+a program whose event loop hangs. With `FileDescriptorStoreMax=`, systemd keeps listening sockets open across a restart,
+so clients wait instead of being refused. Without systemd, this module does nothing.
+
+Importing this module removes systemd's variables from the environment, so that child processes cannot use them. Import
+it before starting any child process.
 """
 
 from __future__ import annotations
@@ -55,8 +57,9 @@ def stored_socket(what: str, host: str, port: int) -> socket.socket | None:
 
 
 def store_socket(what: str, host: str, port: int, fd: int) -> None:
-    """Hand a listening socket to systemd to keep across a restart. Port 0 is skipped: its real port differs
-    each time.
+    """Hand a listening socket to systemd, which keeps it open across a restart.
+
+    Does nothing if the configured port is 0, because the actual port then differs at each start.
     """
     if port:
         _tell(f"FDSTORE=1\nFDNAME={_name(what, host, port)}", fd)

@@ -1,10 +1,12 @@
-"""Background tasks that have an owner and are supervised, and exponential backoff.
+"""Supervised background tasks, and exponential backoff.
 
-Every component with background work owns a `Tasks`. `start` runs a task that is expected to finish; an exception is
-logged and reported to the owner. `supervise` runs a task that must not finish: if it does, it is restarted with
-backoff, or the owner's `on_crash` ends the process. No task fails silently or outlives `stop`, and
-tests/unit/test_owners.py checks that no other module creates tasks. Threads have no owner: an uncaught exception in a
-thread ends the process (`exit_on_thread_crash`).
+Every component with background work keeps its tasks in its own `Tasks` group. `Tasks.start` runs a task that is
+expected to finish. If that task raises, the exception is logged and reported to the component. `Tasks.supervise` runs a
+task that must not finish. If that task exits, it is restarted with backoff, unless the component has set an `on_crash`
+callback to end the process instead.
+
+No task fails silently or outlives `Tasks.stop`, and tests/unit/test_owners.py checks that no other module creates
+tasks. Threads are not supervised: an uncaught exception in a thread ends the process (`exit_on_thread_crash`).
 """
 
 from __future__ import annotations
@@ -49,7 +51,10 @@ class Tasks:
         self._stopped = False
 
     def start(self, name: str, coro: Coroutine[object, object, T]) -> asyncio.Task[T]:
-        """Run `coro` as a task until it ends or `stop` is called. After `stop`, close `coro` and raise RuntimeError."""
+        """Run a coroutine as a task, until it ends or `stop` cancels it.
+
+        If `stop` has already been called, close the coroutine and raise RuntimeError.
+        """
         if self._stopped:
             coro.close()
             raise RuntimeError(f"task {name!r} started after its owner stopped")

@@ -24,9 +24,10 @@ class WallClock:
         self._timer: asyncio.TimerHandle | None = None
 
     async def until(self, end: float, unless: asyncio.Event, *, begin: float = -math.inf) -> bool:
-        """Wait until the clock reaches `end` and return True, or return False when `unless` is set.
+        """Wait until the wall clock reaches the time `end`, and return True. This may be a few seconds late.
 
-        It may return a few seconds late. It also returns True if the clock is set back to before `begin`.
+        Also return True if the clock is set back to before the time `begin`. Return False if the event `unless` is set
+        first.
         """
         if not begin <= self.now() < end:
             return True

@@ -170,7 +170,7 @@ def _size_of(unpacked: gzip.GzipFile, name: str) -> int:
 
 
 def _is_sealed(file: IO[bytes]) -> bool:
-    """Return True if the file ends with a valid seal of all preceding bytes."""
+    """Return True if the file ends with the empty gzip member that holds the SHA-256 of all preceding bytes."""
     left, found = file.seek(0, os.SEEK_END) - _SEAL_BYTES, hashlib.sha256()
     file.seek(0)
     while left > 0 and (piece := file.read(min(left, PIECE_BYTES))):

@@ -39,7 +39,7 @@ class _WrongInside(Exception):
 
 
 def encode_value(value: object) -> tuple[str, dict[str, object]]:
-    """Return the kind of a command or query, and its fields without those that hold their default."""
+    """Return the kind of a command or query, and a map of its fields. Fields that hold their default are omitted."""
     cls: Any = type(value)
     required, optional = _encoding(cls)
     fields = {name: getattr(value, name) for name in required}
@@ -120,7 +120,10 @@ def _read_fields(
 
 
 def decode_row(row_type: type[R], fields: object, what: str, **fixed: object) -> R:
-    """Build a row from a map of its fields. `fixed` fields override the sender's. Raises BadRequest."""
+    """Build a row from the map of fields that a peer sent. Raises BadRequest.
+
+    Values that are passed as keyword arguments override the peer's.
+    """
     values = decode_fields(row_type, fields, what)
     values.update(fixed)
     try:

@@ -52,10 +52,10 @@ def newer_fields(cls: type) -> Mapping[str, int]:
 
 
 def width_at(row: Any, level: int) -> int | None:
-    """Return how many leading fields of the row type `row` exist at this feature level, or None if all of them do.
+    """Return how many fields a row type has at this feature level, or None if it has all its current fields.
 
-    New fields are always added at the end of a row. Not every table has a row type, so if `row` is not a type, the
-    result is None.
+    New fields are always added at the end of a row, so the count identifies the fields. The result is also None if
+    `row` is not a type, because some tables have no row type.
     """
     newer = newer_fields(row) if isinstance(row, type) else {}
     unknown = sum(since > level for since in newer.values())
@@ -106,7 +106,11 @@ class Needs:
 
 
 def _is_used(what: str, args: Mapping[str, object]) -> bool:
-    """Return True if the command uses the feature `what`, a key as in `Needs.newer`."""
+    """Return True if a command with these arguments uses a feature.
+
+    `what` names the feature: "" for the command itself, a field's name, or "field.subfield" for a field of a nested
+    row.
+    """
     name, _, field = what.partition(".")
     if not field:
         return not name or name in args

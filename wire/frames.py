@@ -74,7 +74,9 @@ class FrameDecoder:
         return None
 
     def _lacks(self, unfinished: bytearray) -> int:
-        """Return how many more bytes the frame in `unfinished` needs; 0 or less if complete. Raises FrameTooLarge."""
+        """Return how many more bytes a partly received frame needs, or 0 or less if it is complete. Raises
+        FrameTooLarge.
+        """
         if len(unfinished) < HEADER_BYTES:
             return HEADER_BYTES - len(unfinished)
         (length,) = _length(unfinished)

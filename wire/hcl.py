@@ -144,7 +144,10 @@ class _Scanner:
         return found.lastgroup or "", found.group(), at
 
     def unusual(self, at: int) -> tuple[str, str, int]:
-        """Handle a position at which no token matches: the end of the file, or an error with a specific message."""
+        """Handle a position at which no token matches.
+
+        At the end of the file, return the end token. Otherwise raise SyntaxProblem with a specific message.
+        """
         rest = self.text[at : at + 2]
         if not rest:
             return "", _END, at

@@ -18,9 +18,9 @@ OFTEN_PINGING_MAX, RESPITE_MAX_S = 1000, 0.5
 
 
 def respite_s(fleet: int) -> float:
-    """Return the extra time between an agent's pings in a cluster of `fleet` nodes.
+    """Return the extra seconds between an agent's pings in a large cluster. `fleet` is the number of nodes.
 
-    The time for which the agent may stay silent before it counts as failed grows accordingly.
+    The timeout after which a silent agent is declared failed grows accordingly.
     """
     return RESPITE_MAX_S * min(1.0, max(0.0, fleet / OFTEN_PINGING_MAX - 1))
 
@@ -31,9 +31,9 @@ def spread_s(fleet: int, *, is_first: bool = False) -> float:
 
 
 def patience_s(fleet: int) -> float:
-    """Return the extra time that an agent waits for a slow server, in a cluster of `fleet` nodes.
+    """Return the extra seconds that an agent waits for a slow server. `fleet` is the number of nodes.
 
-    Every agent that gives up reconnects to another server, and burdens that server with a TLS handshake.
+    Agents wait longer in a large cluster, because each agent that gives up costs another server a TLS handshake.
     """
     return min(fleet / NODES_EACH_SECOND, PATIENCE_MAX_S)
 

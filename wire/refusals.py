@@ -12,7 +12,7 @@ Row = tuple[str, str, str]
 
 
 def checked(rows: object) -> tuple[Row, ...]:
-    """Validate the rows of a report. Raises BadRequest."""
+    """Validate and return the rows of an agent's report of refused registrations. Raises BadRequest."""
     if type(rows) is not tuple or len(rows) > OF_NODE_MAX or not all(map(_is_row, rows)):
         raise BadRequest(f"a report has at most {OF_NODE_MAX} rows of three texts of {TEXT_CHARS_MAX} characters")
     return rows

@@ -1,10 +1,12 @@
 """Resume a watch on another server without resending the rows that the agent already has.
 
-The agent sends an *offer*: one *mark* (a hash of key and content) for each row that it holds. The server computes the
-initial result as usual but omits the offered rows. At the end it sends the positions of the offered marks that match no
-row of the result, and the agent deletes those rows. The agent thus has that server's full result, however the state and
-its permissions changed meanwhile. Servers keep no history for this, and never reveal a key that the caller may not see.
-An older server ignores the offer and sends everything.
+The agent sends an *offer*: a list with a hash of the key and content (a *mark*) of each row that it holds. The server
+computes the initial result as usual, but omits the rows whose hashes were offered. Finally the server sends the list
+positions of the hashes that match no row of the result, and the agent deletes those rows.
+
+The agent thus has that server's full result, even if the state or the caller's permissions have changed meanwhile.
+Servers keep no history for this, and never reveal a key that the caller may not see. An older server ignores the offer
+and sends everything.
 """
 
 from __future__ import annotations
@@ -68,10 +70,11 @@ class Held:
         return self._offer
 
     def take(self, chunk: Chunk) -> Chunk | None:
-        """Update the held rows from `chunk`, and return the chunk as a watch that was not resumed would have received
-        it.
+        """Apply a chunk from the server to the stored rows. Return the chunk to pass on to the watch's consumer.
 
-        While the initial result of a resumed watch is arriving, return None. At its end, return all rows as one chunk.
+        A chunk is normally returned unchanged. But the initial result of a resumed watch omits the rows that are
+        already stored. For its chunks the result is None, until the last chunk arrives. Then all rows are returned as
+        one chunk.
         """
         self._offer = None
         if chunk.flags & FULL or self._rows is None:

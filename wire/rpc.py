@@ -110,7 +110,7 @@ class _End:
 
 
 class Sending(_End):
-    """The sending end of a stream. Each chunk costs one `credit`; without credit it waits for the receiver."""
+    """The sending end of a stream, with flow control. Each chunk uses one credit, and the receiver grants more."""
 
     __slots__ = ("cancelled", "credit")
 
@@ -269,13 +269,16 @@ class RpcClient:
         return self._connection.open
 
     def call(self, verb: str, *arguments: object) -> asyncio.Future[Any]:
-        """Send a request and return a future of its response, which raises the server's error, or Lost."""
+        """Send a request, and return a future of its response.
+
+        The future raises the server's error if the request fails, and `Lost` if the connection is lost.
+        """
         future: asyncio.Future[object] = self._loop.create_future()
         self.call_for(future, verb, *arguments)
         return future
 
     def call_for(self, outcome: Outcome, verb: str, *arguments: object) -> None:
-        """Send a request like `call`, but deliver the response directly to an `Outcome`."""
+        """Send a request like `call`, but deliver the response to a Future-like object that the caller supplies."""
         if not self._connection.open:
             outcome.set_exception(Lost(was_sent=False))
             return
@@ -434,7 +437,9 @@ class ServedBytes(ServedStream):
         self.taken = _Taken(served, request_id)
 
     async def send_bytes(self, data: bytes) -> None:
-        """Send bytes as the caller grants credit. Raises Timeout if it grants none for STALL_S."""
+        """Send bytes as fast as flow control allows. Raises Timeout if the client grants no credit for `STALL_S`
+        seconds.
+        """
         for at in range(0, len(data), CHUNK_BYTES):
             if self.credit <= 0:
                 await _soon(self.more(), "the bytes of a stream were not taken")
@@ -443,7 +448,10 @@ class ServedBytes(ServedStream):
             self._send(pack((self.id, "bytes", data[at : at + CHUNK_BYTES])))
 
     async def take_bytes(self) -> bytes | None:
-        """Return the caller's next bytes, or None after the last. Raises Timeout if none arrive for STALL_S."""
+        """Return the client's next uploaded chunk, or None after the last chunk.
+
+        Raises Timeout if nothing arrives for `STALL_S` seconds.
+        """
         return await _soon(self.taken.next(), "the bytes of a stream did not come")
 
     def end(self, value: object) -> None:
@@ -514,7 +522,10 @@ def join_rows(flags: int, index: int, watch_keys: object, rows: Sequence[bytes],
 
 
 class Served:
-    """The server side of an RPC connection. It enforces limits, and calls `handle(served, id, verb, arguments)`."""
+    """The server side of an RPC connection. It enforces limits, and passes each request to the callback `handle`.
+
+    The callback's arguments are this object and the request's ID, verb and arguments.
+    """
 
     def __init__(
         self,

@@ -168,8 +168,9 @@ def cipher_suites(names: str) -> dict[str, str]:
 class HttpsFiles(NamedTuple):
     """The TLS settings of a listener for clients.
 
-    With `verify`, clients must present a certificate from the file `ca` or, if there is none, from the directory
-    `ca_path`. `ciphers` is as for `cipher_suites`; it can only narrow what Python allows.
+    If `verify` is set, clients must present a certificate that a CA in the file `ca` has issued. If `ca` is empty, the
+    CAs come from the directory `ca_path`. `ciphers` is a comma-separated list of IANA cipher suite names, which can
+    only narrow what Python allows.
     """
 
     cert: str
@@ -273,10 +274,10 @@ def _read_pem(path: str) -> str:
 def own_https_context(
     identity: Identity, *, verify: bool, oldest: ssl.TLSVersion, files: HttpsFiles | None = None
 ) -> ssl.SSLContext:
-    """Return a context for listeners that serve the node's own certificate to clients that trust the cluster CA.
+    """Return an HTTPS context that presents the node's own certificate, for clients that trust the cluster CA.
 
-    With `verify`, clients must present a certificate from the CAs of `files`, or from the cluster CA if there are none.
-    Raises ValueError if a file is unusable.
+    If `verify` is set, clients must present a certificate too. It must be issued by a CA that `files` names, or by the
+    cluster CA if `files` names no CA. Raises ValueError if a file is unusable.
     """
     settings = (files or HttpsFiles("", ""))._replace(verify=verify)
     anchors_pem = settings.anchors() if verify else ""
@@ -335,10 +336,10 @@ class ClosedWithoutData(ConnectionResetError):
 
 
 class Pace(NamedTuple):
-    """A listener's limits on TLS handshakes.
+    """A listener's limits on concurrent TLS handshakes.
 
-    There are `at_once` slots, and a handshake holds one for at most `place_s`. With `gives_way`, established
-    connections are served before a handshake starts.
+    `at_once` is the number of handshake slots. A handshake holds its slot for at most `place_s` seconds. If `gives_way`
+    is set, established connections are served before a handshake starts.
     """
 
     at_once: int
@@ -351,11 +352,11 @@ OF_NODES = Pace(HANDSHAKES_AT_ONCE, PLACE_S, gives_way=True)
 
 
 class Handshakes:
-    """Runs the TLS handshakes of accepted connections, a few at a time and with a timeout, whatever the peer does.
+    """Runs the TLS handshakes of accepted connections, with a timeout and a limit on how many run at once.
 
     A handshake takes one of the few slots only when the peer's first TLS record has fully arrived, and holds the slot
-    only briefly. So a silent or stalled peer costs only a file descriptor for HANDSHAKE_S. The wait for a slot has a
-    separate timeout of the same length.
+    only briefly. So a silent or stalled peer costs only a file descriptor, for at most `HANDSHAKE_S` seconds. The wait
+    for a slot has a separate timeout of the same length.
     """
 
     def __init__(
@@ -389,9 +390,11 @@ class Handshakes:
         return True
 
     def _end_oldest(self, limits: dict[socket.socket, asyncio.Timeout]) -> None:
-        """Evict one connection in `limits`: among the oldest connections, the oldest of the group that has the most.
+        """Evict one of the pending connections in `limits`, by making its timeout expire now.
 
-        A new handshake is thus never evicted just because other connections of its group have stalled.
+        Only the oldest few connections are candidates. The group (such as a host) with the most candidates loses its
+        oldest connection. A new handshake is thus never evicted just because other connections of its group have
+        stalled.
         """
         old = {one: self._groups.get(one) for one in islice(limits, _OLDEST)}
         largest = Counter(old.values()).most_common(1)[0][0]
@@ -402,11 +405,11 @@ class Handshakes:
     async def handshake(
         self, accepted: socket.socket, protocol: Callable[[], asyncio.Protocol], group: asyncio.Lock | None = None
     ) -> None:
-        """Complete the TLS handshake on `accepted`, and then connect it to a new `protocol()`.
+        """Complete the TLS handshake on an accepted socket, and then attach a new `protocol()` to the connection.
 
         On OSError, SSLError or TimeoutError, close the socket and raise. Connections that share a `group` lock, such as
         those from one host, queue for a handshake slot one at a time, so a large group cannot starve the others. If too
-        many connections are pending, one of the largest group is evicted.
+        many connections are pending, a connection of the largest group is evicted.
         """
         loop = asyncio.get_running_loop()
         if len(self._pending) >= self._strangers_max:
@@ -456,7 +459,7 @@ class Handshakes:
 
 
 async def yield_to_established() -> None:
-    """Wait until established connections with queued input have been served, but at most for GIVE_WAY_S."""
+    """Wait until established connections with queued input have been served, but for at most `GIVE_WAY_S` seconds."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(GIVE_WAY_S):
             await get_scheduler().yield_to_waiting()
@@ -559,9 +562,10 @@ def peer_join_token(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> str:
 
 
 def peer_ca_key(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> bytes:
-    """Return the public key (DER) of the peer's issuing CA if that CA is not trusted directly, or else b"".
+    """Return the public key (DER) of the cross-signed CA that issued the peer's certificate.
 
-    Such a CA was accepted only because the enrolment CA, which is derived from the cluster secret, has cross-signed it.
+    Such a CA is trusted only indirectly: the enrolment CA, which is derived from the cluster secret, has signed it.
+    Return b"" if this node trusts the issuing CA directly, or if the peer has no verified certificate.
     """
     chain = ssl_object._sslobj.get_verified_chain() if ssl_object is not None else None  # type: ignore[union-attr]
     return public_key_of(chain[1].public_bytes(_ENCODING_DER)) if chain and len(chain) > 2 else b""
@@ -620,7 +624,7 @@ def public_key_of(certificate_der: bytes) -> bytes:
 
 
 def _enter(der: bytes, at: int) -> tuple[int, int]:
-    """Return the start and end of the content of the DER element at `at`."""
+    """Return the start and end offsets of the content of the DER element that begins at this offset."""
     length = der[at + 1]
     if length < 0x80:
         start = at + 2

@@ -120,10 +120,10 @@ class NodeIdentity:
     def joining(
         cls, data_dir: str | os.PathLike[str], node_name: str, token: JoinToken, *, node_id: str = ""
     ) -> NodeIdentity:
-        """Open the identity of a node that joins with a join token. Pass the servers' response to `joined`.
+        """Open the identity of a node that joins with a join token. Raises BadRequest.
 
-        Until then, the node presents a certificate from the CA derived from the token, and trusts only the cluster CA
-        named in the token. Raises BadRequest.
+        Pass the servers' response to the method `joined`. Until that call, the node's certificate is issued by a CA
+        that is derived from the token's secret. The node meanwhile trusts only the cluster CA that the token contains.
         """
         if not is_node_name(node_name):
             raise BadRequest(f"node name {node_name!r}: {NODE_NAME_RULE}")
@@ -162,10 +162,10 @@ class NodeIdentity:
         return tuple(sorted(map(_hash_of, split_pem(self.anchors_pem))))
 
     def trusts(self, ca_pem: str, anchors: Sequence[str], trusts_secret: bool) -> bool:
-        """Return whether this node's certificate and trust settings match the arguments.
+        """Return whether this node's certificate and trust settings are the expected ones.
 
-        They match if `ca_pem` issued the certificate, the trusted cluster CAs are exactly `anchors`, and
-        `trusts_secret` says correctly whether holders of the cluster secret are trusted.
+        Three things must hold. The CA in `ca_pem` issued the node's certificate. The trusted cluster CAs are exactly
+        those in `anchors`. The node trusts holders of the cluster secret if and only if `trusts_secret` is true.
         """
         is_known = sorted(self._cluster_pem) == sorted(pem for one in anchors for pem in split_pem(one))
         return is_known and self.issuer == _hash_of(ca_pem) and self._trusts_secret == trusts_secret
@@ -184,7 +184,7 @@ class NodeIdentity:
 
     @property
     def public_key(self) -> bytes:
-        """The node's public key as DER, for the server that issues a certificate to itself."""
+        """The node's public key as DER. A server uses it to issue its own node certificate."""
         from cryptography.hazmat.primitives import serialization
 
         return (

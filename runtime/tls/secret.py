@@ -65,7 +65,9 @@ def parse_secret(text: str) -> Secret:
 
 
 def parse_secrets(encrypt: str | Sequence[str] | None) -> tuple[Secret, ...]:
-    """Parse the configured secrets: none, one, or two during a rotation, of which the first is used."""
+    """Parse the cluster secrets in the `encrypt` setting. There may be two during a rotation, and the first is then
+    used.
+    """
     texts = [encrypt] if isinstance(encrypt, str) else list(encrypt or ())
     secrets = tuple(dict.fromkeys(parse_secret(t) for t in texts if t.strip()))
     if len(secrets) > SECRETS_MAX:
@@ -142,9 +144,9 @@ def resolve_secrets(
 ) -> tuple[Secret, ...]:
     """Return the cluster secrets with which this node enrols.
 
-    `addresses` are all addresses that the node binds, advertises or joins. If `encrypt` is not set and they are all
-    loopback, the secret comes from this user's key file (`local_secret_path`), or from `local_key`, as with -dev.
-    Raises BadRequest if `encrypt` is not set and an address is not loopback.
+    If `encrypt` is set, its secrets are returned. Otherwise every address that the node binds, advertises or joins
+    (`addresses`) must be loopback, or BadRequest is raised. The secret then comes from the file `local_key`, as with
+    -dev, or by default from this user's key file (`local_secret_path`).
     """
     if secrets := parse_secrets(encrypt):
         if any(_is_guessable(s.value) for s in secrets):

@@ -1,10 +1,12 @@
-"""A TLS transport for accepted connections that uses little memory while idle, because a server has one per agent.
+"""A TLS transport that uses little memory while idle. A server needs it because it has a connection for every agent.
 
 The TLS transports of asyncio and uvloop give each connection a 256 KiB read buffer and two buffers that never shrink,
 and no setting changes that. After one large response, a connection holds 570 kB with those transports, and 34 kB with
-this one. Here all connections of a listener share two buffers. Both are emptied before control returns to the event
-loop, so no data can leak between connections. A partly received record is buffered inside OpenSSL, and unsent bytes in
-the underlying plain transport.
+this one.
+
+Here all accepted connections of a listener share two buffers. Both buffers are emptied before control returns to the
+event loop, so no data can leak between connections. A partly received record is buffered inside OpenSSL. Unsent bytes
+are buffered in the underlying plain transport.
 """
 
 from __future__ import annotations
@@ -96,10 +98,10 @@ class TlsLayer(asyncio.Protocol):
             self._below.resume_reading()
 
     def _turns(self) -> Scheduler:
-        """Return the `Scheduler` whose time budget this connection's input is charged to.
+        """Return the `Scheduler` that limits how much event loop time this connection's input may use.
 
-        During the handshake that is a separate budget, because many stalled handshakes may resume at once. Afterwards
-        it is the budget of the application protocol.
+        Handshakes have a scheduler of their own, because many stalled handshakes may resume at once. After the
+        handshake, the connection uses the scheduler of its application protocol.
         """
         if not self._is_open:
             return get_scheduler(HANDSHAKES)
@@ -169,9 +171,9 @@ class TlsLayer(asyncio.Protocol):
             self.resume_reading()
 
     def eof_received(self) -> bool:
-        """Close the connection with a timeout if unsent data remains when the peer closes its side.
+        """Handle the peer's half-close. If unsent data remains, close the connection with a timeout.
 
-        Left to close itself, the plain transport would wait for ever for a peer that does not read.
+        Without the timeout, the underlying transport would wait for ever for a peer that does not read.
         """
         if not self._below.get_write_buffer_size():
             return False

@@ -1,9 +1,10 @@
 """Declarations of the RPC methods: each one's wire name, request type and reply type. There is one module per subject.
 
-Agents and servers import the declarations. A server registers a handler for each (`server/rpc/method.py`).
+Agents and servers import the declarations. A server registers a handler for each method (`server/rpc/method.py`).
 
-The types are TypedDicts, so the keys are exactly what is sent. Old and new nodes run side by side: never rename a key,
-and declare a new one `NotRequired`. Only mypy checks these types, so a handler must validate what a peer sends.
+The types are TypedDicts, so their keys are exactly what is sent. Old and new nodes run side by side, so never rename a
+key, and declare every new key `NotRequired`. Only mypy checks these types, so a handler must validate what a peer
+sends.
 """
 
 from __future__ import annotations
@@ -34,8 +35,9 @@ class Method(str, Generic[Request, Reply]):
     """
 
     def call(self, server: RpcClient, request: Request, *caller: object) -> Future[Reply]:
-        """Call the method from one server on another. To forward a client's token, pass `on_behalf_of(...)` as
-        `caller`.
+        """Call this method on another server, and return a future of the reply.
+
+        To forward a client's token, pass `on_behalf_of(...)` as `caller`.
         """
         return server.call("act", self, request, *caller)
 
