@@ -68,7 +68,11 @@ def fetch(
 
 
 def proxy_for(url: SplitResult, environment: Mapping[str, str]) -> SplitResult | None:
-    """Return the proxy to tunnel through, chosen as Go does. Raises ValueError for a proxy that is not http://."""
+    """Return the proxy to tunnel through for `url`, or None for a direct connection.
+
+    `HTTPS_PROXY` and `NO_PROXY` are interpreted as in Go's HTTP client. Raises ValueError if the proxy's URL is not
+    http://.
+    """
     address = environment.get("HTTPS_PROXY") or environment.get("https_proxy")
     exceptions = environment.get("NO_PROXY") or environment.get("no_proxy") or ""
     if url.scheme != "https" or not address or url.hostname == "localhost":

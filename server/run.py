@@ -561,7 +561,9 @@ class Server:
         self._roster.note_serf_port(server_id, said)
 
     def _on_effects(self, effects: Effects) -> None:
-        """React to applied commands that rebind node names, revoke keys, or change trust anchors or join tokens."""
+        """React to applied commands that assign a node name to a key, revoke a key, or change the trusted CAs or the
+        join tokens.
+        """
         for effect in effects:
             if effect[0] == "name-bound":
                 self._enrolment.bound(*effect[1:])
@@ -717,8 +719,9 @@ def run(
 ) -> int:
     """Run a server until it is told to stop, and return the exit status.
 
-    SIGTERM always stops it. As the agent's child, it also stops when `watch` reports that the agent is gone. If `watch`
-    is None, SIGINT stops it too. `ready` is called with the readiness message or the startup error.
+    SIGTERM always stops the server. If the server is the agent's child process, `watch` registers a callback that stops
+    the server when the agent is gone. If `watch` is None, SIGINT also stops the server. `ready` is called with the
+    readiness message or the startup error.
     """
     import uvloop
 

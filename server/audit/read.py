@@ -40,9 +40,11 @@ Line = dict[str, Any]
 
 @dataclass(frozen=True)
 class Query:
-    """A query of the audit log. `directory` is the server's data directory, and `committed` its commit index.
+    """A query of the audit log. `directory` is the server's data directory, and `committed` is the server's commit
+    index.
 
-    It selects the last `limit` matching entries, or all if 0. `actor`, `kind` and `name` match substrings.
+    The query selects the last `limit` matching entries. A `limit` of 0 selects all of them. The filters `actor`, `kind`
+    and `name` match substrings.
     """
 
     directory: str
@@ -170,7 +172,9 @@ def _damage(path: Path) -> str:
 
 
 def chained(lines: Iterable[Line], sign: Callable[[bytes], bytes], certificate_pem: str) -> Iterator[bytes]:
-    """Yield the lines as JSON, each with a hash that chains it to the previous line, and then a signed final line."""
+    """Yield the lines as JSON, each with a hash that chains it to the previous line. A signed final line
+    follows them.
+    """
     chain, count = "", 0
     for line in lines:
         chain, count = _next_chain(chain, line), count + 1

@@ -39,9 +39,10 @@ class Trail:
         self._directory, self._sign, self._wall = directory, sign, wall
 
     def retire(self, segment: Path) -> None:
-        """Archive a journal segment that the Raft log removes, or delete any other file.
+        """Move a segment file that the Raft log no longer needs into the archive. Any other kind of file is deleted.
 
-        It runs in the journal's thread, so it must be quick, and a failure to archive must not stop the server.
+        This runs in the thread that writes the Raft log, so it must be quick. If archiving fails, the error is logged
+        and the segment is deleted, because the failure must not stop the server.
         """
         if segment.name.startswith("journal-") and segment.name[8:].isdecimal():
             try:
@@ -95,7 +96,10 @@ def read_chain(directory: Path) -> list[dict[str, str]]:
 
 
 def next_link(link: str, about: dict[str, str]) -> str:
-    """Return the chain hash of the segment that `about` describes. `link` is the previous segment's chain hash."""
+    """Return a segment's hash in the hash chain.
+
+    `link` is the previous segment's hash in the chain. `about` has this segment's name, time and SHA-256.
+    """
     encoded = json.dumps([link, *(about[name] for name in ("segment", "at", "sha256"))])
     return hashlib.sha256(encoded.encode()).hexdigest()
 

@@ -224,9 +224,10 @@ class DumpReader:
         return name, self.for_the_log(name, key)
 
     def _token_key(self, key_id: str, sealed: str) -> list[tuple[str, str]]:
-        """Decrypt a key that encrypts ACL token secrets, and return a list with its row for the Raft log.
+        """Decrypt one of the dump's token keys (the keys that encrypt ACL token secrets).
 
-        The list is empty if the key was encrypted with another cluster's secret.
+        Return a list that holds the key's row, ready for the Raft log. The list is empty if the key cannot be
+        decrypted, because it was encrypted with another cluster's secret.
         """
         from rostra.server.ca.sealing import unseal
 
@@ -266,8 +267,9 @@ def _of_ca_config(config: dict[str, object]) -> list[str]:
 
 
 def _of_entry(entry: dict[str, object]) -> list[str]:
-    """Return a config entry's problems. The entry must already be normalized, because the code that reads it assumes
-    so.
+    """Return the validation errors of a config entry in the dump.
+
+    An entry that is not in normalized form is an error, because the code that reads stored entries assumes that form.
     """
     return [] if checked(entry) == entry else ["an entry is not as a server would have written it"]
 
@@ -289,7 +291,7 @@ def dry_restore(pieces: Iterable[bytes], level: int, keep: Collection[str] = ())
 
 
 def load_dump(pieces: Iterable[bytes], reader: DumpReader) -> Tables:
-    """Load a dump into empty tables, through a reader that the caller can inspect afterwards."""
+    """Load a dump into empty tables and return them. `reader` validates the dump, and can be inspected afterwards."""
     loader = Loader(Tables())
     for piece in pieces:
         for chunk in reader.feed(piece):

@@ -132,8 +132,9 @@ class Rebuild:
             raise Conflict(f"the cluster has a client named {name}: give the server another node name")
 
     def add_management_token(self, secret: str) -> None:
-        """Create a management token with this secret, unless it exists. Raises Conflict if another kind of token has
-        the secret.
+        """Create a management token with this secret, unless that token already exists.
+
+        Raises Conflict if the secret belongs to a token that is not a management token.
         """
         known = self.tables.tokens.get(self.tables.accessors.get(self._hash(secret), ""))
         if known is None:
@@ -160,8 +161,9 @@ class Rebuild:
         return secret
 
     def add_join_token(self, uses: int) -> bytes:
-        """Create a join token that admits `uses` servers. Return its secret, which `join_token` turns into the token's
-        text.
+        """Create a join token that admits up to `uses` servers, and return the token's raw secret.
+
+        The function `join_token` turns that secret into the token's text form.
         """
         secret = secrets.token_bytes(SECRET_BYTES)
         certificate, _ = join_authority(secret)
@@ -225,8 +227,10 @@ class Rebuild:
             raise Conflict(f"the snapshot's state refuses {command.kind}: {results[0][2]}")
 
     def _seal_secrets(self, directory: Path) -> None:
-        """Encrypt the mesh CA's secrets and the token keys with a new seal key, because Raft's files never hold them in
-        plain text.
+        """Encrypt the mesh CA's secrets and the keys that protect ACL token secrets, using a new key stored in
+        `directory`.
+
+        Raft's files must never hold these secrets in plain text.
         """
         sealer, tables = first_sealer(directory), self.tables
         for name, secret in list(tables.secrets.of_users().items()):

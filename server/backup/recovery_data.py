@@ -42,7 +42,10 @@ class RecoveryData:
     pieces: list[bytes] = field(default_factory=list)
 
     def open(self, key: RecoveryKey, dump: Iterable[bytes]) -> Tables:
-        """Decrypt and return the tables. Raises BadRequest unless `dump` is the one that was saved with them."""
+        """Decrypt the recovery data and return its tables.
+
+        Raises BadRequest if `dump` differs from the dump that the recovery data was saved with.
+        """
         plain = key.decrypt(b"".join(self.pieces))
         found, left = hashlib.sha256(), self.offset
         for piece in dump:
@@ -64,7 +67,8 @@ class RecoveryData:
 async def with_recovery_data(dump: Dump, private: Mapping[str, list[Any]]) -> Dump:
     """Return `dump` with the rows of `private` appended as encrypted recovery data.
 
-    `private` maps table names to rows. It must include the "recovery-key" table, whose public key is used to encrypt.
+    `private` maps table names to rows. It must include the "recovery-key" table, which holds the public key that
+    encrypts the recovery data.
     """
     from rostra.runtime.recovery_key import encrypt
 

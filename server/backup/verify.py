@@ -129,7 +129,9 @@ def save(path: Path, pieces: Iterable[bytes]) -> Saved:
 
 
 def changes(present: Tables, saved: Tables) -> list[Change]:
-    """Return, per table, how restoring `saved` over `present` would change it. Neither argument is usable
+    """Return the changes that a restore would make to each table.
+
+    `present` is the cluster's current state, and `saved` is the snapshot's state. Neither argument is usable
     afterwards.
     """
     before = {table.name: dict(table.rows) for table in _shown(present)}
@@ -138,7 +140,9 @@ def changes(present: Tables, saved: Tables) -> list[Change]:
 
 
 def _shown(tables: Tables) -> Iterator[Table[object, object]]:
-    """Yield the tables of named user objects, omitting the servers' bookkeeping."""
+    """Yield the tables that a restore preview shows: those of named user objects, without the servers' internal
+    tables.
+    """
     return (table for table in tables.all if table.make is not None and table.stays is not True)
 
 

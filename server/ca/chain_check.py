@@ -53,8 +53,9 @@ def verified_root(chain_pem: str, key_pem: str, trust_domain: str, now_ms: int, 
 def verified_cross(cross_pem: str, root: RootRow, key_pem: str, present: RootRow, now_ms: int) -> str:
     """Test a cross-signed certificate with trial handshakes, and return its PEM. Raises BadRequest.
 
-    With `cross_pem` in its chain, a leaf of the new `root` must be accepted by peers that trust only the `present`
-    root, only the new root, or both.
+    `root` is the new root, and `present` is the currently active root. A leaf of the new root presents `cross_pem` in
+    its chain. Three peers must accept that leaf: one that trusts only the active root, one that trusts only the new
+    root, and one that trusts both.
     """
     cross_pem = "".join(map(pem, _read(cross_pem)))
     for trusted in (present.cert_pem, root.cert_pem, present.cert_pem + root.cert_pem):

@@ -1,7 +1,8 @@
-"""Rotates the cluster CA, which certifies nodes, without downtime, and reports which nodes the rotation waits for.
+"""Rotates the cluster CA (the CA that issues node certificates) without downtime.
 
 An operator starts a rotation at any server. When all nodes trust the new CA, the leader makes it the issuer. When all
-nodes have a certificate from the new CA, the leader drops the previous CA. See `state/cluster_ca.py`.
+nodes have a certificate from the new CA, the leader drops the previous CA. This module also reports which nodes a
+rotation is waiting for. See `state/cluster_ca.py`.
 """
 
 from __future__ import annotations

@@ -157,7 +157,7 @@ def life_of(cert_pem: str) -> tuple[int, int]:
 
 
 def is_made_here(root: RootRow) -> bool:
-    """Return whether the servers generated this root, rather than an operator or a provider."""
+    """Return True if the servers generated this root, and False if it came from an operator or an external provider."""
     return ".rostra.ca." in x509.load_pem_x509_certificate(root.cert_pem.encode()).subject.rfc4514_string()
 
 

@@ -92,7 +92,11 @@ class _Outcome(NamedTuple):
     warnings: tuple[str, ...] = ()
 
     def response(self, args: CaChange) -> CaChanged | bool:
-        """Build the reply. Older agents do not send `with_warnings`, and expect only whether a rotation has begun."""
+        """Build the RPC reply, which says whether a rotation has begun and lists any warnings.
+
+        Older agents do not set `with_warnings` in the request. They get only a boolean that says whether a rotation has
+        begun.
+        """
         return (
             CaChanged(is_rotating=self.is_rotating, warnings=self.warnings)
             if args.get("with_warnings")
@@ -209,8 +213,10 @@ class MeshCa:
                 await self._adopt(ca, ca.config, await self._provider(ca), may_rotate=False)
 
     async def report_trust(self, peer: Peer, args: TrustReport, caller: Caller | None) -> Done:
-        """Write a node's report of the roots that it trusts to the Raft log, if the report has changed and a rotation
-        needs it.
+        """Handle a node's report of which mesh CA roots it trusts.
+
+        The report is written to the Raft log only during a rotation, and only if it differs from the node's stored
+        report.
         """
         if type(args["edition"]) is not int or len(args["holders"]) > HOLDERS_MAX:
             raise BadRequest(f"a report has an edition, and at most {HOLDERS_MAX} holders")
@@ -280,7 +286,10 @@ class MeshCa:
             await call_provider(check_named_by_api, files, fields["Address"])
 
     async def rotate(self, peer: Peer, args: CaChange, caller: Caller | None) -> CaChanged | bool:
-        """Perform a rotation step. "begin" starts no rotation if the provider's root is unchanged."""
+        """Perform the root rotation step that an operator requests: begin, pause, resume, rollback or finish.
+
+        If the provider's root is unchanged, "begin" only renews the intermediate.
+        """
         step, forced = text_in(args, "step", 16), self._forced(args)
         async with self._changing:
             ca = await self._to_change()
@@ -334,10 +343,10 @@ class MeshCa:
         *,
         may_rotate: bool = True,
     ) -> _Outcome:
-        """Get a new intermediate from the provider.
+        """Get a new intermediate certificate from the provider, and start using it or rotating to it.
 
-        If it chains to the active root, use it at once. Otherwise begin a rotation to its root, or raise Conflict if
-        `may_rotate` is false.
+        An intermediate that chains to the active root is used at once. An intermediate that chains to a different root
+        begins a rotation to that root. If `may_rotate` is false, Conflict is raised instead of beginning the rotation.
         """
         root, key_pem = await call_provider(self._intermediate, provider, config, ca.active.trust_domain, key_pem)
         now_ms, warnings = self._node.wall_ms(), warnings_of(config, root)
@@ -418,8 +427,9 @@ class MeshCa:
         return ca
 
     def _check_level(self, config: dict[str, object]) -> None:
-        """Raise Conflict if the configuration has a field that some server does not know yet, and would ignore as
-        leader.
+        """Raise Conflict if the CA configuration has a field that is too new for the cluster's feature level.
+
+        An older server would ignore that field if it became the leader.
         """
         for name in NEWER_FIELDS:
             if name in provider_config(config) and self._node.level.in_force < NEWER_FIELDS_SINCE:
@@ -446,7 +456,9 @@ def _logged(warnings: list[str]) -> tuple[str, ...]:
 
 
 def _keeps_root(config: dict[str, object], other: dict[str, object]) -> bool:
-    """Return whether the `other` configuration can be applied without asking a provider for a certificate."""
+    """Return whether the CA configuration can change from `config` to `other` without a new certificate from a
+    provider.
+    """
     old, new = settings_of(config), settings_of(other)
     has_same_key = old.key == new.key or new.provider == "external"
     return old.provider == new.provider and has_same_key and _is_same_vault(config, other)

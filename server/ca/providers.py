@@ -33,8 +33,9 @@ class Provider(Protocol):
         """Sign an intermediate. Return its chain up to the root, in PEM."""
 
     def cross_sign(self, root_pem: str, present: RootRow) -> str:
-        """Cross-sign `root_pem` under the `present` root. Return the certificate and any intermediates up to `present`,
-        in PEM.
+        """Cross-sign the new root `root_pem` with the CA of the currently active root, `present`.
+
+        Return the cross-signed certificate in PEM, followed by any intermediates between it and the active root.
         """
 
 
@@ -57,7 +58,10 @@ class BuiltIn:
 
 @dataclass(frozen=True)
 class External:
-    """An offline root: an operator has the CSR signed, and imports `chain_pem`."""
+    """The provider for a root whose key is kept offline.
+
+    An operator has the intermediate's CSR signed elsewhere, and imports the resulting chain as `chain_pem`.
+    """
 
     chain_pem: str = ""
 
@@ -96,8 +100,11 @@ def provider_of(
 def new_provider(
     config: dict[str, object], supplied: dict[str, str], trust_domain: str, now_ms: int, token_dirs: Sequence[str]
 ) -> Provider:
-    """Create the provider for a new configuration. A root is generated unless `supplied` has one or Vault already has
-    one.
+    """Create the provider for a new CA configuration. `supplied` has the secret fields that came with the
+    configuration.
+
+    The built-in provider generates a root unless the operator supplied one. The Vault provider generates a root on
+    first use, unless Vault already has one.
     """
     settings = settings_of(config)
     if settings.provider == "external":
@@ -116,7 +123,9 @@ def new_provider(
 
 
 async def call_provider(work: Callable[..., _T], *args: object) -> _T:
-    """Call `work` in a thread. Raises BadRequest after PROVIDER_S."""
+    """Run a blocking call to a CA provider in a thread. Raises BadRequest if it takes more than `PROVIDER_S`
+    seconds.
+    """
     try:
         async with asyncio.timeout(PROVIDER_S):
             return await asyncio.to_thread(work, *args)

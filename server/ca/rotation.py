@@ -70,9 +70,9 @@ class Life(NamedTuple):
 
 
 def lives(root: RootRow) -> list[Life]:
-    """Return the validity periods of the root and of its intermediate, if it has one.
+    """Return the validity period of the root, followed by that of its signing intermediate if there is one.
 
-    The intermediate counts as expired as soon as any intermediate in its chain expires.
+    The intermediate's period ends at the earliest expiry of all the intermediates in the chain.
     """
     found = [Life("root", root.not_before_ms, root.not_after_ms)]
     if chain := [life_of(cert_pem) for cert_pem in root.intermediates_pem]:
@@ -81,14 +81,19 @@ def lives(root: RootRow) -> list[Life]:
 
 
 def needs_intermediate(ca: Authority, now_ms: int) -> bool:
-    """Return whether the intermediate is due for renewal, and a new one would expire later."""
+    """Return whether the active root's intermediate is due for renewal.
+
+    An intermediate that lasts as long as the root is never due, because a new intermediate could not expire any later.
+    """
     last = lives(ca.active)[-1]
     return last.ends_ms < ca.active.not_after_ms and last.share_left(now_ms) < RENEWAL_SHARE
 
 
 def chain_of(ca: Authority) -> str:
-    """Return the PEM chain that follows a leaf: up to the active root, then cross-signed certificates for previous
-    roots.
+    """Return the PEM certificates that are sent after a leaf certificate.
+
+    The active root's intermediates come first. They are followed by the cross-signed certificates that link the active
+    root to previous roots.
     """
     formers = sorted(ca.formers.values(), key=lambda former: -former.since_ms)
     return "".join((*ca.active.intermediates_pem, *(former.cross_pem for former in formers)))
@@ -153,7 +158,10 @@ def configure(ca: Authority, config: dict[str, object], now_ms: int) -> Authorit
 
 
 def with_root(ca: Authority, root: RootRow, secrets: dict[str, str]) -> Authority:
-    """Add a root, or replace its intermediate. `secrets` replace all of that root's secrets."""
+    """Return the CA state with `root` added. If the CA already has that root, its intermediate is replaced.
+
+    `secrets` replace all stored secrets of that root.
+    """
     root = root._replace(active=not ca.roots or root.id == ca.active.id)
     others = _without(ca, {root.id})
     return replace(others, roots=others.roots | {root.id: root}, secrets=others.secrets | secrets)

@@ -64,7 +64,11 @@ class SealKeys:
         )
 
     async def sealer(self) -> Sealer:
-        """Generate a key, store it on a quorum, and return a function that seals with it. Raises NoLeader."""
+        """Generate an encryption key and store it on a quorum of servers. Return a function that encrypts secrets with
+        the key.
+
+        Raises NoLeader if too few servers have stored the key.
+        """
         key, raft = os.urandom(_KEY_BYTES), self._node.raft
         voting = voters(raft.members) if raft is not None else frozenset()
         has_it = {self._node.node_id, *await self.ask_others(SEAL_KEY_STORE, {"key": key})}
@@ -76,10 +80,10 @@ class SealKeys:
         return _sealer(key)
 
     async def opened(self, secrets: Iterable[tuple[str, str]]) -> dict[str, str]:
-        """Decrypt (name, stored text) pairs and return the secrets by name, omitting those whose key no reachable
-        server has.
+        """Decrypt secrets, given as (name, stored text) pairs, and return the plain secrets by name.
 
-        A secret that version 0.1 stored in plain text is returned as it is.
+        A secret is omitted if no reachable server has its key. A secret that version 0.1 stored in plain text is
+        returned unchanged.
         """
         found, lost = {}, set()
         for name, stored in secrets:

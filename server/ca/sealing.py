@@ -23,7 +23,9 @@ _NONCE_BYTES = 12
 
 
 def seal(secret: Secret, name: str, key_pem: str) -> str:
-    """Encrypt a key. `name` is authenticated with it, so that keys cannot be swapped."""
+    """Encrypt a private key with `secret`. The encryption also authenticates `name`, so that stored keys cannot be
+    swapped.
+    """
     nonce = os.urandom(_NONCE_BYTES)
     return base64.b64encode(nonce + _cipher(secret).encrypt(nonce, key_pem.encode(), name.encode())).decode()
 

@@ -29,7 +29,10 @@ def client_certificate_files(fields: Mapping[str, object]) -> dict[str, str]:
 
 
 def within_token_dirs(field: str, name: str, token_dirs: Sequence[str]) -> Path:
-    """Return the file's real path. Raises BadRequest if there are `token_dirs` and it is outside them."""
+    """Resolve the file `name` to its real path, and check that the path is inside one of `token_dirs`.
+
+    Raises BadRequest if the path is outside them. An empty `token_dirs` allows any path.
+    """
     path = Path(os.path.realpath(name))
     if token_dirs and not any(path.is_relative_to(os.path.realpath(one)) for one in token_dirs):
         raise BadRequest(f"{field}: {name} is outside this server's token_dirs ({', '.join(token_dirs)})")
@@ -37,10 +40,11 @@ def within_token_dirs(field: str, name: str, token_dirs: Sequence[str]) -> Path:
 
 
 def check_named_by_api(files: dict[str, str], address: str) -> None:
-    """Raise BadRequest if one of the files is outside `SECRET_DIRS`.
+    """Check the credential files that a CA configuration from the API names. Raises BadRequest for any outside
+    `SECRET_DIRS`.
 
-    Any file is allowed if Vault listens on a loopback `address` as root or as this server's user, because such a Vault
-    could read the file anyway.
+    The check is waived if Vault's `address` is a loopback address, and Vault runs as root or as this server's user.
+    Such a Vault could read the files anyway.
     """
     for field, name in files.items():
         path = PurePath(name)

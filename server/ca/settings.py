@@ -99,7 +99,10 @@ def read_config(given: object) -> tuple[Json, dict[str, str]]:
 
 
 def vault_credential(config: Json, supplied: dict[str, str]) -> str:
-    """Return the token, or the auth method's `Params` as JSON. Raises BadRequest if neither was handed over."""
+    """Return the credential for Vault: the token or, if an auth method is configured, its `Params` as JSON.
+
+    Raises BadRequest if the credential in `supplied` is missing or malformed.
+    """
     method = config["Config"].get("AuthMethod")
     if method is None:
         if "Token" not in supplied:
@@ -125,7 +128,7 @@ def is_unencrypted(config: Json) -> bool:
 
 
 def with_cluster_id(config: Json, cluster_id: str) -> Json:
-    """Return the configuration with this `cluster_id` in place of its own; "" removes it."""
+    """Return a copy of the configuration with its `cluster_id` field set. An empty `cluster_id` removes the field."""
     fields = {name: value for name, value in config.get("Config", {}).items() if name != "cluster_id"}
     if cluster_id:
         fields["cluster_id"] = cluster_id

@@ -39,7 +39,7 @@ class CaStatus(CaHealth):
 
 
 def status_of(ca: Authority, nodes: Nodes, opened: Container[str], now_ms: int) -> CaStatus:
-    """Return the CA's full status. `opened` has the names of the secrets that this server can unseal."""
+    """Return the mesh CA's full status. `opened` has the names of the CA secrets that this server can decrypt."""
     behind = list(stragglers(ca, nodes))
     shown = nsmallest(SHOWN_MAX, behind, key=lambda one: (one.why == CANNOT_SAY, one))  # a sort would hold the GIL
     if ca.rotation.next_id:

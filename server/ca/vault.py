@@ -36,9 +36,10 @@ GENERATE_S = 12.0
 
 @dataclass(frozen=True, repr=False)
 class Vault:
-    """The Vault provider. `credential` is the token or, with an `AuthMethod`, its `Params` as JSON.
+    """The CA provider that uses Vault. `credential` is the Vault token, or the `Params` of an `AuthMethod` as JSON.
 
-    If `create_for` is a trust domain, `sign` first mounts the engine and generates a root if they are missing.
+    `create_for` is a trust domain or "". If it is set, `sign` first creates whatever is missing in Vault: the PKI
+    mount, and a root for that trust domain.
     """
 
     config: ProviderConfig
@@ -109,8 +110,9 @@ class Vault:
 
     @contextmanager
     def _pki_client(self) -> Iterator[VaultClient]:
-        """Yield a Vault client for the namespace of `RootPKIPath`. With an auth method, log in first and revoke the
-        token after.
+        """Yield a Vault client for the namespace that holds the root's PKI mount.
+
+        If an auth method is configured, log in first, and revoke the resulting token when the block ends.
         """
         namespace = self.config.get("RootPKINamespace", "")
         if "AuthMethod" not in self.config:
@@ -174,7 +176,7 @@ def _needed_because(reason: str) -> Iterator[None]:
 
 
 def _certificates(data: dict[str, Any]) -> list[x509.Certificate]:
-    """Return the certificate in a response, followed by those of the CAs that came with it."""
+    """Return the certificate in a Vault response, followed by the response's CA certificates."""
     try:
         texts = [data["certificate"], data.get("issuing_ca", ""), *(data.get("ca_chain") or ())]
         return x509.load_pem_x509_certificates("\n".join(texts).encode())

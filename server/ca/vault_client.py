@@ -45,7 +45,7 @@ class VaultClient:
         return cls(address, tls, config.get("Namespace", ""), token)
 
     def within(self, namespace: str) -> VaultClient:
-        """Return a client for another namespace; "" keeps the present one."""
+        """Return a client for another Vault namespace. An empty `namespace` keeps this client's namespace."""
         return replace(self, namespace=namespace or self.namespace)
 
     def logged_in(self, path: str, body: Mapping[str, object]) -> VaultClient:

@@ -75,7 +75,10 @@ def params_problems(kind: str, params: Mapping[str, object]) -> Iterator[str]:
 
 
 def credential_files(kind: str, params: Mapping[str, object]) -> dict[_File, str]:
-    """Return the paths of the files that a login reads. A value that is given directly wins over its file."""
+    """Return the paths of the credential files that a Vault login reads.
+
+    A file is omitted if `params` already contains the value that the file would provide.
+    """
     paths = {one: params.get(one.param) or one.default for one in METHODS[kind].files if not params.get(one.field)}
     return {one: str(path) for one, path in paths.items() if path}
 

@@ -48,8 +48,9 @@ ROWS_AT_ONCE, SHOWN_MAX = 16, 1000
 
 
 def reset_index(directory: Path) -> int:
-    """Return the index in the reset file, with which an operator allows another ACL bootstrap, or 0 if there is
-    none.
+    """Return the index in the ACL bootstrap reset file, or 0 if the file is missing or invalid.
+
+    An operator writes this file to allow another ACL bootstrap.
     """
     try:
         return int(read_text(str(directory / RESET_FILE), 1024))
@@ -58,7 +59,9 @@ def reset_index(directory: Path) -> int:
 
 
 def _may_explain(can: Authorizer, tables: Tables, args: Arguments) -> bool:
-    """Require acl:read, except to explain the caller's own token."""
+    """Require acl:read to explain another token's permissions. Explaining the caller's own token needs no
+    permission.
+    """
     return not args.get("accessor") or can.acl_read()
 
 

@@ -119,7 +119,11 @@ class Connections:
         return {"hosts": hosts, "hides": hides}
 
     async def _services_by_host(self, can: Authorizer, only: str, ends: bool) -> tuple[dict[str, set[str]], bool]:
-        """Return the services with a sidecar that the caller may query, by node, and whether ACLs hide any others."""
+        """Return (the names of the services with a sidecar on each node, whether ACLs hid any service).
+
+        The caller needs service:write on a service to close its connections (`ends`), and service:read to list them. A
+        non-empty `only` restricts the result to that node.
+        """
         if only and not can.node_read(only):
             raise Denied(f"{DENIED}: this needs node:read on {only}")
         tables, found, hides = self._node.tables, dict[str, set[str]](), False

@@ -61,7 +61,11 @@ class _Merged:
         self._may_see = lru_cache(4096)(partial(may_see, self.can))
 
     async def take(self, reply: FlowBlocks, host: str = "", skew_ms: int = 0) -> None:
-        """Merge the response of `host`, or of a server if `host` is "". Raises ValueError, TypeError and KeyError."""
+        """Merge one response into the result. `host` names the responding agent's node, and is "" if another server
+        responded.
+
+        Raises ValueError, TypeError or KeyError if the response is malformed.
+        """
         tallies, question = self.tallies, self.question
         node = host if "node" in question.by and self.can.node_read(host) else ""
         unit_ms = 1 if question.is_live else question.span_s * 1000
@@ -85,7 +89,10 @@ class _Merged:
                     tallies[flow] = tally
 
     async def packed(self) -> FlowBlocks:
-        """Move the merged rows into packed blocks, yielding to the event loop after each block."""
+        """Encode the merged flows as the blocks of an RPC reply, removing them from this object.
+
+        Yields to the event loop after each block.
+        """
         blocks, room = [], _ANSWER_BYTES_MAX
         for block in blocks_of(self.tallies.popitem() for _ in range(len(self.tallies))):
             room -= len(block)
@@ -155,7 +162,10 @@ class Flows:
             self._waiting -= 1
 
     async def _hosts_of_the_mesh(self, can: Authorizer, question: FlowQuery) -> tuple[set[str], bool]:
-        """Return the nodes with proxies of services that the caller may read, and whether it may read any service."""
+        """Return (the nodes to query for flows, whether the caller may read any service).
+
+        The nodes are those that run a proxy of a service that the caller may read.
+        """
         tables, found, sees_any = self._node.store.tables, set[str](), can.service_read("")
         # Only a destination's hosts know the authorization decisions about it.
         only = question.destination.lower() if question.only_denied or "decision" in question.by else ""

@@ -206,7 +206,10 @@ class Providers:
         raise LoginRejected("no known key successfully validated the token signature")
 
     def _keys(self, settings: Settings, key_id: str, deadline: float, *, refetch: bool = False) -> list[Any]:
-        """Return the keys with this ID, or all keys if none has it."""
+        """Return the identity provider's public keys that match `key_id`, or all of its keys if none matches.
+
+        If the auth method has static keys, all of those are returned instead.
+        """
         import jwt
 
         if settings.keys:

@@ -131,9 +131,9 @@ class Joining:
         return Joined(**certificate, servers=self._servers(), token=token, role=role, datacenter=self._node.datacenter)
 
     async def refusal(self, peer: Peer) -> str:
-        """Return why the node would be refused now, or "". This is a dry run that does not use up the join token.
+        """Return the reason why the node would be refused if it joined now, or "" if it would be admitted.
 
-        Raises BadRequest.
+        This is a dry run that does not use up the join token. Raises BadRequest.
         """
         if not peer.join_token:
             return await self._enrolment.refusal(peer)
@@ -148,7 +148,11 @@ class Joining:
         return problem
 
     async def _token_of(self, peer: Peer) -> tuple[str, str]:
-        """Create an ACL token for the node's agent. Return (secret, ""), or ("", why there is none)."""
+        """Create an ACL token for a joining node's agent, and return (the token's secret, "").
+
+        If the node's name is not valid for a node identity, return ("", an explanation). If ACLs are disabled, return
+        ("", "").
+        """
         if not self._has_acls:
             return "", ""
         name = peer.name.lower()  # node rules are case-insensitive

@@ -209,11 +209,10 @@ class Logins:
         return found
 
     async def _claims(self, method: MethodRow, ask: Callable[..., T], *args: object) -> T:
-        """Call `ask(*args, deadline)` in a thread and return its result. Raises Denied if the provider fails or rejects
-        the login.
+        """Run the blocking identity provider call `ask(*args, deadline)` in a thread, and return its result.
 
-        One auth method may use only half of the threads, so that an unresponsive provider does not delay other auth
-        methods.
+        Raises Denied if the provider fails or rejects the login. One auth method may use only half of the threads, so
+        that an unresponsive provider does not delay other auth methods.
         """
         deadline = time.monotonic() + PROVIDER_S
         turns = self._turns.setdefault(method.name, asyncio.Semaphore(THREADS // 2))
@@ -344,8 +343,10 @@ def _top_level_name(claim: str) -> str:
 
 
 def _fits(row: BindingRow, mapped_claims: MappedClaims, unknown: Paths) -> bool:
-    """Return whether a binding rule's selector matches the claims. An invalid selector, or one that needs an `unknown`
-    claim, does not.
+    """Return whether a binding rule's selector matches the claims.
+
+    An invalid selector never matches. Neither does a selector that depends on a claim that the provider failed to
+    deliver; `unknown` lists those claims.
     """
     try:
         return not row.selector or compiled(row.selector, SELECTED, unknown)(mapped_claims)

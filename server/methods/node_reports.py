@@ -13,7 +13,9 @@ Row = TypeVar("Row")
 
 
 class LatestReports(Generic[Row]):
-    """The latest rows of each node. A report expires after `kept_s`; times are monotonic seconds."""
+    """The rows of each node's latest report. A report expires after `kept_s` seconds. Times come from a monotonic
+    clock.
+    """
 
     def __init__(self, rows_max: int, kept_s: float) -> None:
         self._rows_max, self._kept_s = rows_max, kept_s

@@ -109,7 +109,10 @@ class RaftMethods:
 
 
 def _checked_selector(args: ServerSelector) -> dict[str, str]:
-    """Validate a selector, and drop its empty values. Raises BadRequest."""
+    """Validate the ID, name or address by which a request selects a server, and return the non-empty ones.
+
+    Raises BadRequest.
+    """
     if not set(args) <= {"id", "name", "address"}:
         raise BadRequest("a server is named by id, name or address")
     return {key: text_in(args, key, 300) for key, value in args.items() if value != ""}

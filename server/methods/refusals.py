@@ -21,8 +21,9 @@ class Refusals(LatestReports[Row]):
         super().__init__(ROWS_MAX, KEPT_S)
 
     def listed(self, can: Authorizer, service: str, now: float) -> list[tuple[str, str, str, str]]:
-        """Return the current refusals that the caller may read, each preceded by its node's name. `service` may be ""
-        for all.
+        """Return the refused service registrations that the caller may read. Each row begins with the name of its node.
+
+        A non-empty `service` restricts the result to that service.
         """
         wanted = ((node, *row) for node, row in self.current(now) if service.lower() in ("", row[1].lower()))
         return list(islice((row for row in wanted if can.node_read(row[0]) and can.service_read(row[2])), LISTED_MAX))

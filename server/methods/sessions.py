@@ -35,7 +35,7 @@ def _session_write(can: Authorizer, tables: Tables, args: Arguments) -> bool:
 
 
 def _lock_read(can: Authorizer, tables: Tables, args: Arguments) -> bool:
-    """Require permission to read the key and the session that holds it."""
+    """Require read permission on both the KV key and the session that holds the key's lock."""
     key = text_in(args, "key", NAME_CHARS_MAX)
     row = tables.kv.get(key)
     session = tables.sessions.get(row.session) if row is not None else None

@@ -48,9 +48,10 @@ def _acl_write(can: Authorizer, tables: Tables, args: Arguments) -> bool:
 
 
 def _is_exported(can: Authorizer, tables: Tables, args: Arguments) -> bool:
-    """Require mesh:write, unless the telemetry config entry enables the requested export (logs or traces).
+    """Authorize a request to stream this server's logs or traces for export.
 
-    In that case no token is needed, because whoever wrote the entry has authorized the export.
+    No token is needed if the telemetry config entry enables that export, because the entry's author has authorized it.
+    Otherwise the caller needs mesh:write.
     """
     entry = find_entry(tables, OF_ALL) or {}
     return can.mesh_write() or bool(entry.get("Logs" if args.get("level") else "Tracing", {}).get("Enabled"))

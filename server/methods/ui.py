@@ -140,8 +140,10 @@ class UiSummaries:
         return found
 
     async def certificate(self, peer: Peer, args: NodeName, caller: Caller | None) -> int:
-        """Return when a node's certificate expires, in ms since 1970. Servers do not store that, so this connects to
-        the node.
+        """Return when a node's certificate expires, in ms since 1970.
+
+        Servers do not store the expiry, so this method connects to the node and reads the certificate that the node
+        presents.
         """
         if not isinstance(name := args.get("node"), str):
             raise BadRequest("the name of a node is missing")

@@ -137,8 +137,9 @@ class TokenAuthorizers:
         return row
 
     def accessor(self, caller: Caller) -> str:
-        """Return the AccessorID of the caller's token from the cache, or "". Call this right after resolving
-        the token.
+        """Return the AccessorID of the caller's token, or "" if the token is not in the cache.
+
+        Call this right after resolving the token, while it is still cached.
         """
         known = self._known.get(caller.token)
         return known[2] if known is not None else ""

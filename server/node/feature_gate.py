@@ -130,8 +130,11 @@ class ClusterLevel:
         )
 
     def describe(self) -> Features:
-        """Return {level, wanted, servers, features: [{name, level, in_force, reason}]} for the features added after
+        """Return the cluster's feature level, each server's level, and the availability of each feature added after
         0.1.0.
+
+        `wanted` in the result is the highest level that this server supports. An unavailable feature comes with the
+        reason.
         """
         in_force = self.in_force
         features: list[Feature] = [

@@ -207,8 +207,10 @@ class Forwarder:
                     await self._leader_changed.wait()
 
     async def _while_leader(self, call: asyncio.Future[T], deadline: float) -> T:
-        """Await a call to the leader. Raises NoLeader at the deadline or on a leader change: the old leader may never
-        respond.
+        """Await the reply to a call that was sent to the leader.
+
+        Raises NoLeader at the deadline. Also raises NoLeader as soon as the leader changes, because the old leader may
+        never respond.
         """
         node = self._node
         leader_id = node.leader_id
@@ -231,7 +233,10 @@ class Forwarder:
     # -- writes, which share one task because they are the fast path ------------------------------------------
 
     def hold(self, write: Write) -> None:
-        """Call `write.retry` periodically and on each leader change. Raises RostraError if the server is stopping."""
+        """Add `write` to the waiting writes, which are retried periodically and on each leader change.
+
+        Raises RostraError if the server is stopping.
+        """
         if self._retry_task is None or self._retry_task.done():
             self._retry_task = self._spawn(self._retry_periodically())
         self._waiting[write] = None
@@ -363,7 +368,11 @@ class Write:
             self.set_exception(Timeout(UNKNOWN) if may_be_applied else error)
 
     def _wait(self, reason: str) -> None:
-        """Wait for a leader, or fail with `reason` if the deadline has passed."""
+        """Queue the write for a retry. If its deadline has passed, fail the write instead.
+
+        The error is Timeout if an earlier attempt may have been applied. Otherwise it is NoLeader, with `reason` as the
+        message.
+        """
         node = self._node
         if node.clock() < self.deadline:
             try:

@@ -63,7 +63,10 @@ def check_lockout(command: Command[object], accessor: str, tables: Tables, datac
 
 
 def _tables_after(command: Command[object], tables: Tables) -> Tables:
-    """Return a stand-in for the tokens, roles and policies as the command would leave them. It supports only `get`."""
+    """Return a preview of the token, role and policy tables as they would be after the command.
+
+    The preview's tables support only `get`.
+    """
     changed: dict[str, dict[str, object]] = {"tokens": {}, "roles": {}, "policies": {}}
     # `apply` refuses changes to global-management itself. A DeleteToken that gets here spares the caller's token.
     match command:

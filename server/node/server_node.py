@@ -185,7 +185,8 @@ class ServerNode:
     def capture(self) -> Iterator[bytes | None]:
         """Yield the chunks of a Raft snapshot (`state/snapshot.py`).
 
-        While this yields None, the state is still being copied, and the Raft log must not apply any entry.
+        The iterator first yields None for as long as it is copying the state. No Raft entry may be applied during that
+        time.
         """
         return self.store.capture()
 
@@ -310,7 +311,9 @@ class ServerNode:
     def refused(
         self, caller: Caller | None, can: Authorizer, allowed: Callable[[Authorizer], bool], asked: str
     ) -> Denied:
-        """Return the Denied error that names the permission that the caller lacks; see `refusal`."""
+        """Return a Denied error whose message names the permission that the caller lacks. `refusal` builds the
+        message.
+        """
         return Denied(refusal(self.who(caller), can, allowed, asked))
 
     def who(self, caller: Caller | None) -> str:
@@ -371,9 +374,10 @@ class ServerNode:
         source: str,
         caller: Caller | None,
     ) -> None:
-        """Validate and authorize a command on the leader, and append it to the Raft log. `outcome` gets the result.
+        """Validate and authorize a command on the leader, and append the command to the Raft log.
 
-        Raises NoLeader, or the reason why the command is refused.
+        The command's result is delivered to `outcome`. Raises NoLeader if this server is not the leader. Any other
+        error means that the command was refused.
         """
         raft, store = self.raft, self.store
         if raft is None or not raft.is_leader or not (store.cluster_id or kind == "cluster.bootstrap"):
@@ -405,9 +409,10 @@ class ServerNode:
         store.expect(entry, cluster_id, origin, at_ms, actor, kind, command)
 
     def is_lock_delayed(self, key: str) -> bool:
-        """Return whether a key is still in the lock-delay of the session that held it.
+        """Return whether a KV key is still in the lock-delay of the session that last held its lock.
 
-        Raises NoLeader just after an election, when the end of that session may not be applied yet.
+        Raises NoLeader just after an election, because the new leader may not yet have applied the invalidation of that
+        session.
         """
         if not self._running().is_established:
             raise NoLeader

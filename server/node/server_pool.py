@@ -40,7 +40,8 @@ PING_TIMEOUT_S = 1.5
 async def dial(
     host: str, port: int, context: ssl.SSLContext, greeting: bytes, *, key_hash: str | None, timeout_s: float = DIAL_S
 ) -> tuple[FrameConnection, dict[str, object], str]:
-    """Connect and exchange hellos. Return the connection, the peer's hello and its key hash.
+    """Connect to a peer and exchange hello messages. Return (the connection, the peer's hello, the hash of the peer's
+    key).
 
     Raises BadRequest, and the same errors as `ask`.
     """
@@ -124,7 +125,9 @@ class Peers:
         self._hearsay: dict[str, tuple[str, int]] = {}  # addresses that other servers reported
 
     def follow(self, members: Iterable[Member]) -> None:
-        """Keep a client to each of the other members, and close all other clients."""
+        """Keep an RPC client connected to every other server in `members`. Close the clients of servers that are not
+        listed.
+        """
         self._members = {m.id: m for m in members if m.id != self._me}
         for server_id in [i for i in self._tasks if i not in self._members]:
             self._tasks.pop(server_id).cancel()

@@ -32,8 +32,9 @@ class Spans:
             self.waiting[hash(entry)] = traceparent, kind, time.time_ns(), time.monotonic_ns()
 
     def applied(self, entries: Sequence[bytes], began_ns: int) -> None:
-        """Send the timings of the traced writes among `entries` to the listeners. Each gets the whole batch's apply
-        duration.
+        """Send the timings of the traced writes among `entries` to the listeners.
+
+        The apply duration that is reported for each write is that of the whole batch.
         """
         apply_ns = time.monotonic_ns() - began_ns
         for *told, proposed_ns in filter(None, (self.waiting.pop(hash(entry), None) for entry in entries)):

@@ -1,8 +1,9 @@
-"""Throttles the initial results of watches and large reads, so that they wait when the server is overloaded.
+"""Throttles the sending of watches' initial results and of large reads, so that both wait when the server is
+overloaded.
 
-Encoding and sending these responses gets a fixed time budget in each event loop iteration, so it never delays pings,
-writes, or updates to existing watches. Within the budget the oldest request goes first, and short responses have their
-own queue.
+Encoding and sending these responses gets a fixed time budget in each event loop iteration. They therefore never delay
+pings, writes, or updates to existing watches. Within the budget the oldest request goes first, and short responses have
+their own queue.
 
 Two caches avoid repeated work. A row is encoded once for all agents that request it at about the same time. An agent
 that resumes a watch sends fingerprints of the rows it already has (an `Offer`), and identical offers are compared with
@@ -61,8 +62,9 @@ class WorkQueue:
         return len(self._waiting)
 
     async def turn(self, ticket: int) -> None:
-        """Wait until the calling task may run its next slice of work. Lower `ticket` numbers go first; tasks must not
-        share one.
+        """Wait until the calling task may run its next slice of work.
+
+        The task with the lowest `ticket` number goes first. Two tasks must not use the same number.
         """
         is_next = not self._waiting or ticket < self._waiting[0][0]
         while True:
@@ -212,10 +214,12 @@ class Answers:
         return bool(flags & DONE)
 
     def _cached_chunks(self, answer: Answer, marks: bytes) -> Iterator[tuple[int, bytes]]:
-        """Yield the same chunks as `_chunks`, but cache a small response for other agents that send the same `marks`.
+        """Yield the same chunks as `_chunks`, but cache the response if it is small.
 
-        When a server fails, its agents all resume their watches at another server, with identical row fingerprints.
-        Without the cache, N agents that each watch N nodes would cost N² row comparisons.
+        `marks` are the fingerprints of the rows that the agent already has. Other agents that send the same
+        fingerprints get the cached response. This matters when a server fails, because its agents all resume their
+        watches at another server with identical fingerprints. Without the cache, N agents that each watch N nodes would
+        cost N² row comparisons.
         """
         key, chunks = (answer.edition, marks), self._chunks(answer)
         made: list[tuple[int, bytes]] = []
@@ -231,7 +235,10 @@ class Answers:
         yield from self._compared[key]
 
     def _chunks(self, answer: Answer) -> Iterator[tuple[int, bytes]]:
-        """Yield (flags, chunk) after each slice of work. The chunk is empty if there is nothing to send yet."""
+        """Encode a response in small steps, and yield (flags, chunk) after each step.
+
+        The chunk is empty if there is nothing to send yet.
+        """
         marks = answer.offer.marks if answer.offer is not None else b""
         unmatched: dict[bytes, int] = {}
         for place, at in enumerate(range(0, len(marks), MARK_BYTES)):

@@ -49,7 +49,10 @@ _PERMISSIONS_HASH = watch_key_hash(PERMISSIONS_KEY)
 
 
 def hashes_of(watch_keys: Iterable[str]) -> tuple[int, ...]:
-    """Return the hashes of a result's watch keys, plus that of the key that every ACL change invalidates."""
+    """Return the hashes of the watch keys that a query's result depends on.
+
+    The hash of one extra watch key is appended. Every ACL change invalidates that key.
+    """
     return (*map(watch_key_hash, watch_keys), _PERMISSIONS_HASH)
 
 
@@ -120,8 +123,9 @@ class SharedWatch:
     # -- invalidation -----------------------------------------------------------------------------------------
 
     def invalidate(self, key: object, index: int) -> None:
-        """Schedule a refresh, because the command at `index` may have changed the row `key`, or any row if `key` is
-        None.
+        """Schedule a refresh of the watch, because the command at `index` may have changed its result.
+
+        `key` identifies the row that may have changed. None means that any row may have changed.
         """
         self._invalidated_index = index
         if key is None:
@@ -153,7 +157,10 @@ class SharedWatch:
             self._unsubscribe(subscriber)
 
     async def permissions_changed(self) -> None:
-        """End the streams whose permissions have changed, so that their agents subscribe again or are refused."""
+        """End the streams of subscribers whose ACL permissions have changed.
+
+        Their agents then subscribe again, and are authorized with the new permissions.
+        """
         for at, subscriber in enumerate([s for s in self.subscribers if s.caller is not None]):
             if at % SLICE_SUBSCRIBERS == 0:
                 await self._hub.turns.wait_turn()
@@ -502,10 +509,10 @@ class Watches:
         caller: Caller | None = None,
         offer: Offer | None = None,
     ) -> None:
-        """Stream the rows of a query that the caller may see, and then their changes.
+        """Stream the rows of a query that the caller may see, and then stream the changes to those rows.
 
-        The stream ends if the caller's permissions change or, with `once`, after the initial result. With `offer`, the
-        initial result omits the rows that the agent already has.
+        The stream ends if the caller's permissions change. If `once` is true, the stream ends after the initial result.
+        `offer` has fingerprints of the rows that the agent already has, and the initial result omits those rows.
         """
         watch = self._by_query.get(query)
         if watch is None:
@@ -585,8 +592,9 @@ class Watches:
                 await watch.permissions_changed()
 
     def end_streams(self) -> None:
-        """End all watch streams, so that agents subscribe again and get a new index even if no row differs. One-time
-        reads continue.
+        """End all watch streams, so that agents subscribe again and get a new index even if no row has changed.
+
+        The streams of one-time reads stay open.
         """
         for watch in list(self._by_query.values()):
             watch.end_streams()

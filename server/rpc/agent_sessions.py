@@ -49,14 +49,19 @@ class Agents:
                     self.sessions[peer.name, peer.key_hash] = other
 
     def heard(self) -> Iterator[tuple[str, str]]:
-        """Yield (name, key hash) for each agent that has sent something within FRESH_S.
+        """Yield (node name, key hash) for each agent that has sent something in the last `FRESH_S` seconds.
 
-        An open connection alone is not enough, because connections stay open during a network partition.
+        An open connection does not prove that an agent is alive, because connections stay open during a network
+        partition.
         """
         return (node for node, _ in self.ages())
 
     def ages(self) -> Iterator[tuple[tuple[str, str], float]]:
-        """Yield each recently heard agent with the seconds since it was heard. The caller may await between items."""
+        """Yield ((node name, key hash), seconds since its last message) for each agent that has recently sent a
+        message.
+
+        The caller may await between items.
+        """
         for node in list(self.sessions):
             served = self.sessions.get(node)
             if served is not None and (age_s := self._now() - served.connection.heard_at) <= FRESH_S:
@@ -91,7 +96,10 @@ class Agents:
                 served.connection.abort("the node's name belongs to another key")
 
     def close_all_displaced(self, members: Mapping[str, MemberRow]) -> None:
-        """Call `close_displaced` for all connected names, after the whole state was replaced."""
+        """Close every agent connection whose node name belongs to a different key in `members`.
+
+        Call this after a snapshot has replaced the whole state.
+        """
         for name in list(self._of):
             row = members.get(name)
             if row is not None:

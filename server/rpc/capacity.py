@@ -1,8 +1,8 @@
 """Warns when a server nears one of its resource limits: in the process log, in metrics and in `rostra doctor`.
 
-The endpoint has `Capacity` sample the usage every LOOK_S seconds, and the pure function `bounds_of` expresses it as a
-fraction of each limit. When a fraction reaches NEAR, a warning says what would happen at the limit and how to avoid
-that.
+The limits cover open files, memory, CPU, the number of nodes, and watches per agent. Usage is sampled every `LOOK_S`
+seconds, and `bounds_of` expresses it as a fraction of each limit. When a fraction reaches the threshold `NEAR`, a
+warning says what would happen at the limit and how to avoid that.
 """
 
 from __future__ import annotations
@@ -117,8 +117,9 @@ class Capacity:
 
 
 def _memory_bytes() -> tuple[int, int]:
-    """Return this process's resident memory and its limit: the machine's memory, or a cgroup's limit if that is
-    lower.
+    """Return (this process's resident memory, its memory limit) in bytes.
+
+    The limit is the machine's physical memory or the cgroup's limit, whichever is lower.
     """
     page = os.sysconf("SC_PAGE_SIZE")
     used, most = 0, os.sysconf("SC_PHYS_PAGES") * page

@@ -317,10 +317,10 @@ class Dispatcher:
         fail: Callable[[RostraError], None],
         work: Callable[[], Awaitable[object]],
     ) -> None:
-        """Run `work`, and pass its result to `reply` or its error to `fail`.
+        """Await `work()`, and pass its result to `reply` or its error to `fail`.
 
-        `work` is a function rather than a coroutine, which would never be awaited if a stopping server did not start
-        this task.
+        `work` is a function rather than a coroutine object, because a stopping server may never start this task. A
+        coroutine object would then be left unawaited.
         """
         try:
             reply(await work())

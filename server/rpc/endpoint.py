@@ -162,10 +162,10 @@ class Endpoint:
         return len(self._connections)
 
     def drop_removed_servers(self) -> None:
-        """Stop serving the servers that are no longer in the Raft configuration, and close their connections after
-        FAREWELL_S.
+        """Stop serving the servers that are no longer in the Raft configuration.
 
-        The delay lets pending responses through, because a server may have requested its own removal.
+        Their connections are closed after `FAREWELL_S` seconds. The delay lets pending responses through, because a
+        server may have requested its own removal and still be waiting for the reply.
         """
         for connection, peer in self._connections.items():
             if peer.role == "server" and self._server_key(peer.key_hash) is None:

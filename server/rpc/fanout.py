@@ -62,8 +62,10 @@ class Hosts:
         self._numbers = itertools.count(secrets.randbits(48))  # a response may be meant for another server process
 
     async def hold(self, peer: Peer, args: NoArguments, caller: Caller | None, stream: ServedBytes) -> None:
-        """Register an agent's query stream, and keep it open until the agent disconnects. `ask` sends [number, *query]
-        on it.
+        """Register the stream on which this server sends queries to an agent, and keep it open until the agent
+        disconnects.
+
+        `ask` sends each query on that stream as [query number, *query].
         """
         own = self.streams[peer.name] = peer, stream
         try:
@@ -77,7 +79,11 @@ class Hosts:
             awaited.set_result(answer)
 
     async def each(self, names: Iterable[str], ask: Callable[[str], Awaitable[None]]) -> None:
-        """Call `ask(name)` for each of the named hosts that is connected here, a few at a time, for at most HOSTS_S."""
+        """Call `ask(name)` for each host in `names` whose agent is connected to this server.
+
+        A limited number of calls run concurrently. Calls that have not finished after a total of `HOSTS_S` seconds are
+        abandoned.
+        """
         left = [name for name in names if name in self.streams]
 
         async def work() -> None:

@@ -54,10 +54,10 @@ def has_hung_up(accepted: socket.socket) -> bool:
 
 
 def socket_path(directory: Path) -> Path:
-    """Return the path for the server's Unix socket.
+    """Return the path for the server's Unix socket, which is normally in the data directory.
 
-    It is in the data directory, unless that would come too close to the kernel's limit of 107 bytes. In that case it is
-    in a new temporary directory.
+    The kernel limits a socket's path to 107 bytes. If the normal path would come close to that length, the socket is
+    placed in a new temporary directory instead.
     """
     path = (directory / "server" / "core.sock").absolute()
     if len(os.fsencode(path)) <= 100:

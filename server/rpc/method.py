@@ -33,7 +33,10 @@ class MethodHandler:
 def handle(
     method: Method[Request, Reply], run: Callable[[Peer, Request, Caller | None], Awaitable[Reply]], may: Authorize
 ) -> tuple[str, MethodHandler]:
-    """Return an entry for `method_table`. mypy checks the signature of `run` against the method's declaration."""
+    """Pair an RPC method with its handler `run` and its authorization check `may`, as an entry for `method_table`.
+
+    mypy checks the signature of `run` against the method's declaration.
+    """
     return method, MethodHandler(run, may)
 
 
@@ -47,7 +50,7 @@ def handle_stream(
 
 
 def method_table(*entries: tuple[str, MethodHandler]) -> dict[str, MethodHandler]:
-    """Index handlers by wire name. `server/run.py` merges all tables for the endpoint."""
+    """Build a table that maps RPC method names to their handlers. `server/run.py` merges all such tables."""
     return dict(entries)
 
 
@@ -85,7 +88,9 @@ def operator_write(can: Authorizer, tables: Tables, args: Arguments) -> bool:
 
 
 def text_in(args: Arguments, name: str, chars_max: int) -> str:
-    """Return a required, non-empty string argument. Raises BadRequest, or KeyError if it is missing."""
+    """Return a required, non-empty string argument. Raises KeyError if it is missing, and BadRequest if it is
+    invalid.
+    """
     value = args[name]
     if type(value) is not str or not value:
         raise BadRequest(f"{name} must be a string")

@@ -9,7 +9,10 @@ from rostra.wire.rpc import Served
 
 
 class Proposed:
-    """The outcome of a write that another server forwarded. That server gets the raw result tuple and unwraps it."""
+    """Sends the result of a forwarded write back to the server that forwarded it.
+
+    The reply is the state machine's raw result tuple, which the forwarding server unwraps.
+    """
 
     __slots__ = ("_request_id", "_served")
 
