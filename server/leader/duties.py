@@ -53,7 +53,7 @@ class IndexHistory:
             self._notes.append((now, index))
 
     def before(self, then: float) -> int:
-        """Return the highest index known to have been reached before a time, or 0."""
+        """Return the highest sampled index from before the monotonic time `then`, or 0 if no sample is that old."""
         while self._notes and self._notes[0][0] < then:
             self._index = self._notes.popleft()[1]
         return self._index
@@ -169,7 +169,9 @@ class LeaderDuties:
             await self._node.own_write(UpdateCoordinates(coordinates=part), hold_s=2)
 
     async def _forget_deletions(self, below: int) -> None:
-        """Reap the tombstones older than an index, in entries small enough to apply quickly."""
+        """Reap the tombstones whose index is less than `below`. The work is split into small Raft entries, so that each
+        applies quickly.
+        """
         store = self._node.store
         # The first release reaps tables other than KV in a different order, so its state would diverge permanently.
         floors = ("kv",) if self._node.level.in_force == FIRST_LEVEL else tuple(store.tables.deletions)

@@ -93,8 +93,11 @@ class _Suspect:
 
 
 class FailureDetector:
-    """One leader's failure detector. The cost of `plan` and `look` is limited by the constants above and by the slice
-    size, not by the size of the fleet.
+    """The leader's failure detector, which tracks when each node was last heard from and schedules probes of silent
+    nodes.
+
+    The cost of one call does not grow with the cluster: `plan` limits the probe rate, and `look` gets the members in
+    batches.
     """
 
     def __init__(self) -> None:
@@ -159,7 +162,7 @@ class FailureDetector:
             known.pop(node, None)
 
     def keep_only(self, members: Sequence[MemberRow]) -> None:
-        """Forget the nodes that are not in `members`, but only once many such nodes have accumulated."""
+        """Forget the nodes that are not in `members`. Do nothing until many such nodes have accumulated."""
         if len(self.heard_at) + len(self._expected) > 3 * len(members) + 64:
             for node in (self.heard_at.keys() | self._expected.keys()) - {(m.name, m.key_hash) for m in members}:
                 self.forget(node)
@@ -177,8 +180,9 @@ class FailureDetector:
     # -- what follows -----------------------------------------------------------------------------------------
 
     def look(self, members: Iterable[MemberRow], fleet: int, now: float) -> int:
-        """Update which of these members are suspect, and return how many are alive. `fleet` is the total number of
-        members.
+        """Mark the silent nodes among `members` as suspects, and clear the suspicion of the others.
+
+        Return how many of `members` have the status "alive". `fleet` is the total number of members in the cluster.
         """
         self._respite_s = respite_s(fleet)
         alive, lately, heard_at = 0, now - SILENT_S - self._respite_s, self.heard_at

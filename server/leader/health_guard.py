@@ -1,8 +1,9 @@
-"""The timer of the health guard, which keeps some instances in results when too many of a service fail at once.
+"""The timer that expires old instance failures for the health guard.
 
-The guard (`state/health_guard.py`) counts the instance failures (*losses*) within a time window. When losses become
-older than the window, the leader appends a command to the Raft log that expires them. Every server records when it
-first saw each loss, so a change of leader does not delay the expiry.
+When too many instances of a service fail at once, the health guard (`state/health_guard.py`) keeps some of them in
+query results. To detect this, it counts the instance failures (*losses*) within a time window. When losses become older
+than the window, the leader appends a command to the Raft log that expires them. Every server records when it first saw
+each loss, so a change of leader does not delay the expiry.
 """
 
 from __future__ import annotations
@@ -33,8 +34,9 @@ class Ages:
         self._newest = self._over = 0
 
     def due(self, store: Store, now: float) -> AgeLosses | None:
-        """Return the command that expires the instance failures older than the health guard's window, or None if none
-        are.
+        """Return the Raft command that expires the instance failures older than the health guard's time window.
+
+        Return None if no failure is that old.
         """
         losses, seen = store.tables.losses_by_age, self._seen
         if losses and losses[-1][0] > self._newest:

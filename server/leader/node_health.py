@@ -136,8 +136,8 @@ class NodeHealth:
     async def force_leave(self, name: str, *, prune: bool) -> None:
         """Mark a dead node as left and remove it from the catalog. With `prune`, also free its name.
 
-        A server is also removed from the Raft configuration. Idempotent; a node that returns becomes alive again.
-        Raises NotFound, or Conflict if the node is alive.
+        If the node is a server, it is also removed from the Raft configuration. The call is idempotent, and a node that
+        returns later becomes alive again. Raises NotFound for an unknown name, and Conflict if the node is alive.
         """
         node = self._node
         tables = node.store.tables
@@ -301,8 +301,9 @@ class NodeHealth:
 
     @contextlib.contextmanager
     def _refusals_of(self, member: MemberRow) -> Iterator[None]:
-        """Catch and log a refused write about `member`, such as a name conflict, so that the leader's other tasks
-        continue.
+        """Catch and log the error if a write about `member` is refused, for example because of a name conflict.
+
+        The leader's other tasks then continue. NoLeader and Timeout are re-raised.
         """
         try:
             yield
@@ -324,7 +325,10 @@ class NodeHealth:
         )
 
     def _is_listed(self, name: str, member: MemberRow) -> bool:
-        """Return whether a server's `consul` service is current. Older versions registered less metadata."""
+        """Return whether the catalog has this server's `consul` service with the current port and metadata.
+
+        The metadata can be outdated because older versions registered fewer fields.
+        """
         service = self._node.store.tables.services.get((name, "consul"))
         return service is not None and (service.port, dict(service.meta)) == (member.rpc_port, self._meta(member))
 

@@ -55,8 +55,10 @@ class Probing:
         return await answers(member, self._context(), timeout_s)
 
     async def carry_out(self, round_: Round, alive: Callable[[], None], host_is_up: Callable[[], None]) -> None:
-        """Run one round of probes. Call `alive` once at the first response, and `host_is_up` if the suspect's port is
-        open.
+        """Probe a suspect node once, both directly and through other agents.
+
+        Call `alive` when the first response arrives. If the node is about to be declared failed, also check its port,
+        and call `host_is_up` if the port accepts connections.
         """
         member, has_answered = round_.member, False
         self._node.counts["probe_rounds"] += 1

@@ -50,8 +50,8 @@ class SessionExpiry:
     def about_lock(self, key: str) -> LockState:
         """Describe the lock on a key (see `state/lock.py`), adding the timers that only the leader knows.
 
-        `ends_in_ms` is the time until the holder's session expires, or None without a TTL. `closed_ms` is the remaining
-        lock-delay.
+        In the result, `ends_in_ms` is the time until the holder's session expires, or None if there is no session with
+        a TTL. `closed_ms` is the remaining lock-delay.
         """
         node = self._node
         about, now = about_lock(node.store.tables, key), node.clock()

@@ -16,7 +16,10 @@ WRITES_PER_ROUND = 256
 
 
 async def in_slices(items: Iterable[T]) -> AsyncIterator[list[T]]:
-    """Yield the items in lists of SLICE, and let the event loop run in between. The last list may be empty."""
+    """Yield the items in lists of up to `SLICE` items, and let the event loop run between lists.
+
+    The last list may be empty.
+    """
     rest = iter(items)
     while len(part := list(islice(rest, SLICE))) == SLICE:
         yield part

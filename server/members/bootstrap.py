@@ -85,10 +85,12 @@ class Bootstrap:
         version: str = "",
         now: Callable[[], float] = time.monotonic,
     ) -> None:
-        """Load the bootstrap file. Raises BadRequest or Conflict if it is unusable or contradicts the other data.
+        """Load the bootstrap file. Raises BadRequest if it is damaged, and Conflict if it contradicts the data
+        directory.
 
-        `has_data` means that a Raft log or a snapshot exists, and `has_log` (by default the same) that the log does.
-        With `suffrage` REPLICA the server never bootstraps a cluster, and asks to join one as a non-voter.
+        `has_data` tells whether a Raft log or a snapshot exists. `has_log` tells whether a Raft log exists, and
+        defaults to `has_data`. If `suffrage` is `REPLICA`, the server never bootstraps a cluster, but asks to join an
+        existing cluster as a non-voter.
         """
         if not 0 <= expect <= EXPECT_MAX:
             raise BadRequest(f"bootstrap_expect {expect}: must be between 0 and {EXPECT_MAX}")
@@ -169,10 +171,10 @@ class Bootstrap:
         call_timeout_s: float = 3.0,
         log_interval_s: float = 10.0,
     ) -> Membership:
-        """Wait until this server belongs to a cluster, and return the membership.
+        """Wait until this server belongs to a cluster, and return the cluster's membership.
 
-        `candidates` returns RPC addresses ("host:port") and may include this server's. If a cluster already exists, log
-        that and ask to join until admitted or cancelled.
+        `candidates` returns the RPC addresses ("host:port") to contact, which may include this server's own address. If
+        a cluster already exists, this server asks to join it until the server is admitted or the call is cancelled.
         """
         self._limited = _log.RateLimited(log, log_interval_s, now=self._now)
         started = self._now()
@@ -201,8 +203,9 @@ class Bootstrap:
         return membership
 
     def _settle(self, all_tried: bool) -> BootstrapPlan:
-        """Compute the next plan and store its state on disk, repeating until the state is stable. Return the
-        last plan.
+        """Return the next bootstrap steps, after writing to disk every state change that they depend on.
+
+        Each state change can lead to another, so planning repeats until the state no longer changes.
         """
         protocol = self._protocol
         if protocol.update_visible(self._now()):
@@ -293,7 +296,10 @@ class Bootstrap:
             await asyncio.wait([tasks.start(f"commit {m.name}", tell(m)) for m in others], timeout=0.5)
 
     def _addresses(self, given: Iterable[str]) -> list[str]:
-        """Return the addresses to send hellos to: `given`, the known peers, and the servers that those peers know."""
+        """Return the addresses to send hello messages to.
+
+        These are the addresses passed in, those of the known peers, and those of the servers that the peers know.
+        """
         peers = list(self._protocol.peers.values())
         heard = [p.address or p.info.host_port for p in peers]
         covered = {p.info.host_port for p in peers if p.address}

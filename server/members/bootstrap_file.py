@@ -37,9 +37,10 @@ class ServerInfo:
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """A cluster's members when it was bootstrapped or when it admitted this server, by ascending node id.
+    """The initial member list that this server stores for its cluster, sorted by node id.
 
-    In a bootstrap, the first member is the proposer. Later changes are in the Raft log.
+    The list dates from the bootstrap, or from this server's admission if it joined later. In a bootstrap, the first
+    member is the server that proposed the cluster. Later membership changes are in the Raft log.
     """
 
     cluster_id: str

@@ -80,7 +80,11 @@ class Remark:
 
 @dataclass(frozen=True, slots=True)
 class BootstrapPlan:
-    """The next steps of a bootstrap. If `stored` differs from the file, store it first and plan again."""
+    """The next steps of a bootstrap.
+
+    If `stored` differs from the content of the bootstrap file, the caller must first write `stored` to the file and
+    then plan again.
+    """
 
     stored: Stored
     calls: tuple[Call, ...] = ()
@@ -149,10 +153,12 @@ class BootstrapProtocol:
     def note(
         self, hello: Mapping[str, object], key_hash: str, now: float, *, address: str = "", took_s: float = 0.0
     ) -> bool:
-        """Record a server's hello. Return True if the hello is this process's own.
+        """Record the hello message in which a server describes itself. Return True if this process sent the message
+        itself.
 
-        `address` is where the server was reached, in `took_s` seconds, or "" if it called us. Raises BadRequest, or
-        Denied if the hello names another key than TLS verified.
+        If this server made the call, `address` is the address that it called and `took_s` is the response time. For an
+        incoming call, `address` is "". Raises BadRequest for a malformed message, and Denied if the key in the message
+        differs from the key that TLS verified.
         """
         peer = _parse_hello(hello)
         if peer.info.key_hash != key_hash:
@@ -178,8 +184,9 @@ class BootstrapProtocol:
         return any(m is not None and m.cluster_id == cluster_id for m in (self.stored.prepared, self.stored.committed))
 
     def update_visible(self, now: float) -> bool:
-        """Update the set of servers that responded recently. Return True if it changed, so the caller should tell the
-        peers.
+        """Update the set of servers that responded recently.
+
+        Return True if the set changed. The caller should then send new hello messages to the peers.
         """
         sees = frozenset(k for k, p in self.peers.items() if self._is_fresh(p, now))
         changed = sees != self._sees
@@ -313,7 +320,11 @@ class BootstrapProtocol:
     # -- planning -----------------------------------------------------------------------------------------------
 
     def plan(self, now: float, *, all_tried: bool = True) -> BootstrapPlan:
-        """Return the next steps. `all_tried` means that every candidate has responded, failed or timed out once."""
+        """Return the next bootstrap steps.
+
+        `all_tried` means that each candidate address was called at least once, and that the call has succeeded, failed
+        or timed out.
+        """
         self.update_visible(now)
         if self.stored.committed is not None:
             return BootstrapPlan(self.stored)
@@ -369,7 +380,11 @@ class BootstrapProtocol:
         return Call(peer.address if peer and peer.address else member.host_port, kind, args)
 
     def _willing(self, now: float) -> list[Peer]:
-        """Return the servers that are present, have no data, and have the same datacenter and `expect`."""
+        """Return the peers with which this server could bootstrap a cluster.
+
+        Such a peer has responded recently, has no data, and has the same datacenter and `bootstrap_expect` as this
+        server.
+        """
         return [
             p
             for p in self.peers.values()

@@ -150,10 +150,11 @@ class Enrolment:
         self._on_enrolled()
 
     async def displace_holder(self, peer: Peer) -> str:
-        """Free a name for a host whose join token is for that name. Raises Conflict or NoLeader.
+        """Mark the current holder of a node name as failed, so that `peer`, whose join token is for that name, can take
+        it.
 
-        The current holder is marked failed at once, which ends its sessions, unless it responds to a probe or was just
-        heard from. Return the holder's key hash, or "" if no node was displaced.
+        This ends the holder's sessions. Return the holder's key hash, or "" if no node was displaced. Raises Conflict
+        if the holder responds to a probe or was just heard from. May also raise NoLeader.
         """
         node = self._node
         self._about(peer)
@@ -176,9 +177,10 @@ class Enrolment:
         return None if known is None or known.key_hash == peer.key_hash or known.voter else known
 
     async def _why_it_stays(self, known: MemberRow, peer: Peer) -> str:
-        """Return why `peer` may not take over the node name of `known`, or "" if it may.
+        """Return the reason why `peer` may not take over an existing member's node name, or "" if the takeover is
+        allowed.
 
-        It may not if `known` is alive, or if `peer` conflicts with another live node.
+        The takeover is refused if that member (`known`) is alive, or if `peer` conflicts with another live node.
         """
         if where := await self._sign_of_life(known, SILENT_S):  # a host without power leaves connections open
             return _in_use(known, where)

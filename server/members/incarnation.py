@@ -71,7 +71,9 @@ class Incarnation:
         self._write()
 
     def reached(self, place: Position) -> None:
-        """Record that the journal is on disk up to a position. Blocks. Raises OSError."""
+        """Record that the journal (the Raft log on disk) is durable up to the position `place`. Blocks. Raises
+        OSError.
+        """
         with self._writing:
             if self._record is not None:
                 self._record = replace(self._record, place=max(place, self.place))

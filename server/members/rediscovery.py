@@ -103,15 +103,18 @@ class Rediscovery:
         return self._lacks_leader_since is not None and now - self._lacks_leader_since > ALONE_S
 
     def _is_settled(self) -> bool:
-        """Return whether this server has followed a leader from its own configuration for SETTLED_S."""
+        """Return whether this server has had a leader that its own Raft configuration lists for over `SETTLED_S`
+        seconds.
+        """
         now = self._now()
         if not any(m.id == self._raft.leader_id for m in self._raft.members):
             self._follows_since = now
         return now - self._follows_since > SETTLED_S
 
     def misses_others(self) -> bool:
-        """Return whether the leader or another server has been unreachable for ALONE_S, and so may have a new
-        address.
+        """Return whether the leader or another server has been unreachable for more than `ALONE_S` seconds.
+
+        Such a server may have moved to a new address.
         """
         return self._now() - self._all_reachable_at > ALONE_S
 

@@ -73,8 +73,10 @@ def address_of(member: Member) -> str:
 
 
 def find(members: Collection[Member], *, node_id: str = "", name: str = "", address: str = "") -> Member:
-    """Return the server with this id, name or address. Raises BadRequest, NotFound, or Conflict if two share the
-    address.
+    """Return the server with this id, name or address.
+
+    Raises BadRequest if none of the three is given, NotFound if no server matches, and Conflict if several servers
+    share the address.
     """
     if not (node_id or name or address):
         raise BadRequest("specify the server by its id, name or address")
@@ -95,7 +97,9 @@ def find(members: Collection[Member], *, node_id: str = "", name: str = "", addr
 
 
 def removal_problem(members: Collection[Member], reachable: Collection[str], leaving: Member) -> str:
-    """Return why the cluster would lose its quorum without `leaving`, or ""."""
+    """Return a message that explains why removing the server `leaving` would cost the quorum, or "" if removal
+    is safe.
+    """
     if not leaving.votes:
         return ""
     rest = [m for m in members if m.votes and m.id != leaving.id]
@@ -112,10 +116,11 @@ def removal_problem(members: Collection[Member], reachable: Collection[str], lea
 
 
 class Roster:
-    """The servers of the cluster and those that wait for admission.
+    """Admits, promotes and removes the cluster's servers, and tracks the servers that wait for admission.
 
-    `hello` describes this server. `hint(id, host, port)` records where a server was heard from, and `where(member)`
-    returns that. `introduce(members)` makes Raft accept messages from additional servers.
+    `hello()` returns this server's description of itself. `hint(id, host, port)` records the address from which a
+    server was heard, and `where(member)` returns that address. `introduce(members)` makes Raft accept messages from
+    servers outside its configuration.
     """
 
     def __init__(

@@ -18,7 +18,7 @@ class Membership:
     """The member lists in the log. Calls `on_change()` whenever the current list changes."""
 
     def __init__(self, index: int, members: Members) -> None:
-        """Start with the list from the entry or snapshot at `index`."""
+        """Start with the member list from the log entry or snapshot at `index`."""
         self._lists: list[tuple[int, Members]] = [(index, members)]
         self._introduced: Members = ()
         self.on_change: Callable[[], None] = lambda: None
@@ -29,15 +29,15 @@ class Membership:
 
     @property
     def index(self) -> int:
-        """The index of the entry that holds the current list."""
+        """The index of the log entry that holds the current member list."""
         return self._lists[-1][0]
 
     def heard(self, *, is_settled: bool) -> Members:
         """Return the servers whose messages are accepted: the members, and some non-members whose votes are ignored.
 
-        The non-members are the servers passed to `introduce`, and the members of the previous list until the current
-        list is committed (`is_settled`). An uncommitted list may be rolled back, and then only the previous members can
-        tell this server so.
+        The servers passed to `introduce` are always included. `is_settled` tells whether the current member list is
+        committed. Until then, the members of the previous list are included too. An uncommitted list may be rolled
+        back, and only those members could tell this server about the rollback.
         """
         before = () if is_settled else self._lists[-2:][0][1]  # the current list if there is no previous one
         return _latest((*self._introduced, *before, *self.members))
@@ -60,16 +60,22 @@ class Membership:
             self.on_change()
 
     def at(self, index: int) -> tuple[int, Members]:
-        """Return the list that applied at `index`, as (index of its entry, members)."""
+        """Return the member list that was in force at log index `index`, as (index of the list's own entry,
+        members).
+        """
         return next((each for each in reversed(self._lists) if each[0] <= index), self._lists[0])
 
     def forget_before(self, index: int) -> None:
-        """Drop the lists that are older than the one in the snapshot at `index`."""
+        """Drop the member lists that were already superseded at `index`, the last log index that a snapshot covers."""
         while len(self._lists) > 1 and self._lists[1][0] <= index:
             del self._lists[0]
 
     def replaced(self, index: int, members: Members, tail: Iterable[Entry]) -> None:
-        """Reset to the list of an installed snapshot, followed by the lists in `tail`, the entries after it."""
+        """Replace all member lists after a snapshot was installed.
+
+        `members` is the snapshot's list. `tail` holds the log entries after the snapshot, and any lists in them are
+        added.
+        """
         before = self.members
         self._lists = [(index, members)]
         self._lists += [(at, decode_members(command)) for command, at, _ in tail if command[:1] == MEMBERSHIP]

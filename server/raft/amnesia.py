@@ -1,8 +1,9 @@
-"""Amnesia detection: a server that has lost acknowledged entries is ignored, and told to stop.
+"""Detects a server that has lost Raft entries that it acknowledged (*amnesia*). Such a server is ignored and told to
+stop.
 
-The first message on each connection lists the sender's recent starts and its last durable log index. `peer_history.py`
-compares that message with what this server knows about the sender. For that comparison, the leader also records which
-entries each follower has acknowledged.
+The first message on each connection lists the IDs of the sender's recent process starts, and its last durable log
+index. `peer_history.py` compares that message with what this server knows about the sender. For that comparison, the
+leader also records which entries each follower has acknowledged.
 """
 
 from __future__ import annotations
@@ -35,8 +36,10 @@ class AmnesiaDetector:
         self.lost: set[str] = set()  # peers that have lost data; their messages are ignored
 
     def on_message(self, peer_id: str, message: Message) -> None:
-        """Handle a peer's list of its recent starts ("lived"), or its report that this server has lost data
-        ("outlived").
+        """Handle a "lived" or "outlived" message from a peer.
+
+        "lived" lists the peer's recent process starts and its last log index, which are checked for signs of data loss.
+        "outlived" reports that this server has lost data and must stop.
         """
         member = self._links.links[peer_id].member
         if message["type"] == "outlived":
@@ -64,7 +67,10 @@ class AmnesiaDetector:
             self.note_acknowledged([peer_id])
 
     def note_acknowledged(self, peer_ids: Iterable[str]) -> None:
-        """Record the committed index that each of these followers has acknowledged, and so must never lose."""
+        """Record the highest committed index that each of these followers has acknowledged.
+
+        A follower whose log later ends before that index has lost data.
+        """
         for peer_id in peer_ids:
             link = self._links.links.get(peer_id)
             if link is not None and peer_id in self._replication.followers:

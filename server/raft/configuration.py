@@ -70,7 +70,11 @@ def voters(members: Members) -> frozenset[str]:
 
 
 def check_change(old: Members, new: Members) -> None:
-    """Raise BadRequest for an invalid list, and Conflict for a change that could allow two majorities or none."""
+    """Check that the member list may change from `old` to `new`.
+
+    Raises BadRequest if the new list has duplicates or too many servers. Raises Conflict if it has no voter, or if more
+    than one voter changes, which could allow two disjoint majorities.
+    """
     for what in ("id", "key_hash", "name"):
         values = [getattr(m, what) for m in new]
         if len(set(values)) != len(values):

@@ -25,7 +25,9 @@ class ConfigurationChanges:
         self._waiting: dict[int, asyncio.Future[None]] = {}  # by index
 
     def check(self, new: Members) -> None:
-        """Raise NoLeader, BadRequest or Conflict if the leader may not append `new` now."""
+        """Raise NoLeader, BadRequest or Conflict if the leader may not append the member list `new` to the Raft log
+        now.
+        """
         syncobj, membership = self._syncobj, self._membership
         check_change(membership.members, new)
         if new == membership.members:
@@ -39,7 +41,10 @@ class ConfigurationChanges:
             raise Conflict("the leader cannot remove its own vote: transfer leadership first")
 
     def write(self, new: Members, outcome: asyncio.Future[None]) -> None:
-        """Append the list `new`, which applies at once. `outcome` completes when it is committed."""
+        """Append a new member list to the Raft log. The list takes effect at once.
+
+        `outcome` completes when the entry is committed.
+        """
         index = self._journal.last_index + 1
         entry = (encode_members(new), index, self._syncobj.term())
         self._waiting[index] = outcome

@@ -160,7 +160,7 @@ class Elections:
     # -- transfer
 
     def on_timeout_now(self, peer_id: str, message: Message) -> None:
-        """Accept a leadership transfer: start an election now, regardless of stickiness."""
+        """Accept a leadership transfer: start an election now, even though the leader was heard from recently."""
         syncobj = self._syncobj
         if message["term"] == syncobj.term() and syncobj.leader_id() == peer_id and self._votes_itself:
             # Now or never: the leader takes a response to any later message as declining the offer.
@@ -170,16 +170,18 @@ class Elections:
             self._transfer_term = -1
 
     def about_request_vote(self, message: Message) -> Message:
-        """Return pysyncobj's vote request with the `transfer` flag added."""
+        """Return pysyncobj's vote request with a `transfer` flag, which is True if a leadership transfer caused the
+        election.
+        """
         return {**message, "transfer": self._transfer_term == message["term"] - 1}
 
     # -- votes
 
     def accepts_request_vote(self, message: Message) -> bool:
-        """Return whether to pass this vote request on to pysyncobj, or drop it because the current leader is still
-        valid.
+        """Return whether to pass this vote request on to pysyncobj.
 
-        The candidate need not be in this server's member list, which may be outdated.
+        A request is dropped while the current leader may still hold its lease, unless the election is a leadership
+        transfer. The candidate need not be in this server's member list, because that list may be outdated.
         """
         if message["transfer"]:  # the leader has given up its lease for this election
             return True

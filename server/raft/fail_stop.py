@@ -17,7 +17,10 @@ log = logging.get("raft")
 
 
 class RunState:
-    """Records whether the Raft layer is running, and stops it on a failure. `exit_process(reason)` must not return."""
+    """Records whether the Raft layer is running, and ends the process on a failure.
+
+    The callback `exit_process(reason)` must not return.
+    """
 
     def __init__(self, exit_process: Callable[[str], object]) -> None:
         self.is_running = self._has_failed = False

@@ -18,7 +18,10 @@ from rostra.wire.errors import Conflict, Timeout
 
 
 class LeadershipTransfer:
-    """One transfer at a time. While it is `in_progress` nothing is appended, so that the transferee can catch up."""
+    """Runs the leader's leadership transfers, one at a time.
+
+    While `in_progress` is True, the leader appends no entries, so that the target server can catch up.
+    """
 
     def __init__(
         self, syncobj: SyncObjAdapter, journal: Journal, links: Links, replication: Replication, timing: Timing
@@ -30,7 +33,10 @@ class LeadershipTransfer:
         self.begun = 0
 
     async def to(self, transferee: str, leads: Callable[[], bool]) -> None:
-        """Offer leadership to `transferee` until this server is no longer the leader. Raises Timeout."""
+        """Send TimeoutNow to `transferee` once it has caught up, and repeat until this server is no longer the leader.
+
+        Raises Timeout if this server still leads after two election timeouts.
+        """
         syncobj, journal, loop, term = self._syncobj, self._journal, asyncio.get_running_loop(), self._syncobj.term()
         deadline = loop.time() + 2 * self._timing.election_max_s
         node = self._replication.followers[transferee].node
@@ -66,7 +72,10 @@ class LeadershipTransfer:
 
 
 def choose_transferee(peers: list[PeerStatus], wanted: str) -> str:
-    """Return the ID of `wanted`, or of the most up-to-date voter if `wanted` is empty. Raises Conflict."""
+    """Return the ID of the server to transfer leadership to. Raises Conflict if no suitable voter is reachable.
+
+    `wanted` is the ID of the requested server. If it is empty, the most up-to-date voter is chosen.
+    """
     able = [peer for peer in peers if peer.suffrage == "voter" and peer.is_up and wanted in ("", peer.id)]
     if not able:
         raise Conflict(f"leadership cannot go to {wanted or 'anyone'}: no such voting server can be reached")

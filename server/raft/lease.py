@@ -1,4 +1,7 @@
-"""The leader lease, which lets the leader answer reads without a heartbeat round. `elections.py` has the timing."""
+"""The leader lease, which lets the leader answer reads without first confirming its leadership by heartbeats.
+
+`elections.py` explains how long the lease lasts and why it is safe.
+"""
 
 from __future__ import annotations
 

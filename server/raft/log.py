@@ -294,10 +294,11 @@ class RaftLog:
     # -- writing
 
     def propose_for(self, outcome: Outcome, entry: bytes) -> None:
-        """Propose `entry`, and complete `outcome` with the result of applying it.
+        """Propose `entry`, and complete `outcome` with the result of applying the entry.
 
-        `outcome` is called while entries are being applied, so it must return quickly. It may instead get the exception
-        NoLeader (never applied), Timeout (result unknown) or TooLarge.
+        The result is delivered while entries are being applied, so `outcome` must handle it quickly. On failure,
+        `outcome` gets an exception: NoLeader (the entry will never be applied), Timeout (the result is unknown) or
+        TooLarge.
         """
         if not self.run_state.is_running or not self._syncobj.is_leader():
             outcome.set_exception(NoLeader())
@@ -368,9 +369,10 @@ class RaftLog:
         return [self._replication.status(m, self._snapshots.progress(m.id)) for m in others]
 
     async def transfer(self, to: str = "") -> str:
-        """Transfer leadership to voter `to`, or to the most up-to-date voter. Return its ID after stepping down.
+        """Transfer leadership, and return the ID of the target server after this server has stepped down.
 
-        Raises NoLeader, Conflict (no such voter is reachable) or Timeout.
+        `to` is the ID of the target voter; by default the most up-to-date voter is chosen. Raises NoLeader, Conflict
+        (no such voter is reachable) or Timeout.
         """
         if not self.is_leader or self._transfer.in_progress:
             raise NoLeader
@@ -382,10 +384,9 @@ class RaftLog:
         return transferee
 
     async def copied(self, capture: Iterator[T | None]) -> Iterator[T | None]:
-        """Advance the snapshot generator `capture` until it has copied the state tables, and return an iterator of the
-        rest.
+        """Advance the snapshot generator `capture` until it has copied the state tables.
 
-        No entries are applied during the copy.
+        Return an iterator of the remaining snapshot chunks. No entries are applied during the copy.
         """
         return await self._snapshots.copied(capture)
 
@@ -433,7 +434,10 @@ class RaftLog:
         return self._syncobj.applied_index() if self.run_state.is_running else 0
 
     def last_heard_age_s(self) -> float:
-        """Return the seconds since the last contact with a leader, or else since the start; 0 on the leader."""
+        """Return the seconds since this server last heard from a leader, or 0 if it is the leader.
+
+        If it has never heard from a leader, the time is counted from its start.
+        """
         if self.is_leader:
             return 0.0
         return min(self._elections.heard_age_s(), (self._clock() - self._role.led_ns) / 1e9)
@@ -457,7 +461,10 @@ class RaftLog:
         return self.applied_index >= self.commit_index
 
     def read_index(self) -> asyncio.Future[int]:
-        """Return a future of an applied index that covers all writes acknowledged so far. Raises NoLeader."""
+        """Start a consistent read (Raft's ReadIndex), and return a future of the read index. Raises NoLeader.
+
+        The index covers all writes acknowledged so far. The future completes once this server has applied that index.
+        """
         if not self.is_leader:
             raise NoLeader
         self._turns.schedule()

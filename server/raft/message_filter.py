@@ -204,15 +204,20 @@ class MessageFilter:
     # -- out
 
     def rewrite(self, message: Message) -> tuple[Message, bool]:
-        """Return an outgoing pysyncobj message in wire form, and whether the leader needs an immediate sign of life.
+        """Convert an outgoing pysyncobj message to wire form, and return (message, flag).
 
-        The flag is True for the response to an AppendEntries that had no new entries, such as a heartbeat.
+        The flag is True if the message responds to an AppendEntries without new entries, such as a heartbeat. The
+        leader then needs an immediate sign that this follower is alive.
         """
         message = self.outbound(message)
         return message, message["type"] == "next_node_idx" and not self._is_news
 
     def outbound(self, message: Message) -> Message:
-        """Complete an outgoing message of pysyncobj with the term, the round and the corrected next index."""
+        """Add the fields that pysyncobj omits to an outgoing message.
+
+        A vote request gets the leadership transfer flag. A response to AppendEntries gets the term, the timestamp
+        (round) of the request, and a corrected next index.
+        """
         if message["type"] == "request_vote":
             return self._elections.about_request_vote(message)
         if message["type"] != "next_node_idx":

@@ -57,7 +57,7 @@ class PeerHistory:
         return ""
 
     def forget_all_but(self, key_hashes: Collection[str]) -> None:
-        """Forget all peers except these."""
+        """Forget every peer whose key hash is not in `key_hashes`."""
         gone = [key for key in (*self._seen, *self._acknowledged) if key not in key_hashes]
         for key in gone:
             self._seen.pop(key, None)

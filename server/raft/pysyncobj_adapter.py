@@ -63,7 +63,7 @@ library.createJournal = _create_journal
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """The heartbeat interval and election timeouts. pysyncobj requires election_min_s > 3 heartbeat_s."""
+    """The heartbeat interval and election timeouts. pysyncobj requires `election_min_s > 3 * heartbeat_s`."""
 
     heartbeat_s: float = 0.1
     election_min_s: float = 0.4
@@ -239,7 +239,7 @@ class SyncObjAdapter(library.SyncObj):  # type: ignore[misc]
         return self._SyncObj__raftMatchIndex.get(node, 0)  # type: ignore[no-any-return]
 
     def set_match_index(self, node: Node, index: int) -> None:
-        """Raise the match index of `node`, which has everything up to `index` on its disk."""
+        """Increase the match index of `node` to `index`, because the node has stored all entries up to that index."""
         if self._SyncObj__raftMatchIndex[node] < index:
             self._SyncObj__raftMatchIndex[node] = index
 
@@ -263,7 +263,9 @@ class SyncObjAdapter(library.SyncObj):  # type: ignore[misc]
         self._SyncObj__sendAppendEntries()
 
     def set_peers(self, voters: Iterable[str], others: Iterable[str]) -> None:
-        """Set the other voters, and the non-voters (`others`: learners and replicas)."""
+        """Tell pysyncobj which other servers exist. `voters` are the voting peers; `others` are the learners and
+        replicas.
+        """
         deciding, told = {server(each) for each in voters}, {server(each) for each in others}
         now, last = library.monotonicTime(), self._SyncObj__raftLog[-1][1]
         present = self._SyncObj__otherNodes | self._SyncObj__readonlyNodes

@@ -61,7 +61,11 @@ class PeerStatus:
 
 
 class Replication:
-    """Replicates the log. `send(peer_id, message)` queues a message; `deliver(node, message)` feeds pysyncobj."""
+    """Replicates the leader's log to the followers.
+
+    `send(peer_id, message)` queues a message for a follower. `deliver(node, message)` passes a follower's response to
+    pysyncobj.
+    """
 
     def __init__(
         self,
@@ -240,8 +244,9 @@ class Replication:
             self.is_due = True
 
     def heard(self, peer_id: str, round_: int) -> None:
-        """Record that a follower answered a snapshot chunk sent at time `round_`, which counts like a heartbeat
-        response.
+        """Record that a follower responded to a snapshot chunk that was sent at time `round_`.
+
+        The response confirms this server's leadership, just as a heartbeat response does.
         """
         follower = self.followers[peer_id]
         follower.echoed = max(follower.echoed, round_)
@@ -269,7 +274,9 @@ class Replication:
         return echoes[needed - 1]
 
     def status(self, member: Member, snapshot_progress: float | None) -> PeerStatus:
-        """Return the status of a member. Its progress is meaningful only on the leader."""
+        """Return a member's replication status. The progress fields are meaningful only if this server is the
+        leader.
+        """
         follower = self.followers[member.id]
         match = self._syncobj.match_index(follower.node)
         return PeerStatus(

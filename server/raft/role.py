@@ -32,8 +32,9 @@ class _Counters:
 
 @dataclass(eq=False)
 class Role:
-    """Implements pysyncobj's callbacks (`Owner`), and calls `on_role_change(is_leader, leader_id, term)` on each
-    change.
+    """Implements the callbacks through which pysyncobj starts elections, sends heartbeats and applies entries.
+
+    Calls `on_role_change(is_leader, leader_id, term)` when any of those three values changes.
     """
 
     syncobj: SyncObjAdapter

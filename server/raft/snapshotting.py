@@ -154,7 +154,10 @@ class Snapshots:
     # -- at the start
 
     async def restore(self) -> None:
-        """Load the newest snapshot and bring the journal in line with it. Raises DamagedJournal."""
+        """Load the newest snapshot at startup. Raises DamagedJournal.
+
+        The log is discarded if it ends before the snapshot's last entry or conflicts with that entry.
+        """
         if self._disk is None:
             return
         disk, journal = self._disk, self._journal
@@ -225,8 +228,9 @@ class Snapshots:
 
     @property
     def _keeps_all(self) -> bool:
-        """True if the log must never be compacted: there is no disk for a snapshot (tests, benchmarks), but there are
-        followers.
+        """True if this server has followers but no disk, as in tests and benchmarks.
+
+        Without a disk there is no snapshot to send to a lagging follower, so the log must never be compacted.
         """
         return self._disk is None and bool(self._replication.followers)
 
@@ -240,7 +244,10 @@ class Snapshots:
             self.take()
 
     def take(self) -> asyncio.Future[Snapshot | None]:
-        """Take a snapshot, or join the one in progress. The result is None if it could not be written."""
+        """Start taking a snapshot, unless one is already being taken, and return a future of that snapshot.
+
+        The future's result is None if the snapshot could not be written.
+        """
         if self._taking is None:
             self._taking = self._loop.create_future()
             self._start(self._take(self._taking))

@@ -57,7 +57,10 @@ class Link:
 
 
 class Links(Transport):  # type: ignore[misc]
-    """The links to all peers, as pysyncobj's transport. Set `on_message`, `on_link` and `rewrite` before `start`."""
+    """The connections to all other servers, which pysyncobj uses as its transport.
+
+    Set the callbacks `on_message`, `on_link` and `rewrite` before calling `start`.
+    """
 
     def __init__(
         self,
@@ -242,7 +245,11 @@ class Links(Transport):  # type: ignore[misc]
         return True
 
     def post(self, peer_id: str, message: Message) -> None:
-        """Send a message now, or queue it until the journal records that it acknowledges are durable."""
+        """Send a message to a peer, or drop the message if the peer is not connected.
+
+        A message that promises durability, such as a vote or an acknowledgement, is queued until the journal's pending
+        writes are on disk.
+        """
         link = self.links.get(peer_id)
         if link is None or link.connection is None or not link.is_up:
             return

@@ -36,7 +36,7 @@ PEERS_FILES = ("server/raft/peers.json", "raft/peers.json")
 
 @dataclass(frozen=True, slots=True)
 class DataPaths:
-    """The paths within a data directory. `data` is the directory that the operator named, or a parent of it."""
+    """The paths of a server's data directory (`data`) and of the Raft directory within it (`raft`)."""
 
     data: Path
     raft: Path
@@ -48,9 +48,9 @@ class DataPaths:
 
 
 def find(directory: Path) -> DataPaths:
-    """Return the paths of a data directory. `directory` may be that directory, its server/ or its server/raft/.
+    """Locate a server's data directory and its Raft directory. Raises BadRequest if they cannot be found.
 
-    Raises BadRequest.
+    `directory` may be the data directory itself, or its subdirectory `server/` or `server/raft/`.
     """
     directory = Path(os.path.abspath(directory))
     if not directory.is_dir():
@@ -173,10 +173,11 @@ def peers_files(data: Path) -> Iterator[Path]:
 
 
 def write(change: Change) -> Path:
-    """Append the new member list to the Raft log of the directory `change.keep`. Return the path of the backup.
+    """Back up the data directory that recovery keeps, and append the new member list to its Raft log.
 
-    Raises Conflict (the directory is in use, or has changed since `look`), BadRequest or Internal. After an exception
-    nothing was changed, unless its message says so.
+    Return the path of the backup. Raises Conflict if the directory is in use or has changed since it was inspected. May
+    also raise BadRequest or Internal. After an exception the directory is unchanged, unless the error message says
+    otherwise.
     """
     keep = change.keep
     place = find(Path(keep.path))

@@ -123,9 +123,10 @@ def effective(
     logged: tuple[int, Members] | None,
     founding: Members,
 ) -> dict[str, Any]:
-    """Return the fields of `Found` as a server would see them after it reconciles the snapshot with the log.
+    """Return the log, commit index and member list that a server would have at startup, as fields for `Found`.
 
-    The snapshot may be ahead of the log, or conflict with it. `logged` is the log's last member list, with its index.
+    At startup a server discards its log if the snapshot is ahead of the log or conflicts with it. `logged` is the last
+    member list in the log, with its index.
     """
     problems: tuple[str, ...] = ()
     if snapshot is not None:
@@ -156,8 +157,9 @@ def effective(
 class Shared:
     """The result of comparing two logs: they are known to be equal up to index `up_to`.
 
-    The entries after that, up to `unknown_to`, could not be compared, because one log has compacted them into a
-    snapshot. `contradiction` is the index of an entry with the same term but different content in the two logs, or 0.
+    The following entries, up to index `unknown_to`, could not be compared, because one log has compacted them into a
+    snapshot. `contradiction` is the index of an entry that has the same term but different content in the two logs. It
+    is 0 if there is no such entry.
     """
 
     up_to: int
@@ -228,7 +230,9 @@ def contents_of(entries: Iterable[Entry]) -> Contents:
 
 
 def newest_command_ms(found: Found) -> int:
-    """Return the time of the newest command in the log (ms since 1970), or 0 if the end of the log has none."""
+    """Return the time of the newest command in the log (ms since 1970), or 0 if the last 200 entries have no
+    such time.
+    """
     for entry in list(found.entries[-200:])[::-1]:
         if at := contents_of([entry]).newest_ms:
             return at
@@ -240,7 +244,7 @@ def newest_command_ms(found: Found) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Loss:
-    """The log entries `first` to `last` of directory `of` that are lost if another directory is kept.
+    """The range of log entries that one data directory (`of`) loses if recovery keeps another directory.
 
     The counts classify those entries by whether they were committed.
     """
@@ -311,7 +315,10 @@ def plan_recovery(found: Sequence[Found]) -> list[RecoveryPlan]:
 
 
 def name_of(found: Found, others: Iterable[Found]) -> str:
-    """Return the name of the server that owns the directory `found`, from its member list or those of `others`."""
+    """Return the name of the server that owns a data directory (`found`).
+
+    The name is looked up in that directory's member list, and then in the member lists of the other directories.
+    """
     for each in (found, *others):
         for member in each.members:
             if member.id == found.node_id:
@@ -389,10 +396,10 @@ class _Cluster:
         return all(self.shared(f, keep).unknown_to >= f.committed for f in self.found)
 
     def _startable(self) -> tuple[Found, ...]:
-        """Return the directories whose servers can simply be started, or () if recovery is needed.
+        """Return the data directories whose servers can simply be restarted, or () if recovery is needed.
 
-        No recovery is needed if one of the servers can win an election among those present. The result is then every
-        intact directory of a server in its member list.
+        No recovery is needed if one of the surviving servers can win an election with the votes of the survivors. The
+        result then has the intact directory of every server in the winner's member list.
         """
         for leader in sorted(self.newest.values(), key=lambda f: f.order, reverse=True):
             voting = voters(leader.members)
@@ -451,10 +458,10 @@ class _Cluster:
         )
 
     def _standing(self, other: Found, index: int) -> str:
-        """Return whether entry `index` of `other` may have been committed: "possible", "overtaken" or "never" (see
-        `Loss`).
+        """Classify an entry of the directory `other` that is not known to be committed.
 
-        Called only for entries that are not known to be committed.
+        Return "never" if the entry cannot have been committed. Return "overtaken" if a later leader lacked the entry,
+        so that only the missing servers could have committed it afterwards. Otherwise return "possible".
         """
         if self.contradictions:
             return "possible"
@@ -587,9 +594,9 @@ def _entries(count: int) -> str:
 
 
 def members_by_name(plan: RecoveryPlan, keep: Found, names: Sequence[str]) -> Members:
-    """Return the members with these `names`. Raises BadRequest.
+    """Return the new member list, made of the servers with these names. Raises BadRequest.
 
-    Each keeps its suffrage, except that the server of the directory `keep` becomes a voter.
+    Each server keeps its suffrage, except that the server whose data directory is kept becomes a voter.
     """
     known = _known(plan, keep)
     chosen = []

@@ -27,8 +27,9 @@ KEYS_SHOWN, KEY_CHARS = 8, 64
 
 
 def describe(found: Found, others: Sequence[Found]) -> Iterator[str]:
-    """Yield the lines that describe the data directory `found`. The server's name may come from the lists of
-    `others`.
+    """Yield the lines of text that describe one data directory.
+
+    `others` are the other data directories, whose member lists may supply the server's name.
     """
     yield f"{found.path}: server {_shown(name_of(found, others))}"
     yield f"    node {found.node_id or 'unknown'}, cluster {found.cluster_id or 'unknown'}"

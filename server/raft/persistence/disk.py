@@ -117,9 +117,11 @@ def delete(path: Path) -> None:
 
 
 class DirectoryDisk:
-    """A real directory, created with mode 0700 if it is missing; files get 0600. `lock` excludes other processes.
+    """The `Disk` implementation for a real directory. A missing directory is created with mode 0700; files get mode
+    0600.
 
-    `retire(path)` removes a file, and may move it elsewhere instead.
+    With `lock`, the directory is locked against other processes. The callback `retire(path)` removes a file from the
+    directory, either by deleting it or by moving it elsewhere.
     """
 
     def __init__(

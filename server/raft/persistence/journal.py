@@ -107,9 +107,10 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
         allocate_bytes: int = ALLOCATE_BYTES,
         reached: Position = START_POSITION,
     ) -> Journal:
-        """Open the journal on `disk`, or create it. Blocks. `reached` is a position that is known to have been durable.
+        """Open the journal on `disk`, or create it. Blocks.
 
-        Raises DamagedJournal, NewerFormat or WrongJournal without changing anything, and OSError.
+        `reached` is a position that was durable in an earlier run; a journal that ends before it counts as damaged.
+        Raises DamagedJournal, NewerFormat or WrongJournal without changing any file. May also raise OSError.
         """
         found = Replay()
         found.read(disk, cluster_id=cluster_id, node_id=node_id)
@@ -180,7 +181,10 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
         return len(self.entry(index)[0]) + ENTRY_OVERHEAD_BYTES
 
     def entries_from(self, index: int, bytes_max: int) -> list[Entry]:
-        """Return entries from `index` on until `bytes_max` is reached: at least one, or [] past the end of the log."""
+        """Return consecutive entries starting at `index`, stopping once their total size reaches `bytes_max`.
+
+        The result has at least one entry, unless `index` is past the end of the log.
+        """
         at, size, taken = index - self._entries[0][1], 0, []
         if at < 0:
             raise Internal(f"entry {index} is not in the log, which begins with {self.first_index}")
@@ -239,9 +243,9 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
             self.set_base(self._entries[min(entryTo, len(self._entries) - 1)][1])
 
     def set_base(self, index: int) -> None:
-        """Drop the entries below `index`. The last entry always stays, because the log is never empty.
+        """Drop the entries below `index`. The last entry always stays, because the log must never be empty.
 
-        Segments that hold only dropped entries are deleted once this record is durable.
+        Segment files that hold only dropped entries are deleted once this change is durable.
         """
         at = min(index - self._entries[0][1], len(self._entries) - 1)
         if at <= 0:
@@ -251,7 +255,9 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
         self._forget_lsn = self.lsn
 
     def reset_to(self, index: int, term: int) -> None:
-        """Discard the whole log for a snapshot, and continue after entry `index` of `term`."""
+        """Discard the whole log because a snapshot replaces it. `index` and `term` identify the snapshot's last
+        entry.
+        """
         self._entries = [(NO_OP, index, term)]
         self.log_bytes = len(NO_OP) + ENTRY_OVERHEAD_BYTES
         self._undurable.clear()

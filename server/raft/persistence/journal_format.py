@@ -152,7 +152,7 @@ def encode_frame(body: bytes, offset: int, salt: int = 0) -> bytes:
 
 
 def body_at(data: bytes, at: int, salt: int) -> bytes | None:
-    """Return the body of the frame at offset `at`, or None if the frame is invalid."""
+    """Return the body of the frame that starts at the given offset in `data`, or None if the frame is invalid."""
     size = len(data)
     if at + FRAME_STRUCT.size > size:
         return None

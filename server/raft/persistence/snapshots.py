@@ -64,7 +64,9 @@ class Snapshot:
 
     @property
     def id(self) -> str:
-        """An ID that is equal for equal files, so that a transfer can resume from another server's copy."""
+        """An ID that is the same for identical snapshot files, so that a transfer can resume from another server's
+        copy.
+        """
         return f"{self.index}-{self.term}-{self.size}-{self.digest}"
 
 
@@ -207,7 +209,10 @@ def open_snapshot(disk: Disk, snapshot: Snapshot) -> File:
 
 
 def remove_older(disk: Disk, keep: Snapshot) -> None:
-    """Remove the snapshots older than `keep`, and the partial transfers that it makes obsolete. Blocks."""
+    """Remove the snapshots that are older than the snapshot `keep`. Blocks.
+
+    Partly received snapshots are removed too, unless they are newer than `keep`.
+    """
     for (index, term), name in list(_complete(disk)):
         if (index, term) < (keep.index, keep.term):
             disk.remove(name)
@@ -257,7 +262,9 @@ class SnapshotWriter:
         self._head = msgpack.packb(head, use_bin_type=True)
 
     def add(self, chunk: bytes) -> None:
-        """Add a chunk of at most CHUNK_BYTES_MAX. Raises OSError once the disk has failed."""
+        """Add a chunk of at most `CHUNK_BYTES_MAX` bytes to the snapshot. Raises OSError if an earlier write has
+        failed.
+        """
         if self._error is not None:
             raise self._error
         if len(chunk) > CHUNK_BYTES_MAX:
@@ -375,7 +382,10 @@ class Incoming:
         self._unsynced = 0
 
     def write(self, offset: int, data: bytes, done: Done) -> None:
-        """Append `data`, and then call `done(None, error)`. `offset` must equal `self.offset`."""
+        """Append `data` to the partial file. `offset` must equal the number of bytes stored so far.
+
+        Afterwards `done(None, error)` is called, where `error` is None on success.
+        """
 
         def work() -> None:
             if offset != self.offset or offset + len(data) > self.size:
@@ -397,8 +407,8 @@ class Incoming:
     def finish(self, done: Callable[[Snapshot | None, Exception | None], None]) -> None:
         """Verify, sync and rename the file, and call `done(snapshot, None)`.
 
-        On failure, remove the file and call `done(None, error)`. A ValueError means that it is damaged, not the
-        announced snapshot, or from another cluster.
+        On failure, remove the file and call `done(None, error)`. The error is a ValueError if the file is damaged, is
+        not the snapshot that the leader announced, or belongs to another cluster.
         """
 
         def work() -> Snapshot:

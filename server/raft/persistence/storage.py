@@ -64,8 +64,9 @@ class Storage:
         return self._journal
 
     def report_position(self) -> None:
-        """Call `on_position` if the journal's durable end has moved, at most once per POSITION_EVERY_S. Called on a
-        timer.
+        """Call `on_position` if the durable end of the journal has moved.
+
+        This method runs on a timer, and reports at most once every `POSITION_EVERY_S` seconds.
         """
         now = asyncio.get_running_loop().time()
         if now >= self._next_s and self._journal.position != self._reached:
