@@ -1,6 +1,8 @@
-"""Entry point of the agent: reads the configuration, spawns the server process if any, and runs until a signal.
+"""Entry point of the agent: read the configuration, spawn the server process on a server, and run until a signal
+arrives.
 
-`wiring.py` builds the parts. It is imported late, so that the server process starts in parallel.
+`wiring.py` builds the agent's parts. That module is imported only after the server process is spawned, so that the slow
+imports overlap with the server's startup.
 """
 
 from __future__ import annotations

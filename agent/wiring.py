@@ -112,7 +112,11 @@ class RunningAgent:
         read: Callable[[Config], Config],
         hang_up: asyncio.Event,
     ) -> None:
-        """Prepare the agent. `request_stop` makes it exit. When `hang_up` is set, it reloads with `read`."""
+        """Prepare the agent without starting it.
+
+        Calling `request_stop` makes the agent exit. The event `hang_up` is set on SIGHUP. The agent then calls `read`
+        to reload its configuration.
+        """
         self.config, self._server_process = config, server_process
         self._request_stop, self._read, self._hang_up = request_stop, read, hang_up
         self._sync: AntiEntropy | None = None
@@ -280,8 +284,10 @@ class RunningAgent:
         return agent, reload
 
     async def _serve_http(self, agent: Agent, reload: Reload) -> tuple[str, str]:
-        """Start the HTTP listeners and the join port. Return the API's URL, and the URL to send the agent's
-        tokens to.
+        """Start the HTTP listeners and the join port. Return two URLs of the HTTP API.
+
+        The first is the ordinary URL. The second is for clients that send the agent's own tokens: it names the Unix
+        socket in the data directory if there is one, and otherwise equals the first.
         """
         http = HttpServer(agent, routes=all_routes())
         reload.parts.append(http.follow)
@@ -432,7 +438,11 @@ class RunningAgent:
     # -- who and where ----------------------------------------------------------------------------------------
 
     async def _open_identity(self) -> str:
-        """Return the node ID. A server agent gets it from its server process, and loads its own key later."""
+        """Return the node ID.
+
+        A client agent loads its identity (node ID and key) here. A server agent waits for its server process, takes the
+        ID from that process, and loads the key later.
+        """
         if self._server_process is not None:
             await self._server_process.ready()
             self._stop_steps.append(("core", self._server_process.stop))
@@ -507,8 +517,10 @@ class RunningAgent:
         self._tasks.start("learn the servers", self._known.learn(self._link))
 
     async def _open_join_port(self) -> None:
-        """Listen for probes and joins on 8301. Raises Conflict: a node that cannot be probed would be declared
-        failed.
+        """Listen on the join port (8301 by default) for joining nodes and for liveness probes.
+
+        Raises Conflict if the port cannot be opened. The agent must not run without the port, because a node that
+        cannot be probed would be declared failed.
         """
         config, identity = self.config, await self._own_identity()
         is_server = self._server_process is not None

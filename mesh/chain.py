@@ -46,8 +46,8 @@ class Options(NamedTuple):
 class Compiled(NamedTuple):
     """A compiled discovery chain.
 
-    `reasons` says which configuration entries produced each node of the chain, and its "Protocol". `steps` counts the
-    targets and splits that the compiler visited.
+    `reasons` explains which configuration entries produced each node of the chain. Its key "Protocol" explains the
+    chain's protocol. `steps` counts the targets and splits that the compiler visited.
     """
 
     chain: Json
@@ -83,7 +83,11 @@ def compile_chain(service: str, find: Find, options: Options) -> Compiled:
 
 
 def entries_read(service: str, find: Find, datacenter: str) -> list[EntryKey]:
-    """Return the keys of all entries, existing or not, on which the service's chain depends under any options."""
+    """Return the keys of all configuration entries that can affect the service's discovery chain.
+
+    The result includes entries that are looked up but do not exist, and is valid whatever protocol override an upstream
+    sets.
+    """
     keys = {GLOBAL, ("service-defaults", service.lower())}
 
     def noting(key: EntryKey) -> Json | None:
@@ -110,7 +114,9 @@ def chain_part(entry: Json) -> Json:
 
 
 def protocol_of(service: str, find: Find) -> tuple[str, str]:
-    """Return a service's protocol and the title of the entry that sets it, or "" for the default."""
+    """Return a service's protocol, and a label for the entry that sets it, such as `service-defaults/web`. Return
+    ("tcp", "") if no entry sets a protocol.
+    """
     own, general = find(("service-defaults", service.lower())), find(GLOBAL)
     if own and "Protocol" in own:
         return own["Protocol"], title(own)

@@ -86,7 +86,10 @@ def too_large(decoded: object) -> list[str]:
 
 
 def size_of(decoded: object) -> tuple[int, int]:
-    """Count the values, including `decoded` itself, and the characters in an entry or a part of one."""
+    """Return the size of a decoded entry, or of a part of an entry, as (number of values, number of characters).
+
+    The values are `decoded` itself and everything nested in it. The characters are those of all strings and map keys.
+    """
     values, chars = [decoded], 0
     for value in values:
         if type(value) is str:
@@ -132,10 +135,9 @@ def services_of(entry: Json) -> list[str]:
 
 
 def may_write(can: Authorizer, entry: Json) -> bool:
-    """Return whether the authorizer `can` may write the entry.
+    """Return whether the authorizer `can` may write the configuration entry.
 
-    If the entry is guarded by `service:write`, this also takes `service:read` on each service to which it sends
-    traffic.
+    Kinds that require `service:write` also require `service:read` on each service to which the entry sends traffic.
     """
     kind = KINDS[entry["Kind"]]
     others = services_of(entry) if kind.may_write is OF_SERVICE[1] else ()
@@ -143,7 +145,9 @@ def may_write(can: Authorizer, entry: Json) -> bool:
 
 
 def lines(errors: Iterable[object]) -> str:
-    """Join distinct errors, one per line. There is no heading, because clients match Consul's text at the start."""
+    """Join the distinct errors into one message, one per line. The message has no heading, because clients expect it to
+    start with Consul's error text.
+    """
     return "\n".join(dict.fromkeys(map(str, errors)))
 
 

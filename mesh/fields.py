@@ -49,10 +49,11 @@ class FieldError(NamedTuple):
 
 
 class Decoder:
-    """The state of one decoding, and the rules for configuration entries. `errors` collects all errors.
+    """The state of one decoding run, and the decoding rules for configuration entries. `errors` collects all errors.
 
-    `ignored` receives the paths of unknown fields with an empty value. Without it, these are errors like other unknown
-    fields: servers decode this way, because entries in the Raft log are already in their decoded form.
+    If the list `ignored` is given, unknown fields with an empty value are accepted, and their paths are appended to the
+    list. Otherwise every unknown field is an error. Servers use this strict mode, because entries in the Raft log have
+    already been decoded and contain no unknown fields.
     """
 
     rejects_duplicates = True  # otherwise the last spelling of a field wins
@@ -74,10 +75,13 @@ class Decoder:
         return table.find(key)
 
     def unknown(self, table: Table, key: str, raw: object, at: Cursor) -> None:
-        """Report a key that is not in `table`, or add it to `ignored` if that list is given and the value is empty.
+        """Handle a key that is not a field of `table`.
 
-        A zero is still reported if the key looks like a misspelling of a field for which zero has a meaning, such as
-        `NumRetries = 0`, which forbids retries. That comparison of names is slow, so it is skipped once many fields
+        If `self.ignored` is a list and the value is empty, append the key's path to the list. Otherwise report an
+        error.
+
+        A zero is an error if the key looks like a misspelling of a field for which zero has a meaning. For example,
+        `NumRetries = 0` forbids retries. Comparing the names is slow, so the comparison is skipped once many fields
         have been ignored.
         """
         path = (*at.path, key)
@@ -94,7 +98,9 @@ class Decoder:
             at.note(FieldError(f'invalid config key "{dotted(path)}"{hint}', path, is_decoding=True))
 
     def value(self, field: Field, raw: object, at: Cursor) -> object:
-        """Decode one field of the object at `at`, and apply the field's rule."""
+        """Decode the value `raw` of one field, and apply the field's validation rule. `at` is the position of the
+        enclosing object.
+        """
         here = at.below(field.name)
         value = field.type.read(raw, here)
         for message in field.rule(value) if field.rule and _is_set(field, value) else ():
@@ -102,7 +108,11 @@ class Decoder:
         return value
 
     def finish(self, table: Table, decoded: Json, at: Cursor) -> Json:
-        """Return an object's decoded form, and apply the table's rules. In `decoded`, None is an unreadable value."""
+        """Validate an object whose fields have been decoded, and return the object without its unset fields.
+
+        This checks the required fields and applies the table's rule. A value of None in `decoded` marks a field that
+        could not be decoded.
+        """
         found = {name: value for name, value in decoded.items() if _is_set(table.by_name[name], value)}
         unreadable = [name for name, value in decoded.items() if value is None]
         for field in table.required:
@@ -134,8 +144,9 @@ class Decoder:
         return decoded if isinstance(collection, MapOf) else tuple(decoded.values())
 
     def compile_patterns(self) -> Iterator[None]:
-        """Compile the collected regular expressions and report invalid ones. Yields before each, because one can take
-        milliseconds.
+        """Compile the regular expressions that were collected during decoding, and report the invalid ones.
+
+        One compilation can take milliseconds, so this generator yields before each to let the caller run other tasks.
         """
         for text, at in self.patterns.items():
             yield
@@ -227,7 +238,11 @@ class Type:
 
 @dataclass(frozen=True)
 class Text(Type):
-    """A string. `words` lists the allowed values, separated by spaces, and `message` is Consul's error for others."""
+    """The type of a string field.
+
+    If `words` is set, it lists the allowed values, separated by spaces. `message` is Consul's error message for any
+    other value.
+    """
 
     words: str = ""
     message: str = '"{}" is not supported'
@@ -305,7 +320,11 @@ class Switch(Type):
 
 @dataclass(frozen=True)
 class Duration(Type):
-    """A duration. `negative` is the error for a negative one; "" allows it. `as_number` renders nanoseconds."""
+    """The type of a duration field, which is decoded to nanoseconds.
+
+    `negative` is the error message for a negative duration, or "" to allow negative durations. If `as_number` is true,
+    the API shows the value as a number of nanoseconds instead of a string such as "5s".
+    """
 
     negative: str = "{} must not be negative"
     as_number: bool = False
@@ -356,7 +375,11 @@ class Unread(Type):
 
 @dataclass(frozen=True)
 class Collection(Type):
-    """A list or map of `item`. `label` prefixes Consul's messages about an item, with `{}` for its position."""
+    """The type of a list or map whose values have the type `item`.
+
+    `label` is the prefix that Consul puts on error messages about an item. `{}` in the label stands for the item's
+    position.
+    """
 
     item: Type
     label: str = ""
@@ -416,11 +439,11 @@ class Field:
 
 
 class Table(Type):
-    """An object with known fields, given singly or in groups.
+    """The schema of an object with known fields. The constructor accepts fields, and tuples of fields.
 
-    `rule` validates the fields together. `title` names a table that is used in several places. Two options copy
-    Consul's handling of JSON bodies: `is_strict` refuses unknown fields, and `has_snake` also accepts the snake_case
-    names of strings and numbers.
+    `rule` validates the fields against each other. `title` names a table that is used in several places. Two options
+    copy Consul's handling of JSON request bodies: `is_strict` refuses unknown fields, and `has_snake` also accepts the
+    snake_case names of string and integer fields.
     """
 
     def __init__(

@@ -27,10 +27,11 @@ NAME_CHARS_MAX = 256
 
 
 class Flow(NamedTuple):
-    """The key under which calls are counted. It is stored and sent, so add new fields at the end.
+    """The key under which proxies count calls: source, destination, outcome and further dimensions.
 
-    `outcome` is "2xx" to "5xx", "ok" for a connection, or "failed" without a response. Only query results have `node`
-    and `time_ms`, the start of the time slot.
+    Flows are stored and transmitted as tuples, so add new fields at the end. `outcome` is "2xx" to "5xx" for an HTTP
+    response, "ok" for a TCP connection, or "failed" if there was no response. `node` and `time_ms` (the start of the
+    time slot) are set only in query results.
     """
 
     reporter: str
@@ -112,7 +113,9 @@ class FlowQuery(NamedTuple):
         return MINUTE if self.since_s <= 2 * HOUR else HOUR if self.since_s <= KEPT_S[HOUR] else DAY
 
     def begins(self, now_s: float) -> int:
-        """Return the start of the first time slot, in Unix seconds. That slot is counted in full."""
+        """Return the start of the earliest time slot that the query covers, in Unix seconds. The whole slot is
+        included, even if the requested period starts partway through it.
+        """
         return int(now_s - self.since_s) // self.span_s * self.span_s
 
     def reduced(self, flow: Flow) -> Flow | None:
@@ -135,7 +138,11 @@ class FlowQuery(NamedTuple):
 
 
 def may_see(can: Authorizer, source: str, destination: str) -> bool:
-    """Return whether `can` may read a flow, which reveals both services and an intention of the destination."""
+    """Return whether the authorizer `can` may read the traffic from `source` to `destination`.
+
+    This needs read permission on both services. It also needs read permission on the destination's intentions, because
+    a flow shows which intention applied.
+    """
     is_named = source not in (UNKNOWN, OTHERS)
     return (
         can.service_read(destination) and can.intention_read(destination) and (not is_named or can.service_read(source))
@@ -272,10 +279,11 @@ def _pair_of(flow: Flow) -> tuple[str, str, int]:
 
 
 def _blocked_pairs(tallies: Tallies) -> set[tuple[str, str, int]]:
-    """Return the pairs of source and destination that are blocked entirely.
+    """Return the pairs of source and destination whose traffic is entirely blocked by intentions.
 
-    A pair with denials is blocked if none of its calls were allowed, or if it was denied after its last allowed call by
-    a rule other than an L7 permission.
+    A pair is blocked if it has denied calls and no allowed calls. A pair is also blocked if a denial came after its
+    last allowed call. Denials by an L7 permission are excluded from this second case, because they affect only some
+    requests.
     """
     allowed_ms: dict[tuple[str, str, int], int] = {}
     for flow, tally in tallies.items():
@@ -325,10 +333,11 @@ def _with_denials_matched(tallies: Tallies, *, keeps_handshakes: bool) -> Tallie
 
 
 def _match(tallies: Tallies, denials: list[Flow], candidates: list[Flow], allows_none: bool) -> bool:
-    """Mark as denied as many of the source's requests (`candidates`) as the destination's `denials` account for.
+    """Mark some of the source's requests as denied, to match the denials that the destination counted.
 
-    `tallies` is changed in place. Return False if no request was marked, as when there are far more denials than
-    attempts.
+    `candidates` are the source's flows, and `denials` are the destination's flows. `tallies` holds the counters of
+    both, and is changed in place. Return whether any request was marked. None is marked if the denials far outnumber
+    the source's attempts.
     """
 
     def tries_each(flow: Flow) -> float:
@@ -360,7 +369,10 @@ def _match(tallies: Tallies, denials: list[Flow], candidates: list[Flow], allows
 
 
 def of_one_end(tallies: Tallies, end: str) -> Iterable[tuple[Flow, Tally]]:
-    """Return the flows that `end` reported, and the other end's flows for pairs that `end` did not report."""
+    """Return the flows that one end of the calls reported. `end` is SOURCE or DESTINATION.
+
+    If that end reported nothing for a pair of services, the other end's flows are returned for that pair.
+    """
     known = {flow[1:3] for flow in tallies if flow.reporter == end}
     return (row for row in tallies.items() if row[0].reporter == end or row[0][1:3] not in known)
 

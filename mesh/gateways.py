@@ -19,7 +19,10 @@ OF_GATEWAYS = (*GATEWAYS, *ROUTES, "inline-certificate", "file-system-certificat
 
 
 class Behind(NamedTuple):
-    """One service of a gateway, as its entry or its route names it. The name may be `*`."""
+    """A service to which a gateway sends traffic, with the gateway's listener for it.
+
+    `service` is the service's block in the gateway's configuration entry or in a route. Its name may be `*`.
+    """
 
     listener: Json
     service: Json
@@ -38,7 +41,9 @@ def behind(gateway: Json, routes: Iterable[Json]) -> Iterator[Behind]:
 
 
 def bound(gateway: Json, listener: Json, routes: Iterable[Json]) -> list[Json]:
-    """Return the routes that are bound to a listener. A TCP listener takes only the first."""
+    """Return the routes that are bound to a listener of an API gateway. For a TCP listener, return only the first such
+    route.
+    """
     found = [
         route
         for route in (routes if gateway["Kind"] == API else ())

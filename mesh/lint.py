@@ -35,8 +35,9 @@ class LintWarning(NamedTuple):
 
 
 def remarks(entry: Json, find: Find, default_allow: bool | None = None) -> Iterator[LintWarning]:
-    """Yield the warnings for one entry. `find` must cover the entries of that service's discovery chain.
+    """Yield the lint warnings for one configuration entry.
 
+    `find` looks up other entries, and must be able to find those in the discovery chain of the entry's service.
     `default_allow` is the cluster's default intention policy, or None if it is unknown.
     """
     if entry["Kind"] in _OF_KIND:
@@ -99,9 +100,11 @@ def _left_to_default(entry: Json, find: Find, *, is_known: bool) -> Iterator[Lin
     """Warn about L7 intentions that probably let unmatched requests through by mistake.
 
     A request that matches no permission gets the default policy, not the next intention. Under default allow, that is
-    probably unintended if all permissions are "allow", or if the intention takes precedence over a deny intention.
-    `is_known` means that the default is known to be allow. Without it only the second case is reported, because
-    permissions that only allow are usual under default deny.
+    probably unintended in two cases: all permissions are "allow", or the intention takes precedence over a deny
+    intention.
+
+    `is_known` is true if the default policy is known to be allow, and false if the policy is unknown. If the policy is
+    unknown, only the second case is reported, because the first case is normal under default deny.
     """
     name, everything = entry["Name"], _Demands.of({})
     if protocol_of(name, find)[0] not in HTTP_PROTOCOLS:

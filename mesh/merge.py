@@ -43,7 +43,9 @@ def merged(proxy: Json, find: Find) -> Json:
 
 
 def has_listener(upstream: Json) -> bool:
-    """Return whether the proxy listens for this upstream. A `centrally_configured` one may only carry settings."""
+    """Return whether the proxy opens a local port or Unix socket for this upstream. An upstream that is
+    `centrally_configured` may have neither, and then only carries settings.
+    """
     return bool(upstream.get("local_bind_port") or upstream.get("local_bind_socket_path"))
 
 

@@ -21,7 +21,9 @@ _is_call = re.compile(r"/(?:[a-z][a-z0-9_]{0,23}\.){1,5}[A-Z][A-Za-z]{1,40}/[A-Z
 
 
 def class_of(path: str) -> str:
-    """Return the class of a path, which must have no query string."""
+    """Return the path class, such as `/users/*/cart`, to which a request path belongs. `path` must have no query
+    string.
+    """
     if not 0 < len(path) < CHARS_MAX or _is_odd(path):
         return ODD
     if _is_call(path):
@@ -32,14 +34,17 @@ def class_of(path: str) -> str:
 
 
 def wider(route: str) -> str:
-    """Widen a class to everything below its first segment. Used when there are too many classes."""
+    """Return a broader path class that keeps only the first segment: `/users/*/cart` becomes `/users/**`. Used when
+    there are too many classes.
+    """
     return f"/{route.split('/')[1]}/**" if route.count("/") > 1 else ANY_PATH
 
 
 def fits(route: str, wanted: str, *, is_prefix: bool) -> bool | None:
-    """Return whether the paths of the class `route` equal `wanted`, or start with it if `is_prefix` is set.
+    """Test a path condition against all request paths in a class such as `/users/*/cart`.
 
-    Return True if all of them do, False if none does, and None if that cannot be told from the class.
+    `route` is the class. A path matches if it equals `wanted`, or, with `is_prefix`, if it starts with `wanted`. Return
+    True if all paths in the class match, False if none matches, and None if that cannot be determined.
     """
     if not route.startswith("/"):
         return None

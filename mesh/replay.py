@@ -79,10 +79,11 @@ def simulate(tallies: Tallies, before: Policy, after: Policy) -> dict[Change, tu
 
 
 def suggest(rows: Iterable[Json], present: Policy, entries: dict[str, Json]) -> Iterator[Json]:
-    """Yield a service-intentions entry for each destination in `rows`, which come from the flows API.
+    """Yield a service-intentions entry for each destination that allows the calls recorded in `rows`.
 
-    A suggested entry never allows more than the `present` intentions do. The rows must be those that destinations
-    reported: a source could otherwise gain access by reporting a call that it never made.
+    `rows` come from the flows API. They must be the destinations' reports: a source could otherwise gain access by
+    reporting a call that it never made. `present` holds the current intentions, and a suggested entry never allows more
+    than they do.
     """
     seen: dict[str, dict[str, list[Json]]] = {}
     for row in rows:
@@ -111,10 +112,10 @@ def suggest(rows: Iterable[Json], present: Policy, entries: dict[str, Json]) -> 
 
 
 def _as_far_as_known(permission: Json, flow: Flow) -> tuple[Json, bool | None]:
-    """Split an L7 permission by what the flow log has recorded about `flow`.
+    """Remove the conditions of an L7 permission that cannot be evaluated exactly for a recorded flow.
 
-    Return the permission reduced to the conditions that can be evaluated exactly, and whether the removed conditions
-    match: True, False, or None if that is unknown.
+    The flow log records no headers or JWTs, and often only a path class such as `/users/*`. Return the reduced
+    permission, and whether the flow meets the removed conditions: True, False, or None if that is unknown.
     """
     match = dict(permission["HTTP"])
     rest: list[bool | None] = [None] if match.pop("Header", None) or "JWT" in permission else []

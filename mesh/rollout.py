@@ -27,7 +27,11 @@ _FAILURES_MIN = 5
 
 
 class Window(NamedTuple):
-    """The traffic in one observation window. `within` is the cumulative latency histogram over BOUNDS_MS."""
+    """The traffic of a canary in one observation window.
+
+    `within` is a cumulative latency histogram: `within[i]` counts the responses that took at most `BOUNDS_MS[i]`
+    milliseconds.
+    """
 
     requests: int = 0
     failures: int = 0
@@ -46,7 +50,11 @@ class Window(NamedTuple):
         return 0.0
 
     def plus(self, before: Iterable[Json], after: Iterable[Json], subset: str) -> Window:
-        """Add the traffic between two responses of `/v1/connect/traffic`. A counter that fell is treated as reset."""
+        """Return this window plus the traffic of `subset` between two polls of `/v1/connect/traffic`.
+
+        `before` and `after` are the rows of the two responses. A counter that decreased is assumed to have restarted
+        from zero.
+        """
 
         def counts(rows: Iterable[Json]) -> dict[tuple[str, str], list[int]]:
             those = (row for row in rows if row["Subset"] == subset)

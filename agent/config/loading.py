@@ -37,13 +37,18 @@ _REMOVE_IT = "; current Consul does not accept it either, so remove it"
 
 
 def load(argv: Sequence[str], running: Config | None = None, *, as_writer: bool = False) -> Config:
-    """Load the configuration from these arguments (without program and command) and the files that they name.
+    """Load the configuration from the command-line arguments `argv` and the files that they name.
 
-    Raises ConfigErrors with all problems. For the same key, later files override earlier ones, flags override files,
-    and -hcl overrides flags; lists are concatenated, flags first. `agent/settings/table.py` ranks the different keys of
-    one setting. On a reload, pass the `running` configuration: settings that need a restart keep their values, and are
-    listed in `needs_restart`. With `as_writer`, root reads the secrets that a file refers to with the permissions of
-    whoever else can change that file.
+    `argv` excludes the program and the command. Raises ConfigErrors with all problems.
+
+    For the same key, later files override earlier ones, flags override files, and -hcl overrides flags. Lists are
+    concatenated, flags first. If one setting has several keys, `agent/settings/table.py` gives their precedence.
+
+    On a reload, pass the current configuration as `running`. Settings that need a restart then keep their values, and
+    are listed in `Config.needs_restart`.
+
+    `as_writer` matters only if the process runs as root. The secrets that a file refers to are then read with the
+    permissions of the non-root user who can change that file.
     """
     loading = Loading()
     flags = loading.read_flags(argv)
@@ -101,7 +106,10 @@ def usage() -> str:
 
 
 def _default_for_help(name: str) -> str:
-    """Return the sentence that states a setting's default, unless it has none or its help states it."""
+    """Return a sentence such as " Default: 5s." for a setting's help text.
+
+    Return "" if the setting has no default to show, or if its help text already states the default.
+    """
     default = DEFAULTS[name]
     if not default or "Default" in SETTINGS[name].help or not isinstance(default, str | int | float | tuple):
         return ""

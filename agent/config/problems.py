@@ -148,9 +148,9 @@ class LoadState:
 
 
 def _is_alias(key: str, other: str) -> bool:
-    """Return whether two keys of one setting are just its old and new name.
+    """Return whether two keys of one setting are aliases, such as an old and a new name.
 
-    They are not if only one of them is specific to HTTPS: that key is meant to override the general one.
+    An HTTPS-specific key and a general key are not aliases, because the HTTPS key is meant to override the general key.
     """
     return ("https" in key) == ("https" in other)
 

@@ -45,7 +45,9 @@ class _Key(NamedTuple):
 
 
 class _Recording(Loading):
-    """A loader that remembers each key that it knows. A service, check or watch counts as one key."""
+    """A configuration loader that records each recognized key and its position. A whole service, check or watch
+    definition is recorded as one key.
+    """
 
     def __init__(self) -> None:
         super().__init__()

@@ -106,7 +106,9 @@ def _settle_auto_encrypt(found: LoadState) -> None:
 
 
 def _check_plain_grpc(found: LoadState) -> None:
-    """Warn if the files seem to expect TLS on `ports.grpc`, where Consul served it before 1.14."""
+    """Warn if the configuration seems to expect TLS on the plaintext port `ports.grpc`. Consul served TLS on that port
+    before version 1.14.
+    """
     of_grpc = [given for key, given in sorted(found.given.items()) if key.startswith("tls.grpc.") and given.value]
     inherits_certificate = found.values["grpc_cert_file"] and found.origin("grpc_cert_file")[1] != "tls.https.cert_file"
     if of_grpc:
@@ -157,8 +159,10 @@ def _can_read_cas(found: LoadState, prefix: str, files: HttpsFiles) -> bool:
 
 
 def _check_certificate(found: LoadState, prefix: str, files: HttpsFiles) -> None:
-    """Validate a certificate and key. An expired one is a warning at startup, so that DNS and the mesh run, but fails a
-    reload.
+    """Validate a TLS certificate and its private key.
+
+    At startup an expired certificate is only a warning, so that DNS and the mesh can still run. On a reload it is an
+    error.
     """
     from datetime import UTC, datetime
 

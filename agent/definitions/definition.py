@@ -133,7 +133,11 @@ def with_ip_addresses(row: ServiceRow) -> ServiceRow:
 
 
 def listener_address(proxy: ServiceRow, bind_address: str) -> str:
-    """Return the bind address of a proxy's public listener: from its config, its own address, or else the agent's."""
+    """Return the bind address of a proxy's public listener.
+
+    This is the first that is set of: `bind_address` in the proxy's config, the proxy's service address, and the agent's
+    `bind_address`.
+    """
     config = (proxy.proxy or {}).get("config") or {}
     return str(config.get("bind_address") or proxy.address or bind_address)
 

@@ -82,10 +82,13 @@ class _BodyDecoder(Decoder):
 
 
 def read(table: Table, raw: object, path: str = "", *, unread: list[str] | None = None) -> Json:
-    """Return the value of every field by name, empty if it is missing or null. Durations are in nanoseconds.
+    """Decode the object `raw` according to `table`, and return the value of every field by name.
 
-    Pass `unread` for plain JSON: it receives the names of the unknown fields that the table tolerates. `path` prefixes
-    the field names in errors.
+    A field that is missing or null gets an empty value. Durations are in nanoseconds. `path` prefixes the field names
+    in errors.
+
+    To decode a plain JSON request body rather than a definition, pass a list as `unread`. The names of tolerated
+    unknown fields are appended to that list.
     """
     found: Json = table.read(raw, Cursor(_BodyDecoder(unread), prefix=path))
     return found

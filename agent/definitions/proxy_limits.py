@@ -117,7 +117,9 @@ def _check_own_name(field: str, name: str | None) -> Iterator[str]:
 
 
 def _check(field: str, kind: Kind, value: object) -> Iterator[str]:
-    """Yield an error if the value exceeds the snapshot's limit. An empty value means a default, and always passes."""
+    """Yield an error if `value` exceeds the limit that the proxy's configuration snapshot has for this field. An empty
+    value selects the default, and is always valid.
+    """
     try:
         if value:
             kind.check(value)

@@ -23,7 +23,9 @@ _A_DURATION = "a duration such as 10s"
 
 
 class DecodeError(BadRequest):
-    """An unknown field, or a value of the wrong type. HTTP adds `Request decode failed: `."""
+    """The input has an unknown field, or a value of the wrong type. The HTTP API prefixes the message with `Request
+    decode failed: `.
+    """
 
 
 @dataclass(frozen=True, eq=False)

@@ -24,7 +24,11 @@ WITHIN_S = 10.0
 
 
 def read_configuration(argv: Sequence[str]) -> tuple[Config | None, tuple[str, ...], str]:
-    """Return the configuration (None if invalid), its errors, and any error that concerns only its TLS files."""
+    """Load the agent's configuration. Return (configuration, errors, TLS error).
+
+    If the configuration is invalid, return None with its errors. If it is valid once the TLS ports are disabled, return
+    it with those ports disabled, and describe the problem in the TLS error.
+    """
     try:
         return load(argv), (), ""
     except ConfigErrors as e:

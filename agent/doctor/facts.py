@@ -14,8 +14,10 @@ from rostra.agent.config import Config
 
 
 class File(NamedTuple):
-    """A file's owner and mode. With `is_secret` it must not be world-readable; with `is_key`, only its owner may read
-    it.
+    """A file's owner and mode.
+
+    If `is_secret` is true, the file must not be world-readable. If `is_key` is true, the file must be readable only by
+    its owner.
     """
 
     path: str

@@ -80,9 +80,10 @@ class Test(NamedTuple):
 
 
 class Finding(NamedTuple):
-    """One line of the report. `status`: FAULT, HEALTHY or UNKNOWN; only a fault has `fix`.
+    """One line of the report of `rostra doctor`.
 
-    `found` describes the fault, or is a note, which has the status HEALTHY. UNKNOWN comes with `not_run`.
+    `status` is FAULT, HEALTHY or UNKNOWN. For FAULT, `found` describes the problem and `fix` says how to fix it. For
+    HEALTHY, `found` may hold an informational note. For UNKNOWN, `not_run` says why the test did not run.
     """
 
     name: str
@@ -383,7 +384,10 @@ def _proxies(facts: Facts) -> Verdict:
 
 
 def _of_proxies(api: AgentStatus, faults: list[Problem]) -> Verdict:
-    """Return `faults`, or NotRun if there are none but the status of some proxies could not be read."""
+    """Return the result of a test of this host's proxies, given the problems that it found (`faults`).
+
+    If no problem was found but some proxies could not be examined, the test must not pass, so the result is `NotRun`.
+    """
     return NotRun(api.proxies_skipped) if api.proxies_skipped and not faults else faults
 
 

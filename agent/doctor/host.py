@@ -101,8 +101,10 @@ def disk(data_dir: str) -> Disk:
 
 
 def sync_s(data_dir: str) -> float | None:
-    """Return the disk's sync time: infinity after an I/O error, None if nothing can be written (other tests say
-    why).
+    """Measure how many seconds the data directory's disk takes to sync a write.
+
+    Return infinity after an I/O error. Return None after any other error, such as a missing permission, which other
+    tests report.
     """
     try:
         return _sync_s(Path(data_dir))
@@ -139,8 +141,10 @@ def certificate(path: str) -> Certificate | None:
 
 
 def read_small(path: Path) -> bytes:
-    """Read up to 64 KiB of a file without following a symlink: the agent's user controls it, and root may be
-    reading.
+    """Read up to 64 KiB of a file, without following a symbolic link.
+
+    `rostra doctor` may run as root, and the agent's user could replace the file with a link to a file that only root
+    may read.
     """
     with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
         return file.read(64 << 10)
@@ -176,7 +180,9 @@ _PROXY_COMMAND = re.compile(rb"^envoy\0|\0rostra(\.[a-z_.]+)?\0|/(rostra|consul)
 
 
 def foreign_program(pid: int) -> str:
-    """Return the name of a process that is neither a proxy nor Rostra; "" if it is one of them or cannot be read."""
+    """Return the program name of process `pid`, if that process is neither a proxy nor Rostra. Return "" otherwise, or
+    if the process cannot be inspected.
+    """
     with suppress(OSError):
         if (command := Path(f"/proc/{pid}/cmdline").read_bytes()) and not _PROXY_COMMAND.search(command):
             return Path(f"/proc/{pid}/comm").read_text(errors="replace").strip()
@@ -309,7 +315,11 @@ def resolver_problem(domain: str) -> str:
 
 
 def ask_resolver(config: Config) -> str | None:
-    """Test this host's resolver. Return the error, "" for success, or None if it is not set up for the domain."""
+    """Test whether this host's resolver can resolve names in the cluster's DNS domain.
+
+    Return "" if it can, and otherwise the error. Return None instead of an error if the host is not set up to resolve
+    that domain.
+    """
     why = resolver_problem(config.domain)
     if not why:
         return ""

@@ -41,8 +41,10 @@ _OLDER = "unknown protocol"
 
 
 class Found(NamedTuple):
-    """The results of probing the servers. `problem`: why this node has no identity. `token_problem`: why its join token
-    is invalid.
+    """The results of probing the servers.
+
+    `problem` says why this node's identity (its key and certificate) could not be loaded. `token_problem` says why the
+    node's join token is invalid. Each is "" if there is no such problem.
     """
 
     servers: tuple[ServerStatus, ...] = ()
@@ -53,8 +55,9 @@ class Found(NamedTuple):
 
 
 def ask(config: Config, peers: tuple[str, ...], config_paths: Iterable[str]) -> Found | None:
-    """Probe the servers, including the "host:port" `peers` that the agent names. Return None if there are none to
-    probe.
+    """Probe the cluster's servers. Return None if there are no servers to probe.
+
+    `peers` adds the "host:port" addresses of the servers that the running agent knows.
     """
     if config.dev:
         return None

@@ -1,16 +1,17 @@
 """Anti-entropy: make this node's rows in the catalog match the agent's local state.
 
-The pure function `plan` turns differences into catalog writes. `AntiEntropy` runs it in sync *rounds*: after each local
-change, and when a watch shows that the catalog changed. A service that somebody deregisters from the catalog is
-therefore registered again. Rounds never overlap, and each covers all changes since the previous round. `settled` waits
-for a round that began after the caller's change.
+The pure function `plan` turns the differences into catalog writes. `AntiEntropy` calls `plan` in sync *rounds*. A round
+runs after each local change, and whenever the agent's watches on the catalog report a change. A service that somebody
+deregisters from the catalog is therefore registered again. Rounds never overlap, and each round covers all changes
+since the previous round. After making a change, call `settled` to wait for the round that syncs it.
 
 The node is registered along with its services. The check `serfHealth` and the service `consul` belong to the servers,
 and are never touched.
 
-A round compares only the services and checks that changed (its *scope*), so its cost does not depend on how many others
-exist. Everything is compared in a *full* round (at startup, every minute, after an error or a reconnection, and to
-retry writes that the servers refused), and whenever the watches contradict a recent write.
+A normal round compares only the services and checks that changed (its *scope*), so its cost does not depend on how many
+others exist. A *full* round compares everything. Full rounds run at startup, every minute, after an error or a
+reconnection, and to retry writes that the servers refused. Everything is also compared if the watches contradict one of
+the agent's recent writes.
 """
 
 from __future__ import annotations
@@ -265,7 +266,10 @@ def _same_check(ours: CheckRow, theirs: CheckRow | None, *, ignore_output: bool)
 
 
 class _Watches:
-    """This node's catalog rows, from two watches. `changed(service IDs, check IDs)` is called after each update."""
+    """This node's services and checks in the catalog, kept up to date by one watch for each.
+
+    After each update, `changed` is called with the IDs of the changed services and the IDs of the changed checks.
+    """
 
     def __init__(
         self, services: Live[object], checks: Live[object], changed: Callable[[list[str], list[str]], None]
@@ -305,9 +309,10 @@ class _Watches:
 
 
 class _Write(NamedTuple):
-    """A row that the agent recently wrote to the catalog (None if it removed the row).
+    """A row that the agent recently wrote to the catalog. `row` is None if the agent removed the row.
 
-    Until the time `until`, it is trusted over the results of the catalog watches, which may lag behind.
+    The catalog watches may lag behind a write, so this record overrides their results during a grace period. `until` is
+    the monotonic time at which the grace period expires.
     """
 
     id: str
@@ -355,10 +360,11 @@ class _Written:
         self._rows[key] = _Write(row_id, row, until)
 
     def expire(self, watches: _Watches) -> bool:
-        """Forget the recent writes whose grace period has expired, provided that the watches now show them.
+        """Forget each recent write whose grace period has expired and that the catalog watches now show.
 
-        Return False if the watches do not show such a write. Either they lag, or somebody else changed the row. The
-        caller must then read the catalog directly and pass the result to `confirm`.
+        Return False if a write's grace period has expired but the watches do not show the write. Either the watches
+        lag, or somebody else changed the row. The caller must then read the catalog directly and pass the result to
+        `confirm`.
         """
         now = time.monotonic()
         while self._due and self._due[0][0] <= now:
@@ -373,7 +379,9 @@ class _Written:
         return True
 
     def laid_over(self, seen: NodeView, scope: Scope | None = None) -> NodeView:
-        """Return `seen` with the recent writes in `scope` (default: all) applied."""
+        """Return a copy of the catalog rows `seen`, with the agent's recent writes applied. If `scope` is given, writes
+        of services and checks outside it are not applied.
+        """
         if scope is None:
             scope = Scope(*({i for its, i in self._rows if its == what} for what in ("service", "check")))
 
@@ -390,11 +398,12 @@ class _Written:
         )
 
     def confirm(self, read: NodeView, hidden_s: float | None) -> None:
-        """Compare the recent writes with `read`, a direct read of the catalog. Extend the grace period of those that it
-        shows, and forget the others.
+        """Compare the agent's recent writes with `read`, the rows that were just read directly from the catalog.
 
-        Pass `hidden_s` if ACLs filtered the read: a row that is missing from it is then assumed to exist for that many
-        seconds.
+        A write that appears in `read` gets a new grace period. The other writes are forgotten.
+
+        Pass `hidden_s` if ACLs may have hidden rows from `read`. A written row that is missing from `read` is then
+        assumed to exist for `hidden_s` more seconds.
         """
         rows, self._rows, self._due = self._rows, {}, []
         shown = _by_folded_id(read)
@@ -494,10 +503,11 @@ class AntiEntropy:
         self._wake.set()
 
     async def settled(self, *service_ids: str, within_s: float = SETTLE_WITHIN_S) -> str:
-        """Wait until the catalog reflects the local state. Return "", or why one of `service_ids` is not synced.
+        """Wait up to `within_s` seconds until the catalog reflects the local state.
 
-        The ID "" is the node itself. Once the catalog has been unreachable for `within_s`, calls return immediately
-        until a round succeeds.
+        Return "" on success. Otherwise return why the sync did not complete, or why the servers refused one of
+        `service_ids`. The ID "" stands for the node itself. Once the catalog has been unreachable for `within_s`
+        seconds, calls return immediately until a sync succeeds.
         """
         if self._through < self._changes:
             began = time.monotonic()
@@ -574,11 +584,12 @@ class AntiEntropy:
             self._retry_at = time.monotonic() + self._retry_pause_s()
 
     def _complete(self, scope: Scope, watches: _Watches) -> NodeView:
-        """Extend `scope` with the related rows that `plan` needs, and return the catalog's rows for the extended scope.
+        """Extend `scope`, the set of IDs to sync, with the related rows that `plan` needs. Return the catalog's rows
+        for the extended scope.
 
-        The related rows are the node, the checks of each changed service, and the service of each check. Checks whose
-        write the servers refused are added along with their service, because a sync round replaces the recorded
-        refusals of every service in its scope.
+        The related rows are the node, the checks of each changed service, and the service of each check. If the servers
+        refused to write some checks of a service in the scope, those checks are added too. They must be retried,
+        because this sync replaces all recorded refusals of that service.
         """
         inventory = self.local.inventory
         services = [service for folded in scope.services for service in inventory.services_like(folded)]

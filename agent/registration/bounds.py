@@ -92,7 +92,9 @@ def renamed(spec: CheckSpec, warn: Callable[[str], object]) -> CheckSpec:
 
 
 def check_bytes(node: str, spec: CheckSpec) -> int:
-    """Return a check's size in the catalog with its longest output. Raise BadRequest if the check is too large."""
+    """Return the bytes that a check takes in the catalog when its output has the maximum length. Raise BadRequest if
+    the check is too large.
+    """
     row = CheckRow(node, spec.id, spec.name, spec.status, spec.notes, service_id=spec.service_id, type=spec.type)
     command = Register(node, checks=(check_fields(row),))
     return _bytes(command, f"check {spec.id[:64]!r}", CHECK_BYTES_MAX) + spec.output_bytes_max

@@ -11,7 +11,11 @@ from rostra.server.state.rows import (
 
 
 class ChangeFeed:
-    """Collects changed IDs in `pending` until `announce`. During a callback, `last` is the announced change."""
+    """Notifies listeners of the services and checks that changed in the agent's registry.
+
+    Changed IDs accumulate in `pending` until `announce` is called. While a listener runs, `last` holds the IDs that are
+    being announced.
+    """
 
     def __init__(self) -> None:
         self.pending, self.last = Change(), Change()

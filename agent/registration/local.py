@@ -204,8 +204,9 @@ class LocalAgent:
         token: str = "",
         can: Authorizer = EVERYTHING,
     ) -> list[str]:
-        """Dry-run `register_service`. Return only the names of what would change, because definitions may hold
-        secrets.
+        """Do a dry run of `register_service`, and return labels for what would change, such as "port of service web".
+
+        The values are left out, because definitions may hold secrets.
         """
         await self._started.wait()
         found = []
@@ -230,7 +231,10 @@ class LocalAgent:
     def _with_sidecar(
         self, wanted: ServiceDefinition, from_file: bool, can: Authorizer
     ) -> list[tuple[ServiceDefinition, str]]:
-        """Validate and authorize a service and its sidecar. Return each with its parent service's ID, or ""."""
+        """Validate and authorize the registration of a service and of its sidecar, if it has one.
+
+        Return [(service, "")], followed by (sidecar, the service's ID) if there is a sidecar.
+        """
         parts = [(wanted, "")]
         if wanted.sidecar is not None:
             parts.append((self._complete_sidecar(wanted.sidecar), wanted.row.id))
@@ -304,9 +308,11 @@ class LocalAgent:
             self._changes.announce()
 
     def withhold(self, service_id: str, is_withheld: bool) -> None:
-        """Keep a service and its checks out of the catalog, or let them back in. It stays registered with this agent.
+        """Keep a service and its checks out of the catalog if `is_withheld` is true, or allow them into the catalog
+        again.
 
-        The agent's own token removes it from the catalog. The flag survives a re-registration, but not a restart.
+        The service stays registered with this agent. Its removal from the catalog uses the agent's token, not the
+        service's token. The setting survives a re-registration of the service, but not a restart of the agent.
         """
         if service_id in self.services and is_withheld != (service_id in self.withheld):
             self.withheld ^= {service_id}
@@ -339,7 +345,10 @@ class LocalAgent:
         from_file: bool = False,
         can: Authorizer = EVERYTHING,
     ) -> str:
-        """Add or replace one check, and return its service's ID, or "". Raises BadRequest, NotFound, Denied."""
+        """Add or replace one check. Return the ID of the check's service, or "" for a check of the node.
+
+        Raises BadRequest, NotFound or Denied.
+        """
         spec = parse_check(definition, from_file=from_file)
         refuse_reserved("", (spec,), is_server=self.is_server, from_file=from_file)
         spec = _renamed(spec)
@@ -387,8 +396,10 @@ class LocalAgent:
         self._runner.set_ttl_status(check_id, status, output)
 
     def deferred_outputs(self, among: Iterable[str] | None = None) -> frozenset[str]:
-        """Return the IDs of the checks, optionally `among` these, whose new output is held back by the update
-        interval.
+        """Return the IDs of the checks whose new output is not due to be synced until `check_update_interval` has
+        passed.
+
+        If `among` is given, only the checks with those IDs are considered.
         """
         return frozenset(i for i in (self.checks if among is None else among) if self.checks[i].output_timer)
 

@@ -122,7 +122,9 @@ class Files:
         return loaded
 
     async def close(self) -> None:
-        """Flush the writes of `save_soon`, waiting at most CLOSE_S so that a hung disk cannot block shutdown."""
+        """Flush the pending writes and stop the worker thread. Wait at most `CLOSE_S` seconds for the final flush, so
+        that a hung disk cannot block shutdown.
+        """
         if self._committing is not None:
             await asyncio.gather(self._committing, return_exceptions=True)
         self._is_closed = True

@@ -43,7 +43,9 @@ def wants_supervision(service: LocalService) -> bool:
 
 
 def service_of(proxy: ServiceRow) -> str:
-    """Return the service whose leaf certificate the proxy presents. For a gateway that is always its own name."""
+    """Return the name of the service whose leaf certificate the proxy presents: a sidecar's destination service, or a
+    gateway's own name.
+    """
     return str((proxy.proxy or {}).get("destination_service_name", "")) if proxy.kind == SIDECAR else proxy.name
 
 

@@ -18,7 +18,11 @@ def refused_rows(sync: AntiEntropy) -> list[Row]:
 
 
 async def report_refusals(sync: AntiEntropy) -> None:
-    """Report the refusals when they change, and every REPORT_EVERY_S while there are any. Runs until cancelled."""
+    """Tell the leader which of this node's services the servers refused to register. Runs until cancelled.
+
+    A report is sent whenever the refusals change. It is repeated every `REPORT_EVERY_S` seconds while there are any
+    refusals.
+    """
     while True:
         await sync.refusals_changed.wait()
         sync.refusals_changed.clear()

@@ -29,7 +29,10 @@ class LocalService:
 
 @dataclass(slots=True, eq=False)
 class LocalCheck:
-    """A registered check and its timers. `spec` is None for maintenance and proxy problems, which are never run."""
+    """A registered check and its timers.
+
+    `spec` is None for a check that only displays a state and is never run: maintenance mode, or a proxy's problem.
+    """
 
     row: CheckRow
     spec: CheckSpec | None = None
@@ -48,7 +51,11 @@ class LocalCheck:
     size_bytes: int = 0  # what it counts towards its service's size limit, see bounds.py
 
     def alias_target(self, node: str) -> str | None:
-        """Return the service on `node` that this check is an alias of ("": the node itself), or None."""
+        """Return the ID of the local service whose health this alias check mirrors, or "" if it mirrors the node
+        itself.
+
+        `node` is this agent's node name. Return None if the check is not an alias, or if its target is on another node.
+        """
         spec = self.spec
         is_local_alias = spec is not None and spec.type == ALIAS.name and spec.alias_node in ("", node)
         return spec.alias_service if spec is not None and is_local_alias else None
@@ -59,7 +66,10 @@ class LocalCheck:
         return self.spec is not None and not self.spec.disable_flap_damping and self.spec.type != ALIAS.name
 
     def after(self, status: str, output: str, now: float, *, may_hold: bool = True) -> CheckRow:
-        """Record a result and return the resulting row. While flap damping holds the status, it can only get worse."""
+        """Record a check result, and return the check's new catalog row.
+
+        While flap damping is in effect for the check, the row's status can get worse but not better.
+        """
         row, flaps = self.row, self.flaps
         if status != flaps.status:
             self.changes += 1
@@ -75,7 +85,7 @@ class LocalCheck:
     def shown(self, now: float) -> CheckRow:
         """Return the check's row with its current flap score.
 
-        The catalog's copy is not updated as often: it has the score from when flap damping began to hold the status.
+        The score in the catalog may be older: the catalog is not updated when only the score changes.
         """
         row = self.row
         return row._replace(definition={FLAP_SCORE: round(self.flaps.score(now), 1)}) if row.definition else row

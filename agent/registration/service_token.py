@@ -71,7 +71,9 @@ class ServiceToken:
         return service.token if row.accessor == self.accessor and has_names else ""
 
     async def create(self, servers: Servers, caller: Caller) -> str:
-        """Create the token, replacing an earlier one of this instance, and return its secret. Takes `acl:write`."""
+        """Create the ACL token and return its secret. Any earlier token of this service instance is deleted. The caller
+        needs `acl:write`.
+        """
         secret = str(uuid.uuid4())
         token = {"description": self.description, "identities": tuple(("service", name, ()) for name in self.names)}
         await servers.write(DeleteToken(self.accessor), caller=caller)

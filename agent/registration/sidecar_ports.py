@@ -47,7 +47,11 @@ class SidecarPorts:
         )
 
     async def keep(self, sidecar_id: str, port: int, *, still: Container[str]) -> None:
-        """Store an assignment durably. If there are more assignments than ports, keep only the sidecars in `still`."""
+        """Durably record that `port` is assigned to this sidecar.
+
+        If there would be more assignments than ports in the range, first forget the assignments of the sidecars whose
+        IDs are not in `still`.
+        """
         is_in_range = self._low <= port <= self._high  # no other port is ever chosen
         if self._remembered.get(sidecar_id) == (port if is_in_range else None):
             return

@@ -37,9 +37,10 @@ class RegistrationStore(Files):
         self.states = {kept.get("id", ""): kept for kept in await self.load(STATES)}
 
     def add_orphan(self, service_id: str, stored: Json, kept: Json) -> None:
-        """Hold the loaded check `stored` until its service is registered. `kept` is the contents of the check's file.
+        """Keep a check that was loaded from disk until its service is registered.
 
-        Files from earlier releases, which lack the marker `_WAITS`, are ignored.
+        `stored` is the check, and `kept` is the whole contents of its file. A file that an earlier release wrote lacks
+        the key `_WAITS`, and its check is ignored.
         """
         if kept.get(_WAITS):
             self.orphans.setdefault(service_id, {})[stored["id"]] = kept

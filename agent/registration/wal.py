@@ -1,13 +1,14 @@
 """A write-ahead log for the agent's files, so that any number of changes needs only one fsync.
 
 Each change is written to its own file without fsync, and appended durably to the log file `recent`. After a machine
-crash, `replay` rebuilds the files from the log; after a process crash they are already correct. A clean shutdown
-removes the log, because older versions, and operators who delete files, do not know about it.
+crash, `replay` rebuilds the files from the log. After a process crash the files are already correct. A clean shutdown
+flushes the files and removes the log. Otherwise a later replay could undo changes that bypassed the log, such as those
+made by an older version or by an operator who deletes a file.
 
     line := CRC-32 of the rest (8 hex digits) SPACE json
     json := {"boot": id} in the first line, then {"file": name, "data": text, or null for a deleted file}
 
-All of this blocks on the disk, and runs in the worker thread of `local_files.py`.
+The functions in this module block on the disk, so they run in the worker thread of `local_files.py`.
 """
 
 from __future__ import annotations
@@ -58,7 +59,11 @@ class WriteAheadLog:
         self._is_replayed = True
 
     def note(self, files: Mapping[Path, bytes | None]) -> None:
-        """Make changes durable that were already written to their files. Raises OSError."""
+        """Make changes durable by appending them to the log. Raises OSError.
+
+        `files` maps each path to its new contents, or to None if the file was deleted. The caller has already changed
+        the files themselves, without fsync.
+        """
         self._changed |= files.keys()
         if self._fd < 0 or self._size > BYTES_MAX + 2 * self._begun_with:
             self._begin()
@@ -72,7 +77,9 @@ class WriteAheadLog:
         self._size += len(lines)
 
     def end(self) -> None:
-        """Flush the changed files and delete the log. If that takes longer than END_S, leave the log in place."""
+        """Flush the changed files and delete the log. If flushing takes longer than `END_S` seconds, stop and keep the
+        log.
+        """
         self.close()
         until = time.monotonic() + END_S
         with suppress(OSError):

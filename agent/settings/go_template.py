@@ -31,10 +31,11 @@ class _Action(NamedTuple):
 
 
 def render(text: str, functions: Functions, dot: object) -> str:
-    """Return the output of a template. Raises ValueError.
+    """Evaluate the Go template `text` and return its output. Raises ValueError.
 
-    The annotations `str`, `int` and `list[...]` of a function's parameters are checked. A value has fields if it has a
-    method `field(name)`.
+    `functions` are the functions that the template may call, and `dot` is the initial value of `.`. Arguments are
+    checked against the annotations `str`, `int` and `list[...]` of a function's parameters. `.Name` in the template
+    calls the value's method `field("Name")`.
     """
     if len(text) > CHARS_MAX:
         raise ValueError(f"it has more than {CHARS_MAX} characters")
@@ -56,7 +57,11 @@ def _pieces(text: str) -> Iterator[str | list[str]]:
 
 
 def _parse(pieces: Iterator[str | list[str]], depth: int) -> tuple[list[str | _Action], list[str]]:
-    """Return the nodes up to the next `else` or `end`, and the tokens of that action."""
+    """Parse `pieces` up to the next `{{ else }}` or `{{ end }}`.
+
+    Return the parsed nodes, and the tokens of that `else` or `end` action. The tokens are empty if the template ended
+    first.
+    """
     nodes: list[str | _Action] = []
     for piece in pieces:
         if isinstance(piece, str):

@@ -16,8 +16,10 @@ _PAIR = re.compile(r"""\s*([\w-]+)\s*=\s*("(?:[^"\\]|\\.)*"|'[^']*'|[^\s"']\S*)(
 
 
 class Provider(NamedTuple):
-    """A cloud auto-join provider: its SDK's `modules`, and `selectors`, the key sets of which exactly one must be
-    given.
+    """A cloud auto-join provider.
+
+    `modules` names the Python modules of the provider's SDK. `selectors` lists the alternative sets of keys that select
+    the instances. A `retry_join` entry must use exactly one of these sets.
     """
 
     modules: tuple[str, ...]

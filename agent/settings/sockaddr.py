@@ -143,7 +143,11 @@ def _exclude(selector: str, value: str, addresses: list[_Address]) -> list[_Addr
 
 
 def _tests(selector: str, value: str) -> list[_Test]:
-    """Return the predicates of an `include` or `exclude`: one per `|` alternative for network, rfc and type."""
+    """Return the address predicates for the arguments of the template function `include` or `exclude`.
+
+    The selectors "network", "rfc" and "type" give one predicate for each `|`-separated alternative in `value`. The
+    other selectors give a single predicate.
+    """
     alternatives = value.lower().split("|")
     if selector in ("name", "address", "port"):
         matches, attribute = pattern(value), "string" if selector == "address" else selector

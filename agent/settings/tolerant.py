@@ -146,8 +146,10 @@ def whole_up_to(most: int, least: int = 0) -> Kind:
 
 
 def duration_up_to(most_s: float, default_s: float, *, may_be_zero: bool = False) -> Kind:
-    """Make a parser that replaces a duration that is too long with `most_s`, and one that is too short with the
-    default.
+    """Make a parser for a duration that replaces an out-of-range value, with a warning.
+
+    A duration above `most_s` becomes `most_s`. A negative duration becomes `default_s`. Zero also becomes `default_s`,
+    unless `may_be_zero` is true.
     """
 
     def read(value: object) -> float:

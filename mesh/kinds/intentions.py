@@ -39,7 +39,10 @@ def providers_of(entry: Json) -> set[str]:
 
 
 def drain_ms(open_connections: str) -> int:
-    """Parse `OpenConnections` into 0 (close), KEEP, or a drain time in milliseconds. Raises ValueError."""
+    """Parse `OpenConnections`, which says what happens to open connections when an intention denies them.
+
+    Return 0 to close them immediately, `KEEP` to leave them open, or the drain time in milliseconds. Raises ValueError.
+    """
     if open_connections in ("", "close", "keep"):
         return KEEP if open_connections == "keep" else 0
     ns = parse_duration(open_connections)
@@ -49,7 +52,7 @@ def drain_ms(open_connections: str) -> int:
 
 
 def open_connections(ms: int) -> str:
-    """Format a result of `drain_ms`, with "" for the default."""
+    """Convert a drain time from `drain_ms` back to the value of `OpenConnections`. The default, 0, gives ""."""
     return "keep" if ms == KEEP else format_duration(ms * MILLISECOND) if ms else ""
 
 

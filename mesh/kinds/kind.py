@@ -36,10 +36,11 @@ EVERY_ENTRY = (
 
 
 class Kind:
-    """One kind of configuration entry.
+    """One kind of configuration entry, such as service-router.
 
-    With `only_name`, a single entry of that name can exist. `services(entry)` returns the services to which an entry
-    sends traffic. If `has_effect` is false, no proxy acts on the kind, and the response to a write says so.
+    If `only_name` is set, the kind can have only one entry, which has that name. `services(entry)` returns the services
+    to which an entry sends traffic. If `has_effect` is false, proxies ignore entries of this kind, and the API reports
+    that when such an entry is written.
     """
 
     def __init__(

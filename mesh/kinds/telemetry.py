@@ -31,7 +31,11 @@ class Policy(NamedTuple):
 
 
 def policy_of(service: str, find: Callable[[tuple[str, str]], Json]) -> Policy:
-    """Return a service's policy. `find` returns {} for a missing entry, and is called only for entries that matter."""
+    """Return the effective tracing and access log settings of a service's proxies.
+
+    `find` looks up a configuration entry, and returns {} if it does not exist. The service's own entry is looked up
+    only if a tracing backend or access logs are configured globally.
+    """
     general, defaults = find(OF_ALL), find(("proxy-defaults", "global"))
     logs, backend = general.get("AccessLogs", defaults.get("AccessLogs")), general.get("Backend")
     own = find(("telemetry", service)) if backend or logs is not None else {}
