@@ -109,7 +109,8 @@ class Client:
     def poll(self, path: str, otherwise: str) -> Iterator[Any]:
         """Yield the JSON at `path` twice a second, to follow a long operation through elections and agent restarts.
 
-        Raises Failed, with `otherwise` appended, after a minute without a successful response.
+        Raises Failed after a minute without a successful response. The text `otherwise` is appended to the error
+        message.
         """
         answered = time.monotonic()
         while True:
@@ -134,7 +135,10 @@ class Client:
         return self._check_status(self.request(method, path, query, data))
 
     def upload(self, path: str, file: IO[bytes], query: Query | None = None, *, within_s: float) -> HttpReply:
-        """PUT a file, and wait up to `within_s` for the response. Raises ApiError unless the status is 2xx."""
+        """PUT a file, and wait up to `within_s` seconds for the response.
+
+        Raises ApiError unless the status is 2xx.
+        """
         with self._open_request("PUT", path, query, file, within_s) as (_, response):
             return self._check_status(_read_response(response))
 
@@ -202,7 +206,10 @@ class Client:
             connection.close()
 
     def _notice_filtering(self, response: HTTPResponse) -> None:
-        """Record whether ACLs filtered a response, and print a note once. Without a token, assume that they did."""
+        """Record whether ACLs filtered a response, and print a note the first time that they do.
+
+        A response to a request without a token is assumed to be filtered.
+        """
         is_anonymous = response.getheader("X-Rostra-Anonymous") == "true"
         self.was_filtered = is_anonymous or response.getheader("X-Consul-Results-Filtered-By-ACLs") == "true"
         if self.was_filtered and self.notes_filtering:
@@ -312,7 +319,10 @@ def client_for(flags: Mapping[str, Any]) -> Client:
 
 
 def _token_hint(flags: Mapping[str, Any], file: str) -> str:
-    """Return the hint for 403 errors. It names only ways to give a token that override the token now in use."""
+    """Return the hint that is appended to 403 errors, which says how to give another token.
+
+    The hint names only flags and variables that would override the token now in use.
+    """
     if file:
         return f"the token file in use is {file}; give another with -token-file"
     if flags["token"]:

@@ -20,10 +20,11 @@ if TYPE_CHECKING:
 
 
 class Flag(NamedTuple):
-    """A command-line flag. `values` restricts a text flag to those values. For `refusal`, see `unsupported`.
+    """The declaration of a command-line flag.
 
     `kind` is "switch", "choice" (a switch that is None if omitted), "text", "whole" (an integer ≥ 0), "duration" (in
-    seconds), "texts" (repeatable) or "pairs" (repeatable key=value).
+    seconds), "texts" (repeatable) or "pairs" (repeatable key=value). `values` lists the allowed values of a text flag.
+    `refusal` is set for a Consul flag that Rostra does not support, and gives the reason.
     """
 
     name: str
@@ -229,7 +230,10 @@ def _dashed(name: str) -> str:
 
 
 def check_arguments(call: Call, max_args: int | None) -> None:
-    """Raise UsageError if there are too many arguments. `-flag false` also leaves "false" as an extra argument."""
+    """Raise UsageError if there are too many arguments.
+
+    This also catches a switch written as `-flag false`, because "false" is then parsed as an argument.
+    """
     if max_args == 0 and call.args:
         raise UsageError(f"unexpected argument {call.args[0]!r}: this command takes only flags, written as -flag=value")
     if max_args is not None and len(call.args) > max_args:

@@ -37,7 +37,11 @@ class Written(NamedTuple):
     document: Document
 
     def where(self, path: Path = ()) -> str:
-        """Return `file:line:column` of the longest prefix of `path` that exists in the file."""
+        """Return the location of a field in the entry's file, as `file:line:column`.
+
+        `path` lists the keys and indexes that lead to the field. If the field is missing, the nearest enclosing field
+        is used.
+        """
         place, value = self.document.file, self.document.value
         for step in path:
             container, key = _below(value, step)
@@ -49,7 +53,10 @@ class Written(NamedTuple):
 
 
 class Files(NamedTuple):
-    """The valid entries that were read from files, and the errors of the others as (location, message)."""
+    """The result of reading configuration entries from files.
+
+    `written` has the valid entries. `faults` has a (location, message) pair for each error.
+    """
 
     written: dict[EntryKey, Written]
     faults: list[tuple[str, str]]
@@ -126,7 +133,11 @@ def owner_of(entry: Json) -> str:
 
 
 def applied(call: Call, wanted: dict[EntryKey, Json], present: dict[EntryKey, Json]) -> dict[EntryKey, Json]:
-    """Return the entries that would exist after `config apply` of `wanted`, given -owner, -prune and -force."""
+    """Return the configuration entries that would exist after `config apply`.
+
+    `wanted` has the entries from the files, and `present` has those in the cluster. The flags -owner, -prune and -force
+    are taken into account.
+    """
     is_directory = len(call.args) == 1 and os.path.isdir(call.args[0])
     owner = call["owner"] or (os.path.basename(os.path.abspath(call.args[0])) if is_directory else "")
     if call["prune"] and not owner:

@@ -26,7 +26,10 @@ class Failed(Exception):
 
 @contextmanager
 def failing(doing: str, status: int = 1) -> Iterator[None]:
-    """Prefix any failure in the block with `doing`, as in `Error removing peer: …`, and set its exit status."""
+    """Add a prefix to the message of any failure in the block, and set the failure's exit status.
+
+    The parameter `doing` is the prefix, such as "Error removing peer".
+    """
     try:
         yield
     except Failed as e:

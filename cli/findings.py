@@ -29,7 +29,11 @@ class Finding(NamedTuple):
 
 
 def report(findings: Sequence[Finding], form: str, tool: str, nothing: str) -> int:
-    """Print the findings, or the text `nothing`. Return the exit status: 0 for none, 1 for any error, else 2."""
+    """Print the findings in the format `form`, and return the exit status.
+
+    The status is 0 without findings, 1 if any finding is an error, and 2 otherwise. The parameter `nothing` is the
+    message that the plain format prints if there are no findings.
+    """
     if form == "json":
         rows = [{"Rule": f.rule, "Level": f.level, "Message": f.message, "Where": f.where} | f.more for f in findings]
         say(as_json(rows, 2, ensure_ascii=True))

@@ -41,7 +41,10 @@ def help_text(command: Command) -> str:
 
 
 def paragraphs(command: Command) -> list[str]:
-    """Return the paragraphs of a command's description. Only those with indented lines keep their line breaks."""
+    """Return the paragraphs of a command's description.
+
+    Each paragraph is joined into one line, unless it contains indented lines.
+    """
     found = re.split(r"\n\n|\s(?=Exit status)", command.text.strip())
     return [text if re.search(r"^ ", text, re.MULTILINE) else " ".join(text.split("\n")) for text in found if text]
 
@@ -63,7 +66,10 @@ def synopsis(flag: Flag) -> str:
 
 
 def description(flag: Flag) -> str:
-    """Return a flag's help text, with its default and whether it is repeatable appended unless the text has them."""
+    """Return a flag's help text.
+
+    The default value and "Can be repeated." are appended if they apply and the text does not already mention them.
+    """
     text = flag.help
     if flag.refusal:
         return text

@@ -52,7 +52,10 @@ def block(text: str) -> Escaped:
 
 
 def tabbed(text: str) -> Escaped:
-    """Escape text as one line, but keep its tabs. Only for the end of a line, where they cannot shift a column."""
+    """Escape text as one line, but keep its tabs.
+
+    Use this only at the end of a line, where a tab cannot shift a later column.
+    """
     return joined(text.split("\t"), "\t")
 
 
@@ -114,7 +117,7 @@ def pairs(values: Mapping[str, str], separator: str = ", ") -> str:
 
 
 def say(*lines: str) -> None:
-    """Print lines of the command's result to stdout; without any, an empty line."""
+    """Print lines of the command's result to stdout. Without arguments, print an empty line."""
     progress("")
     _to_stdout(sys.stdout.write, f"{joined(lines)}\n")
 
@@ -132,13 +135,16 @@ def note(*lines: str) -> None:
 
 
 def say_raw(data: bytes) -> None:
-    """Write bytes to stdout unchanged. Only for a value that the user has asked for by its key."""
+    """Write bytes to stdout without escaping. Use this only for a value that the user has requested by its key."""
     flush()
     _to_stdout(sys.stdout.buffer.write, data)
 
 
 def progress(text: str) -> None:
-    """Show one line of progress on stderr, if that is a terminal, until anything else is printed. "" removes it."""
+    """Show a line of progress on stderr, if stderr is a terminal.
+
+    The line is erased as soon as anything else is printed, or when `text` is "".
+    """
     global _progress
     if text != _progress and sys.stderr.isatty() and os.environ.get("TERM") != "dumb":
         _progress = text
@@ -164,7 +170,7 @@ def is_terminal() -> bool:
 
 
 def flush() -> None:
-    """Write out what is buffered: before a command waits, or starts a program that shares stdout."""
+    """Flush stdout. Call this before a command waits, or before it starts a program that shares stdout."""
     _to_stdout(sys.stdout.flush)
 
 

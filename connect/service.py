@@ -51,10 +51,11 @@ class _Credentials(NamedTuple):
 
 
 class Service:
-    """The mesh identity of the service `name`, for which the token needs `service:write`. Raises Refused.
+    """A service that takes part in the mesh without a proxy.
 
-    Address and token default to the variables that the CLI reads, such as CONSUL_HTTP_ADDR, CONSUL_HTTP_TOKEN_FILE and
-    CONSUL_HTTP_TOKEN. The constructor blocks until the agent responds. Close the service, or use it in a `with`.
+    The token needs `service:write` on the service `name`. The agent's address and the token default to the variables
+    that the CLI reads, such as CONSUL_HTTP_ADDR, CONSUL_HTTP_TOKEN_FILE and CONSUL_HTTP_TOKEN. The constructor blocks
+    until the agent responds, and raises Refused on failure. Close the service, or use it in a `with`.
     """
 
     def __init__(self, name: str, *, http_addr: str = "", token: str = "") -> None:
@@ -82,9 +83,11 @@ class Service:
     # -- for frameworks that take a context -----------------------------------------------------------------------
 
     def ssl_context(self, *, server_side: bool = True) -> ssl.SSLContext:
-        """Return a TLS context. It proves only mesh membership: call `authorize` or `verify` after each handshake.
+        """Return a TLS context for a server or a client.
 
-        A server context picks up renewed certificates. A client must get a new context for each connection.
+        A handshake proves only that the peer belongs to the mesh. After each handshake, a server must therefore call
+        `authorize`, and a client must call `verify`. A server context picks up renewed certificates. A client must get
+        a new context for each connection.
         """
         return self._now.server if server_side else self._now.client
 

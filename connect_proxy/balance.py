@@ -74,8 +74,9 @@ class Balancer:
         self._reach = list(accumulate(t.endpoint.weight if heavy else 1 for t in self.targets))
 
     def pick(self, now_s: float, tried: Collection[Target] = (), source: str = "") -> Target | None:
-        """Return the endpoint to try next, or None if all were tried. The connection adds to its load until
-        `released`.
+        """Return the endpoint to try next, or None if all were tried.
+
+        The endpoint's count of active connections is incremented. Call `released` to decrement it.
         """
         policy = self._balancing.policy
         if policy in ("round_robin", "source_hash"):
@@ -108,10 +109,10 @@ class Balancer:
         target.active -= 1
 
     def _eject(self, target: Target, rule: Ejection, now_s: float) -> None:
-        """Eject a failing endpoint if `rule` calls for it.
+        """Eject a failing endpoint if the outlier detection settings in `rule` call for it.
 
-        The rule's percentage limit always allows one ejected endpoint, but the last available endpoint is never
-        ejected.
+        One endpoint may be ejected even if that exceeds the maximum ejection percentage. The last available endpoint is
+        never ejected.
         """
         if target.failures < rule.failures or target.rests_until > now_s or self._random() * 100 >= rule.chance_percent:
             return
@@ -128,8 +129,9 @@ class Balancer:
     def _in_turn(self, is_fit: Callable[[Target], bool]) -> Iterator[Target]:
         """Yield endpoints in weighted round robin order, with earliest-deadline-first scheduling.
 
-        Each pick moves the endpoint's deadline by 1/weight. The deadline of an unfit endpoint moves by a whole round,
-        so that an endpoint with a high weight does not block the others while it is in backoff.
+        Each pick advances the endpoint's deadline by 1/weight. If `is_fit` rejects the endpoint, its deadline advances
+        by 1, which is a whole round. An endpoint with a high weight therefore does not block the others while it is in
+        backoff.
         """
         if not self._turns:
             weighty = set(self._weighty())

@@ -30,10 +30,10 @@ _Counted = dict[tuple[Edge, str, int], list[int]]
 
 
 class Flows:
-    """One proxy's flow counters, updated on the event loop.
+    """One proxy's connection and byte counters for the flow log, updated on the event loop.
 
-    The creator sets `tell` to a function that sends a report to the agent. That function is called from a separate
-    thread.
+    After creating this object, set its attribute `tell` to a function that sends a report to the agent. That function
+    is called from a separate thread.
     """
 
     def __init__(self, loop: Loop, links: dict[Policy, Link]) -> None:

@@ -36,7 +36,10 @@ _RETURN: Final = 0x06  # BPF_RET | BPF_K
 
 
 def share(sock: socket.socket, is_shared: bool = True) -> None:
-    """Set whether other sockets of this user may listen on the port. A joining socket must set it before `bind`."""
+    """Set SO_REUSEPORT, which lets other sockets of the same user listen on this socket's port.
+
+    To share a port that is already in use, call this before `bind`.
+    """
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, is_shared)
 
 
@@ -59,6 +62,6 @@ def take_all(sock: socket.socket) -> None:
 
 
 def tell(pid: int, number: signal.Signals) -> None:
-    """Send a signal to the predecessor, unless it has already exited."""
+    """Send a signal to the old proxy process. Do nothing if that process has already exited."""
     with suppress(ProcessLookupError):
         os.kill(pid, number)

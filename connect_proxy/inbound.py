@@ -66,7 +66,10 @@ def decide(snapshot: ProxySnapshot, source: str) -> Decision:
 
 
 def _with_destination(rule: Rule, here: str) -> Rule:
-    """Return the rule with its destination filled in: an agent from before 0.1.0 sends none."""
+    """Return the intention with its destination filled in, because agents older than 0.1.0 omit that field.
+
+    The destination is '*' or this proxy's service, depending on the intention's precedence.
+    """
     if rule.destination:
         return rule
     return replace(rule, destination=intention.ANY if 0 < rule.precedence < _EXACT_DESTINATION else here)
@@ -80,7 +83,10 @@ class Inbound:
     _kept: dict[str, Decision] = field(default_factory=dict)
 
     def source(self, uri: str) -> ServiceIdentity | Refusal:
-        """Return the service identity in `uri`, or a Refusal unless it is a service of our trust domain."""
+        """Return the service identity in a SPIFFE URI.
+
+        Return a Refusal if the URI does not name a service of our trust domain.
+        """
         try:
             identity = parse(uri)
         except BadIdentity:
@@ -148,7 +154,10 @@ class InboundConnections:
 
 
 class InboundPolicy:
-    """`session.Policy` of one connection to the public listener."""
+    """The policy of one connection to the public listener: it authorizes the peer, and gives the application's address.
+
+    It implements `session.Policy`.
+    """
 
     __slots__ = ("_dialled", "_guests", "_port_name", "edge", "peer_service")
     dials_first, tries = False, 1

@@ -73,7 +73,10 @@ class Loop:
             self._epoll.unregister(fd)
 
     def forget(self, fd: int) -> None:
-        """Drop the handler of a socket that is about to be closed, which unregisters it without a system call."""
+        """Drop the handler of a socket that is about to be closed.
+
+        Closing the socket removes it from epoll, so no extra system call is needed.
+        """
         self._handlers.pop(fd, None)
         self._added.pop(fd, None)
 
@@ -82,7 +85,10 @@ class Loop:
         heapq.heappush(self._timers, (time.monotonic() + delay_s, next(self._order), callback))
 
     def expect(self, who: Waits, within_s: float) -> None:
-        """Call `who.expired()` after `within_s`, unless `relieve` cancels it. Replaces any earlier deadline."""
+        """Set a deadline: call `who.expired()` after `within_s` seconds, unless `relieve` is called first.
+
+        The deadline replaces any earlier deadline of the same object.
+        """
         self.relieve(who)
         who.deadline_s = within_s
         self._deadlines.setdefault(within_s, {})[who] = self.now + within_s
@@ -105,7 +111,8 @@ class Loop:
     def wake_on_signals(self) -> None:
         """Make signals wake the loop. Call this on the main thread.
 
-        Python runs signal handlers only between bytecodes, so a signal just before a poll would wait for that poll.
+        Python runs signal handlers only between bytecodes. Without this call, a signal that arrives just before the
+        loop blocks in epoll would not be handled until epoll returns.
         """
         ours, theirs = self._signals = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(theirs, warn_on_full_buffer=False)
@@ -153,7 +160,10 @@ class Loop:
                 os.close(fd)
 
     def _tell_again(self, events: list[tuple[int, int]]) -> None:
-        """Re-arm the descriptors whose events an exception skipped: epoll reports each edge only once."""
+        """Re-arm the descriptors whose events were skipped because of an exception.
+
+        Edge-triggered epoll would not otherwise report those events again.
+        """
         for fd, _ in events:
             if fd in self._handlers and fd not in self._level:
                 try:

@@ -23,7 +23,9 @@ _UNNAMED: Final = "unnamed.consul"
 
 
 class Outbound:
-    """One upstream with its balancer. It survives new snapshots while its name, datacenter and listener are the
+    """The runtime state of one upstream, including its load balancer.
+
+    The object is kept across configuration updates as long as the upstream's name, datacenter and listener stay the
     same.
     """
 
@@ -64,10 +66,10 @@ class Outbound:
 
 @dataclass(slots=True, eq=False)
 class OutboundPolicy:
-    """The `session.Policy` of one outbound connection.
+    """The policy of one outbound connection: it picks the endpoint to dial, and verifies the peer's identity.
 
-    The callback `_failed_at(outbound, endpoint, reason)` logs a failure. Its `endpoint` is None if the upstream has no
-    endpoints.
+    It implements `session.Policy`. The callback `_failed_at(outbound, endpoint, reason)` logs a failure. The argument
+    `endpoint` is None if the upstream has no endpoints.
     """
 
     dials_first = True

@@ -1,7 +1,8 @@
 """Sampled records of closed connections, from which the agent makes trace spans and access log lines.
 
-The records are sent with the reports of `flows.py`. The proxy samples at a single rate. Each record carries the random
-number that selected it, so that the agent can apply a lower sampling rate to spans than to log lines.
+The records are sent to the agent together with the connection counters (`flows.py`). The proxy samples at a single
+rate. Each record carries the random number that was drawn to sample it. The agent uses that number to apply a lower
+sampling rate to spans than to log lines.
 """
 
 from __future__ import annotations
@@ -17,7 +18,11 @@ WAITING_MAX: Final = 8192
 
 
 class Records:
-    """A queue of records. `ppm` is the sampling rate per million, or -1 for off. Failures are always recorded."""
+    """A queue of records of closed connections, waiting to be sent to the agent.
+
+    `ppm` is the sampling rate in parts per million, or -1 if recording is off. While recording is on, failed
+    connections are recorded regardless of the rate.
+    """
 
     def __init__(self) -> None:
         self.ppm = -1
@@ -25,7 +30,11 @@ class Records:
         self._lost = self._lost_told = 0
 
     def ended(self, link: Link, reason: str) -> None:
-        """Sample a closed connection, on the loop. An unidentified peer, such as a TCP check, gets no record."""
+        """Queue a record of a closed connection, if the connection is sampled or has failed. Call this on the event
+        loop.
+
+        A connection from an unidentified peer, such as a TCP health check, gets no record.
+        """
         policy, dice = link.policy, randrange(10**6)  # noqa: S311
         if not policy.edge.peer or (link.has_relayed and dice >= self.ppm):
             return

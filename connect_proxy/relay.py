@@ -66,7 +66,7 @@ def tune(sock: socket.socket) -> None:
 
 
 class Owner(Protocol):
-    """The part of `serve.Proxy` that a `Link` uses."""
+    """The interface through which a connection (`Link`) uses the proxy that owns it (`serve.Proxy`)."""
 
     loop: Loop
     scratch: memoryview
@@ -87,7 +87,11 @@ class Owner(Protocol):
 
 @dataclass(slots=True, eq=False)
 class Link:
-    """The two sockets of one connection. A listener creates it, the loop drives it, and a `Close` action ends it."""
+    """One proxied connection, with its socket to the application and its socket to the peer proxy.
+
+    A listener creates the link, and the event loop calls it when a socket is ready. The connection's state machine
+    decides when the link is closed.
+    """
 
     _proxy: Owner
     policy: Policy
@@ -150,9 +154,10 @@ class Link:
 
     @property
     def grown_bytes(self) -> int:
-        """Return by how many bytes this connection's two read chunks exceed their initial size.
+        """Return by how many bytes this connection's read sizes have grown, summed over both directions.
 
-        When the connection closes, these bytes return to the budget of `Proxy.larger_chunk`.
+        All connections share a budget for such growth (see `Proxy.larger_chunk`). These bytes return to the budget when
+        the connection closes.
         """
         return self._up_chunk + self._down_chunk - 2 * CHUNK_FIRST_BYTES
 
@@ -293,9 +298,10 @@ class Link:
             self._secure_in = False
 
     def _pass_down(self) -> bool:
-        """Decrypt all input and send it to the application. Return False if the connection or this direction ended.
+        """Decrypt all input from the peer, and send it to the application.
 
-        TLS replies (key updates, tickets) wait for our next data, as RFC 8446 allows.
+        Return False if the connection broke, or if the peer has finished sending. TLS replies (key updates, tickets)
+        are delayed until we next send data, as RFC 8446 allows.
         """
         tls, plaintext = self._tls, self._proxy.plaintext
         try:

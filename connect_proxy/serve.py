@@ -217,7 +217,10 @@ class Proxy:
         return answer.get(timeout=_OBEY_S)
 
     def obey(self, order: dict[str, Any]) -> dict[str, object]:
-        """Run an agent's command and return its report. Call from another thread. Raises queue.Empty on timeout."""
+        """Run a command from the agent, and return the report. Raises queue.Empty on timeout.
+
+        The command asks for stats, or lists or closes connections. Call this from a thread other than the event loop's.
+        """
         answer: SimpleQueue[object] = SimpleQueue()
         self.loop.post(lambda: answer.put(self._stats_report() if "Numbers" in order else self._connections(order)))
         told = answer.get(timeout=_OBEY_S)
@@ -229,10 +232,10 @@ class Proxy:
         return of_listeners(self._public, self._outbounds.values(), self.links.values(), self.loop.now) | {"": own}
 
     def _connections(self, order: dict[str, Any]) -> list[dict[str, object]]:
-        """List the connections that match the `Source` and `Destination` of the agent's command `order`, summed by
-        peer.
+        """List the connections that match the `Source` and `Destination` fields of a command from the agent.
 
-        If the command has `End` set, also close these connections.
+        Connections with the same peer are summed into one row. If the command's `End` field is set, also close the
+        connections.
         """
         own = self.snapshot.service if self.snapshot else ""
         wanted = [order.get(end, "").lower() for end in ("Source", "Destination")]
@@ -347,7 +350,10 @@ class Proxy:
         self.listening()
 
     def _end_drain(self, key: tuple[str, Address], stats: ConnectionStats) -> None:
-        """Close the remaining connections of a listener that Envoy has taken over, as they bypass Envoy's routes."""
+        """Close the remaining connections of a listener that Envoy has taken over.
+
+        If they stayed open, these connections would bypass Envoy's routes.
+        """
         if key not in self._listeners and (left := [link for link in self.links.values() if link.stats is stats]):
             self.log.info("connections closed after the handover to Envoy", listener=key[0], connections=len(left))
             for link in left:
@@ -442,8 +448,9 @@ class Proxy:
     # -- what links tell ----------------------------------------------------------------------------------------------
 
     def larger_chunk(self, size: int) -> int:
-        """Return the next chunk size for a connection whose read filled a chunk of `size`: double that, within the
-        limits.
+        """Return the next read size for a connection whose last read filled all `size` bytes.
+
+        The size is doubled, unless it has reached the maximum or the process's budget for such growth is used up.
         """
         if size >= CHUNK_BYTES_MAX or self._process.grown_bytes + size > GROWN_BYTES_MAX:
             return size
@@ -559,9 +566,10 @@ class Listener:
             share(self._socket, is_shared or bool(self.handover))
 
     def hand_over(self, handover: str) -> None:
-        """Perform the step `handover` (see `hot_restart.py`) of moving this listener to or from Envoy.
+        """Perform one step of moving this listener to or from Envoy.
 
-        `handover` is "" if the listener is not being moved.
+        `handover` names the step: SHARE, RELEASE or JOIN (see `hot_restart.py`). It is "" if the listener is not being
+        moved.
         """
         if handover != self.handover:
             self.handover = handover

@@ -1,12 +1,12 @@
-"""The state machine of one proxied connection, inbound or outbound. No I/O.
+"""The state machine of one proxied connection, inbound or outbound. This module does no I/O.
 
     inbound   ACCEPTED ─identified→ AUTHORIZED (dials the application) ─connected→ RELAYING → CLOSED
     outbound  ACCEPTED (dials an endpoint) ─connected→ CONNECTED ─identified→ RELAYING → CLOSED
 
-`relay` reports events by calling the methods named in the past tense, and performs the actions that they return. The
-bytes do not pass through here. While relaying, the two directions end separately; the connection is over when both have
-ended and been flushed, or when either side breaks. A `Policy` (`inbound` or `outbound`) authorizes the peer and chooses
-where to dial.
+`relay.py` owns the sockets and copies the bytes. It reports each event by calling a method such as `connected`, and
+performs the actions that the method returns. Each direction of a connection ends separately. The connection closes when
+both directions have ended and been flushed, or when either socket breaks. A `Policy` from `inbound.py` or `outbound.py`
+authorizes the peer and chooses the address to dial.
 """
 
 from __future__ import annotations
@@ -58,7 +58,10 @@ class Relay(NamedTuple):
 
 
 class Finish(NamedTuple):
-    """Action: flush this side, half-close it, and then report `flushed`."""
+    """Action: send the data that is buffered for one socket, and half-close that socket.
+
+    Afterwards, call `ProxiedConnection.flushed`.
+    """
 
     side: Side
 
@@ -113,16 +116,16 @@ class Policy(Protocol):
     tries: int
 
     def admit(self, certificate: PeerCertificate) -> Refusal | None:
-        """Return None to accept the peer, or a Refusal. May log and count."""
+        """Return None to accept the peer, or a Refusal to reject it. The method may log and count the refusal."""
 
     def target(self) -> Dial | None:
-        """Return the address to dial (the next one after `failed`), or None if none is left."""
+        """Return the address to dial, or None if no address is left. After a failed dial, return the next address."""
 
     def failed(self, reason: str) -> None:
-        """Record that the last target failed."""
+        """Record that the connection attempt to the most recent address has failed."""
 
     def succeeded(self) -> None:
-        """Record that the last target is in use."""
+        """Record that the connection to the most recent address is established."""
 
     def closed(self) -> None:
         """Release the connection's state. Called once."""
@@ -177,9 +180,9 @@ class ProxiedConnection:
         return self._dial(reason)
 
     def offer_refused(self, at: Dial) -> tuple[Action, ...]:
-        """Redial after the peer refused the offered TLS key exchange group, now offering all groups.
+        """Dial the same address again, because the peer refused the TLS key exchange group that was offered.
 
-        This does not count as a failure of the endpoint.
+        The new handshake offers all groups. The refusal does not count as a failure of the endpoint.
         """
         if self.state is not State.CONNECTED:
             return _NONE
@@ -198,7 +201,7 @@ class ProxiedConnection:
         return (Finish(Side.SECURE if side is Side.PLAIN else Side.PLAIN),)
 
     def flushed(self, side: Side) -> tuple[Action, ...]:
-        """Handle the completion of a `Finish` on `side`."""
+        """Record that one side was flushed and half-closed. Close the connection once both sides are."""
         self._flushed.add(side)
         if self.state is State.RELAYING and len(self._flushed) == 2:
             return self._close("done", abort=False)

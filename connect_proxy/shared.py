@@ -1,7 +1,8 @@
-"""One process for the proxies of all services of a host (`proxy { shared = true }`), sharing a loop and buffers.
+"""Run the built-in proxies of all services of a host in one process (`proxy { shared = true }`).
 
-Each proxy has its own token, key, listeners and intentions. The supervisor lists the proxies in a file, as a JSON
-object of tokens by proxy ID. Adding or removing one does not affect the connections of the others.
+The proxies share an event loop and buffers. Each proxy has its own token, key, listeners and intentions. The proxy
+supervisor lists the proxies in a JSON file that maps each proxy ID to its token. Adding or removing a proxy does not
+affect the connections of the other proxies.
 """
 
 from __future__ import annotations

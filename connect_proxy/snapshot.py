@@ -130,7 +130,7 @@ class OneOf(Scalar):
 
 
 class Object:
-    """A validator for a nested `Part`, which checks its own fields."""
+    """A validator for a nested JSON object. The object's class, a subclass of `Part`, validates the fields."""
 
     def __init__(self, part: type[Part]) -> None:
         self._part = part
@@ -240,7 +240,10 @@ fields_of: Final[Callable[[type], tuple[_Field, ...]]] = cache(_fields_of)
 
 
 def write(part: Part) -> dict[str, object]:
-    """Return a part's JSON object. Use it as a JSON encoder's `default`, which is called again for nested parts."""
+    """Convert one object of a snapshot to a dict for JSON, without converting nested objects.
+
+    Pass this function as a JSON encoder's `default`, so that the encoder calls it for each nested object.
+    """
     return {key: getattr(part, name) for name, key, _, _ in fields_of(type(part))}
 
 
@@ -287,9 +290,10 @@ class Leaf(Part):
 
 @dataclass(frozen=True, slots=True)
 class Rule(Part):
-    """One intention whose destination is this service or '*'. acl/intention.py picks among the matching ones.
+    """One intention whose destination is this service or '*'.
 
-    `destination` is "" if the agent is from before 0.1.0.
+    `acl/intention.py` decides which intention applies if several match. `destination` is "" if the agent is older than
+    0.1.0.
     """
 
     source: Annotated[str, "Source", NAME]
@@ -311,7 +315,11 @@ class Endpoint(Part):
 
 @dataclass(frozen=True, slots=True)
 class Balancing(Part):
-    """The load balancing policy: "least_request" among `choices`, "random", "round_robin" or "source_hash"."""
+    """The load balancing settings of an upstream.
+
+    `policy` is "least_request", "random", "round_robin" or "source_hash". `choices` is the number of random endpoints
+    that "least_request" compares.
+    """
 
     policy: Annotated[str, "Policy", NAME] = "least_request"
     choices: Annotated[int, "Choices", Whole(1, 64)] = 2
@@ -321,8 +329,8 @@ class Balancing(Part):
 class Ejection(Part):
     """Outlier detection settings.
 
-    After `failures` consecutive failures, an endpoint is ejected for `first_ms` multiplied by the number of its
-    ejections.
+    `failures` is the number of consecutive failures after which an endpoint is ejected. The first ejection lasts
+    `first_ms` milliseconds. Each further ejection lasts that much longer, up to a limit.
     """
 
     failures: Annotated[int, "Failures", COUNT] = 5

@@ -53,7 +53,11 @@ class Gone(AgentError):
 
 
 class Forbidden(AgentError):
-    """The servers refuse the token. Not raised for the 403 of `acl.down_policy`, which only means an outage."""
+    """The servers refuse the proxy's token.
+
+    This is not raised for a 403 that `acl.down_policy` causes, because such a 403 only means that the servers are
+    unreachable.
+    """
 
 
 class Unreachable(AgentError):
@@ -176,7 +180,10 @@ class AgentClient:
 
 
 class Source:
-    """Base class of snapshot sources: a thread that passes each new snapshot to `use` until it is stopped."""
+    """Base class of the sources of configuration snapshots.
+
+    A source runs a thread that passes each new snapshot to the callback `use`, until `stop` is called.
+    """
 
     def __init__(self, log: Log, use: Callable[[ProxySnapshot], None]) -> None:
         self._log = log
@@ -222,11 +229,14 @@ class AgentSource(Source):
         obey: Callable[[dict[str, Any]], object] | None = None,
         uses: Callable[[ProxySnapshot], bool] = lambda snapshot: True,
     ) -> None:
-        """Create a source for `proxy_id` or `sidecar_for`. `read_token` is called after a 403, as tokens may rotate.
+        """Create a source for the proxy with the ID `proxy_id`, or for the sidecar of the service `sidecar_for`.
 
-        `obey` runs a command from the agent and returns its report: see `agent/proxycfg/proxy_commands.py`. `uses`
-        returns whether the proxy has applied a snapshot. The source reports that to the agent, because a CA rotation
-        waits until proxies have applied their new certificates.
+        There are three optional callbacks:
+
+        - `read_token` returns the current token. It is called after a 403, because the token may have been rotated.
+        - `obey` runs a command from the agent and returns its report (see `agent/proxycfg/proxy_commands.py`).
+        - `uses` returns whether the proxy has applied a snapshot. The source reports that to the agent, because a CA
+          rotation waits until proxies have applied their new certificates.
         """
         super().__init__(log, use)
         self._client, self._teller = client, copy.copy(client)  # the first is busy long-polling
@@ -240,8 +250,9 @@ class AgentSource(Source):
         self._is_gone = False  # the last response was 404
 
     def tell_flows(self, body: dict[str, object]) -> None:
-        """Send a flow report to the agent. Raises AgentError. Only one thread besides the polling thread may
-        call this.
+        """Send a report of connection counts to the agent's flow log. Raises AgentError.
+
+        The method has its own HTTP connection, so it can run during a blocking query. Call it from one thread only.
         """
         self._teller.token = self._client.token
         self._teller.ask("PUT", f"/v1/agent/connect/flows/{quote(self._proxy_id, safe='')}", body)

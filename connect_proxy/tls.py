@@ -75,9 +75,10 @@ class TlsContexts:
             self._client.set_ecdh_curve(GROUP)
 
     def offer_more(self, refused: TlsChannel) -> bool:
-        """Offer all key exchange groups from now on.
+        """Offer all key exchange groups from now on, because a peer has rejected a handshake.
 
-        Return whether `refused`, the channel whose handshake the peer rejected, had offered fewer groups.
+        `refused` is the channel of that handshake. Return whether it offered fewer groups, in which case a retry may
+        succeed.
         """
         if self._made_of is not None:
             self._client, self._made_of = tls_context(ssl.PROTOCOL_TLS_CLIENT, *self._made_of), None
@@ -219,9 +220,10 @@ class TlsChannel:
         return self._outgoing.read()
 
     def decrypt(self, into: memoryview) -> int:
-        """Decrypt all available plaintext into `into` and return its length. Sets `is_input_ended` at close_notify.
+        """Decrypt all available data into the given buffer, and return the number of plaintext bytes.
 
-        `into` must be DECRYPT_SLACK_BYTES larger than what was fed.
+        The buffer must be `DECRYPT_SLACK_BYTES` bytes larger than the data passed to `feed`. `is_input_ended` is set
+        when the peer's close_notify arrives.
         """
         read, incoming, filled, room = self._read, self._incoming, 0, len(into)
         try:

@@ -38,8 +38,9 @@ class Taken(NamedTuple):
 def definitions(source: Client, besides: Container[str] = (), *, takes_over: bool) -> Taken:
     """Convert a Consul agent's services and checks, except those whose IDs are in `besides`.
 
-    `takes_over` means that Consul's agent is about to stop, so all checks move to Rostra. Without it, the checks that
-    only Consul's agent can run stay there, and Rostra polls that agent for a service's results.
+    If `takes_over` is true, Consul's agent is about to stop, so all checks move to Rostra. Otherwise Consul's agent
+    keeps running the checks that Rostra cannot run. A service with such checks gets an extra check in Rostra, which
+    polls Consul's agent for the service's health.
     """
     from rostra.agent.definitions import schema
 
@@ -110,7 +111,10 @@ def _service(row: Json, sidecar: Json | None, schema: Any) -> Json:
 
 
 def _parent(row: Json, services: Mapping[str, Json]) -> bool:
-    """Return whether `row` is the sidecar of a service in `services`, and so is converted as part of that service."""
+    """Return whether `row` is the sidecar of a service in `services`.
+
+    Such a sidecar is converted as part of its service's definition.
+    """
     return row["ID"].endswith(_SIDECAR) and row["ID"].removesuffix(_SIDECAR) in services
 
 
@@ -142,7 +146,10 @@ def _debug_config(source: Client) -> Json:
 
 
 def _of_files(debug_config: Json) -> Json:
-    """Return the checks from Consul's configuration files, by ID. Consul derives default IDs from the service's ID."""
+    """Return the checks from Consul's configuration files, by ID.
+
+    A service's check that has no ID of its own gets Consul's default ID, such as `service:web`.
+    """
     found = {one["ID"] or one["Name"]: one for one in debug_config.get("Checks") or ()}
     for service in debug_config.get("Services") or ():
         checks = [one for one in (service["Check"], *(service["Checks"] or ())) if one and _is_run(one)]
@@ -223,9 +230,10 @@ def defined_besides(file: str) -> set[str]:
 
 
 def write(file: str, taken: Json, *, is_preview: bool = False) -> bool:
-    """Validate and write the definitions. Return whether the file changed, or would change. Raises Failed.
+    """Validate service and check definitions, and write them to `file`. Raises Failed.
 
-    The agent's group may read the file, like the rest of its configuration.
+    Return whether the file changed. With `is_preview`, leave the file as it is and return whether it would change. The
+    file is readable by its directory's group, like the rest of the agent's configuration.
     """
     from rostra.agent import config
 

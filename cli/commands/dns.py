@@ -29,10 +29,10 @@ _DOMAIN = re.compile(r"[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*")
 
 
 class Resolver(NamedTuple):
-    """How to configure one kind of DNS resolver.
+    """The recipe for configuring one kind of DNS resolver.
 
-    The text of `file` is the template `once`, followed by the template `each` for every domain. `check` is the command
-    that validates the file.
+    `file` is the path of the configuration file to write. The file starts with the template in the field `once`. The
+    template in the field `each` is then repeated for every domain. `check` is the command that validates the file.
     """
 
     file: str
@@ -236,7 +236,10 @@ def apply(host: Host, name: str, target: Target, *, within_s: float = PROOF_S) -
 
 
 def _refuse_mixing(host: Host, target: Target, before: str) -> None:
-    """Fail if systemd-resolved has other global DNS servers: it would send our domain's queries to any of them."""
+    """Fail if systemd-resolved has global DNS servers other than the agent.
+
+    systemd-resolved could send queries for the cluster's domain to any of those servers.
+    """
     listed = re.search(r"^Global:(.*)$", host.run("resolvectl", "dns"), re.MULTILINE)
     ours = {one.removesuffix(":53").strip("[]") for one in (target.address, *re.findall(r"(?m)^DNS=(\S+)", before))}
     if others := [one for one in (listed[1].split() if listed else ()) if one.strip("[]") not in ours]:

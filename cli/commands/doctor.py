@@ -142,9 +142,10 @@ def _ask_agent(config: Config, flags: Mapping[str, Any]) -> tuple[AgentStatus | 
 
 
 def _client(config: Config, flags: Mapping[str, Any]) -> Client | None:
-    """Return a client for the agent that `config` describes, through the agent's Unix socket if possible.
+    """Return a client for the agent that `config` describes, or None if the agent's address is unknown.
 
-    CONSUL_HTTP_ADDR often points to a server, for use by other commands, so only -http-addr overrides the socket.
+    The client uses the agent's Unix socket if possible. Only -http-addr overrides the socket. CONSUL_HTTP_ADDR does
+    not, because that variable often points to a remote server for use by other commands.
     """
     from rostra.agent.cluster.node_settings import api_socket
     from rostra.agent.doctor.host import http_address, listens
@@ -188,10 +189,10 @@ def _tokens(config: Config) -> Tokens:
 
 
 def _with_permissions(api: AgentStatus, config: Config, client: Client, tokens: Tokens) -> AgentStatus:
-    """Return `api` with the results of checking the ACL tokens.
+    """Check the ACL tokens, and return a copy of the agent's status `api` that includes the results.
 
-    The results are whether the servers know the agent's token, and which write permissions the agent's token and the
-    services' tokens lack.
+    The results say whether the servers know the agent's token. They also list the write permissions that are missing
+    from the agent's token and from the services' tokens.
     """
     if not api.leader:
         return api._replace(tokens_skipped="the cluster has no leader")

@@ -133,8 +133,9 @@ def _bootstrap(call: Call, proxy: Json, features: tuple[str, ...] = ()) -> objec
 
 
 def _host_of(address: str) -> str:
-    """Return the host name to expect in the agent's certificate. For a Unix socket it is "": only the CA is
-    verified.
+    """Return the host name to expect in the agent's certificate.
+
+    Return "" for a Unix socket. In that case only the certificate's CA is verified.
     """
     return "" if address.startswith("unix://") else urlsplit("//" + address.split("//")[-1]).hostname or ""
 

@@ -72,7 +72,10 @@ class _SessionOver(Failed):
 
 
 class _Answers:
-    """The collector of the acknowledgements, output and exit codes that nodes write under the prefix `above`."""
+    """The collector of a job's results: the acknowledgements, output and exit codes that nodes write to the KV store.
+
+    The parameter `above` is the job's key prefix.
+    """
 
     def __init__(self, call: Call, above: str, session: Session) -> None:
         self.acks: set[str] = set()
@@ -82,7 +85,11 @@ class _Answers:
         self._seen, self._index = {f"{above}/job"}, 0
 
     def collect(self, wait_s: float) -> None:
-        """Show results until none has arrived for `wait_s`, or for twice as long while a node is still running."""
+        """Show the nodes' results as they arrive.
+
+        Stop when all live nodes have finished, or when nothing has arrived for `wait_s` seconds. That timeout is
+        doubled while a node is still running the command.
+        """
         nodes, until = self._nodes(), time.monotonic() + wait_s
         while (left := until - time.monotonic()) > 0 and len(self.exits) < nodes:
             try:
@@ -112,7 +119,10 @@ class _Answers:
         return bool(keys)
 
     def _nodes(self) -> float:
-        """Return the number of live nodes, or infinity if unknown. `collect` stops when all have finished."""
+        """Return the number of live nodes, or infinity if the members cannot be listed.
+
+        `collect` stops early once that many nodes have finished.
+        """
         try:
             members = self._client.get(path("agent", "members"))
         except Failed:

@@ -64,7 +64,10 @@ def _init(call: Call) -> int:
 
 
 def _check_writable(directory: Path) -> None:
-    """Check write access early, so that a failure comes before any file is written or a join token is used up."""
+    """Raise Failed unless this user may write to the directory.
+
+    The check runs early, before any file is written or a join token is used up.
+    """
     present = next(each for each in (directory, *directory.absolute().parents) if each.exists())
     if not os.access(present, os.W_OK | os.X_OK):
         raise Failed(f"{present}: this user may not write there; run rostra init as the user who will run the agent")
@@ -201,7 +204,10 @@ def _say_next_steps(call: Call, file: Path, client: Client) -> None:
 
 
 def start_in_background(call: Call, file: Path, data_dir: Path, node: str, token: str) -> None:
-    """Start the agent, and wait until its node is in the catalog. `token` is the agent's own."""
+    """Start the agent in the background, and wait until its node is in the catalog.
+
+    `token` is the agent's ACL token, which is used to read the catalog.
+    """
     client, log, pid_file = (
         _client_of(call, _load(file)).with_token(token),
         data_dir / "agent.log",
@@ -225,7 +231,10 @@ def start_in_background(call: Call, file: Path, data_dir: Path, node: str, token
 
 
 def _load(file: Path) -> Config:
-    """Return the agent's configuration: other files in the directory may set its ports and addresses."""
+    """Load the agent's configuration from the whole directory that contains `file`.
+
+    Other files in that directory may set the agent's ports and addresses.
+    """
     from rostra.agent.config import ConfigErrors, load
 
     try:
@@ -257,7 +266,7 @@ def _spawn(file: Path, log: Path | None, *flags: str, detached: bool = False) ->
 
 
 def _retry(agent: Process, request: Callable[[], T]) -> T:
-    """Repeat a request until it succeeds, the agent exits, or READY_S have passed."""
+    """Repeat a request until it succeeds. Raises Failed if the agent exits, or after `READY_S` seconds."""
     deadline = time.monotonic() + READY_S
     while True:
         if agent.poll() is not None:

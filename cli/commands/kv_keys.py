@@ -54,7 +54,10 @@ def write_key(client: Client, key: str, value: bytes, flags: int) -> None:
 
 
 def delete_keys(client: Client, key: str, *, recurse: bool = False, cas: int | None = None) -> bool:
-    """Delete a key, or all keys with that prefix. Return False if the key's ModifyIndex is not `cas`."""
+    """Delete a key, or with `recurse` all keys that have this prefix.
+
+    Return False if `cas` is given and differs from the key's ModifyIndex.
+    """
     query = {"recurse": "" if recurse else None, "cas": cas}
     verb = "delete-tree" if recurse else "delete" if cas is None else "delete-cas"
     return _by_path_or_transaction(
@@ -81,7 +84,8 @@ def _by_path_or_transaction(key: str, by_path: Callable[[], T], by_transaction: 
 def _transact(client: Client, verb: str, key: str, *, unless: str = "", **fields: object) -> list[KvEntry] | None:
     """Run one KV operation as a transaction, and return the resulting entries.
 
-    Return None if the operation fails with a message that ends with `unless`. Any other failure raises ApiError.
+    The parameter `unless` is the end of an expected error message. Return None if the operation fails with that
+    message. Any other failure raises ApiError.
     """
     body = json.dumps([{"KV": {"Verb": verb, "Key": key, **fields}}], ensure_ascii=False).encode()
     try:

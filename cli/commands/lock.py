@@ -67,7 +67,7 @@ def _lock(call: Call) -> int:
 
 
 def _on_stop(handler: Callable[[int, FrameType | None], object]) -> None:
-    """Install a handler for SIGINT, SIGTERM and SIGHUP, except those that are ignored, as under nohup."""
+    """Install a handler for SIGINT, SIGTERM and SIGHUP. A signal that is ignored, as under nohup, stays ignored."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) != signal.SIG_IGN:
             signal.signal(number, handler)
@@ -170,8 +170,10 @@ def _watch(mutex: Lock | Semaphore, retries: int, stop_writer: int) -> None:
 
 
 def _wait(child: subprocess.Popen[bytes], stop_reader: int, woken: int) -> str:
-    """Wait for the program to exit and return "", or return the reason to stop it. `woken` is the signal wakeup
-    pipe.
+    """Wait until the program exits or must be stopped.
+
+    Return "" if the program has exited. Otherwise return the reason to stop it, which is read from the pipe
+    `stop_reader`. `woken` is the signal wakeup pipe.
     """
     ended = os.pidfd_open(child.pid)
     ready: list[int] = []

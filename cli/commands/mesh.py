@@ -32,8 +32,8 @@ _OTHER_TOKEN = "set CONSUL_HTTP_TOKEN to the service's token or to a management 
 class _Check(NamedTuple):
     """The inputs for checking one proxy.
 
-    `only` is the one upstream to test, or "" for all. `no_probe` is None if test traffic may be sent; otherwise it is
-    the skipped result that gives the reason.
+    The field `only` names the upstream to test, or is "" to test all upstreams. `no_probe` is None if test traffic may
+    be sent. Otherwise it is a result with the status "skipped" that says why no traffic may be sent.
     """
 
     call: Call
@@ -90,7 +90,10 @@ def _results(call: Call, name: str, only: str) -> Iterator[Result]:
 
 
 def _guarded(name: str, results: Iterable[Result]) -> Iterator[Result]:
-    """Yield `results`, and turn an API error into a final result: skipped for a 403, otherwise failed."""
+    """Yield the test results, and report an API error as one last result.
+
+    That result is "skipped" for a 403, and "failed" for any other error.
+    """
     try:
         yield from results
     except ApiError as error:
@@ -126,7 +129,7 @@ def _of_proxy(call: Call, proxy: Json, only: str) -> Iterator[Result]:
 
 
 def _once_updated(call: Call, proxy: Json) -> Json:
-    """Give Envoy a few seconds to respond to an update, and return the proxy's newest status."""
+    """Wait a few seconds for Envoy to respond to a pending configuration update. Return the proxy's newest status."""
     polls = islice(call.client.poll(path("agent", "connect", "proxies"), "Try again"), _UPDATE_POLLS)
     while _is_updating(proxy) and not proxy["Problems"] and (found := next(polls, None)):
         proxy = next((one for one in found if one["ID"] == proxy["ID"]), proxy)

@@ -33,8 +33,9 @@ _SEE_PROXY = "see `rostra proxy status` and the agent's log"
 
 
 class Listener(NamedTuple):
-    """A listener's TCP address, or the `path` of its Unix socket. `is_supervised` is true if the agent runs its
-    proxy.
+    """The address of a proxy's listener: a host and port, or the `path` of a Unix socket.
+
+    `is_supervised` is true if the agent runs the proxy.
     """
 
     host: str = ""
@@ -187,7 +188,10 @@ def _judge(name: str, found: str, status: int, headers: HTTPMessage, request: Re
 
 
 def _listener_problem(name: str, at: Listener) -> Result | None:
-    """Return None if a proxy on this host listens at `at`, or else a failed or skipped result that says why not."""
+    """Check that a proxy on this host listens on the given address.
+
+    Return None if so. Otherwise return a failed or skipped test result that describes the problem.
+    """
     from rostra.agent.doctor.host import foreign_program
 
     pid = _owner(at)
@@ -203,7 +207,10 @@ def _listener_problem(name: str, at: Listener) -> Result | None:
 
 
 def _owner(at: Listener) -> int | None:
-    """Return the PID of the process that listens at `at`: 0 if this user may not see it, None if nothing listens."""
+    """Return the PID of the process that listens on the given address.
+
+    Return 0 if this user may not see the process, and None if nothing listens there.
+    """
     from rostra.agent.doctor.host import listeners
 
     if at.path:

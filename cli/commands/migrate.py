@@ -32,7 +32,10 @@ _SHOWN_MAX = 20
 
 
 class Pass(NamedTuple):
-    """The result of one pass over a resource: how many objects Consul has, what was written, and what differs."""
+    """The result of comparing one kind of object between Consul and Rostra.
+
+    It says how many objects Consul has, how many were written to Rostra, which differ, and which exist only in Rostra.
+    """
 
     there: int  # in Consul
     written: int
@@ -145,9 +148,9 @@ def _compare(
 def _why_kept(
     resource: Resource[Listed, Value], gone: dict[str, Listed], copied: dict[str, str], *, deletes: bool
 ) -> dict[str, str]:
-    """Return the objects in `gone` that must not be deleted from Rostra, as a map from name to reason.
+    """Return the objects that must stay in Rostra although Consul no longer lists them, each with the reason.
 
-    `gone` has the objects that were copied earlier and that Consul no longer lists.
+    The parameter `gone` holds the candidates: objects that an earlier run copied, and that are now missing from Consul.
     """
     if not deletes:
         return dict.fromkeys(gone, "was deleted in Consul, and is still here")

@@ -20,9 +20,10 @@ _CHARS_MAX = 512 << 20
 
 
 class Record:
-    """The digests of copied objects, as `of[resource][name]`, loaded from `file`.
+    """The digests of the objects that a migration has copied, loaded from `file`.
 
-    A file that was written for another pair of clusters is ignored. Raises Failed if the file cannot be read.
+    The attribute `of` holds the digests by kind of object, and then by name. A file that was written for another pair
+    of clusters is ignored. Raises Failed if the file cannot be read.
     """
 
     def __init__(self, file: str, sides: list[str]) -> None:

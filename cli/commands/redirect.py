@@ -44,10 +44,10 @@ WantedBy=multi-user.target
 
 
 class Redirect(NamedTuple):
-    """Validated redirection settings.
+    """Validated settings for redirecting traffic to a transparent proxy.
 
-    If set, `users` and `service_port` restrict redirection to those users and that port. The `other_…` fields list the
-    users, ports and networks that are never redirected.
+    If set, `users` and `service_port` restrict redirection to those users and that port. The fields that start with
+    `other_` list the users, ports and networks that are never redirected.
     """
 
     outbound_port: int

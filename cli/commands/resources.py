@@ -53,7 +53,10 @@ class Resource(Generic[Listed, Value]):
         raise NotImplementedError
 
     def write(self, name: str, wanted: Value, there: Listed | None) -> None:
-        """Create or update an object in the target. `there` is the target's listing of it, or None. Raises Failed."""
+        """Create or update an object in Rostra. Raises Failed.
+
+        The parameter `there` is the object as Rostra currently lists it, or None if the object is new.
+        """
         raise NotImplementedError
 
     def write_all(self, wanted: Mapping[str, Value], there: Mapping[str, Listed]) -> dict[str, str]:
@@ -76,7 +79,10 @@ def each(names: Iterable[str], do: Callable[[str], None]) -> dict[str, str]:
 
 
 def normalized(value: Any) -> Any:
-    """Remove empty and cluster-specific fields recursively, because Consul and Rostra omit different ones."""
+    """Remove empty and cluster-specific fields recursively, so that objects of two clusters can be compared.
+
+    Consul and Rostra differ in which empty fields they omit.
+    """
     if isinstance(value, dict):
         found = {name: normalized(one) for name, one in value.items() if name not in _OF_A_CLUSTER}
         return {name: one for name, one in found.items() if one not in (None, "", 0, "0s", [], {})}
@@ -360,7 +366,7 @@ def _check(row: Json) -> Json:
 class JwtRequirements(Resource[Json, Json]):
     """The `JWT` field of each service-intentions entry, by destination.
 
-    It is copied before the intentions, so that they never apply without their JWT requirement.
+    This field is copied before the intentions, so that an intention never applies without its JWT requirement.
     """
 
     name = "JWT requirements"
@@ -614,7 +620,10 @@ def some_of(names: Iterable[str], most: int = 5) -> str:
 
 
 def check_sides(source: Client, target: Client) -> None:
-    """Raise Failed unless the source is Consul and the target is Rostra. CONSUL_HTTP_ADDR could name either."""
+    """Raise Failed unless the source is Consul and the target is Rostra.
+
+    The two are easily confused, because CONSUL_HTTP_ADDR could point to either cluster.
+    """
     version = path("agent", "version")
     if "Rostra" in (source.find(version) or {}):
         raise Failed(f"{source.address} is Rostra, not Consul: -from must be the address of a Consul agent")

@@ -58,7 +58,10 @@ def _wait_until_healthy(call: Call, service: dict[str, Any], node: str, deadline
 
 
 def _why_unhealthy(call: Call, node: str, service_id: str) -> str:
-    """Return "" if the instance passes its checks at the agent, and the catalog shows that too."""
+    """Return why a service instance is not healthy, or "" if it is healthy.
+
+    The instance is healthy if all its checks pass at the agent, and the catalog also lists it as passing.
+    """
     answer = call.client.request("GET", path("agent", "health", "service", "id", service_id))
     local = json.loads(answer.body) if answer.status in (429, 503) else call.client.decoded(answer)
     for check in local["Checks"]:

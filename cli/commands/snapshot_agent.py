@@ -30,13 +30,19 @@ def snapshots(directory: Path) -> list[Path]:
 
 
 def due_in(directory: Path, interval_s: float, now_s: float) -> float:
-    """Return the seconds until the next save; 0 if the clock was set back."""
+    """Return the seconds until the next snapshot is due.
+
+    Return 0 if the newest snapshot is dated in the future, which means that the clock was set back.
+    """
     newest_s = max((file.stat().st_mtime for file in snapshots(directory)), default=0.0)
     return 0.0 if newest_s > now_s else max(0.0, newest_s + interval_s - now_s)
 
 
 def save(client: Client, directory: Path, retain: int) -> None:
-    """Save a snapshot, and keep only the newest `retain` (0 keeps all). Raises Failed."""
+    """Save a snapshot, and delete old snapshots. Raises Failed.
+
+    `retain` is the number of snapshots to keep, or 0 to keep all.
+    """
     from rostra.server.backup import verify
 
     file = directory / time.strftime(_NAME, time.gmtime())

@@ -43,7 +43,11 @@ class _Splitter:
         return list(self.entry["Splits"])
 
     def write(self, splits: list[Json], before: list[Json] | None) -> None:
-        """Write new splits, and store `before` for a rollback. Raises Failed if someone else changed the entry."""
+        """Write new splits to the service-splitter entry. Raises Failed if someone else has changed the entry.
+
+        The parameter `before` holds the splits that a rollback will restore. Their weights are stored in the entry's
+        `Meta`.
+        """
         meta = {key: value for key, value in self.entry.get("Meta", {}).items() if key != _BEFORE}
         meta |= {_BEFORE: json.dumps(self.weights(before), separators=(",", ":"))} if before else {}
         wanted = self.entry | {"Splits": splits, "Meta": meta}
@@ -160,7 +164,11 @@ def _watch(call: Call, splitter: _Splitter, subset: str, bounds: Bounds, step: s
 
 
 def _counts(client: Client, service: str) -> Json | None:
-    """Return a service's request counts; None if none are reported yet, during an election or an agent restart."""
+    """Return a service's request counts.
+
+    Return None if no counts have been reported yet. Also return None if they are temporarily unavailable, as during an
+    election or an agent restart.
+    """
     try:
         found: Json = client.get(path("connect", "traffic", service))
     except Failed as error:

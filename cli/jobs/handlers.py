@@ -39,7 +39,9 @@ _JOBS_MAX = 16
 
 
 class HandlersProgram:
-    """The runner of watches and exec jobs. `settings` has http_addr, node, watches and remote_exec; `send` logs to the
+    """The runner of an agent's watches and remote exec jobs.
+
+    `settings` has the keys http_addr, node, watches and remote_exec. The callback `send` passes a log line to the
     agent.
     """
 

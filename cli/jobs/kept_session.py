@@ -18,7 +18,11 @@ class Session:
     """A session with a TTL. As a context manager it is destroyed on exit; it expires if it is not renewed."""
 
     def __init__(self, client: Client, name: str, behavior: str) -> None:
-        """Create the session. `behavior`, release or delete, applies to its keys when it ends. Raises Failed."""
+        """Create the session. Raises Failed.
+
+        `behavior` is "release" or "delete", and says what happens to the session's keys when the session is
+        invalidated.
+        """
         self._client, self.renewed_at = client, time.monotonic()
         created = client.put(path("session", "create"), {"Name": name, "TTL": f"{TTL_S}s", "Behavior": behavior})
         self.id: str = json.loads(created.body)["ID"]

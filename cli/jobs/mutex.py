@@ -1,9 +1,13 @@
-"""Locks and semaphores in the KV layout of Consul's clients, so that `consul lock` and Rostra exclude each other.
+"""Locks and semaphores in the KV store.
 
-    PREFIX/.lock      lock: acquired by the holder's session. Semaphore: {"Limit": 2, "Holders": {SESSION: true}}
-    PREFIX/SESSION    semaphore: a contender's key, acquired by that session
+They use the same keys as Consul's clients, so `consul lock` and `rostra lock` can contend for the same lock.
 
-The keys' flags tell the two kinds apart. A semaphore holder is ignored once its contender key is deleted or released.
+    PREFIX/.lock      for a lock: the key that the holder's session acquires
+                      for a semaphore: {"Limit": 2, "Holders": {SESSION: true}}
+    PREFIX/SESSION    for a semaphore: one key per contender, acquired by the contender's session
+
+A key's `Flags` value says whether it belongs to a lock or a semaphore. A holder of a semaphore is ignored once its
+contender key is deleted or released.
 """
 
 from __future__ import annotations
@@ -51,8 +55,10 @@ class Lock:
         return any(row.get("Session") == self.session.id for row in rows)
 
     def take(self, rows: list[KvEntry]) -> bool | None:
-        """Try to acquire the lock. Return True on success, None if a session holds it, or False to retry after
-        `retry_s`.
+        """Try to acquire the lock, and return True on success.
+
+        Return None if a session already holds the lock. Return False if the lock is free but could not be acquired; the
+        caller should then retry after `retry_s` seconds.
         """
         if rows and rows[0]["Flags"] != LOCK_FLAGS:
             raise Failed(f"{self.key} exists and is not a lock; for a semaphore, give -n")

@@ -65,7 +65,7 @@ class Program:
         self._process = process
 
     def output(self, within_s: float) -> Iterator[bytes]:
-        """Yield the program's output until it exits. Yield b"" after each `within_s` without output."""
+        """Yield the program's output until it exits. Yield b"" whenever it has been silent for `within_s` seconds."""
         assert self._process.stdout is not None
         out, ended = self._process.stdout.fileno(), os.pidfd_open(self._process.pid)
         poll = select.poll()

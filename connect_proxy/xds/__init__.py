@@ -1,4 +1,4 @@
-"""Holds only `program.py`, the entry point that starts Envoy, whose module name must not change.
+"""The package of `program.py`, the entry point that starts Envoy.
 
-All other Envoy code is in `agent/`.
+That module stays here because its name must not change between releases. All other Envoy code is in `agent/`.
 """

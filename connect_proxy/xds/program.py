@@ -1,7 +1,7 @@
 """The entry point that starts Envoy. This module's name must not change.
 
-An upgrade reloads the proxy supervisor (`rostra connect proxies`) without restarting it. A supervisor of the previous
-release therefore starts Envoy by running this module, by name, from the new release.
+The proxy supervisor (`rostra connect proxies`) starts Envoy by running this module by name. An upgrade does not restart
+the supervisor. A supervisor of the previous release must therefore still find this module in the new release.
 """
 
 import sys
