@@ -186,7 +186,10 @@ class RowSet(Generic[R]):
         return state.rendered
 
     def _joined(self, state: _ViewState) -> None:
-        """Hook called after a body was rendered. Subclasses account for its memory and free fragments."""
+        """Hook called after a response body was rendered.
+
+        Subclasses override it to account for the body's memory, and to free the cached encodings of single rows.
+        """
 
     def _forget_rows(self, changed: Iterable[Key], removed: Iterable[Key]) -> None:
         """Invalidate the cached JSON of changed and removed rows."""
@@ -247,7 +250,8 @@ def _estimate(rows: list[tuple[Key, WireRow[R]]]) -> int:
 class Live(RowSet[R]):
     """A watch shared by all readers of the same query and token. Rows are replaced, never modified in place.
 
-    `version` grows whenever rows change. `epoch` grows when they change although the index did not rise.
+    `version` is incremented whenever rows change. `epoch` is incremented when rows change without an increase of the
+    Raft index, as after a snapshot restore or a change of permissions.
     """
 
     def __init__(self, results: Results, query: Query[R], token: str) -> None:
@@ -300,7 +304,9 @@ class Live(RowSet[R]):
 
     @property
     def age_s(self) -> float:
-        """Seconds since the rows were last known to be the newest: 0 while the servers are connected."""
+        """Seconds since the rows were last known to be up to date. This is 0 while the watch is connected and has no
+        error.
+        """
         if self.is_current:
             return 0.0
         return self._loop.time() - max(self._fresh_at, self._results.connected_at if self.is_ready else 0.0)
@@ -531,7 +537,7 @@ def _resolve(waiter: asyncio.Future[bool], value: bool) -> None:
 
 @dataclass(slots=True, eq=False)
 class _Read:
-    """A read in flight. Another request may share it if that request needs no index newer than `min_index`."""
+    """A read in flight. A later request may share its result if `min_index` is recent enough for that request."""
 
     min_index: int
     permissions_version: int
@@ -719,10 +725,11 @@ class Results:
         return found
 
     async def cached(self, query: Query[R], *, token: str = "", has_acls: bool) -> Live[R] | None:
-        """Start the shared watch of `query`, and return it if a `?cached` read may use it, else None.
+        """Start the shared watch of `query` if needed, and return the watch if it can serve a `?cached` read.
 
-        With `has_acls`, raises Denied for a token that has lost the permission. While the servers are unreachable, the
-        watch is returned unchecked.
+        Return None if it cannot, for example because it has no result yet. If `has_acls` is true, the token's
+        permissions are checked first, and Denied is raised if the token may no longer run the query. That check is
+        skipped while the servers are unreachable.
         """
         is_checked = has_acls and await self.check_permissions()
         live = self.live(query, token=token)
@@ -735,7 +742,10 @@ class Results:
         return live
 
     async def check_permissions(self) -> bool:
-        """Bring `permissions_version` up to date with all acknowledged writes. False if no server answers in time."""
+        """Ask a server whether any ACL permissions have changed, and update `permissions_version` accordingly.
+
+        The reply covers all acknowledged writes. Return False if no server responds in time.
+        """
         if not self.servers.connected or self._awaiting_servers is not None:
             return False
         try:

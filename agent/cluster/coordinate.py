@@ -70,11 +70,13 @@ class CoordinateUpdater:
 
 
 def located(ways_s: list[float], before: Coordinate | None) -> Coordinate:
-    """Return the coordinate for the round-trip times `ways_s`, or `before` if the coordinate has hardly moved.
+    """Compute this node's network coordinate from `ways_s`, its round-trip time to each server in seconds.
 
-    Each server is one dimension, which is 0 if the server is unreachable. The coordinates of two servers differ by
-    their round-trip time in both of their dimensions. Each time is therefore divided by √2, so that the distance
-    between the two coordinates equals the round-trip time.
+    If the result has hardly moved, return the previous coordinate, `before`.
+
+    The vector has one component per server: the round-trip time divided by √2, or 0 if the server is unreachable. The
+    division makes the Euclidean distance between two servers equal their round-trip time, because their vectors differ
+    by that time in two components.
     """
     reached = [0.0 if math.isinf(way_s) else round(way_s / math.sqrt(2), 7) for way_s in ways_s]
     vec = (*reached, *(0.0,) * (DIMENSIONS - len(reached)))

@@ -56,7 +56,10 @@ class Certificate:
         self._reconnected.set()
 
     def refused(self, reason: str) -> None:
-        """Handle the servers' rejection of this node: enrol again if its certificate is from a previous CA."""
+        """Handle a server's rejection of this node's connection.
+
+        If `reason` says that the node's certificate is from a previous CA, trigger a request for a new certificate.
+        """
         if OF_PREVIOUS_CA in reason:
             self._is_of_former_ca = True
             self._wake.set()
@@ -128,7 +131,7 @@ class Certificate:
                 self._limited.warn("this node has no valid certificate", reason=e.message)
 
     async def _until_due(self) -> None:
-        """Wait until a renewal or a report is due, or until `kick`."""
+        """Wait until the certificate must be renewed, the trusted CAs must be reported again, or `kick` is called."""
         await self._wait(EVERY_S, self._identity.renew_at or math.inf)
 
     async def _wait(self, seconds: float, until: float = math.inf) -> None:

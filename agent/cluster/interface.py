@@ -48,9 +48,11 @@ class Barrier:
 class Delta(Generic[R]):
     """One message of a watch: the rows that changed, in any order, and the keys of the removed rows.
 
-    `full` marks the start of a complete result, which replaces all rows. `done` is False if the update continues in the
-    next message. In the last message of a complete result, `hides` is true if ACLs hid some rows. In the first,
-    `is_resumed` is true if the server sent only the rows that differ from those received before a reconnect.
+    - `full` marks the first message of a complete result, which replaces all rows.
+    - `done` is False if the update continues in the next message.
+    - `hides` is true if ACLs hid some rows. It is set in the last message of a complete result.
+    - `is_resumed` is true if, after a reconnect, the server sent only the rows that differ from those that the agent
+      already had. It is set in the first message of a complete result.
     """
 
     index: int
@@ -84,7 +86,9 @@ class Servers(Protocol):
         """
 
     def watch(self, query: Query[R], *, token: str = "") -> AsyncIterator[Delta[R]]:
-        """Yield the result of `query`, then its changes, forever. After a reconnect it restarts with full=True."""
+        """Yield the result of `query`, and then each change, forever. After a reconnect, start again with a full
+        result.
+        """
 
     async def call(
         self,

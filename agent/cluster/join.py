@@ -289,9 +289,10 @@ async def _resolve(host: str, timeout_s: float) -> list[str]:
 async def probe(
     address: str, expected_key_hash: str, identity: NodeIdentity, *, timeout_s: float = TIMEOUT_S
 ) -> AgentInfo:
-    """Ping the agent at `address`, which must hold the expected key ("" accepts any key of the cluster).
+    """Ping the agent at `address`, and return its description of itself.
 
-    Raises OSError, TimeoutError (no response) or Denied (another node responds).
+    The agent's key must have the hash `expected_key_hash`. If that is "", any node of the cluster is accepted. Raises
+    OSError, TimeoutError (no response) or Denied (another node responds).
     """
     host, port = parse_address(address)
     reply, _ = await _ask(host, port, identity, {"kind": "ping"}, timeout_s, expected_key_hash)
@@ -417,7 +418,9 @@ def _parse_server(data: object) -> ServerHint:
 
 
 def _values(kind: type[AgentInfo] | type[ServerHint], data: Mapping[str, object]) -> dict[str, Any]:
-    """Return the validated fields of `kind` from `data`. Integer fields are ports."""
+    """Extract and validate the values in `data` for the fields of the dataclass `kind`. Integers must be valid
+    ports.
+    """
     return {f.name: (_port if f.type == "int" else _text)(data, f.name) for f in fields(kind)}
 
 

@@ -117,7 +117,10 @@ def secrets(config: Config) -> tuple[Secret, ...]:
 
 
 def keeps_tokens(config: Config) -> bool:
-    """Return whether tokens are persisted in the data directory, as they always are after a join with a join token."""
+    """Return whether the agent's ACL tokens are persisted in the data directory.
+
+    Configuring a join token turns persistence on, as does `acl.enable_token_persistence`.
+    """
     return bool(data_dir(config)) and (config.keep_tokens or bool(config.join_token.reveal()))
 
 

@@ -354,8 +354,10 @@ class ServerLink:
         connection.close()
 
     async def move_to(self, address: ServerAddress) -> None:
-        """Switch to the server at `address`, if it is up to date with the leader and no request would be
-        interrupted.
+        """Switch the connection to the server at `address`.
+
+        Do nothing if that server cannot confirm that it is up to date with the leader, or if the switch would interrupt
+        a request that cannot be retried.
         """
         if self._address is None or self._address.key_hash == address.key_hash or not self._may_move():
             return
@@ -373,7 +375,10 @@ class ServerLink:
                     connection.abort("it stays")
 
     def _may_move(self) -> bool:
-        """Return whether every request in flight can be retried on another server. Streams and `once` calls cannot."""
+        """Return whether every request in flight can be retried on another server.
+
+        Downloads, uploads and other streams opened for a caller cannot be retried, nor can calls made with `once=True`.
+        """
         return time.monotonic() >= self._once_until and all(stream.is_over for stream in self._for_people)
 
     async def _byte_stream(self, kind: str, args: object, caller: Caller) -> ByteStream:
@@ -564,9 +569,10 @@ class ServerLink:
             callback(0, None)
 
     async def _barrier(self, mode: str, first_came: float) -> Barrier:
-        """Run one read barrier for a batch of requests. Raises NoLeader on timeout.
+        """Ask the server for the index that reads must reflect (a read barrier), on behalf of a batch of requests.
 
-        The timeout counts from `first_came`, the time at which the oldest request of the batch arrived.
+        Raises NoLeader on timeout. The timeout counts from `first_came`, the time at which the oldest request of the
+        batch arrived.
         """
         # A request that waited for the end of the last round has used up that part of its time.
         deadline = max(first_came + HOLD_S, time.monotonic() + ASK_MIN_S)
@@ -595,7 +601,9 @@ class ServerLink:
 
 @dataclass(slots=True)
 class _Traced:
-    """A write outcome that also ends a trace span."""
+    """A wrapper around the receiver of a write's result. It ends the write's trace span when a result or error
+    arrives.
+    """
 
     outcome: Outcome
     end: Callable[[Exception | None], None]

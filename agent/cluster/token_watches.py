@@ -104,8 +104,8 @@ class TokenWatches:
     def follow(self, token: str, listener: Listener, *, of_proxy: bool = False) -> Callable[[], None]:
         """Call `listener` with the token's state each time the token is resolved, even if the state is unchanged.
 
-        Return a function that unsubscribes. Once TOKENS_MAX tokens are watched, a new token is watched only with
-        `of_proxy`.
+        Return a function that unsubscribes. Once `TOKENS_MAX` tokens are watched, further tokens are ignored. The
+        tokens of proxies (`of_proxy=True`) are exempt from that limit.
         """
         watched = self._watched.get(token)
         if watched is None:

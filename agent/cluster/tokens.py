@@ -86,7 +86,10 @@ class Tokens:
         return Denied(f"{error.message} ({whose} decided)")
 
     async def give(self, name: str, token: str) -> None:
-        """Set the token `name` (a value of NAMES); "" unsets it. Raises Internal if it cannot be saved."""
+        """Set one of the agent's tokens, or unset it if `token` is "". Raises Internal if the change cannot be saved.
+
+        `name` must be one of the values in `NAMES`, such as "default" or "agent".
+        """
         async with self._giving:
             given = {each: value for each, value in {**self._given, name: token}.items() if value}
             if self._path is not None:

@@ -29,7 +29,10 @@ def short_path(path: Path) -> Iterator[str]:
 
 
 async def ask_admin(directory: Path, page: str, method: str = "GET", **query: str) -> bytes:
-    """Request an admin page and return its body. Raises Timeout, with the reason, unless the status is 200."""
+    """Send a request to the admin API of the Envoy that runs in `directory`, and return the response body.
+
+    Raises Timeout for every failure, including a status other than 200. The error's message gives the cause.
+    """
     try:
         async with asyncio.timeout(ANSWER_S):
             with short_path(directory / ADMIN_SOCKET) as path:

@@ -206,7 +206,10 @@ class _TokenCheck:
         return await self.envoys.configs.revocations.must_close(self.proxy_id, self._in_force)
 
     async def watch(self, feed: Feed) -> None:
-        """Keep `feed.process_token` current. Raises Denied as soon as the servers refuse the token."""
+        """Watch the stream's ACL token, and copy its current permissions to `feed.process_token`.
+
+        Raises Denied as soon as the servers refuse the token.
+        """
         configs, changed = self.envoys.configs, asyncio.Event()
         watches = configs.leaves.watches
         configs.tokens.on_change.append(changed.set)
@@ -380,8 +383,8 @@ class _LimitedConnection(asyncio.Protocol):
     def _queue(self) -> None:
         """Pause reading until the scheduler gives this connection its next time slice.
 
-        The agent's own Envoys and authorized streams go before untrusted clients. BYTES_PER_S limits how much they can
-        send.
+        Connections of the agent's own Envoys, and connections with an authorized stream, are served before untrusted
+        clients. They cannot starve the others, because each connection is limited to `BYTES_PER_S` bytes per second.
         """
         if not self.transport.is_closing():
             self._is_queued = True
@@ -389,7 +392,7 @@ class _LimitedConnection(asyncio.Protocol):
             self._turns.queue(self._go_on, of_many=self._is_own or self.feeds > 0)
 
     def _look(self) -> None:
-        """Close the connection unless it has an authorized stream. Repeats every HELLO_S."""
+        """Close the connection unless it has an authorized stream. This check repeats every `HELLO_S` seconds."""
         self._looking = self._loop.call_later(HELLO_S, self._look)
         if not self.feeds:
             self.transport.abort()

@@ -70,7 +70,7 @@ class CanaryCounter:
     denied_rounds: int = 0
 
     def take(self, now: _Counts, is_denied: bool) -> None:
-        """Add to the totals the amount by which Envoy's counters `now` have grown since the previous call.
+        """Add the increase of Envoy's counters since the previous call to the totals. `now` has their current values.
 
         `is_denied` is true if the intentions deny all requests of this caller.
         """
@@ -90,7 +90,7 @@ class CanaryCounter:
 
 
 async def report_canary_stats(envoys: Envoys, servers: Servers) -> None:
-    """Read the Envoys' counters and report them to the leader every EVERY_S, until cancelled."""
+    """Read the Envoys' request counters and report them to the leader every `EVERY_S` seconds, until cancelled."""
     await envoys.is_in_use.wait()
     tallies: dict[_Leg, CanaryCounter] = {}
     while True:
@@ -146,7 +146,10 @@ def _rows(tallies: dict[_Leg, CanaryCounter]) -> list[tuple[str, str, str, list[
 
 
 async def _is_denied(envoys: Envoys, source: str, destination: str, token: str) -> bool:
-    """Return whether the destination refuses this source in the TLS handshake, which the source sees as a 503."""
+    """Return whether the intentions deny all requests from `source` to `destination`.
+
+    The destination then refuses the TLS handshake, which the source's Envoy counts as a 503 instead of a 403.
+    """
     try:
         entry = await envoys.configs.results.fetch(IntentionsFor(destination), token=token)
     except Denied:  # then its failures count, which errs on the side of a rollback

@@ -2,8 +2,8 @@
 
 The new proxy first listens on the same port as the old proxy (`connect_proxy/hot_restart.py`), and then gets all new
 connections. Only then does the old proxy close its listener. The old proxy keeps running and enforcing intentions until
-its connections have ended, or for at most DRAIN_S. If the new proxy never becomes ready, the old proxy keeps serving.
-`proxycfg/placement.py` defines the steps.
+its connections have ended, or for at most `DRAIN_S` seconds. If the new proxy never becomes ready, the old proxy keeps
+serving. `proxycfg/placement.py` defines the steps.
 """
 
 from __future__ import annotations
@@ -185,10 +185,10 @@ class _Observation:
         return self._is_builtin_idle
 
     async def envoy_is_ready(self, key: str, is_late: bool) -> bool:
-        """Return whether the built-in proxy may release the listener `key` to Envoy.
+        """Return whether the built-in proxy may close its socket for the listener `key`, leaving the port to Envoy.
 
-        It may once Envoy accepts connections there, or if Envoy cannot bind the port until the built-in proxy has
-        closed it.
+        Normally that is once Envoy accepts connections on the port. The socket may also be closed if Envoy has failed
+        to bind the port because the built-in proxy still holds it.
         """
         feed = self._host.feed_of(self._id)
         if feed is None or (compiled := feed.proxies[self._id].compiled) is None:
@@ -224,7 +224,7 @@ class _Observation:
         return bool(self._named(key, (one["name"] for one in json.loads(listeners).get("listener_statuses", ()))))
 
     def _named(self, key: str, names: Iterable[str]) -> list[str]:
-        """Return those of Envoy's listener `names` that stand for this sidecar's listener `key`."""
+        """Filter Envoy's listener `names`, keeping those that belong to this sidecar and to the listener `key`."""
         feed = self._host.feed_of(self._id)
         scope = feed.proxies[self._id].scope if feed else ""
         own = (name for name in names if name.startswith(scope))

@@ -64,7 +64,7 @@ def status_of(envoys: Envoys, row: ServiceRow) -> Json:
 
 
 def leaf_of(envoys: Envoys, proxy_id: str) -> Leaf | None:
-    """Return the leaf certificate that the proxy was last sent, whether it is Envoy or built in."""
+    """Return the leaf certificate that was last sent to the proxy. This works for Envoy and for the built-in proxy."""
     view = envoys.view_of(proxy_id)
     return view.snapshot.leaf if view else envoys.configs.leaf_of(proxy_id)
 
@@ -128,10 +128,10 @@ def _with_user(envoys: Envoys, proxy_id: str, problem: str) -> str:
 
 @lru_cache(maxsize=1024)
 def _end(kind: str, given: str, minute: int) -> float:
-    """Return a certificate's expiry as a Unix time, or 0 if it is unreadable. `given` is PEM or a file path.
+    """Return a certificate's expiry as a Unix time. The argument `given` is either PEM text or a file path.
 
-    Envoy itself reports an unreadable certificate. `minute` only serves as a cache key, so that results last one
-    minute.
+    Return 0 if the certificate is unreadable; Envoy itself reports that error. `minute` only serves as a cache key, so
+    that a result is cached for one minute.
     """
     from cryptography import x509
 

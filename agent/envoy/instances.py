@@ -177,8 +177,9 @@ class Envoys:
             await asyncio.sleep(LOOK_AGAIN_S)
 
     def changed(self, proxy_ids: Collection[str] | None = None) -> None:
-        """Recompute which Envoy serves each of `proxy_ids` (None: all proxies). Notify `on_change` and the ADS
-        streams.
+        """Recompute which Envoy serves each of `proxy_ids`, or each proxy of this host if `proxy_ids` is None.
+
+        Then call the `on_change` callbacks and wake the ADS streams.
         """
         if proxy_ids is None or not self._has_known_all:
             proxy_ids = None
@@ -275,7 +276,7 @@ class Envoys:
         return {i: at for i, at in (others | self._pages).items() if at and i not in self.feeds.values()}
 
     def feed_of(self, proxy_id: str) -> Feed | None:
-        """Return the `Feed` of the newest ADS stream that serves the proxy, or None."""
+        """Return the agent's state of the newest ADS stream that serves the proxy, or None if no stream serves it."""
         return next((feed for feed in reversed(self.feeds) if proxy_id in feed.proxies), None)
 
     def view_of(self, proxy_id: str) -> View | None:

@@ -1,7 +1,7 @@
-"""Run one Envoy of this host, including its hot restarts. `proxies/supervisor.py` restarts it when it exits.
+"""Run one Envoy of this host, including its hot restarts. If Envoy exits, `proxies/supervisor.py` restarts it.
 
-In a hot restart, the new process takes over the sockets of the old process once it has received all its xDS resources.
-The old process tells its clients to reconnect, and exits after END_S.
+In a hot restart, the new process first receives all its xDS resources, and then takes over the sockets of the old
+process. The old process tells its clients to reconnect, and exits after `END_S` seconds.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ def _standing_in(path: Path) -> socket.socket:
 
 
 async def _lives_on(child: Child) -> None:
-    """Wait for LOOK_S. Raises TaskExited if the child exits meanwhile."""
+    """Wait `LOOK_S` seconds. Raises TaskExited if the child process exits during that time."""
     with suppress(TimeoutError):
         async with asyncio.timeout(LOOK_S):
             raise TaskExited(f"exit status {await child.wait()}")

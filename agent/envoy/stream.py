@@ -109,7 +109,9 @@ class Feed:
             self.wake()
 
     async def once(self, within_s: float) -> None:
-        """Compile all proxies once, without an Envoy. Gives up after `within_s`."""
+        """Compile each proxy's xDS resources once, without sending them to an Envoy. Give up after `within_s`
+        seconds.
+        """
         with closing(self), suppress(TimeoutError):
             async with asyncio.timeout(within_s):
                 while True:

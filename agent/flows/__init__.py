@@ -1,8 +1,11 @@
-"""The flow log of one host: see docs/internals/adr/0026-flows-stay-where-they-arise.md.
+"""The flow log of one host: counts of the calls between services, as this host's proxies report them.
 
-pipes.py          reads Envoy's access log from a FIFO; `lines.py` parses each line into a flow
-flow_log.py         counts the current minute, enforces limits, and answers queries
-files.py          stores past minutes
-collector.py      runs all this in one thread, and answers the servers' queries
-record_queue.py   queues the proxies' telemetry records
+A flow is a group of calls with the same source, destination and outcome. See
+docs/internals/adr/0026-flows-stay-where-they-arise.md.
+
+    pipes.py          reads Envoy's access log from a FIFO; `lines.py` parses each line into a flow
+    flow_log.py       counts the current minute, enforces limits, and answers queries
+    files.py          stores past minutes
+    collector.py      runs the flow log in one thread, and answers the servers' queries
+    record_queue.py   queues the proxies' telemetry records
 """

@@ -61,7 +61,9 @@ class FlowLogFiles:
             self._set_aside(slot, str(error))
 
     def add(self, at_s: int, tallies: Tallies) -> None:
-        """Add flows to the minute, hour and day that contain `at_s`. Raises OSError."""
+        """Add flow counts to the files of the minute, hour and day that contain the Unix time `at_s`. Raises
+        OSError.
+        """
 
         def merged(slot: Slot, new: Tallies) -> Iterator[Any]:
             for flow, tally in self.rows(slot):
@@ -73,7 +75,7 @@ class FlowLogFiles:
             self._write(slot, pack(blocks + [b""] * (slot in self.lost)))
 
     def lose(self, at_s: int) -> None:
-        """Mark the minute, hour and day that contain `at_s` as incomplete."""
+        """Record that flows were lost at the Unix time `at_s`, by marking that minute, hour and day as incomplete."""
         for slot in _slots_at(at_s):
             self.lost.add(slot)
             self.sizes.setdefault(slot, 0)

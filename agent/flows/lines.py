@@ -40,7 +40,8 @@ class Served(NamedTuple):
 class Lines:
     """A caching parser for Envoy's access log.
 
-    `services` is keyed by lower-case service name. The cache depends on it, so create a new parser when it changes.
+    `services` is keyed by lower-case service name. The cached results depend on `services`, so create a new parser
+    whenever that mapping changes.
     """
 
     def __init__(self, services: Mapping[str, Served]) -> None:

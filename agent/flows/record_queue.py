@@ -30,7 +30,9 @@ class RecordQueue:
             self.has_news.set()
 
     def report(self, proxy_id: str, rows: list[object], lost: int) -> None:
-        """Queue the records of a built-in proxy, and count those that the proxy has `lost`."""
+        """Queue the telemetry records of a built-in proxy. `lost` is the number of records that the proxy has
+        dropped.
+        """
         self._lost += lost
         try:
             self.hear(b"".join(orjson.dumps([proxy_id, row])[:_ROW_BYTES_MAX] + b"\n" for row in rows))
@@ -42,10 +44,10 @@ class RecordQueue:
         await self.has_news.wait()
 
     def give_some(self, take: Callable[[bytes], bool]) -> int:
-        """Remove lines from the queue and pass each to `take`, for one time slice.
+        """Remove queued lines and call `take` with each, until the queue is empty or `_SLICE_S` seconds have passed.
 
-        Return the number of lost records: those for which `take` returned False, plus those dropped since the last
-        call.
+        Return the number of lost records. That includes the lines for which `take` returned False, and the records that
+        were dropped since the last call.
         """
         until, lost, self._lost = time.monotonic() + _SLICE_S, self._lost, 0
         while time.monotonic() < until and (end := self.waiting.find(b"\n") + 1):
@@ -61,6 +63,10 @@ class RecordQueue:
         self._recent[proxy_id].append((time.monotonic(), what))
 
     def propagation(self, proxy_id: str) -> dict[str, int]:
-        """Count the application's recent sampled requests: received, sent within a trace, and sent without one."""
+        """Return counts that show whether the application behind this proxy propagates trace headers.
+
+        Its recent sampled requests are counted in three groups: inbound, outbound with a trace context, and outbound
+        without a trace context.
+        """
         since = time.monotonic() - RECENT_S
         return dict(Counter(what for at, what in self._recent.get(proxy_id, ()) if at > since))

@@ -30,10 +30,11 @@ COLUMNS = ("Proxy", "Direction", "Source", "Destination", "Peer", "Open", "Bytes
 
 
 class Host(NamedTuple):
-    """The open connections of one host. `open` counts all of them, even those that do not fit in `rows`.
+    """One host's list of open connections.
 
-    `silent` lists the built-in proxies that did not respond. `of_envoy` lists the matching proxies that run on Envoy,
-    which cannot list its connections.
+    `rows` describes the connections, and may be truncated. `open` is their total number, including any that `rows`
+    omits. `silent` lists the built-in proxies that did not respond. `of_envoy` lists the requested proxies that run on
+    Envoy, which cannot list its connections.
     """
 
     open: int

@@ -21,7 +21,10 @@ from rostra.agent.registration.proxy_choice import wants_supervision
 
 @dataclass(eq=False)
 class Sidecars:
-    """Keeps `processes` in line with the registrations. Proxies reach the agent at the URL `http_addr`."""
+    """Tells the process supervisor which proxies must run, and updates it whenever the registrations change.
+
+    `http_addr` is the URL at which the proxies reach the agent.
+    """
 
     local: LocalAgent
     processes: ProxyProcesses | ProxiesUnit
@@ -62,7 +65,10 @@ class Sidecars:
         self._compare(self.envoys.last_changed if self.envoys else None)
 
     def _compare(self, proxy_ids: Collection[str] | None = None) -> None:
-        """Re-evaluate these proxies (None: all), and tell `processes` what must run."""
+        """Recompute which of `proxy_ids` need a built-in proxy, and pass all required processes to the supervisor.
+
+        If `proxy_ids` is None, every proxy is checked.
+        """
         envoys = self.envoys
         if envoys is not None and not envoys.is_decided:
             return

@@ -148,9 +148,10 @@ class EnvoyProxy(FollowedProxy):
         self._follow_instances(())
 
     def has_other_permissions(self, process_token: Known | None) -> bool:
-        """Return whether this is a terminating gateway, and the permissions of its tokens have changed.
+        """Return whether a terminating gateway's permissions have changed since this object was created.
 
-        The registration's token and `process_token` are both compared with their state when this object was created.
+        Two tokens are compared: the token of the gateway's registration, and `process_token`, which its Envoy
+        presented. Return False for any other kind of proxy.
         """
         now = self._owner.leaves.watches.state(self.token), process_token
         return self.row.kind == gateways.TERMINATING and now != (self._token_state, self._process_token)
@@ -399,7 +400,7 @@ class EnvoyProxy(FollowedProxy):
         return found
 
     def _meshed(self) -> list[str]:
-        """Return the services that have a sidecar with the default name."""
+        """Return the names of the services for which a `<name>-sidecar-proxy` service is in the catalog."""
         names = map(str, self._of_entries.rows(BARE_SERVICE_NAMES))
         return [name.removesuffix(SIDECAR_SUFFIX) for name in names if name.endswith(SIDECAR_SUFFIX)]
 
@@ -475,7 +476,10 @@ class EnvoyProxy(FollowedProxy):
         return {name: by_priority(self._of_entries.each(query, Located(subset))) for name, subset in subsets.items()}
 
     def _expanded(self, named: dict[str, Json], all_names: Callable[[], Iterable[str]]) -> dict[str, Json]:
-        """Return `named` with the wildcard `*` expanded to `all_names()`."""
+        """Return a copy of `named`, a dict keyed by service name, in which `*` is replaced by one item per service.
+
+        `all_names()` supplies the service names. A service that is listed explicitly keeps its own settings.
+        """
         others = dict.fromkeys(self._few(all_names()), named["*"]) if "*" in named else {}
         spelled = {name.lower(): name for name in (*others, *named) if can_be_service(name)}
         return {name: (others | named)[name] for name in spelled.values()}

@@ -61,7 +61,10 @@ class Leaf:
 
 
 def renewal_at_ms(leaf: Leaf, chance: float) -> int:
-    """Return the renewal time: between 60 % and 90 % of the leaf's lifetime, chosen by `chance` in [0, 1)."""
+    """Return the time at which to renew the leaf, between 60 % and 90 % of its lifetime.
+
+    `chance` is a random number in [0, 1) that selects the point in that range.
+    """
     life_ms = leaf.valid_before_ms - leaf.valid_after_ms
     return leaf.valid_after_ms + int(life_ms * (0.6 + 0.3 * chance))
 
@@ -115,7 +118,10 @@ class Leaves:
         return await self.wait(service, 0, timeout_s, token=token)
 
     async def wait(self, service: str, index: int, timeout_s: float, *, token: str = "") -> Leaf:
-        """Return the leaf once its index exceeds `index`, or the current one after `timeout_s`. Raises RostraError."""
+        """Wait until the leaf certificate of `service` has an index above `index`, and return the certificate.
+
+        After `timeout_s` seconds, return the current certificate instead. Raises RostraError.
+        """
         held = self._hold(service, token)
         held.holders += 1
         deadline = asyncio.get_running_loop().time() + timeout_s
@@ -208,9 +214,10 @@ class Leaves:
             held.tell()
 
     async def _keep(self, key: tuple[str, str], held: _Held) -> None:
-        """Have the leaf signed, and renew it until it is no longer requested.
+        """Obtain one leaf certificate from the servers, and keep renewing it until nobody requests it any more.
 
-        Failures are retried with backoff, unless there is no valid leaf left and no subscriber (see `follow`).
+        Failures are retried with backoff. After a failure, the cache entry is dropped instead if it has neither a valid
+        leaf nor a subscriber (see `follow`).
         """
         delays = backoff(1.0, 60.0)
         while True:

@@ -60,7 +60,10 @@ class Step(Enum):
 
     @property
     def order(self) -> str:
-        """Return what the built-in proxy must do with its socket: SHARE, RELEASE, JOIN or ""."""
+        """Return the command for the built-in proxy's listening socket in this handover step.
+
+        The command is `SHARE`, `RELEASE` or `JOIN`, or "" if the step has no command.
+        """
         return _SOCKET_COMMANDS.get(self, "")
 
 

@@ -36,9 +36,9 @@ class ProxyCommands:
         self._open: _Command | None = None
 
     async def give(self, text: dict[str, object]) -> list[dict[str, Any]] | None:
-        """Send a command to the proxy, and return the report of each process that received it.
+        """Send a command to the proxy, and return the reply of each process that received the command.
 
-        Return None if a report is still missing after REPORT_S.
+        Return None if a reply is still missing after `REPORT_S` seconds.
         """
         command = _Command(text | {"ID": uuid.uuid4().hex})
         with suppress(TimeoutError):

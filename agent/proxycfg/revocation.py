@@ -36,7 +36,10 @@ class TokenProblem(NamedTuple):
 
 
 def _or_grant(state: TokenState, fix: str) -> str:
-    """Return `fix`, with the option of granting the permission if the token still exists."""
+    """Return the advice for an operator whose token is refused.
+
+    If the token still exists, suggest granting it the missing permission as an alternative to the advice in `fix`.
+    """
     return f"grant the token that permission, or {fix}" if state.exists else fix
 
 
@@ -94,16 +97,18 @@ class Revocations:
             self._process_problems.pop(proxy_id, None)
 
     def is_closed_with(self, proxy_id: str, token: str) -> bool:
-        """Return whether the token of the proxy's registration is refused, and `token` is known to belong to the proxy.
+        """Return whether a process that presents `token` must stop because the proxy's registration token is refused.
 
-        It belongs to the proxy if it is the registration's token, or the last accepted token of the proxy's process.
+        This requires that `token` is known to belong to the proxy. It must be either the registration's token, or the
+        last token that was accepted from the proxy's process.
         """
         return proxy_id in self.closed and token in (self._token_of[proxy_id], self._process_tokens.get(proxy_id))
 
     async def must_close(self, proxy_id: str, token: str) -> bool:
         """Return whether the proxy process that presents `token` must stop serving.
 
-        If the servers cannot be asked about the token, return False, unless they are already known to refuse it.
+        While the servers are unreachable, return True only if they are already known to refuse the token of the proxy's
+        registration.
         """
         if self.is_closed_with(proxy_id, token):
             return True
@@ -116,7 +121,10 @@ class Revocations:
         return self.refused(proxy_id, token, state) or proxy_id in self.closed
 
     def refused(self, proxy_id: str, token: str, state: TokenState) -> bool:
-        """Return whether a process of this proxy may not use `token`. If so, record the problem for `problem_of`."""
+        """Return whether `token` lacks the permission to act as this proxy's service.
+
+        If so, also record the reason, which `problem_of` reports later.
+        """
         if (proxy := self.local.services.get(proxy_id)) is None:
             return False
         service = service_of(proxy.row)

@@ -85,7 +85,7 @@ def rule_of(row: Row) -> Rule | None:
 
 
 def in_order(rules: Iterable[Rule | None]) -> tuple[Rule, ...]:
-    """Sort rules by descending precedence, with a deny before an allow, and drop each None."""
+    """Sort intention rules by descending precedence, omitting None items. At equal precedence, a deny comes first."""
     return tuple(sorted(filter(None, rules), key=lambda r: (-r.precedence, r.action == "allow", r.source)))
 
 
@@ -394,9 +394,9 @@ class ProxyConfigs:
         return self._local.services
 
     def divide(self, has_envoy: bool) -> None:
-        """Set whether this host has a usable Envoy.
+        """Record whether this host has a usable Envoy.
 
-        If it has, the built-in proxy's snapshots omit the listeners that Envoy serves: see
+        With Envoy, the built-in proxy's snapshots omit the listeners that Envoy serves: see
         `registration/proxy_choice.py`.
         """
         if has_envoy != self.has_envoy:
@@ -482,7 +482,10 @@ class ProxyConfigs:
         return proxy.served.snapshot.leaf if proxy is not None and proxy.served is not None else None
 
     def public_of(self, proxy_id: str) -> Address | None:
-        """Return where the built-in proxy was last told to listen for callers, if it serves that listener."""
+        """Return the address of the public listener in the built-in proxy's latest snapshot.
+
+        Return None if the proxy has no snapshot, or does not serve that listener.
+        """
         proxy = self._proxies.get(proxy_id)
         return proxy.served.snapshot.public if proxy is not None and proxy.served is not None else None
 

@@ -153,7 +153,11 @@ class Source(NamedTuple):
     query: QueryRow | None = None
 
     def chain(self, options: Options) -> Json:
-        """Compile the discovery chain, and add what `instances_of` needs to its targets. Raises BadRequest."""
+        """Compile the upstream's discovery chain. Raises BadRequest.
+
+        If the upstream has a prepared query or a named port, that is added to each target, so that `instances_of` can
+        select the right instances.
+        """
         chain = compile_chain(self.service, self.entries.get, options).chain
         more: Json = {"Query": self.query} if self.is_query else {}
         more |= {"Port": self.port, "SNI": port_server_name(self.port)} if self.port else {}
@@ -221,7 +225,11 @@ def with_defaults(proxy: Json, watched: WatchSet) -> Json:
 
 
 def resolve(given: Json, watched: WatchSet, here: Options) -> tuple[Upstream, tuple[Instance, ...]] | None:
-    """Resolve an upstream with its defaults; return None if it cannot be dialed. Call within `watched.gather`."""
+    """Resolve an upstream to its snapshot entry and its healthy endpoints. Call this within `watched.gather`.
+
+    The argument `given` is the upstream's definition, with the central defaults already merged in. Return None if the
+    upstream is not a valid mesh service, or has no local address to listen on.
+    """
     name, config = given["destination_name"], given.get("config") or {}
     options = here._replace(
         datacenter=given.get("datacenter") or here.datacenter,
@@ -276,8 +284,9 @@ def instances_of(target: Json, watched: WatchSet) -> tuple[ConnectInstances | Ga
 
 
 def whole_in(config: object, key: str, default: int = 0, most: int = 2**32 - 1) -> int:
-    """Read a non-negative integer from an unvalidated config map, capped at `most`. Return `default` if it is
-    invalid.
+    """Read a non-negative integer from an unvalidated config map. `most` is the upper limit of the result.
+
+    Return `default` if the value is missing or invalid.
     """
     value = _value(config, key)
     return int(min(value, most)) if type(value) in (int, float) and value >= 0 else default

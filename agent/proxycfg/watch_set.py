@@ -137,9 +137,10 @@ class _Watch:
         return isinstance(self.live.error, BadRequest | Denied)
 
     def make(self, make: Callable[[Row], object], room: int, until: float) -> int:
-        """Apply `make` to at most `room` new or changed rows, stopping early at the thread CPU time `until`.
+        """Convert the new and changed rows with the function `make`, and cache the results.
 
-        Return how much of `room` is left. If that is 0, some rows may still need converting.
+        At most `room` rows are converted. The conversion also stops once the thread's CPU time reaches `until`. Return
+        how many more rows could have been converted. If that is 0, some rows may still need converting.
         """
         live = self.live
         if self._version == live.version:

@@ -31,8 +31,10 @@ class ControlPlane:
     send: Callable[[Span], None]
 
     def write(self, kind: str, caller: Caller) -> tuple[Caller, Callable[[Exception | None], None]]:
-        """Start the span of a write. Return `caller`, with the span's trace context if sampled, and a function that
-        ends it.
+        """Start the trace span of a write. Return the caller to use for the write, and a function that ends the span.
+
+        If the span is sampled, the returned caller is a copy of `caller` that carries the span's trace context.
+        Otherwise it is `caller` itself.
         """
         began_ns, came = time.monotonic_ns(), _TRACEPARENT.match(caller.trace)
         is_sampled = bool(int(came[3], 16) & 1) if came else self._draw()
@@ -47,16 +49,20 @@ class ControlPlane:
         return replace(caller, trace=f"00-{trace}-{own}-01") if is_sampled else caller, end
 
     def applied(self, traceparent: str, kind: str, start_ns: int, commit_ns: int, apply_ns: int) -> None:
-        """Emit the spans for the Raft commit and the apply of one write.
+        """Emit two spans for one write: one for its Raft commit, and one for applying it to the state machine.
 
-        This host's server process reports their times while it is the leader (`server/node/spans.py`).
+        The timings come from this host's server process, which reports them while it is the leader
+        (`server/node/spans.py`).
         """
         if came := _TRACEPARENT.match(traceparent):
             for name, times in (("commit", (start_ns, commit_ns)), ("apply", (start_ns + commit_ns, apply_ns))):
                 self.send(Span(ROSTRA, f"{name} {kind}", "internal", came[1], new_id(), came[2], *times, self._tags))
 
     def pushed(self, envoy: str, kind: str, count: int, took_s: float, is_refused: bool) -> None:
-        """Emit a span for an xDS update that Envoy has answered, if it is sampled, slow or rejected."""
+        """Emit a span for an xDS update that Envoy has acknowledged or rejected.
+
+        Rejected updates and slow updates always get a span. All others are sampled.
+        """
         took_ns = int(took_s * 1e9)
         if is_refused or self._draw() or self._is_slow(took_ns):
             tags = self._tags | {"rostra.envoy": envoy, "rostra.resources": count}

@@ -103,9 +103,9 @@ def _opening(labels: Mapping[str, str]) -> bytes:
 
 
 def _source(service: str, series: bytes = b"") -> dict[str, str]:
-    """Return the labels that name `service` as the source, except those that `series` already has.
+    """Return the Prometheus labels that name `service` as the source. Labels already present in `series` are omitted.
 
-    The name is sanitized as it is in the stats of an Envoy that several sidecars share.
+    Special characters in the service name become `_`, as they do in the stats of an Envoy that several sidecars share.
     """
     names = [name for name in ("local_cluster", "consul_source_service") if f'{name}="'.encode() not in series]
     return dict.fromkeys(names, re.sub(r"[^\w-]", "_", service))

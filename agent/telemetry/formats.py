@@ -44,7 +44,10 @@ class Span(NamedTuple):
 
 
 class Dialect(NamedTuple):
-    """A backend's URL path and body encoder. `body(batch, host)` receives this node's attributes as `host`."""
+    """The URL path and the request body encoder of one telemetry backend.
+
+    The encoder `body` takes a batch of encoded items and the attributes of this node.
+    """
 
     path: str
     body: Callable[[Batch, Json], bytes]

@@ -148,7 +148,9 @@ async def _flow_log_metrics(agent: Agent) -> Metrics:
 
 
 async def _in_turns(many: Iterable[T]) -> AsyncIterator[T]:
-    """Iterate over a copy of `many`, yielding to the scheduler now and then: a host may have thousands of items."""
+    """Iterate over a copy of the items, and periodically let other tasks run, because there may be thousands of
+    items.
+    """
     for i, one in enumerate(list(many), 1):
         if i % 64 == 0:
             await get_scheduler().wait_turn()

@@ -33,7 +33,10 @@ class Proxies:
         self.lines = Outbox("access", self._write, agent.metrics, _log.RateLimited(_log.get("agent.telemetry"), 60.0))
 
     def take(self, line: bytes) -> bool:
-        """Export one record: Envoy's JSON object, or a built-in proxy's [ID, row]. Return False if it is unusable."""
+        """Export one proxy record as a span, an access log line, or both. Return False if the record is unusable.
+
+        `line` is JSON: an object from Envoy, or the pair [proxy ID, row] from a built-in proxy.
+        """
         try:
             told = orjson.loads(line.decode(errors="replace"))
             record, policy = self._of_envoy(told) if isinstance(told, dict) else self._of_builtin(*told)

@@ -96,7 +96,10 @@ def _wanted(envoys: Envoys) -> dict[str, list[str]]:
 
 
 class _Port:
-    """A minimal HTTP server for `/metrics`: one request per connection. When full, it evicts the oldest connection."""
+    """A minimal HTTP server for `/metrics`, which serves one request per connection.
+
+    At the connection limit, a new connection evicts the oldest one.
+    """
 
     def __init__(self, envoys: Envoys, address: str) -> None:
         self._envoys, self._address = envoys, address

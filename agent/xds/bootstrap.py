@@ -97,9 +97,9 @@ def bootstrap(start: Start) -> Json:
 def add_pages(compiled: Compiled, config: Json) -> None:
     """Add the listeners that serve the stats of an Envoy that the agent runs.
 
-    They are sent by xDS, because a bootstrap listener whose port is in use would keep Envoy from starting. Their names
-    have no per-proxy prefix, because all proxies of one Envoy share them. The Prometheus listener is omitted: the agent
-    serves that address itself.
+    These listeners are sent by xDS, because a bootstrap listener whose port is in use would keep Envoy from starting.
+    Their names have no per-proxy prefix, because all proxies of one Envoy share them. The Prometheus listener is
+    omitted: the agent serves that address itself.
     """
     pages = _pages(config | {PAGE: ""})
     compiled.resources |= {(LISTENERS, page["name"]): page | {"enable_reuse_port": False} for page in pages}
@@ -174,7 +174,7 @@ def _tags(start: Start) -> list[Json]:
 
 
 def _taking(parts: dict[str, str], wanted: str) -> str:
-    """Return a regular expression that matches all `parts` and captures the value of `wanted`."""
+    """Join the patterns in `parts` into one regular expression, which captures only the part named `wanted`."""
     return "".join(
         part.replace("<", "(" * (name == wanted)).replace(">", ")" * (name == wanted)) for name, part in parts.items()
     )

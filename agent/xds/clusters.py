@@ -198,8 +198,8 @@ def _customized(outbound: Outbound, target: Json) -> str:
 def _may_dial(compiled: Compiled, targets: Targets, host: str) -> bool:
     """Return whether the `check_targets` setting allows connecting to `host`. If not, add a note to `compiled`.
 
-    If that setting lists networks, host names are refused too, because the agent cannot see what Envoy resolves them
-    to.
+    If that setting restricts connections to certain networks, every host name is refused, because the agent cannot see
+    which address Envoy resolves a name to.
     """
     why = targets.refusal(host) if is_address(host) or targets.networks else ""
     compiled.notes += [f"an endpoint is left out: {why}"] if why else []

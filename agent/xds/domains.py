@@ -31,13 +31,14 @@ class Candidate(NamedTuple):
 
 
 def candidates(targets: Mapping[Host, object]) -> dict[str, list[list[Candidate]]]:
-    """Return, for each domain, the groups of hosts that may serve its requests, in the order in which they are tried.
+    """Return, for each domain, the configured hosts that may serve its requests, as groups in order of precedence.
 
-    `targets` maps each host to what it routes to; hosts with equal values have the same routes.
+    `targets` maps each configured host to its routing target. Hosts with equal targets have the same routes. The groups
+    are:
 
-    The domain's own hosts come first. If each of them has a port, requests for other ports go to the wildcard hosts
-    that cover the domain. If no wildcard takes those requests and the domain's own hosts all have the same target, that
-    target serves every port.
+    - The hosts that name the domain itself. If one of them has no port, no other group is needed.
+    - The wildcard hosts that cover the domain. They get the requests for the remaining ports.
+    - A fallback for any port that is still left. It exists only if all hosts of the first group have the same target.
     """
     by_domain: dict[str, list[Candidate]] = {}
     for host in sorted(targets, key=lambda host: (not host.port, host)):

@@ -31,7 +31,10 @@ def of_target(own: Own, target: Json) -> Json:
 
 
 def of_requests(own: Own, protocol: str, into: str = "") -> Json:
-    """Return the access log settings for `http_proxy`. `into` is the local service if the requests are inbound."""
+    """Return an HTTP connection manager's access log settings, with which the agent counts requests.
+
+    `into` is the name of the local service for an inbound listener, and "" for an outbound listener.
+    """
     took = "%COMMON_DURATION(DS_RX_BEG:DS_TX_END:us)%"
     status = "%RESPONSE_CODE%" + " %GRPC_STATUS_NUMBER%" * (protocol == "grpc")
     about = (

@@ -147,8 +147,9 @@ def _ingress_hosts(compiled: Compiled, listener: Json, found: list[tuple[Outboun
 
 
 def _then_changed(route: Json, changes: Json) -> Json:
-    """Return a copy of `route` that applies the header `changes` after its own, as a virtual host's changes would
-    apply.
+    """Return a copy of `route` with the header modifications in `changes` merged in.
+
+    They take effect after the route's own modifications, just as if they were set on the virtual host.
     """
     merged: Json = {}
     for add, remove in ((f"{side}_headers_to_add", f"{side}_headers_to_remove") for side in ("request", "response")):
@@ -272,10 +273,10 @@ def _other_spellings(match: Json) -> Json:
 
 
 def _of_rule(compiled: Compiled, rule: Json, match: Json, upstreams: Upstreams) -> Iterator[Json]:
-    """Yield the routes of one match of an http-route rule.
+    """Yield the Envoy routes for one match of an http-route rule.
 
-    A service's splitter and resolver always apply. Its router applies only if it is the rule's only service, and the
-    rule has neither a path rewrite nor a path regular expression.
+    The splitter and resolver of each destination service always apply. A service-router applies only if the rule has a
+    single service, does not rewrite the path, and does not match the path by regular expression.
     """
     services = [one for one in rule.get("Services", ()) if _speaks(upstreams, one["Name"].lower(), "http")]
     filters = rule.get("Filters", {}) | (services[0].get("Filters", {}) if len(services) == 1 else {})
@@ -328,9 +329,10 @@ def _http_match(given: Json) -> Json:
 
 
 def _tokens(listener: Json, rule: Json) -> list[Json]:
-    """Return the JWT requirements that a request must all meet.
+    """Return the JWT requirements for an http-route rule. A request must meet all of them.
 
-    These are the listener's `Override`, and the rule's own requirements or, if it has none, the listener's `Default`.
+    The listener's `Override` always applies, as do the requirements of the rule and its services. The listener's
+    `Default` applies only if neither the rule nor its services have a requirement.
     """
     asked = (holder.get("Filters", {}).get("JWT") for holder in (rule, *rule.get("Services", ())))
     own = list(filter(None, asked)) or [listener.get("Default", {}).get("JWT")]

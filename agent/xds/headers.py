@@ -23,12 +23,15 @@ _IS_SET = {"present_match": True}
 
 
 def http_filter() -> Json:
-    """Return the Lua filter. It is disabled, and costs nothing, unless a route has the settings of `per_route`."""
+    """Return the Lua filter that runs headers.lua. It is disabled, and costs nothing, unless a route configures it."""
     return shapes.extension("filters.http.lua.v3.Lua", clear_route_cache=False) | {"name": _FILTER, "disabled": True}
 
 
 def per_route(tests: Iterable[Json]) -> Json:
-    """Return the item of `typed_per_filter_config` that runs headers.lua for these tests."""
+    """Return the `typed_per_filter_config` item that makes headers.lua evaluate the header matches in `tests`.
+
+    Return {} if none of the matches compares header values.
+    """
     by_name: dict[str, dict[str, Json]] = {}
     for test in filter(headers.compares_values, tests):
         comparisons = by_name.setdefault(headers.canonical_name(test["Name"]), {})
@@ -82,7 +85,10 @@ def _every_value(test: Json) -> Json:
 
 
 def _comparisons(test: Json) -> list[Json]:
-    """Return the comparisons that headers.lua evaluates for this test: one, or none for a Regex."""
+    """Return the string comparisons that headers.lua must evaluate for one header match.
+
+    The list has one item, or is empty for a `Regex` match.
+    """
     ignore_case = "IgnoreCase" in test
     return [
         {

@@ -16,7 +16,10 @@ _REPLIES = (
 
 
 def secured(compiled: Compiled, inbound: Inbound, roots: tuple[str, ...]) -> Json:
-    """Return the mutual TLS part of a filter chain, and add the secret that lists the accepted callers."""
+    """Return the mutual TLS settings of an inbound filter chain.
+
+    Also add to `compiled` the SDS secret that holds the CA roots and the identities of the accepted callers.
+    """
     own = compiled.own
     callers = tls.add_roots(compiled, f"callers:{inbound.service}", roots, rbac.callers(compiled, inbound))
     shown = [tls.secret(tls.leaf_name(own, inbound.service))]

@@ -1,8 +1,9 @@
 """Compile rate limits and fault injection, which both apply at the destination's proxy.
 
-Before it selects a route, Envoy writes the caller's identity and the current time into two request headers; it removes
-them before forwarding. By matching the first header, a limit or fault applies to some callers only. By matching the
-second, an injected fault expires on time even while the agent is down.
+Before Envoy selects a route, it adds two request headers: one with the caller's identity and one with the current time.
+A limit or fault that applies only to some callers matches on the identity header. An injected fault matches on the time
+header, so that the fault expires on time even while the agent is down. Envoy removes both headers before it forwards
+the request.
 """
 
 from __future__ import annotations
@@ -91,7 +92,8 @@ def rates(inbound: Inbound) -> Json:
 def _buckets(rate: Json, conditions: list[Json]) -> Iterator[tuple[list[Json], Json]]:
     """Yield the match conditions and the rate of each token bucket of one rate limit.
 
-    A request uses the bucket of the first of `rate["Routes"]` that it matches, or else the bucket of `rate` itself.
+    Each item of `rate["Routes"]` has its own bucket, and a request uses the first one that matches. All other requests
+    share one more bucket, if `rate` itself sets `RequestsPerSecond`.
     """
     for route in rate.get("Routes", ()):
         tests = [shapes.path_test(route), *shapes.header_tests(route)]

@@ -35,7 +35,10 @@ SHA256 = {
 
 
 def mismatch(binary: io.BufferedIOBase, version: str, architecture: str) -> str:
-    """Return an error message if the open file differs from the pinned binary; "" if it matches or none is pinned."""
+    """Return an error message if the SHA-256 of the open file `binary` differs from the pinned checksum.
+
+    Return "" if the checksums match, or if no checksum is pinned for this version and architecture.
+    """
     pinned = SHA256.get((version, architecture))
     if pinned is None or (found := hashlib.file_digest(binary, "sha256").hexdigest()) == pinned:
         return ""

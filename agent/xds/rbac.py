@@ -44,9 +44,10 @@ _ODD = r"\C*(?:[;#\\]|//|/\./|%(?:00|2[13-9a-fA-F]|3[0-9abdfABDF]|[46][[:xdigit:
 
 
 def winners(inbound: Inbound) -> dict[str, HttpIntention | None]:
-    """Return the intention that decides for each named source, and under `*` the intention for all other sources.
+    """Map each source service that an intention names to the highest-precedence intention that applies to that source.
 
-    None means that no intention matches, so the default policy applies.
+    The key `*` stands for all other sources. A value of None means that no intention matches, so the default policy
+    applies.
     """
     by_source: dict[str, list[HttpIntention]] = {ANY: []}
     for one in inbound.intentions:
@@ -62,10 +63,10 @@ def source_suffix(service: str) -> str:
 
 
 def callers(compiled: Compiled, inbound: Inbound) -> list[Json]:
-    """Return SAN matchers for the sources that intentions allow at least some traffic.
+    """Return SAN matchers for the source services that the intentions allow to send at least some traffic.
 
-    Other sources are refused in the TLS handshake. With RBAC alone, they would receive the first bytes from a server
-    that speaks before its client.
+    All other sources are refused in the TLS handshake. RBAC alone is not enough: in a protocol where the server speaks
+    first, a denied source would still receive the server's first bytes.
     """
 
     def may_pass(one: HttpIntention | None) -> bool:

@@ -32,8 +32,8 @@ _ELSEWHERE = {
 class Step(NamedTuple):
     """One route of a discovery chain.
 
-    `to` is the route's `Destination`. `node` names the chain node that gets its requests, and `mirror` the node that
-    gets copies of them, if any.
+    `to` is the route's `Destination`. `node` names the chain node to which the route sends requests. `mirror` names the
+    node that gets copies of the requests, or is "" if they are not mirrored.
     """
 
     match: Json

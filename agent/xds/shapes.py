@@ -233,7 +233,10 @@ def tcp_proxy(stat: str, cluster: str, **more: object) -> Json:
 
 
 def local_reply(condition: Json, *headers: Json) -> Json:
-    """Return a mapper that adds headers to Envoy's local replies. The first mapper that matches applies."""
+    """Return an Envoy `ResponseMapper` that adds a reason header and `headers` to local replies that match `condition`.
+
+    Envoy applies only the first mapper that matches a reply.
+    """
     return {"filter": condition, "headers_to_add": [header(REASON, "%RESPONSE_CODE_DETAILS%"), *headers]}
 
 

@@ -61,7 +61,7 @@ def add_public(
 
 
 def add_drained_public(compiled: Compiled, *given: Any) -> None:
-    """Add the resources of `add_public`, except the listener itself.
+    """Add the routes, clusters and secrets of the sidecar's public listener, but not the listener itself.
 
     Use this while the removed listener drains, so that changes of intentions still apply to its open connections.
     """

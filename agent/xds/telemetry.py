@@ -146,7 +146,9 @@ def _has(namespace: str, key: str, value: Json) -> Json:
 
 
 def _any(*conditions: Json, way: str = "or_filter") -> Json:
-    """Combine the non-empty access log filters with OR, or with `way`."""
+    """Combine the non-empty access log filters into one filter. `way` is Envoy's name for the operator
+    (default: OR).
+    """
     given = [*filter(None, conditions)]
     return {way: {"filters": given}} if len(given) > 1 else next(iter(given), {})
 

@@ -26,7 +26,10 @@ def add_leaf(compiled: Compiled, service: str, leaf: Leaf) -> None:
 
 
 def add_roots(compiled: Compiled, name: str, roots: Iterable[str], accepted: Iterable[Json] = ()) -> str:
-    """Add a validation context and return its name. The peer's SPIFFE ID must match one of `accepted`, if given."""
+    """Add an SDS secret with a validation context that trusts `roots`, and return the secret's name.
+
+    If `accepted` is not empty, the peer's SPIFFE ID must also satisfy one of those matchers.
+    """
     trust = {"trusted_ca": {"inline_string": "\n".join(roots)}} | _names("URI", accepted)
     return compiled.add(SECRETS, name, {"validation_context": trust})
 
