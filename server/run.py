@@ -426,7 +426,7 @@ class Server:
         """Record in the background how far the Raft log has been written to disk, so that a restart can detect lost
         entries.
 
-        If several positions arrive during one write, only the newest is recorded.
+        If the log advances several times while one record is being written, only its newest position is recorded next.
         """
         is_noting, self._place = self._place is not None, place
         if not is_noting and not self._tasks.stopped:

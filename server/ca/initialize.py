@@ -39,9 +39,10 @@ async def found(
     entries: str,
     autopilot: dict[str, Any] | None = None,
 ) -> None:
-    """Write whichever parts of the initial state are missing. Idempotent. Raises RostraError.
+    """Write whichever parts of a new cluster's initial state are missing. Idempotent. Raises RostraError.
 
-    `entries` is a JSON list of config entries, or "". `autopilot` has fields of `SetAutopilot`.
+    `entries` has the bootstrap config entries as a JSON list, or is "" if there are none. `autopilot` has the initial
+    autopilot configuration, as fields of the `SetAutopilot` command.
     """
     if not node.store.cluster_id:
         await _initialize_cluster(node, members)

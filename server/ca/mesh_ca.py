@@ -402,7 +402,7 @@ class MeshCa:
         return provider_of(ca.config, ca.active.cert_pem, await self._of_active(ca), self._token_dirs)
 
     async def _of_active(self, ca: Authority) -> dict[str, str]:
-        """Return the active root's unsealed secrets, by kind."""
+        """Return the active root's decrypted secrets, such as its signing key, indexed by the kind of secret."""
         opened = await self._keys.opened(pair for pair in ca.secrets.items() if pair[0].endswith(ca.active.id))
         return {name.removesuffix(ca.active.id): secret for name, secret in opened.items()}
 

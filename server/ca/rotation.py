@@ -105,9 +105,9 @@ def chain_of(ca: Authority) -> str:
 def stragglers(ca: Authority, nodes: Nodes) -> Iterator[Straggler]:
     """Yield the certificate holders (proxies, applications and agents) that a rotation has to wait for.
 
-    While a new root is pending, these are the holders that do not trust it yet. Afterwards, they are the holders that
-    may still present a leaf of a previous root. If there is only one root, they are the nodes that are unreachable or
-    too old to report their certificates.
+    While a new root is pending, yield the holders that do not trust it yet. Once the new root is active, yield the
+    holders that may still present a leaf of a previous root. Outside a rotation, yield the nodes that would delay the
+    next one: those that are unreachable, or run a version too old to report their certificates.
     """
     edition, active_id, rotation = edition_of(ca.roots), ca.active.id, ca.rotation
     for member in nodes.members:

@@ -52,7 +52,9 @@ def first_sealer(data_dir: Path) -> Sealer:
 
 
 class SealKeys:
-    """One server's store of seal keys, and the handlers that share them with other servers."""
+    """One server's store of the keys that encrypt secrets in the Raft log, with RPC handlers that share them among
+    servers.
+    """
 
     def __init__(self, node: ServerNode, data_dir: Path) -> None:
         self._node, self._directory = node, data_dir / DIRECTORY
@@ -119,7 +121,9 @@ class SealKeys:
         self._keys[_name_of(key)] = key
 
     async def ask_others(self, method: Method[Request, Reply], args: RequestOf[Request]) -> dict[str, Reply]:
-        """Call a method on all other Raft members. Return the replies that arrive within ASK_S, by server ID."""
+        """Call a method on all other Raft members. Return the replies that arrive within `ASK_S` seconds, by
+        server ID.
+        """
         node = self._node
         ids = [one.id for one in (node.raft.members if node.raft else ()) if one.id != node.node_id]
         others = [(server_id, client) for server_id in ids if (client := node.peer(server_id)) is not None]

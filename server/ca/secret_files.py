@@ -1,8 +1,9 @@
-"""Restricts which of a server's files may serve as Vault credentials, for an auth method or as a client certificate.
+"""Restricts which files on a server may be used as Vault credentials, for an auth method or as a client certificate.
 
-Whoever configures the CA also chooses Vault's address, and could thus make a server send them one of its files. If the
-`token_dirs` setting is used, every read of such a file is confined to those directories. Otherwise a configuration that
-is set through the API may name only files in `SECRET_DIRS`.
+An operator who configures the CA also chooses Vault's address. Without this restriction, that operator could make a
+server send its files to an address that the operator controls. If the `token_dirs` setting is used, credential files
+are read only from those directories. Otherwise a configuration that is set through the API may name only files in
+`SECRET_DIRS`.
 """
 
 from __future__ import annotations
@@ -24,7 +25,9 @@ _LISTEN = "0A"
 
 
 def client_certificate_files(fields: Mapping[str, object]) -> dict[str, str]:
-    """Return `CertFile` and `KeyFile` of a configuration's `Config`, if it has them."""
+    """Return the paths of the TLS client certificate and key (`CertFile`, `KeyFile`) that are set in a CA's
+    `Config`.
+    """
     return {name: str(fields[name]) for name in ("CertFile", "KeyFile") if name in fields}
 
 
@@ -75,7 +78,7 @@ def _is_own_listener(address: str) -> bool:
 
 
 def _listeners(port: int) -> Iterator[tuple[bytes, int]]:
-    """Give the packed address and the owner of each TCP socket that listens on this port."""
+    """Yield (packed IP address, owner's user ID) for each TCP socket that listens on this port."""
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):
         with suppress(OSError), open(table, encoding="ascii") as lines:
             for columns in map(str.split, lines):

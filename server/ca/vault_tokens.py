@@ -1,8 +1,8 @@
-"""Renews the mesh CA's Vault tokens, which would otherwise expire in the months between two requests for an
-intermediate.
+"""Renews the mesh CA's Vault tokens so that they do not expire.
 
-The leader renews each token at half of its TTL. That covers the active root's token, and the tokens that a rotation or
-a rollback would use. With an `AuthMethod` there is nothing to renew, because servers log in for each use.
+A token is needed only when Vault signs a new intermediate certificate, and months can pass between two uses. The leader
+renews each token at half of its TTL, or sooner. It renews the active root's token, and the tokens that a rotation or a
+rollback would use. With an `AuthMethod` there is nothing to renew, because servers log in for each use.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _FIX = "set a new token with `rostra connect ca set-config`"
 
 
 async def keep_tokens(node: ServerNode, keys: SealKeys, token_dirs: Sequence[str]) -> None:
-    """Renew the tokens while this server leads, until cancelled."""
+    """Renew the mesh CA's Vault tokens whenever this server is the leader. Runs until cancelled."""
     due: dict[str, float] = {}  # by sealed token, so a replaced token is due at once
     alarms = RateLimited(log, BETWEEN_S_MAX)
     while True:

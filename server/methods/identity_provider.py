@@ -226,10 +226,11 @@ class Providers:
     def _document(
         self, url: str, ca_pem: str, required: str, deadline: float, *, refetch: bool = False
     ) -> dict[str, object]:
-        """Return the JSON object at `url`, from the cache if possible. The object must have the key `required`.
+        """Return the JSON object at `url`, from the cache if possible. `required` names a key that the object must
+        contain.
 
-        If the provider is unreachable, an outdated cached copy is returned. With `refetch`, the caller has already
-        tried the cached copy without success, so Unreachable is raised instead.
+        If the provider is unreachable, an outdated cached copy is returned. `refetch` means that the caller has already
+        tried the cached copy without success. In that case a failed fetch raises Unreachable instead.
         """
         now, key = self._clock(), (url, ca_pem, required)
         with self._lock:

@@ -338,7 +338,7 @@ def _withheld(
 
 
 def _top_level_name(claim: str) -> str:
-    """Return a claim's name, or the first name of a JSON pointer."""
+    """Return the name of the top-level claim that `claim` refers to. For a JSON pointer, that is its first segment."""
     return claim.split("/")[1].replace("~1", "/").replace("~0", "~") if claim.startswith("/") else claim
 
 

@@ -74,16 +74,18 @@ class TokenSecrets:
         raise NoLeader("the leader does not have the key that seals token secrets yet; if that lasts, see its log")
 
     async def keep(self) -> None:
-        """Call `settle` periodically, until cancelled."""
+        """Keep this server's keys for encrypting token secrets up to date, by calling `settle` periodically until
+        cancelled.
+        """
         while True:
             await asyncio.sleep(LOOK_S)
             await self.settle()
 
     async def settle(self) -> None:
-        """Decrypt the token keys on this server, fetching their seal keys from other servers if necessary.
+        """Decrypt the keys that encrypt ACL token secrets (token keys), so that this server can use them.
 
-        On the leader, also create or erase the token key as `acl.token_secrets` requires. Errors are logged, not
-        raised.
+        If this server lacks the key that protects a token key, it fetches that key from the other servers. The leader
+        also creates or erases the token key as `acl.token_secrets` requires. Errors are logged, not raised.
         """
         try:
             await self._settle()
