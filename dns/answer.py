@@ -135,7 +135,7 @@ def make_soa(config: DnsConfig, zone: Labels, name_size: int, serial: int) -> by
 
 
 def plan_nothing(rcode: int, soa: bytes, *, is_cacheable: bool = False) -> AnswerPlan:
-    """Plan an empty answer: NXDOMAIN, or NODATA if `rcode` is NOERROR."""
+    """Return an answer without records and with an SOA: NXDOMAIN, or NODATA if `rcode` is NOERROR."""
     return AnswerPlan(rcode, authority=(soa,), is_cacheable=is_cacheable)
 
 
@@ -335,7 +335,7 @@ def plan_apex(lookup: Lookup, qtype: int, servers: Sequence[Instance], config: D
 
 
 def plan_texts(lines: Sequence[str]) -> AnswerPlan:
-    """Plan one TXT record for each line."""
+    """Return an answer with one TXT record for each line."""
     return AnswerPlan(
         records=[Record(owner_is_question(TYPE_TXT, 0, encode_txt(t))) for t in lines], needs_all_records=True
     )

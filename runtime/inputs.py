@@ -162,7 +162,10 @@ def read_pem(name: str) -> str:
 
 @contextmanager
 def pem_path(name: str) -> Iterator[str]:
-    """Yield the path of an in-memory copy of `read_pem(name)`, because the `ssl` module reads keys only from files."""
+    """Read a PEM file like `read_pem`, and yield the path of an in-memory file with the cleaned content.
+
+    A path is needed because the `ssl` module reads keys only from files.
+    """
     with in_memory(read_pem(name)) as path:
         yield path
 

@@ -173,9 +173,10 @@ class Log:
 
 
 class RateLimited:
-    """A rate-limited logger: one line per `interval_s` for each event and key, with the number of suppressed lines.
+    """A rate-limited logger. For each event and key, it writes at most one line every `interval_s` seconds.
 
-    Use it for events that an untrusted client can cause at will: rejected handshakes, bad frames, unreachable peers.
+    The next line that is written says how many were suppressed. Use this logger for events that an untrusted client can
+    cause at will: rejected handshakes, bad frames, unreachable peers.
     """
 
     KEYS_MAX = 256

@@ -31,7 +31,9 @@ def pattern(text: str) -> Callable[[str], bool]:
 
 
 def whole_pattern(text: str) -> Callable[[str], bool]:
-    """Compile a regular expression like `pattern`, but it must match the whole text."""
+    """Compile a regular expression into a function that tests whether it matches a whole string. Raises like
+    `pattern`.
+    """
     return _bounded(text, _compiled(text).fullmatch)
 
 

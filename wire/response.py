@@ -196,7 +196,10 @@ class Response:
         return True
 
     def _piece(self) -> bool:
-        """Consume up to `_left` bytes of the body."""
+        """Consume the next buffered piece of the body, up to the end of the body or its current chunk.
+
+        Return False if there is nothing to consume.
+        """
         piece = bytes(self._data[: min(_STEP_BYTES, self._left)])
         if not piece:
             return False

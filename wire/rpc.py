@@ -476,7 +476,10 @@ async def _soon(moved: Awaitable[T], why_not: str) -> T:
 
 
 class _Taken(Taking):
-    """The queue of the caller's uploaded chunks. No credit is granted until the server reads from it."""
+    """The server's queue of the chunks that a client uploads.
+
+    The client gets no flow-control credit until the server starts to read from the queue.
+    """
 
     __slots__ = ("_id", "_served", "room")
 
@@ -498,7 +501,7 @@ class _Taken(Taking):
         self._served.connection.send(pack((self._id, "credit", n)))
 
     def came(self, data: bytes) -> bool:
-        """Queue the next chunk. Return False if the caller had no credit for it."""
+        """Queue the next uploaded chunk. Return False if the client sent the chunk without flow-control credit."""
         self.room -= 1
         if self.room < 0:
             return False
@@ -621,10 +624,10 @@ class Served:
         self.connection.abort("malformed bytes: more than there was room for")
 
     def count_question(self) -> None:
-        """Count a ping or read barrier request, and disconnect a peer that sends too many in one socket read.
+        """Count a ping or a read barrier, and disconnect a peer that sends too many of them in one socket read.
 
-        Such a peer is not waiting for the responses. With a read barrier, an agent checks that its cached results are
-        current.
+        A read barrier is the request with which an agent checks that its cached results are current. A well-behaved
+        peer waits for the responses, and so never reaches the limit.
         """
         arrivals = self.connection.arrivals
         if self._asked_in != arrivals:

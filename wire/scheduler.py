@@ -1,12 +1,13 @@
-"""Fair sharing of the event loop among *readers*, the protocol objects that handle input from the network.
+"""Shares the event loop's time fairly among network connections, so that a flood of input cannot block the loop.
 
-Each *turn* (one iteration of the event loop) has a time budget. Once the budget is spent, readers wait for a later
-turn. This throttles all network input: RPC and Raft frames, DNS, HTTP, check targets and proxy snapshots. The readers
-of a loop share one `Scheduler`, so eight hostile connections block the loop no longer than one connection does. Cluster
-traffic has a separate `Scheduler`.
+Each iteration of the event loop (a *turn*) has a time budget for handling input. Once the budget is spent, further
+input waits for a later iteration. This throttles all network input: RPC and Raft frames, DNS, HTTP, responses to health
+checks, and proxy snapshots. The connections of a loop share one `Scheduler`, so eight hostile connections block the
+loop no longer than one connection does. Cluster traffic has a separate `Scheduler`.
 
-A reader calls `begin` when bytes arrive, and `has_budget` before each further frame or request. If either returns
-False, the reader pauses its transport, keeps the unread bytes and passes a resume callback to `queue`.
+A protocol object that handles input (a *reader*) calls `begin` when bytes arrive, and `has_budget` before each further
+frame or request. If either returns False, the reader pauses its transport, keeps the unread bytes and passes a resume
+callback to `queue`.
 """
 
 from __future__ import annotations
@@ -69,7 +70,8 @@ class Scheduler:
         self._slice_ends = self._ends = 0.0  # the current reader's deadlines: if others wait, and if none do
 
     def begin(self) -> bool:
-        """Return True if a connection may handle new input now. If False, the time budget is spent: call `queue`.
+        """Return whether a connection may handle new input now. If the time budget is spent, the caller must call
+        `queue`.
 
         Queued connections run on a smaller, separate budget, so that a connection with little input does not wait
         behind them.
@@ -88,20 +90,23 @@ class Scheduler:
         return True
 
     def has_budget(self) -> bool:
-        """Return True if the current connection may handle one more frame or request. If False, it must call `queue`.
+        """Return whether the current connection may handle one more frame or request. If not, the caller must call
+        `queue`.
 
-        If no other connection waits, the current one may use the whole remaining budget of this event loop iteration,
-        because input that arrives together is best handled together.
+        If no other connection waits, the current connection may use the whole remaining budget of this event loop
+        iteration, because input that arrives together is best handled together.
         """
         return self._clock() < (self._slice_ends if self._waiting or self._unfinished else self._ends)
 
     def queue(self, resume: Callable[[], None], *, of_many: bool = False) -> None:
-        """Call `resume` after the callbacks that are already queued. `resume` may call `has_budget` at once, and queue
-        again.
+        """Queue a callback that resumes a connection's input in a later event loop iteration.
 
-        Call this right after `begin` or `has_budget` returned False. A connection must not be queued twice at the same
-        time, which limits the length of the queues. Set `of_many` if the remaining input is from other senders than the
-        input handled so far, as with datagrams.
+        Call this right after `begin` or `has_budget` returned False. The callback may call `has_budget` at once, and
+        may queue itself again. A connection must not be queued twice at the same time; this rule limits the length of
+        the queues.
+
+        A connection that has already used its share of time is resumed less often. Set `of_many` to avoid that if the
+        remaining input is from other senders, as with datagrams.
         """
         (self._unfinished if self._had_some and not of_many else self._waiting).append(resume)
         if not self._armed:
@@ -110,12 +115,17 @@ class Scheduler:
             self._call_soon(self._next_turn)
 
     async def wait_turn(self) -> None:
-        """Wait until the time budget allows more work. A task calls this before each step of at most SLICE_S."""
+        """Wait until the event loop's time budget allows more work.
+
+        A long computation calls this before each of its steps. A step should take at most `SLICE_S` seconds.
+        """
         if not self.begin():
             await self._in_line()
 
     async def yield_to_waiting(self) -> None:
-        """Let the queued connections run that have had no time yet. Call this before starting expensive work."""
+        """Wait until the queued connections that have not run yet have been served. Call this before starting expensive
+        work.
+        """
         if self._waiting:
             await self._in_line()
 

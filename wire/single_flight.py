@@ -1,8 +1,8 @@
 """Single-flight calls: concurrent requests share one call, which always starts after they arrived.
 
-At most one call (a *round*) runs at a time, and requests that arrive meanwhile share the next round. Agents use this so
-that many reads need only one request to a server to check that cached results are current. Servers use it to share
-ReadIndex rounds.
+At most one call runs at a time, and requests that arrive meanwhile share the next call. An agent uses this when it asks
+a server whether its cached results are current: one such request then serves many reads. A server uses this to share
+one Raft ReadIndex round among many reads.
 """
 
 from __future__ import annotations
@@ -18,8 +18,9 @@ T = TypeVar("T")
 
 
 class SingleFlight(Generic[T]):
-    """Lets concurrent waiters share one call of `run(since)`. `since` is the `clock` time at which the first one
-    joined.
+    """Lets concurrent waiters share one call of the async function `run`.
+
+    That function's argument is the time at which the first of those waiters joined, as `clock` reports it.
     """
 
     def __init__(

@@ -519,8 +519,8 @@ def peer_key_hash(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> str:
 def peer_public_key(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> bytes:
     """Return the peer's SubjectPublicKeyInfo as DER. The handshake has proved that the peer holds the private key.
 
-    Raises ValueError if there is no certificate, or if it expired more than LAPSED_S ago. This check replaces OpenSSL's
-    own check of the validity period, so that a node which was down or has a wrong clock can rejoin.
+    Raises ValueError if there is no certificate, or if it expired more than `LAPSED_S` seconds ago. This grace period
+    replaces OpenSSL's own check of the validity period, so that a node which was down or has a wrong clock can rejoin.
     """
     der = ssl_object.getpeercert(True) if ssl_object is not None else None
     if ssl_object is None or not der:

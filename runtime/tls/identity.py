@@ -384,7 +384,7 @@ def has_certificate(data_dir: str | os.PathLike[str]) -> bool:
 
 
 def _has_lapsed(certificate: x509.Certificate) -> bool:
-    """Return whether the certificate expired more than LAPSED_S ago.
+    """Return whether the certificate expired longer ago than the grace period of `LAPSED_S` seconds.
 
     The start of its validity is not checked, because the host's clock may not be set yet.
     """

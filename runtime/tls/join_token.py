@@ -23,7 +23,11 @@ SECRET_BYTES, KEY_BYTES, CHARS_MAX, SERVERS_MAX = 32, 16, 4096, 7
 
 @dataclass(frozen=True, slots=True)
 class JoinToken:
-    """A parsed join token. `ca_pem` is the cluster CA; `servers` has (RPC "host:port", hex prefix of the key hash)."""
+    """A parsed join token.
+
+    `ca_pem` is the cluster CA's certificate. `servers` has a pair for each server: its RPC "host:port", and a hex
+    prefix of the hash of its public key.
+    """
 
     secret: bytes = field(repr=False)
     ca_pem: str = field(repr=False)

@@ -38,9 +38,9 @@ def listen(what: str, host: str, port: int, backlog: int) -> socket.socket:
 async def serve(
     listener: socket.socket, context: ssl.SSLContext, protocol: Callable[[], asyncio.Protocol], handshake_s: float = 0.0
 ) -> None:
-    """Accept connections until cancelled, and then abort unfinished handshakes. The caller closes `listener`.
+    """Accept TLS connections until cancelled, and then abort unfinished handshakes. The caller closes `listener`.
 
-    `handshake_s` replaces HANDSHAKE_S.
+    `handshake_s` is the handshake timeout in seconds, or 0 for the default.
     """
     handshakes = Handshakes(lambda: context, pace=PACE, timeout_s=handshake_s or HANDSHAKE_S, closing_s=CLOSING_S)
     of_host: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
