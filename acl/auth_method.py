@@ -181,10 +181,10 @@ class MappedClaims(TypedDict):
 
 
 def attributes(settings: Settings, claims: Mapping[str, object]) -> MappedClaims:
-    """Return the mapped claims as selectors see them: {value: {name: text}, list: {name: [text]}}.
+    """Return a login's claims as binding rule selectors read them: {value: {name: text}, list: {name: [text]}}.
 
-    A claim that is absent or null has no entry, so that a selector can tell it from an empty one. As in Consul, a list
-    omits empty strings. Raises LoginRejected for a claim that is of another type than its mapping says.
+    An absent or null claim has no entry, so that a selector can tell it from an empty claim. As in Consul, empty
+    strings are omitted from lists. Raises LoginRejected if a claim does not have the type that its mapping requires.
     """
     values: dict[str, str] = {}
     lists: dict[str, list[str]] = {}
@@ -238,7 +238,10 @@ def bind_variables(settings: Settings, values: Mapping[str, str]) -> dict[str, s
 
 
 def bound_name(text: str, values: Mapping[str, str]) -> str:
-    """Return `text` with each `${value.NAME}` replaced. Raises BadMethod with the column of the error."""
+    """Replace each `${value.NAME}` in `text` with its entry in `values`.
+
+    Raises BadMethod for a syntax error, a function call or an unknown variable.
+    """
 
     def found(match: re.Match[str]) -> str:
         inner, column = match[1], match.start() + 3

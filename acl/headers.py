@@ -1,8 +1,9 @@
 """Match request headers against the header tests of L7 intentions, including headers that a request repeats.
 
-Applications read the first value of a repeated header, or the last, or all of them joined. So a test is applied to each
-value and to the joined value. A deny permission matches if any of these passes the test, and an allow permission only
-if all do. `agent/xds/headers.py` configures Envoy to do the same.
+Applications differ in how they read a repeated header: they use the first value, the last value, or all values joined.
+So a test is applied to each single value and to the joined value. The test of a deny permission matches if any of these
+values passes. The test of an allow permission matches only if all of them pass. `agent/xds/headers.py` configures Envoy
+to do the same.
 """
 
 from __future__ import annotations
@@ -61,7 +62,11 @@ def compared_names(permissions: Iterable[Mapping[str, Any]]) -> list[str]:
 
 
 def needs_every_value(test: Mapping[str, object], is_deny: bool) -> bool:
-    """Return True if the comparison, before `Invert` negates it, must hold for every value rather than for one."""
+    """Return True if a comparison must hold for every value of a repeated header, or False if one value suffices.
+
+    Every value is needed in an allow permission, and one in a deny permission. `Invert` swaps the two cases, because it
+    negates the comparison's result afterwards.
+    """
     return is_deny == ("Invert" in test)
 
 

@@ -47,12 +47,11 @@ class HttpRequest(NamedTuple):
 
 
 class Verdict(NamedTuple):
-    """The decision about a request.
+    """The decision about an HTTP request.
 
     `winner` is the matching intention, or None if there is none. `path` is the interpretation of the request's path
-    that led to the decision. `passed` says, for each permission before the first match, why it did not match. `refusal`
-    is set if the request was denied without a matching permission, as for a missing JWT or an ambiguous path, and says
-    why.
+    that led to the decision. `passed` lists why each permission before the first matching one did not match. `refusal`
+    gives the reason for a denial that no permission decided, such as a missing JWT or an ambiguous path.
     """
 
     allowed: bool
@@ -71,10 +70,10 @@ def connection_action(action: str, jwt: Json) -> str:
 
 
 def written_action(action: str, permissions: Sequence[Json], jwt: Json) -> str:
-    """Return the action that the user wrote, given the stored `action` from `connection_action`.
+    """Return an intention's action as the user wrote it, given the stored `action` that `connection_action` produced.
 
-    That is "" for an intention with permissions. It is "allow" if `jwt` is set, because a deny intention is never
-    stored with a JWT requirement.
+    An intention with HTTP permissions has no action of its own, so the result is "". An intention with only a JWT
+    requirement was written as "allow", because a deny intention is never stored with such a requirement.
     """
     return "" if permissions else "allow" if jwt else action
 
@@ -136,7 +135,11 @@ def _lines(request: HttpRequest, name: str) -> Sequence[str]:
 
 
 def _token_lacks(jwt: Json, request: HttpRequest) -> str:
-    """Return what the request's JWTs lack, or "" if one provider's token has all required claims."""
+    """Return why the request does not meet the JWT requirement `jwt`, or "" if it does.
+
+    The requirement is met if the request has a valid token of one listed provider, with all claims required of that
+    provider.
+    """
     lacks = []
     for provider in jwt["Providers"]:
         payload = request.tokens.get(provider["Name"].lower())

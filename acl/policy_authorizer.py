@@ -45,7 +45,7 @@ class _Names:
         return self.exact.get(name) or self.covers(name)
 
     def covers(self, name: str) -> Grant | None:
-        """Return the rule of the longest prefix of `name`."""
+        """Return the prefix rule with the longest prefix that matches `name`, or None."""
         size = len(name)
         for length in self.lengths:
             if length <= size and (found := self.prefixes.get(name[:length])) is not None:

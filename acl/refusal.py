@@ -28,10 +28,11 @@ class _RecordingAuthorizer:
 
 
 def refusal(who: str, can: Authorizer, allowed: Callable[[Authorizer], bool], asked: str) -> str:
-    """Return the "Permission denied" message for a request for which `allowed(can)` was False.
+    """Build the "Permission denied" message for a refused request. The message names the missing permission.
 
-    `who` names the caller, such as "anonymous token". A resource's name is revealed only if it occurs in `asked`, the
-    text of the request, because the caller may not be allowed to know that name.
+    `allowed` is the request's permission check, which is run again with `can` to find that permission. `who` names the
+    caller, such as "anonymous token". `asked` is the text of the request. The message names a resource only if that
+    name occurs in `asked`, because the caller may not be allowed to know other names.
     """
     recorder = _RecordingAuthorizer(can)
     if allowed(recorder) or recorder.refused is None:  # no rule could allow it, or it was just granted

@@ -48,7 +48,11 @@ class Grant(NamedTuple):
 
 
 class Remark(NamedTuple):
-    """A part of a policy that has no effect. `container` and `key` locate it for `Document.where` (`wire/hcl.py`)."""
+    """A warning about a part of a policy that has no effect.
+
+    `container` and `key` identify that part, so that `Document.where` (`wire/hcl.py`) can find its position in the
+    policy's text.
+    """
 
     container: object
     key: str
@@ -149,7 +153,11 @@ class _Reader:
             self._remark(named, f'{keyword} "{grant.name}" has two rules: {strong} decides, and {weak} does nothing')
 
     def _intentions(self, named: _Entry, service: Grant, written: str, entries: Sequence[_Entry]) -> Grant:
-        """Return the rule for a service's intentions. By default they are readable if the service is."""
+        """Return the intentions rule that a service rule implies.
+
+        Without an explicit `intentions` setting, the intentions are readable if the service's policy is "read" or
+        "write".
+        """
         level = self._level(entries, "service intentions policy", f' for "{service.name}"').lower()
         if not level:
             level = "read" if written in ("read", "write") else "deny"
@@ -159,8 +167,10 @@ class _Reader:
         return service._replace(resource="intention", level=level)
 
     def _level(self, entries: Sequence[_Entry], what: str, of: str) -> str:
-        """Return the policy level that these entries set, as written, or "". A deny wins; otherwise the last entry
-        wins.
+        """Return the policy level, such as "read", that the occurrences of one setting give, or "" if none is set.
+
+        If the setting is repeated, a deny wins, and otherwise the last occurrence wins. The level keeps its letter
+        case.
         """
         valid = [entry for entry in entries if entry.value in (None, "") or _is_level(entry.value, what)]
         if entries and (not valid or valid[-1] is not entries[-1]):

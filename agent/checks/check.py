@@ -69,7 +69,11 @@ def cap_reported(output: str, bytes_max: int, *, remark_bytes: int = 0) -> str:
 
 
 def cap_captured(tail: bytes, total: int) -> str:
-    """Decode `tail`, the end of a script's output of `total` bytes. Prepend a note if the output was truncated."""
+    """Decode the captured end (`tail`) of a script's output.
+
+    `total` is the size of the whole output in bytes. If `tail` is shorter, prepend a note that the output was
+    truncated.
+    """
     text = tail.decode(errors="replace")
     return text if total <= len(tail) else f"Captured {len(tail)} of {total} bytes\n...\n{text}"
 

@@ -40,10 +40,10 @@ class ExposedChecks:
         reserved: Container[int],
         problem: Callable[[str], object],
     ) -> Iterator[dict[str, object]]:
-        """Expose the checks in `specs` through `proxy`, which listens on `host`, and yield an expose path for each.
+        """Assign a proxy listener port to each exposable check in `specs`, and yield its `Expose.Paths` entry.
 
-        From then on, these checks are sent to the proxy's listeners. No check gets or keeps one of the `reserved`
-        ports. If no port is free for a check, `problem` is called with a message.
+        From then on, the agent sends these checks to the listeners of `proxy` on `host`. No check gets or keeps one of
+        the `reserved` ports. If no port is free for a check, `problem` is called with a message.
         """
         _, exposed = self._served[proxy] = host, set()
         for spec in specs:
@@ -67,7 +67,7 @@ class ExposedChecks:
         return self._ports.get(check_id, 0) if self._host_of(check_id) else 0
 
     def routed(self, spec: CheckSpec) -> CheckSpec:
-        """Return the check with the proxy's listener as its target if it is exposed, or else unchanged."""
+        """Return a copy of an exposed check that targets the proxy's listener. Return any other check unchanged."""
         if not (port := self.port_of(spec.id)) or _path_of(spec) is None:
             return spec
         listener = host_port(self._host_of(spec.id), port)

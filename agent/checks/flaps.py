@@ -1,9 +1,10 @@
 """Flap damping: keep reporting a flapping check's worst status until the check is stable.
 
-Each change for the worse adds 1 to the check's score, which halves every two minutes. The status is held from when the
-score exceeds HELD_ABOVE until it has decayed to FREE_AT. Failures are thus never delayed, recoveries are delayed by at
-most two minutes, and few changes reach the Raft log. This module does no I/O: `agent/registration/check_runner.py`
-passes in the results and the time, and owns the timer.
+Each change for the worse adds 1 to the check's score, and the score halves every two minutes. Damping starts when the
+score exceeds `HELD_ABOVE`, and ends when the score has decayed to `FREE_AT`. Failures are never delayed, and recoveries
+are delayed by at most two minutes. As a result, a flapping check causes few writes to the Raft log.
+
+This module does no I/O. `agent/registration/check_runner.py` passes in the results and the time, and owns the timer.
 """
 
 from __future__ import annotations
@@ -36,7 +37,10 @@ class Flaps:
         return now < self.held_until
 
     def observe(self, status: str, now: float) -> str:
-        """Record a result, and return the status to report if the check is being damped (see `is_held`)."""
+        """Record a check result and return the status to report.
+
+        While the check is being damped, that is its worst recent status. Otherwise it is `status`.
+        """
         was_held, has_fallen = self.is_held(now), _rank(status) > _rank(self.status)
         if self.status == self._worst:
             self._worst_at = now

@@ -201,7 +201,11 @@ class Exchange(asyncio.Protocol):
 
 
 def _request(spec: CheckSpec, method: str, parts: Url, first: Url, location: str) -> bytes:
-    """Encode a request. `location` is the Location header that redirected here from `first`, or ""."""
+    """Encode the HTTP request of a check to the URL `parts`.
+
+    `first` is the check's original URL. `location` is the Location header of the redirect that is being followed, or ""
+    for the first request.
+    """
     header: dict[str, tuple[str, ...]] = {
         "Host": (parts.place,),
         "User-Agent": ("Consul Health Check",),

@@ -94,7 +94,10 @@ async def _ask(
     targets: Targets,
     asked: Callable[[H2Connection, AsyncGenerator[Event]], Awaitable[str]],
 ) -> Result:
-    """Run `asked(connection, events)` on a new connection, and turn its output or error into a result."""
+    """Open an HTTP/2 connection to `address`, and run the callback `asked(connection, events)` on it.
+
+    The text that the callback returns becomes the output of a passing result. An error becomes a critical result.
+    """
     if not _load_h2.cache_info().currsize:
         await asyncio.to_thread(_load_h2)
     from h2.config import H2Configuration

@@ -72,7 +72,10 @@ def of(spec: CheckSpec) -> Kind:
 
 
 def shown_as(given: Mapping[str, object]) -> str:
-    """Return the name of the type that a catalog registration describes, even if no agent could run the check."""
+    """Infer a check's type from the fields of its catalog registration. Return the type's name, or "" if none fits.
+
+    The fields need not be complete enough for an agent to run the check.
+    """
     said = {name for name, value in given.items() if _is_set(value)}
     return next((kind.name for kind in KINDS if said.issuperset(kind.needs) and not said.isdisjoint(kind.asked_by)), "")
 

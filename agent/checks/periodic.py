@@ -27,11 +27,14 @@ async def run_periodically(
 ) -> None:
     """Run `probe` once per interval, measured from start to start, and pass each result to `observe`.
 
-    A slow run delays the next, so runs never overlap. Services and sidecars are often registered just before they
-    listen. So until its first success, a check is retried sooner: the pause doubles from a quarter of a second up to
-    the interval. Checks that run programs are exempt. A sidecar's port check is also retried sooner after later
-    failures, because the port closes briefly when it moves to or from Envoy. `is_critical` returns whether the check's
-    status, as opposed to its last result, is critical.
+    A slow run delays the next, so runs never overlap.
+
+    Until its first success, a critical check is retried sooner, because services and sidecars are often registered just
+    before they listen. The pause starts at a quarter of a second and doubles up to the interval. A sidecar's port check
+    is also retried sooner after later failures, because the port closes briefly when it moves to or from Envoy. Checks
+    that run programs are never retried sooner.
+
+    `is_critical` returns whether the check's status, as opposed to its last result, is critical.
     """
     loop, kind = asyncio.get_running_loop(), kinds.of(spec)
     await asyncio.sleep(settles_s + random() * min(spec.interval_s, FIRST_RUN_WITHIN_S))

@@ -69,7 +69,10 @@ def split_address(address: str) -> tuple[str, str]:
 
 
 def port_number(port: str) -> int | None:
-    """Parse a port number. Return 0 for "", and None for a service name. Raises ValueError if it is out of range."""
+    """Parse a port number. Raises ValueError if it is out of range.
+
+    Return 0 if `port` is empty, and None if it is a name such as "http", which must be looked up.
+    """
     if not port:
         return 0
     if not re.fullmatch(r"[+-]?[0-9]+", port):
@@ -80,7 +83,11 @@ def port_number(port: str) -> int | None:
 
 
 def _service_port(name: str) -> int:
-    """Look up a port name in /etc/services, or in a built-in list because small images lack that. Raises ValueError."""
+    """Return the port number for a name such as "http". Raises ValueError if the name is unknown.
+
+    The name is looked up in /etc/services first. A built-in list is the fallback, because small container images lack
+    that file.
+    """
     try:
         return socket.getservbyname(name.lower(), "tcp")
     except (OSError, ValueError):

@@ -316,11 +316,13 @@ class DeleteRole:
 
 @dataclass(frozen=True, slots=True)
 class SetToken:
-    """Create or replace a token. `secret` is a new token's secret; `ttl_ms` is 0 if the token never expires.
+    """Create or replace an ACL token.
 
-    With `ttl_ms`, `token` may also give the exact `expires_ms`, which leaders of earlier versions ignore. The leader
-    sets `sealed`, the encrypted copy of the secret. An update may repeat the token's `secret`, to add an encrypted copy
-    to a token that so far has only a hash.
+    `secret` is the SecretID of a new token. `ttl_ms` is the token's lifetime, or 0 if it never expires. If `ttl_ms` is
+    set, `token` may also give the exact expiry time as `expires_ms`; leaders of earlier versions ignore that time.
+
+    The leader fills in `sealed`, the encrypted copy of the secret. An update may repeat the token's `secret`, to add an
+    encrypted copy to a token that so far has only a hash.
     """
 
     kind: ClassVar[str] = "acl.set-token"
@@ -454,7 +456,7 @@ class EraseTokenSecrets(ServerCommand):
 
 
 class AclQuery(UnfilteredQuery):
-    """The base class of queries for ACL objects of one type. A query returns all of them, unless it has a filter set.
+    """The base class of queries that list ACL objects of one type, optionally narrowed by filter fields.
 
     Older servers ignore the filter fields and send all objects, so the caller must also filter the rows.
     """
@@ -466,7 +468,10 @@ class AclQuery(UnfilteredQuery):
 
 
 def keys_among(table: Table[str, R], only: Iterable[str] | None, ids: Mapping[str, str] | None = None) -> list[str]:
-    """Return a table's sorted keys: all, or those in `only`. With `ids` (name -> key), `only` may hold names."""
+    """Return the sorted keys of a table, restricted to those in `only` unless `only` is None.
+
+    If `ids` maps names to keys, `only` may also select rows by name.
+    """
     if only is None:
         return list(table.order or ())
     return sorted({key for one in only for key in (one, (ids or {}).get(one)) if key and key in table.rows})
@@ -619,7 +624,8 @@ class AclResource(
 def permissions_changed(tx: Tx, *, permissions: bool = True) -> None:
     """Invalidate the results of ACL queries.
 
-    Unless `permissions` is False, also announce that an existing token's permissions may have changed.
+    By default, also signal that an existing token's permissions may have changed, so that results cached under the old
+    permissions are dropped. Pass `permissions=False` for a change that cannot affect an existing token.
     """
     tx.invalidate("table:acl")
     if permissions:
@@ -676,7 +682,10 @@ def _row(
     exists: bool,
     what: str,
 ) -> tuple[AclObject, AclObject | None]:
-    """Return the row that a command describes, and the existing row. Raises BadRequest."""
+    """Build the policy, role or token row that a command writes. Return (new row, existing row or None).
+
+    Raises BadRequest if the fields are invalid, if a row to update is missing, or if the ID of a new row is taken.
+    """
     begun(tx.tables)
     old = table.get(row_id)
     if exists and old is None:

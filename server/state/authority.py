@@ -52,7 +52,10 @@ class FormerRow(NamedTuple):
 
 
 class Holder(NamedTuple):
-    """The roots that one agent, proxy or Connect-native service trusts, and the root of its own leaf certificate."""
+    """One certificate holder on a node: the agent, a proxy or a Connect-native service.
+
+    The fields say which mesh CA roots the holder trusts, and which root its own leaf certificate chains to.
+    """
 
     name: str  # the id of a service; "" is the agent
     trusts: tuple[str, ...] = ()  # IDs of the roots in its trust bundle
@@ -61,7 +64,7 @@ class Holder(NamedTuple):
 
 
 class BundlesRow(NamedTuple):
-    """A node's latest report of its trust bundles.
+    """A node's latest report of which mesh CA roots its agent, proxies and Connect-native services trust.
 
     `edition` is the version of the set of roots that the node knew when it reported: see `edition_of`.
     """
@@ -170,7 +173,10 @@ class SetAuthority(ServerCommand):
 
 @dataclass(frozen=True, slots=True)
 class ReportBundles(ServerCommand):
-    """Store a node's report of its trust bundles, each with the fields of `Holder`."""
+    """Store a node's report of which mesh CA roots its agent, proxies and Connect-native services trust.
+
+    Each of `holders` describes one of them, with the fields of `Holder`.
+    """
 
     kind: ClassVar[str] = "ca.bundles"
     since: ClassVar[int] = 3

@@ -92,7 +92,10 @@ class DropRoot(ServerCommand):
 
 @dataclass(frozen=True, slots=True)
 class SetCaConfig(ServerCommand):
-    """Replace the CA's configuration. With `cas`, only if its `config_index` equals `cas`."""
+    """Replace the mesh CA's configuration.
+
+    If `cas` is set, the write succeeds only if the configuration was last changed at that index.
+    """
 
     kind: ClassVar[str] = "ca.config"
     config: dict[str, object]

@@ -62,9 +62,9 @@ class Register:
         """Return True if the caller has the permissions for this registration.
 
         Changing a node needs node:write. If the node ID belongs to a node of another name, node:write on that node is
-        needed too. Changing a service or its checks needs service:write on the service's old and new names. A check ID
-        for which `is_reserved` is true needs node:write, unless it is the maintenance or proxy check of the check's own
-        service.
+        needed too. Changing a service or its checks needs service:write on the service's old and new names. Writing a
+        built-in check, such as serfHealth, needs node:write. The exceptions are a service's own maintenance check and
+        its own check for proxy problems.
         """
         node = tables.node_name(self.node)
         if (self._changes_node(tables.nodes.get(node)) or self._names_node_checks()) and not can.node_write(node):
@@ -115,17 +115,21 @@ class Register:
 
     @property
     def ids(self) -> tuple[str | None, str | None]:
-        """Return the (service ID, check ID) that `cas` applies to.
+        """Return (service ID, check ID) of the object that the compare-and-set applies to.
 
-        That is (None, ID of the first check) if there are checks, else (service ID, None), or (None, None) for only a
-        node.
+        If the registration has checks, that is its first check: (None, check ID). Otherwise it is its service: (service
+        ID, None). If there is no service either, it is the node: (None, None).
         """
         described = self.checks[0] if self.checks else self.service or {}
         given_id = described.get("id") or described.get("name")
         return (None, given_id) if self.checks else (given_id, None)
 
     def registered(self, tables: Tables) -> NodeRow | ServiceRow | CheckRow | None:
-        """Return the existing row of the first check, else of the service, else of the node (see `ids`), or None."""
+        """Return the stored row that the compare-and-set applies to, or None if that row does not exist.
+
+        The row belongs to the registration's first check. Without checks it is the service's row, and without a service
+        the node's.
+        """
         return find(tables, self.node, *self.ids)
 
     def apply(self, tx: Tx) -> bool:
@@ -499,9 +503,9 @@ def mesh_destination(row: ServiceRow) -> str:
 
 
 def other_spellings(rows: Mapping[Pair, object], odd: dict[Pair, list[Pair]], key: Pair) -> Sequence[Pair]:
-    """Return the keys of `rows` that differ from `key`, a (node, ID) pair, only in the ID's letter case.
+    """Return the other keys of `rows` that equal `key` when the letter case of the ID is ignored.
 
-    `odd` is the index of IDs with capital letters that `note_odd` maintains.
+    A key is a (node, ID) pair. `odd` indexes the keys whose ID has capital letters; `note_odd` maintains it.
     """
     name = key[1]
     folded = name.lower()
@@ -606,7 +610,7 @@ def put_check(tx: Tx, fields: dict[str, Any]) -> None:
 
 
 def _row(row_type: type[R], tx: Tx, fields: dict[str, Any], old: R | None) -> R | None:
-    """Return the row to write, with its indexes, or None if it is unchanged."""
+    """Build a catalog row from `fields` and set its indexes. Return None if the row would equal `old`."""
     if old is None:
         fields["create_index"] = fields["modify_index"] = tx.index
         return row_type(**fields)
@@ -699,10 +703,10 @@ def invalidate_instances_on(tx: Tx, node: str) -> None:
 
 
 def _tags_under(tables: Tables, name: str, tags: Iterable[str]) -> set[str] | None:
-    """Return those of `tags` that some instance of the service has, or None if the service has no instance.
+    """Return the subset of `tags` that occur on any instance of the service `name`. Return None if it has no instances.
 
-    Callers pass the tags of the instances that a write touches, and compare the results from before and after the
-    write. The two differ exactly if the service's row in `ServiceNames` has changed.
+    A write calls this before and after its change, with the tags of the instances that it touches. If the two results
+    differ, the service's row in the `ServiceNames` query has changed.
     """
     found = tables.service_names.get(name)
     return None if found is None else found.tags.keys() & tags

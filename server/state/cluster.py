@@ -64,7 +64,7 @@ class Bootstrap(ServerCommand):
 
 @dataclass(frozen=True, slots=True)
 class BindNode(ServerCommand):
-    """Bind a node's name to its key, or update a member that presents the same key again."""
+    """Add a node as a member and bind its name to its public key, or update a member that rejoins with that key."""
 
     kind: ClassVar[str] = "cluster.join-node"
     name: str
@@ -117,7 +117,10 @@ class BindNode(ServerCommand):
 
 @dataclass(frozen=True, slots=True)
 class SetMemberStatus(ServerCommand):
-    """Mark a member as alive, failed or left. With `key_hash`, only if the name still belongs to that key."""
+    """Mark a member as alive, failed or left.
+
+    If `key_hash` is set, the status changes only if the member still has that node key.
+    """
 
     kind: ClassVar[str] = "cluster.member-status"
     name: str
@@ -244,10 +247,10 @@ class ReapTombstones(ServerCommand):
 
 @dataclass(frozen=True, slots=True)
 class RaiseLevel(ServerCommand):
-    """Raise the cluster's feature level, which enables the commands that need it. The level never decreases.
+    """Raise the cluster's feature level, which enables the commands that need the new level. The level never decreases.
 
-    The leader proposes this only once every server has announced support for the new level. It is the only command that
-    may be proposed while it needs a higher level than the current one.
+    The leader proposes this only after every server has announced support for the new level. Unlike any other command,
+    this one may be proposed before the cluster has reached the command's own minimum feature level.
     """
 
     kind: ClassVar[str] = "cluster.raise-level"

@@ -1,9 +1,12 @@
 """The cluster CA, which issues node certificates, and the steps of its rotation.
 
-First the new CA's certificate is distributed. Once every node trusts it, the new CA issues each node a new certificate.
-Once all nodes present their new certificates, the previous CA is no longer trusted; a node that was offline throughout
-must join again. `server/ca/cluster_ca_rotation.py` drives the steps. The CA that is derived from the shared `encrypt`
-secret is trusted too, until an operator switches that off (`TrustSecret`).
+A rotation has three steps, which `server/ca/cluster_ca_rotation.py` drives. First, the new CA's certificate is
+distributed. Second, once every node trusts the new CA, that CA issues each node a new certificate. Third, once all
+nodes present their new certificates, the previous CA is no longer trusted. A node that was offline throughout must join
+again.
+
+Nodes also trust a CA that is derived from the shared `encrypt` secret, until an operator disables it with
+`TrustSecret`.
 """
 
 from __future__ import annotations
@@ -67,7 +70,11 @@ def _der(pem: str) -> bytes:
 
 
 def awaited(tables: Tables, among: Iterable[MemberRow]) -> list[MemberRow]:
-    """Return the nodes for which the next step of the rotation still waits."""
+    """Return the members in `among` that block the next step of the cluster CA rotation.
+
+    In the first phase, these are the members that do not trust the new CA yet. In the second, they are the members that
+    have no certificate from it yet.
+    """
     row = tables.cluster_ca.get("") or ClusterCaRow()
     members = [member for member in among if member.status != "left"]
     if row.next_pem:
@@ -101,8 +108,8 @@ class BeginClusterCa(ServerCommand):
 class GoOnWithClusterCa(ServerCommand):
     """Advance the cluster CA rotation by one step, unless that step was already taken.
 
-    If `used` is False, the new CA starts to issue certificates. If it is True, the new CA already does so, and the
-    previous CA is dropped.
+    `used` says whether the new CA already issues certificates, and so selects the step. If False, the new CA starts to
+    issue certificates. If True, the previous CA is dropped.
     """
 
     kind: ClassVar[str] = "cluster-ca.go-on"

@@ -134,10 +134,11 @@ class ConfigEntries:
 
 @dataclass(frozen=True, slots=True)
 class ChainEntries(PublicQuery):
-    """Query {(kind, lower-case name): ConfigEntryRow} of the entries that a service's discovery chain is compiled from.
+    """Query the config entries from which a service's discovery chain is compiled.
 
-    A row has only the fields that chains read, and no indexes, so changes to other fields are neither sent nor revealed
-    to proxies. `with_meta` adds the `Meta` of the service's own service-defaults. Older servers ignore that field.
+    The result is {(kind, lower-case name): ConfigEntryRow}. A row has only the fields that affect the chain, and no
+    indexes. Changes to other fields are therefore neither sent nor revealed to proxies. `with_meta` adds the `Meta` of
+    the service's own service-defaults; older servers ignore `with_meta`.
     """
 
     kind: ClassVar[str] = "config.chain"

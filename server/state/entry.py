@@ -1,11 +1,14 @@
-"""The encoding of a command in the Raft log, with its origin and cluster. Every later version must read this format.
+"""The encoding of a command in the Raft log. Every later version must be able to read this format.
 
-    [1, cluster_id, [client_id, sequence, first_outstanding], at_ms, actor, source, kind, {field: value}]  (msgpack)
+Each command is a msgpack array:
 
-(client_id, sequence) identifies one write for deduplication, however often it is proposed. `first_outstanding` is the
-lowest sequence number that the client may still retry. `at_ms`, `actor` and `source` are for display only. With ACLs
-the actor is `ACCESSOR at NODE`, else the node. These entries are batched: one Raft entry carries a msgpack array of
-them, each as a byte string.
+    [1, cluster_id, [client_id, sequence, first_outstanding], at_ms, actor, source, kind, {field: value}]
+
+(client_id, sequence) identifies one write for deduplication, however often the write is proposed. `first_outstanding`
+is the lowest sequence number that the client may still retry. `at_ms`, `actor` and `source` are for display only. The
+actor is the node's name, or `ACCESSOR at NODE` if ACLs are enabled.
+
+Commands are batched: one Raft entry is a msgpack array of encoded commands, each as a byte string.
 """
 
 from __future__ import annotations
@@ -41,7 +44,10 @@ class Entry(NamedTuple):
 
 
 def read_entry(data: bytes) -> tuple[str, tuple[str, int, int], int, str, str, dict[str, object]]:
-    """Return (cluster_id, client, at_ms, actor, kind, args): the fast path of `decode_entry`, for applying the log."""
+    """Decode a log entry into the plain tuple (cluster_id, client, at_ms, actor, kind, args).
+
+    This is a faster variant of `decode_entry`, used when the log is applied. Raises UnknownEntry.
+    """
     try:
         format_, cluster_id, client, at_ms, actor, _, kind, args = _unpack(data, use_list=False, strict_map_key=False)
         client_id, sequence, first = client

@@ -56,7 +56,11 @@ class GatewayInstances(PublicQuery):
 
 @dataclass(frozen=True, slots=True)
 class GatewayServices:
-    """Query {key of the gateway's entry or of a route: its services, as in /v1/catalog/gateway-services}."""
+    """Query the services behind a gateway, in the format of /v1/catalog/gateway-services.
+
+    The result has one row for the gateway's config entry, and one for each of its routes. A row is keyed by the entry's
+    (kind, name), and lists the services that the entry leads to.
+    """
 
     kind: ClassVar[str] = "gateway.services"
     gateway: str

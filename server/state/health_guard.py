@@ -34,9 +34,10 @@ SETTINGS_KEY = ("",)
 
 @dataclass(frozen=True, slots=True)
 class SetGuard:
-    """Change the given health guard settings.
+    """Change the health guard's settings. A field that is None keeps its current value.
 
-    Failed instances that the guard already shows as passing stay so until the new window is over.
+    Failed instances that the guard already shows as passing remain so until the newly configured time window has
+    elapsed.
     """
 
     kind: ClassVar[str] = "guard.set"
@@ -78,9 +79,10 @@ class SetGuard:
 
 @dataclass(frozen=True, slots=True)
 class ReleaseGuard:
-    """Stop showing failed instances as passing, and forget the recent failures, which restarts the guard's window.
+    """Show the true status of the failed instances that the health guard still shows as passing.
 
-    `service` limits this to one service and its sidecars; "" means all services.
+    This also forgets the recent failures, so they no longer count against the guard's limit. `service` restricts the
+    command to one service and its sidecars; "" means all services.
     """
 
     kind: ClassVar[str] = "guard.release"
@@ -110,10 +112,11 @@ class ReleaseGuard:
 
 @dataclass(frozen=True, slots=True)
 class AgeLosses(ServerCommand):
-    """Expire the instance failures that the health guard recorded up to the index `through`.
+    """Expire the instance failures that the health guard recorded at or before the index `through`.
 
-    An instance that was still shown as passing is now shown as failing, and counts against the limit for another
-    window. The other failures no longer count.
+    The guard limits how many instances of a service may be shown as failing within a time window, and shows the excess
+    as passing. Such an excess instance is now shown as failing, and counts against the limit for another window. All
+    other expired failures stop counting against the limit.
     """
 
     kind: ClassVar[str] = "guard.age"

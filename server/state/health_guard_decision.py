@@ -1,10 +1,14 @@
 """Decide whether an instance that just failed a check is shown as failing, or is *held*: still shown as passing.
 
-The health guard holds instances when too many of one service fail within a time window. Each failure is recorded as a
-`LossRow`, which has an index but no timestamp: the leader decides when its window is over. The checks keep their true
-status, so a critical check still ends sessions. Only queries for service instances show a held instance as passing.
-`catalog.py` calls this module on each change of a check or an instance, `health.py` uses it to build results, and
-`health_guard.py` has the tables.
+The health guard holds instances when too many instances of one service fail within a time window. Each failure is
+recorded as a `LossRow`. The row has an index but no timestamp, because the leader decides by its own clock when the
+failure expires.
+
+Only queries for service instances show a held instance as passing. The stored checks keep their true status, so a
+critical check still ends sessions.
+
+`catalog.py` calls this module on each change of a check or an instance. `health.py` uses it to build query results. The
+tables are in `health_guard.py`.
 """
 
 from __future__ import annotations
@@ -41,10 +45,11 @@ class GuardRow(NamedTuple):
 
 
 class LossRow(NamedTuple):
-    """An instance that failed recently, at `modify_index`.
+    """The health guard's record of an instance that failed recently. `modify_index` is the index of the failure.
 
-    `is_held` means that the health guard still shows the instance as passing. When that hold expires, `modify_index` is
-    reset, and the failure counts against the service's limit for another window.
+    `is_held` means that the guard still shows the instance as passing, because too many instances of its service have
+    failed. When the guard's time window has elapsed, the instance is shown as failing and `modify_index` is reset. The
+    failure then counts against the service's limit for another window.
     """
 
     node: str
@@ -83,10 +88,10 @@ def forget_loss(tx: Tx, key: Pair) -> None:
 
 
 def as_last_good(checks: tuple[CheckRow, ...]) -> tuple[CheckRow, ...]:
-    """Return these checks with the status passing, and each true status under GUARDED in the check's definition.
+    """Return a failed instance's checks with the status "passing", so that the health guard can hide the failure.
 
-    The checks of an instance that the guard holds must look passing, because many clients filter by `Status`
-    themselves.
+    The status itself must change, because many clients filter by `Status` themselves. Each changed check keeps its true
+    status in its definition, under the key `GUARDED`.
     """
     return tuple(
         check

@@ -133,7 +133,7 @@ class SetIntention:
         return made
 
     def put(self, tx: Tx) -> str:
-        """Store the intention like `apply`, after it was validated as part of its config entry."""
+        """Store the intention without validating it, and return its ID. The caller must have validated it already."""
         head = tx.tables.entries.get((INTENTIONS, self.destination.lower()))
         jwt = head.entry.get("JWT", {}) if head is not None and self.action != "deny" else {}
         key, table = (self.source, self.destination), tx.tables.intentions
@@ -174,10 +174,12 @@ class SetIntention:
 
 @dataclass(frozen=True, slots=True)
 class DeleteIntention:
-    """Delete the intention with exactly these names, case included. The result is True even if it does not exist.
+    """Delete the intention with this source and destination, matched case-sensitively.
 
-    The caller looks up the stored names first. The match is exact because, after an update that changed only the letter
-    case, an older server has both spellings, and the caller must be able to delete just the previous one.
+    The result is True even if no such intention exists. The caller must look up the stored spelling of the names first.
+
+    Case matters because of older servers. After an update that changes only the letter case, such a server stores both
+    spellings, and the caller must be able to delete just the previous one.
     """
 
     kind: ClassVar[str] = "intention.delete"

@@ -102,9 +102,10 @@ class UseJoinToken(ServerCommand):
 
 
 def in_use(tables: Tables, token_id: str, key_hash: str, now_ms: int) -> JoinTokenRow | None:
-    """Return the join token's row without the abandoned uses of this node key, or None if there is no such token.
+    """Return a join token's row without the abandoned joins of the node key `key_hash`, or None for an unknown token.
 
-    A use is abandoned if, after GETTING_MS, the key is not a member under the name that it asked for.
+    A join is abandoned if the node has not become a member under its requested name within `GETTING_MS` milliseconds.
+    Such a join does not count against the token's limit of uses.
     """
     row: JoinTokenRow | None = tables.join_tokens.get(token_id)
     if row is None:

@@ -238,12 +238,14 @@ class KVResource(Resource, commands=(SetKey, DeleteKey, DeleteTree), queries=(Ge
         return self.kv_names.irange(first, end, (inclusive, False))  # type: ignore[no-any-return]
 
     def prefix_index(self, prefix: str, keys: list[str]) -> int:
-        """Return the X-Consul-Index of a listing of `prefix`, whose existing keys are `keys`. It never decreases.
+        """Return the X-Consul-Index for a listing of `prefix`. `keys` are the existing keys under that prefix.
 
-        For a directory (a prefix that ends in "/"), the index is stored. For any other prefix, it is the highest index
-        of the matching rows and tombstones. If too many keys match, the index of the enclosing directory is used
-        instead, which may be higher. Returning to the exact index takes a deletion under the prefix, whose index is
-        higher still.
+        A directory (a prefix that ends in "/") has a stored index. For any other prefix, the result is the highest
+        index of the matching rows and tombstones. If too many keys match, the enclosing directory's index is used
+        instead, which may be higher.
+
+        The result never decreases. The number of keys can fall back below the limit only through a deletion, and that
+        deletion's index is higher than any index returned before.
         """
         directory = directory_of(prefix)
         if directory == prefix or len(keys) > EXACT_PREFIX_KEYS_MAX:
@@ -336,7 +338,10 @@ def write_row(tx: Tx, row: KVRow, old: KVRow | None) -> None:
 
 
 def remove_row(tx: Tx, key: str, ending: Ending = DELETED) -> None:
-    """Delete an existing row and leave a tombstone. If the key is locked, record `ending` in the lock history."""
+    """Delete an existing KV key and leave a tombstone.
+
+    If the key is locked, `ending` is recorded in the lock history as the reason why its holder lost the lock.
+    """
     tables = tx.tables
     tx.put(tables.tombstones, key, tx.index)
     old = tx.delete(tables.kv, key)

@@ -30,9 +30,14 @@ class HoldRow(NamedTuple):
 class Ending(NamedTuple):
     """The reason why a session lost a lock.
 
-    `why` is "released", "deleted" (the key was), "destroyed" or "expired" (the session was), "check-critical",
-    "check-gone" or "node-gone". For the two check reasons, `about` is the check's ID. `lock_delay_ms` is how long the
-    lock cannot be acquired afterwards.
+    `why` is one of these:
+    - "released": the session released the lock.
+    - "deleted": the key was deleted.
+    - "destroyed" or "expired": the session was destroyed, or its TTL expired.
+    - "check-critical" or "check-gone": a check of the session failed or was removed. `about` is that check's ID.
+    - "node-gone": the session's node was removed.
+
+    `lock_delay_ms` is how long the lock cannot be acquired afterwards.
     """
 
     why: str
@@ -44,7 +49,10 @@ DELETED = Ending("deleted")
 
 
 class PastHoldRow(NamedTuple):
-    """Who last held a lock, for how long, and why that ended. `since_index` is 0 if the start was not recorded."""
+    """A lock's previous holder: the session, when it held the lock, and why it lost the lock.
+
+    `since_index` is 0 if the acquisition was not recorded.
+    """
 
     key: str
     session: str

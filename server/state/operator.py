@@ -20,7 +20,10 @@ MILLISECONDS_MAX, COUNT_MAX = 86_400_000, 1 << 31
 
 @dataclass(frozen=True, slots=True)
 class SetAutopilot:
-    """Replace the autopilot configuration. With `cas`, only if its `modify_index` equals `cas` (0: never set).
+    """Replace the autopilot configuration.
+
+    If `cas` is set, the write succeeds only if the stored `modify_index` equals it. That index is 0 until the
+    configuration is first set.
 
     If `auto_admit_servers` is None, the stored value is kept. Consul's clients do not know that field, and would
     otherwise reset it whenever they write the configuration.

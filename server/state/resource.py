@@ -27,7 +27,10 @@ PARTS = ("acl", "ca", "operator")
 
 
 def parts(text: str) -> tuple[str, ...]:
-    """Parse a comma-separated list of PARTS. Raises BadRequest."""
+    """Parse a comma-separated list of the table groups that a restore should keep, such as "acl,ca".
+
+    Raises BadRequest for a name that is not in `PARTS`.
+    """
     found = tuple(part for part in text.split(",") if part)
     if unknown := [part for part in found if part not in PARTS]:
         raise BadRequest(f"keep takes {', '.join(PARTS)}, and not {unknown[0][:64]!r}")
@@ -35,7 +38,11 @@ def parts(text: str) -> tuple[str, ...]:
 
 
 class Table(Generic[K, R]):
-    """Rows by key. `changed(key, old, new)` updates derived data; `order` holds the sorted keys of an ordered table."""
+    """One table of the replicated state: a dict of immutable rows by key.
+
+    Each write calls `changed(key, old, new)`, which updates derived data such as lookup indexes. If the table is
+    ordered, `order` holds its sorted keys.
+    """
 
     __slots__ = ("changed", "get", "key", "load", "make", "name", "order", "part", "rows", "stays", "width")
 
@@ -53,9 +60,11 @@ class Table(Generic[K, R]):
     ) -> None:
         """Declare a table.
 
-        `stays` marks rows that describe the cluster itself, such as its members: backups omit them, and a restore
-        leaves them in place. It is True for the whole table, or a function that selects keys. `part` is the group in
-        PARTS that an operator can exclude from a restore, or "" if the table is always restored.
+        `stays` marks rows that describe the cluster itself, such as its members. Backups omit those rows, and a restore
+        leaves them in place. Pass True to mark the whole table, or a function that selects keys.
+
+        `part` names the group of tables ("acl", "ca" or "operator") as which an operator can exclude this table from a
+        restore. With "", the table is always restored.
         """
         if (make is None) != (key is None):
             raise TypeError(
@@ -108,9 +117,10 @@ class Table(Generic[K, R]):
         return {} if stays else self.rows
 
     def take_over(self, other: Table[K, R], *, wholly: bool) -> None:
-        """Move the rows that survive a restore (see `stays`) from `other` into this table.
+        """Move the rows that survive a snapshot restore from the old table `other` into this table.
 
-        With `wholly`, replace all rows of this table with those of `other`. `other` is unusable afterwards.
+        By default these are the rows that describe the cluster itself, such as its members. If `wholly` is True, all
+        rows of `other` replace those of this table. `other` is unusable afterwards.
         """
         stays = self.stays
         if wholly or stays is True:
@@ -192,10 +202,11 @@ class Resource:
         """Create this resource's tables, in loading order, and its derived data."""
 
     def has_watch_keys(self, floor: str, **families: Container[str]) -> None:
-        """Track the index of the last change per object, under watch keys of the form `<prefix>:<name>`.
+        """Track the index of each object's last change for blocking queries, under watch keys like `<prefix>:<name>`.
 
-        `families` maps each prefix to the container of the names that exist. The watch key of a name that no longer
-        exists is a tombstone. `floor` names the minimum index that is raised when these tombstones are reaped.
+        `families` maps each prefix to a container of the names that currently exist. The record of a deleted name
+        remains as a tombstone. Reaping these tombstones raises a minimum index, which queries report for objects
+        without a record. `floor` is the name under which that minimum is stored.
         """
         gone: SortedList = SortedList()
         rows = self.watch_keys.rows
@@ -261,7 +272,7 @@ def take(groups: dict[K, list[R]], name: K, item: R) -> None:
 
 
 def move(groups: dict[K, list[R]], item: R, before: K | None, after: K | None) -> None:
-    """Move `item` from the group `before` to `after`. "" and None mean no group."""
+    """Move `item` from the list `groups[before]` to the list `groups[after]`. A key of "" or None means no list."""
     if before != after:
         if before:
             take(groups, before, item)

@@ -96,11 +96,13 @@ class DropStagedState(ServerCommand):
 
 
 def take_over(new: Tables, old: Tables) -> None:
-    """Move the rows that survive a restore from `old` into `new`. `old` is unusable afterwards.
+    """Move the rows that survive a restore from the current tables (`old`) into the restored tables (`new`).
 
-    These are the rows that describe the cluster itself, and each group of tables in PARTS that is empty in `new`,
-    because the operator excluded it or the snapshot predates it. A node that is in both states keeps its current node
-    ID, because its agent goes on registering with that ID.
+    Rows that describe the cluster itself, such as its members, always survive. The ACL, CA and operator tables each
+    survive if `new` has no rows for that group, because the operator excluded the group or the snapshot predates it. A
+    node that is in both states keeps its current node ID, because its agent goes on registering with that ID.
+
+    `old` is unusable afterwards.
     """
     there = {table.part for table in new.all if table.rows}
     for old_table, new_table in zip(old.all, new.all):

@@ -151,12 +151,19 @@ class SessionRow(NamedTuple):
 
     @property
     def ttl(self) -> str:
-        """Return the TTL as the client wrote it, or "" if formatting `ttl_ms` gives the same text."""
+        """Return the TTL as the client spelled it, so that the API can show the same text.
+
+        "" means that no text is stored, because formatting `ttl_ms` reproduces it.
+        """
         return self[11] if len(self) > 10 else ""  # type: ignore[misc]
 
     @property
     def lock_delay_ns(self) -> int:
-        """Return the requested lock delay if `lock_delay_ms` is rounded or capped, else -1."""
+        """Return the lock delay in nanoseconds exactly as the client requested it, so that the API can show that value.
+
+        It is stored only if it differs from `lock_delay_ms`, which is rounded and capped. -1 means that the two are the
+        same.
+        """
         return self[12] if len(self) > 10 else -1  # type: ignore[misc]
 
 
@@ -209,7 +216,7 @@ class RootRow(NamedTuple):
 
 
 class MemberRow(NamedTuple):
-    """An enrolled node. Its name is bound to the first key that it presented."""
+    """A node that has joined the cluster. Its name is bound to the public key with which it first joined."""
 
     name: str
     node_id: str

@@ -1,11 +1,15 @@
-"""Sessions, which hold locks.
+"""Sessions, which hold locks on KV keys.
 
-A session belongs to a node. It ends when the node is removed, when one of its checks fails or is removed, when its TTL
-expires, or on request. Its prepared queries are then deleted. Its keys are released or deleted, and cannot be acquired
-for `lock_delay_ms`; the leader enforces that by its own clock, before it appends an acquire to the Raft log. The leader
-also tracks TTLs: it proposes `ExpireSession` with the index of the last renewal it saw, and the command does nothing if
-the session was renewed since. A check of type `session` mirrors the sessions on its node that have its `SessionName`:
-it passes when such a session is created, and becomes critical when one ends.
+A session belongs to a node. The session ends when the node is removed, when one of the session's checks fails or is
+removed, when its TTL expires, or on request. Its prepared queries are then deleted, and the keys that it locked are
+released or deleted. Those keys cannot be acquired again during the session's lock delay. The leader enforces that delay
+by its own clock, before it appends an acquire to the Raft log.
+
+The leader also tracks TTLs. When a TTL expires, the leader proposes `ExpireSession` with the index of the last renewal
+that it saw. The command does nothing if the session was renewed since.
+
+A check of type `session` follows the sessions on its node whose name equals the check's `SessionName`. The check passes
+when such a session is created, and becomes critical when such a session ends.
 """
 
 from __future__ import annotations
@@ -111,7 +115,11 @@ class DestroySession:
 
 @dataclass(frozen=True, slots=True)
 class ExpireSession(ServerCommand):
-    """End a session unless it has been renewed after `seen_index` (see `seen_index()` below)."""
+    """End a session whose TTL has expired.
+
+    `seen_index` is the index of the last renewal that the leader saw. If the session was renewed after that, nothing
+    happens and the result is False.
+    """
 
     kind: ClassVar[str] = "session.expire"
     id: str
@@ -237,9 +245,10 @@ def _checks_following(tables: Tables, node: str, name: str) -> list[str]:
 
 
 def end_session(tx: Tx, session_id: str, ending: Ending) -> None:
-    """End a session if it exists.
+    """End a session if it exists. `ending` is the reason, for the lock history.
 
-    The checks of type `session` that name it become critical, which in turn ends the sessions that depend on them.
+    Checks of type `session` whose `SessionName` is this session's name become critical. That in turn ends the sessions
+    that depend on those checks.
     """
     tables, due = tx.tables, [(session_id, ending)]
     for one, why in due:  # the list grows; recursion would limit the length of such a chain

@@ -1,11 +1,16 @@
-"""Serialize a store into snapshot chunks, and load it back.
+"""Serialize the replicated state into snapshot chunks, and load it back.
 
 The generator `capture` first copies the tables in small steps, and yields None after each step. Rows are immutable, so
 copying references suffices. No log entry may be applied until the first chunk is yielded. `capture` then encodes the
-copy, one small chunk at a time. Rows have only the fields of the current feature level, so all servers can read them.
-`dump` makes a backup in the same way, but omits the rows that describe the cluster itself, so that `restore.py` can
-restore it into another cluster. `Loader` builds a new store from the chunks, and rebuilds derived data. Each chunk is a
-msgpack array, and they come in this order:
+copy, one small chunk at a time. Rows have only the fields of the cluster's current feature level, so all servers can
+read them.
+
+`dump` makes a backup in the same way. A backup omits the rows that describe the cluster itself, such as its members, so
+that it can be restored into another cluster (`restore.py`).
+
+`Loader` builds a new state from the chunks, and rebuilds derived data such as lookup indexes.
+
+Each chunk is a msgpack array. The chunks come in this order:
 
     ["state", format, index, history]  [table, rows]…  ["clients", [[id, first, used, [sequence, result…]]…]]…  ["end"]
 """
@@ -102,7 +107,10 @@ def dump(store: State) -> Iterator[Dump | None]:
 
 
 def _own_rows(table: Table[K, R]) -> dict[K, R]:
-    """Return the rows that `Table.of_users` leaves out, except those of a restore in progress."""
+    """Return a table's rows that describe the cluster itself, such as its members, which a backup's chunks omit.
+
+    The staged chunks of a restore in progress are not included.
+    """
     if callable(stays := table.stays):
         return {key: row for key, row in table.rows.items() if stays(key)}
     return table.rows if stays and table.name != "staged" else {}
@@ -111,7 +119,10 @@ def _own_rows(table: Table[K, R]) -> dict[K, R]:
 def _copied(
     store: State, rows_of: Callable[[Table[object, object]], Mapping[object, Any]]
 ) -> Generator[None, None, list[tuple[str, list[object]]]]:
-    """Copy each table's rows in steps, as (table name, rows in snapshot form)."""
+    """Copy the rows that `rows_of` selects from each table, and yield None after each small batch.
+
+    The generator returns a list of (table name, rows in snapshot form).
+    """
     index, tables = store.index, store.tables
     copies: list[tuple[str, list[object]]] = []
     for table in tables.all:
@@ -160,7 +171,10 @@ def _chunks(name: str, rows: Iterable[object]) -> Iterator[bytes]:
 
 
 class Loader:
-    """Builds `tables`, `clients`, `index` and `history` from snapshot chunks; see `Store.adopt`."""
+    """Rebuilds the replicated state from snapshot chunks.
+
+    Call `feed` with each chunk and then `finish`. `Store.adopt` then installs the loaded state.
+    """
 
     def __init__(self, tables: Tables) -> None:
         """Start loading into `tables`, which must be empty."""

@@ -30,14 +30,14 @@ from rostra.server.state.watch_keys import parent_directories, watch_key_hash
 from rostra.wire.codec import Unknown, Vocabulary
 from rostra.wire.errors import RostraError
 
-#: Each server records its history checksum at multiples of this index. The leader logs its own for comparison.
+#: Each server records its history checksum at multiples of this index. The leader replicates its own for comparison.
 CHECKPOINT_ENTRIES = 10_000
 #: Items packed at a time for the history checksum. The array header has 1 byte below 16 items, and 3 below 65,536.
 _FOLD_ITEMS = 192
 #: The leader caches the decoded commands that it proposes, up to this entry size and this number of entries.
 _EXPECTED_BYTES_MAX, _EXPECTED_MAX = 4096, 8192
 
-#: The size of the ring of recent invalidations that barriers report, in entries and in invalidations.
+#: The limits of the ring buffer that `invalidated_since` reads, in log entries and in invalidations.
 _RING_ENTRIES = 4096
 _RING_INVALIDATIONS = 16384
 _INTERNAL_TEXTS = 100
@@ -155,9 +155,9 @@ class Store:
         return self._tx.left is not None
 
     def expect(self, data: bytes, *known: object) -> None:
-        """Cache the decoded form of an entry that this server proposes, so that applying it needs no decoding.
+        """Cache the decoded form of a log entry that this server proposes, so that it is applied without decoding.
 
-        `known` is the cluster id, client, at_ms, actor, kind and the command itself.
+        `data` is the encoded entry. The other arguments are its cluster ID, client, at_ms, actor, kind and command.
         """
         if len(data) <= _EXPECTED_BYTES_MAX:
             if len(self._expected) >= _EXPECTED_MAX:
@@ -239,7 +239,7 @@ class Store:
         return self._counted(result)
 
     def _become(self, tables: Tables, index: int) -> None:
-        """Replace all tables after a restore. The restoring command gets `index`."""
+        """Switch to the tables of a restored snapshot. The state's index will be `index` after this command."""
         self._effects.append(("replaced", self.tables))
         self.tables = self._tx.tables = tables
         self.index = index - 1
@@ -289,8 +289,10 @@ class Store:
         tx.keys.clear()
 
     def _real_effects(self, effects: list[tuple[Any, ...]]) -> Iterator[tuple[object, ...]]:
-        """Yield a command's side effects. Replace a "state-hash" with "state-differs" on a mismatch, and else
-        drop it.
+        """Yield a command's side effects for the server to carry out.
+
+        A "state-hash" effect carries the leader's checksum, and is handled here. If this server's checksum differs, a
+        "state-differs" effect is yielded in its place. Otherwise it is dropped.
         """
         for effect in effects:
             if effect[0] == "state-hash":
@@ -313,7 +315,10 @@ class Store:
         return View(self.tables)
 
     def evaluate(self, query: Query[R], can: Authorizer = EVERYTHING) -> Evaluation[R]:
-        """Start evaluating `query`, filtered by `can`. Its keys, watch keys and index are fixed now."""
+        """Start evaluating `query`, and omit the rows that the authorizer `can` may not see.
+
+        The result's row keys, watch keys and index are determined immediately. Its rows are read later, in steps.
+        """
         return Evaluation(query, View(self.tables), can)
 
     def invalidated_since(self, index: int) -> frozenset[int] | None:
@@ -340,16 +345,18 @@ class Store:
         return self.tables.secrets.get(name)
 
     def session_seen(self, session_id: str) -> int | None:
-        """Return the current value for `ExpireSession.seen_index`, or None if there is no such session."""
+        """Return the index of a session's last renewal, or of its creation if it was never renewed.
+
+        The leader passes this index to `ExpireSession`. Return None if there is no such session.
+        """
         return seen_index(self.tables, session_id)
 
     def reapable(self, floor: str, below: int, at_most: int) -> int:
-        """Return the index up to which the next `ReapTombstones` should reap, or 0 if no tombstone is older than
-        `below`.
+        """Choose the index below which the next `ReapTombstones` command should drop tombstones.
 
-        `floor` names the group of tombstones. The result is at most `below`, and covers about the oldest `at_most`
-        tombstones. It can cover more, because tombstones with the same index, as from a deleted tree, are reaped
-        together.
+        `floor` names the group of tombstones. Return 0 if the group has no tombstone with an index less than `below`.
+        Otherwise the result is at most `below`, and covers about the oldest `at_most` tombstones. It can cover more,
+        because tombstones with the same index, as from a deleted tree, are reaped together.
         """
         deletions = self.tables.deletions[floor].oldest()
         first = next(deletions, None)
@@ -401,7 +408,7 @@ class Store:
     # -- snapshots ------------------------------------------------------------------------------------------------
 
     def capture(self) -> Iterator[bytes | None]:
-        """Yield None for each step of copying the state, and then the snapshot's chunks; see `snapshot.py`."""
+        """Take a snapshot: yield None after each step of copying the state, and then the encoded chunks."""
         return snapshot.capture(self)
 
     def adopt(self, loaded: snapshot.Loader) -> None:

@@ -1,9 +1,11 @@
 """How commands and queries access the state: `Tx` for writes, and `View` for reads.
 
-A command changes rows only through `Tx.put` and `Tx.delete`. With `Tx.invalidate` it names the watch keys that it
-affects, and `View` records the watch keys that a query depends on; a match tells a blocking query that its result may
-have changed. No change is visible before the command has finished; if it raises, all changes are rolled back. The
-indexes of watch keys advance only when the command commits.
+A command changes rows only through `Tx.put` and `Tx.delete`. No change is visible before the command has finished. If
+the command raises, all its changes are rolled back.
+
+A *watch key* names data that a blocking query can wait on, such as `service:web`. `View` records the watch keys that a
+query depends on. A command passes the watch keys that it affects to `Tx.invalidate`, which tells those queries that
+their results may have changed. The indexes of watch keys advance only when the command commits.
 """
 
 from __future__ import annotations
@@ -140,8 +142,9 @@ class Tx:
         return old
 
     def invalidate(self, watch_key: str, key: Key | None = None) -> None:
-        """Mark the query results that depend on `watch_key` as changed: only the row `key`, or all rows if it
-        is None.
+        """Mark the query results that depend on `watch_key` as changed.
+
+        `key` identifies the one result row that changed. None means that any row may have changed.
         """
         self.invalidated.append((watch_key, key))
 
@@ -153,7 +156,7 @@ class Tx:
         self.effects.append(effect)
 
     def become(self, tables: Tables, index: int) -> None:
-        """Replace all tables with `tables`, at `index`. This must be a command's last step."""
+        """Replace the whole state with the restored `tables`, at `index`. This must be a command's last step."""
         self.replacement = tables, index
 
     def rollback(self) -> None:
@@ -203,7 +206,8 @@ class View:
 def watch_key_index(tables: Tables, watch_key: str) -> int:
     """Return the index of the last change to `watch_key`.
 
-    If no change is recorded, as for a reaped tombstone, return the index that the key's resource derives for it.
+    There may be no record of that change, for example after a tombstone was reaped. The resource that owns the watch
+    key then supplies the index.
     """
     index = tables.watch_keys.rows.get(watch_key)
     if index is not None:

@@ -50,9 +50,11 @@ _pack = msgpack.Packer(use_bin_type=True).pack
 
 @dataclass(frozen=True, slots=True)
 class LookAtKey:
-    """Read a key's row, optionally requiring its modify_index (`index`) or lock holder (`session`, "" for none).
+    """A transaction operation that reads a KV key, and can fail the transaction if a condition does not hold.
 
-    `is_absent` requires that the key does not exist. With `or_empty`, a missing key is returned without a value.
+    `index` requires that modify_index. `session` requires that lock holder, or an unlocked key if it is "". `is_absent`
+    requires that the key does not exist. With `or_empty`, a missing key is returned with an empty value instead of
+    causing an error.
     """
 
     kind: ClassVar[str] = "look.key"
@@ -101,7 +103,10 @@ class LookAtTree:
 
 @dataclass(frozen=True, slots=True)
 class LookAtCatalog:
-    """Read the row of a service or check on a node, or of the node itself, which is also found by its ID."""
+    """A transaction operation that reads a service, a check or a node from the catalog.
+
+    The node is selected by its name or by `node_id`.
+    """
 
     kind: ClassVar[str] = "look.catalog"
     node: str = ""
@@ -136,11 +141,13 @@ _PARTS = Vocabulary((SetKey, DeleteKey, DeleteTree, Register, Deregister, *LOOKS
 
 @dataclass(frozen=True, slots=True)
 class Transact:
-    """Apply all operations of a transaction in order, or none of them. Each of `parts` is (kind, fields).
+    """Apply all operations of a transaction in order, or none. `parts` lists the operations as (kind, fields).
 
-    `is_aborted` means that the agent has already refused another operation of the request. The parts then run only to
-    report their own errors and are always rolled back, and the outcome has an additional error at the position after
-    the last part. `is_large` must be set if there are more than SMALL_PARTS_MAX parts, which older servers refuse.
+    `is_aborted` means that the agent has already refused another operation of the request. The operations then run only
+    to report their own errors, and are always rolled back. The outcome has an additional error, at the position after
+    the last operation.
+
+    `is_large` must be set if there are more than `SMALL_PARTS_MAX` operations. Older servers refuse such transactions.
     """
 
     kind: ClassVar[str] = "txn.apply"
