@@ -145,7 +145,10 @@ class Command(NamedTuple):
 
 
 def always(_first: str) -> bool:
-    """Return True. This is the `second_is_data` of a command whose second argument may be any text."""
+    """Return True for any first argument.
+
+    A command passes this function as `Command.second_is_data` if its second argument may always start with a dash.
+    """
     return True
 
 

@@ -1,6 +1,7 @@
 """The report format that `rostra doctor` and `rostra mesh check` share: status labels, JSON fields and the verdict.
 
-A test that should have run but could not is skipped. It makes the verdict "incomplete", never "healthy".
+A test that should have run but could not is reported as skipped. If a test was skipped and none failed, the verdict is
+"incomplete" rather than "healthy".
 """
 
 from __future__ import annotations

@@ -1,12 +1,19 @@
 """The built-in proxy: one small process that connects an application to the mesh.
 
-    run          flags, signals and wiring              source, adhoc   fetch snapshots from the agent
-    snapshot     ProxySnapshot, its configuration       serve           listeners, and applying a new snapshot
-    session      a connection's state machine           inbound         authorizes callers  outbound   dials upstreams
-    relay        copies bytes between two sockets       balance         load balancing      tls        TLS without I/O
-    loop         a single-threaded epoll event loop     admin, log      /stats, and the process log
-    xds/         the entry point that starts Envoy
+    run            parses flags, handles signals and starts the proxy
+    snapshot       defines a snapshot: the proxy's whole configuration at one time
+    source, adhoc  fetch snapshots from the agent
+    serve          runs the listeners, and applies each new snapshot
+    session        the state machine of one connection
+    inbound        authorizes callers
+    outbound       chooses and verifies an upstream's endpoints
+    balance        load balancing
+    relay          copies bytes between two sockets
+    tls            TLS without I/O
+    loop           a single-threaded epoll event loop
+    admin, log     the /stats endpoint, and the process log
+    xds/           the entry point that starts Envoy
 
-A snapshot is the proxy's whole configuration at one time. The proxy imports neither the agent, the server nor any large
-library, so it starts in a tenth of a second and stays below 30 MB.
+The proxy imports no agent code, no server code and no large library. It therefore starts in a tenth of a second and
+stays below 30 MB.
 """

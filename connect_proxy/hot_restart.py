@@ -1,17 +1,17 @@
 """Hot restart: a new proxy process takes over the ports of an old process without refusing or losing a connection.
 
-The new process asks the old process to share its ports (SIGUSR1), listens on the same ports, and has the kernel steer
-every new connection to the new sockets. Then it sends SIGUSR2. The old process accepts the connections in its backlog,
-closes its listeners, and exits after its last connection. If the new process fails before SIGUSR2, the old process
-keeps serving.
+- The new process sends SIGUSR1, which asks the old process to share its ports.
+- The new process listens on the same ports, and has the kernel steer every new connection to its own sockets.
+- The new process sends SIGUSR2. If it fails before this step, the old process keeps serving.
+- The old process accepts the connections in its backlog, closes its listeners, and exits after its last connection.
 
 Sockets share a port when all have SO_REUSEPORT, which takes effect as soon as it is set (socket(7)). The kernel numbers
-the sockets in the order in which they listened. A BPF filter selects a socket by number; if no socket has that number,
-the kernel chooses.
+the sockets in the order in which they started listening. A BPF filter steers connections by returning a socket's
+number. If no socket has that number, the kernel chooses a socket.
 
 A listener moves between this proxy and Envoy in the same way (`agent/envoy/handover.py`). In that case the agent
-announces each step (SHARE, RELEASE or JOIN) in the proxy's configuration snapshot, and this proxy attaches the BPF
-filter whichever way the listener moves.
+announces each step in the proxy's configuration, instead of by a signal. This proxy attaches the BPF filter for moves
+in both directions.
 """
 
 from __future__ import annotations
@@ -29,7 +29,8 @@ HANDSHAKES_S: Final = 2.0
 RETIRED_S_MAX: Final = 24 * 3600.0
 #: After a listener has moved to or from Envoy, the connections of the old proxy have this long to finish.
 DRAIN_S: Final = 60.0
-#: Let Envoy listen too; send it all new connections; listen beside Envoy and take all new connections.
+#: The steps of moving a listener. SHARE: let Envoy listen too. RELEASE: send all new connections to Envoy. JOIN: listen
+#: beside Envoy, and take all new connections.
 SHARE, RELEASE, JOIN = "share", "release", "join"
 _SO_ATTACH_REUSEPORT_CBPF: Final = 51  # Linux, asm-generic/socket.h
 _RETURN: Final = 0x06  # BPF_RET | BPF_K

@@ -132,10 +132,10 @@ Refused = Callable[[PeerCertificate, str, Decision | None], None]
 
 @dataclass(slots=True, eq=False)
 class InboundConnections:
-    """The connections to the public listener, keyed by their policy objects, and the current authorization rules.
+    """The open connections to the public listener, and the current rules for authorizing them.
 
-    The rules come from the newest snapshot, so a deny intention that arrives during a handshake applies to that
-    connection.
+    Each connection is represented by its `InboundPolicy`. The rules are replaced with each configuration update. A deny
+    intention that arrives during a handshake therefore already applies to that connection.
     """
 
     refused: Refused

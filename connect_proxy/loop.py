@@ -1,9 +1,11 @@
 """The proxy's event loop: one thread and one epoll, with fair scheduling.
 
-Sockets are registered once, edge-triggered, for all events, so pausing a reader costs no system call. A handler that
-has more than one chunk to read calls `again`, and continues in the next iteration, after all other handlers. TLS
-handshake steps cost a third of a millisecond each, so they are queued with `later_slow`, and only a few run per
-iteration. Other threads hand work to the loop with `post`.
+Each socket is registered once, edge-triggered and for all events. The proxy can therefore stop and resume reading from
+a socket without a system call.
+
+A handler reads one chunk at a time. If it has more to read, it queues itself with `Loop.again`, and continues after all
+other handlers have run. A TLS handshake step costs a third of a millisecond. Such steps therefore have a separate queue
+(`Loop.later_slow`), of which only a few run per iteration. Other threads schedule callbacks with `Loop.post`.
 """
 
 from __future__ import annotations
@@ -57,9 +59,10 @@ class Loop:
         self.add(self._wake, self._woken, LEVEL)
 
     def add(self, fd: int, handler: Callable[[int], None], events: int = EDGE) -> None:
-        """Register a handler for `fd`, starting with the next iteration.
+        """Register a handler for `fd`. The handler takes effect in the loop's next iteration.
 
-        Events of the current iteration may still belong to a closed socket that had the same descriptor number.
+        The delay is needed because the current iteration may still hold events of a closed socket that had the same
+        descriptor number.
         """
         self._added[fd] = handler
         if events == LEVEL:

@@ -532,7 +532,7 @@ class Proxy:
 
 
 class Listener:
-    """One listening socket. If the port is in use, it logs that once and retries until the port is free."""
+    """One listening socket. If its port is in use, the listener logs that once and retries until the port is free."""
 
     def __init__(
         self, proxy: Proxy, key: tuple[str, Address], accept: Accept, fix: str, stats: ConnectionStats, handover: str

@@ -19,10 +19,10 @@ _ANY_LABEL = "mesh-check"
 
 
 def probe(proxy: Json, resources: Json, path: str, services: set[str], only: bool, roots_pem: str) -> Iterator[Result]:
-    """Test every listener of a gateway. `path` is the request path that the user gave, or "".
+    """Test every listener of a gateway.
 
-    `services` has the lowercase names of the services behind the gateway. With `only`, routes to other services are not
-    tested.
+    `path` is the request path that the user gave, or "". `services` has the lowercase names of the services behind the
+    gateway. If the flag `only` is true, routes to other services are not tested.
     """
     is_supervised = "envoy" in proxy["Engines"]
     planned = [

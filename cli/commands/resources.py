@@ -598,7 +598,10 @@ def left_behind(source: Client, target: Client, locked: set[str]) -> Iterator[st
 
 
 def may_miss(source: Client) -> bool:
-    """Return whether the Consul token may be unable to read some objects, which Consul's lists silently omit."""
+    """Return whether the Consul token might lack permission to read some objects.
+
+    Consul silently omits such objects from its lists, so they would look as if they had been deleted.
+    """
     try:
         links = source.get(path("acl", "token", "self")).get("Policies") or ()
     except ApiError as e:
