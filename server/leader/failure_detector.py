@@ -1,12 +1,12 @@
-"""The failure detector: decides which nodes are suspect, who probes them how often, and when they have failed (ADR 11).
+"""The failure detector: decides which nodes to probe, and when a node has failed (ADR 11).
 
-A node that no server has heard from recently is *suspect*, and is queued for a *trial*: a series of ROUNDS rounds of
-probes. The node has failed if it responds to none of them. The trial is repeated once if its result is in doubt: many
-nodes are silent, the node's host is still up, or the leader has stalled.
+A node that no server has heard from recently is *suspect*. Each suspect is queued for a *trial*, which is a fixed
+number of probe rounds. The node has failed if it responds to none of the probes. The trial is repeated once if its
+result is in doubt: many nodes are silent, the node's host is still up, or the leader has stalled.
 
-The detector does no I/O. The caller (`node_health.py`) supplies the time and the servers' reports, and has `probing.py`
-send the probes. Periodically the caller passes all members to `look`, in batches of any size, and then calls `plan`
-once.
+The detector does no I/O. The caller (`node_health.py`) supplies the time and the followers' reports of connected
+agents, and has `probing.py` send the probes. Periodically the caller passes all members to `look`, in batches of any
+size, and then calls `plan` once.
 """
 
 from __future__ import annotations
@@ -56,10 +56,11 @@ Node = tuple[str, str]
 
 
 class Round(NamedTuple):
-    """One round of probes of `member`: a direct probe by the leader, and an indirect probe per server in `through`.
+    """One round of probes of a suspect node (`member`).
 
-    Each of those servers asks one of its agents to probe. `is_late` means that the member is about to be declared
-    failed, so the leader also checks whether the member's host is up.
+    The leader probes the node directly. In addition, each server whose ID is in `through` asks one of its agents to
+    probe the node. `is_late` means that the node is about to be declared failed, so the leader also checks whether the
+    node's host is up.
     """
 
     member: MemberRow
@@ -70,8 +71,8 @@ class Round(NamedTuple):
 class Plan(NamedTuple):
     """The probes to start and the nodes to mark as failed.
 
-    `too_many` is the number of suspects if there are so many that a network problem is the likely cause, and otherwise
-    0.
+    `too_many` is normally 0. If so many nodes are suspect that a network problem is the likely cause, it is the number
+    of suspects.
     """
 
     rounds: list[Round]
@@ -128,10 +129,10 @@ class FailureDetector:
         self._reported[server] = now, last if now - last > MISSED_S else lost
 
     def heard(self, node: Node, at: float, server: str = "") -> None:
-        """Record that `node` was alive at time `at`.
+        """Record the latest time at which a node was known to be alive.
 
-        `server` is the ID of the follower that reported the node. It is "" if the leader heard the node itself, or if
-        the node is a server.
+        `server` is the ID of the follower that reported the node. It is "" if the leader heard from the node directly,
+        or if the node is a server.
         """
         if at > self.heard_at.get(node, -math.inf):
             self.heard_at[node], self._via[node] = at, server
@@ -285,7 +286,9 @@ class ProberRotation:
         self._next: dict[str, TokenBucket] = {}  # in the order of their turns
 
     def add(self, name: str) -> bool:
-        """Add a prober. Return False if there are enough already."""
+        """Add an agent to the indirect probers. Return False if this server already has the maximum number of
+        probers.
+        """
         if name not in self._next and len(self._next) < WITNESSES_MAX:
             self._next[name] = TokenBucket(ASKED_EACH_SECOND, ASKED_EACH_SECOND)
         return name in self._next
@@ -294,7 +297,9 @@ class ProberRotation:
         self._next.pop(name, None)
 
     def pick(self, is_fit: Callable[[str], bool], now: float) -> str:
-        """Return the next eligible prober, or "" if there is none."""
+        """Return the node name of the next prober that passes `is_fit` and is within its rate limit, or "" if there is
+        none.
+        """
         for name, allowance in self._next.items():
             if is_fit(name) and allowance.takes(now):
                 self._next[name] = self._next.pop(name)

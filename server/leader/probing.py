@@ -1,10 +1,11 @@
 """Probes nodes that may have failed: directly from the leader, and indirectly through agents.
 
 An agent may reach a node that the leader cannot. So some agents keep a stream open to their server and act as its
-indirect probers (*witnesses*). Only the leader requests probes, only of members, and always through the servers. A
-prober returns either a signature by the probed node or nothing (`runtime/tls/liveness_proof.py`). So a prober cannot
-make a dead node look alive or a live node look dead, and probes cannot be used to scan other ports.
-`failure_detector.py` decides which nodes to probe.
+indirect probers (*witnesses*). `failure_detector.py` decides which nodes to probe.
+
+Only the leader requests probes, and it sends the requests through the servers. Only cluster members can be probed, so
+probes cannot be used to scan other ports. A prober returns either a signature by the probed node or nothing
+(`runtime/tls/liveness_proof.py`). So a prober cannot make a dead node look alive or a live node look dead.
 """
 
 from __future__ import annotations
@@ -33,8 +34,8 @@ from rostra.wire.rpc import ServedBytes
 class Probing:
     """Sends direct and indirect probes. `table` holds the RPC methods for indirect probes.
 
-    `is_heard(peer)` tells whether a probing agent was heard from recently. Its open stream does not show that, because
-    a stream stays open during a network partition.
+    `is_heard(peer)` tells whether a probing agent was heard from recently. An open stream does not prove that the agent
+    is reachable, because the stream stays open during a network partition.
     """
 
     def __init__(
@@ -153,7 +154,9 @@ class Probing:
 
 
 async def _is_open(member: MemberRow) -> bool:
-    """Return whether a member's port accepts connections, as it does for a stalled agent but not for a dead one."""
+    """Return whether a member's port accepts TCP connections. A stalled agent's port still does; a dead agent's does
+    not.
+    """
     try:
         async with asyncio.timeout(PROBE_S):
             loop = asyncio.get_running_loop()

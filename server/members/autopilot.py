@@ -2,8 +2,8 @@
 
 `is_healthy`, `update_health` and `plan` are pure functions that compute each server's health and the next steps.
 `Autopilot` calls them periodically, and carries out the steps through `roster.py`, one Raft configuration change at a
-time. Rules and names follow Consul's, with one difference: a dead voter is removed only if that shrinks the quorum or a
-new server needs its name. So a server that merely restarts usually keeps its vote.
+time. The rules and names follow Consul's, with one difference: a dead voter is removed only if the removal shrinks the
+quorum, or if a new server needs the dead voter's name. So a server that merely restarts usually remains a voter.
 """
 
 from __future__ import annotations
@@ -75,7 +75,10 @@ def is_healthy(seen: Observation, config: AutopilotRow, heartbeat_s: float) -> b
 def update_health(
     before: Mapping[str, Health], seen: Iterable[Observation], config: AutopilotRow, heartbeat_s: float, now: float
 ) -> dict[str, Health]:
-    """Return each server's health by id, updated from its previous health."""
+    """Return each server's health by id, computed from the leader's new observations.
+
+    The previous health (`before`) supplies the times since which each server has been in its current state.
+    """
     found = {}
     for one in seen:
         old = before.get(one.member.id)

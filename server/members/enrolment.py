@@ -1,11 +1,14 @@
 """Enrolment: binds each node name to the node's key. Every connecting agent is checked here before it is served.
 
-The Raft log binds a name to the first key that presents it. `enrolment_problem` checks in advance whether the state
-machine would refuse the binding, so that a node that keeps retrying adds no log entries. A name passes to another key
-only when its current holder has failed, is connected to no server, and does not respond to a probe. A node with a join
-token for that exact name need not wait for the holder to fail, unless the holder proves to be alive
-(`displace_holder`). Anyone who knows the `encrypt` key may enrol, so new names are rate limited (`EnrolmentLimiter`)
-and the number of unused names is capped. The RPC endpoint, `methods/join.py` and `roster.py` call this module.
+The Raft log binds a name to the first key that presents the name. `enrolment_problem` checks in advance whether the
+state machine would refuse the binding, so that a node that keeps retrying adds no log entries.
+
+A name passes to another key only when its current holder has failed, is connected to no server, and does not respond to
+a probe. A node with a join token for that exact name need not wait for the failure detector: `displace_holder` marks
+the holder as failed at once, unless the holder shows a sign of life.
+
+Anyone who knows the `encrypt` key may enrol. So new names are rate limited (`EnrolmentLimiter`), and the number of
+unused names is capped. The RPC endpoint, `methods/join.py` and `roster.py` call this module.
 """
 
 from __future__ import annotations
@@ -67,8 +70,9 @@ class EnrolmentLimiter:
 class Enrolment:
     """Binds node names to keys.
 
-    `server_id` maps a key hash to a server's id or None, `holds(name, key)` tells whether a node is connected here,
-    `others()` returns (name, client) for each reachable server, and `probe` tells whether a node responds.
+    `server_id(key_hash)` returns the id of the server with that key, or None. `holds(name, key)` tells whether a node
+    is connected to this server. `others()` returns (name, RPC client) for each other reachable server. `probe(member)`
+    tells whether a node responds.
     """
 
     def __init__(

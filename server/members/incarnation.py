@@ -36,7 +36,7 @@ FORMAT = 1
 
 @dataclass(frozen=True, slots=True)
 class IncarnationRecord:
-    """The content of `lived.json`: a server's identity, its starts, and the durable end of its journal (`place`)."""
+    """The content of `lived.json`: a server's identity, its recent process starts, and its durable journal position."""
 
     cluster_id: str
     node_id: str
@@ -48,8 +48,9 @@ class IncarnationRecord:
 
 
 class Incarnation:
-    """Holds this server's record of its starts and its durable journal position, and writes both copies of
-    `lived.json`.
+    """Maintains `lived.json`, which records this server's process starts and how much of its Raft log is durable.
+
+    Each update is written to both copies of the file.
     """
 
     def __init__(self, directory: Path, record: IncarnationRecord | None) -> None:
@@ -93,7 +94,7 @@ def paths(directory: Path) -> tuple[Path, Path]:
 
 
 def read_incarnation(directory: Path, stored: Stored, *, has_log: bool) -> Incarnation:
-    """Read the records of this server's earlier starts, and check the data directory against them. Changes nothing.
+    """Read the records of this server's earlier runs, and check the data directory against them. Changes nothing.
 
     `stored` is the content of bootstrap.json, and `has_log` tells whether a Raft log exists on disk. Raises
     UnusableData if a part of the directory is missing, is outdated or belongs to another server.
@@ -249,7 +250,11 @@ def _dump(record: IncarnationRecord) -> bytes:
 
 
 def _read(path: Path) -> tuple[IncarnationRecord | None, str]:
-    """Return (record, ""), or (None, "missing" or "damaged"). Raises UnusableData if it is unreadable or too new."""
+    """Read one copy of `lived.json`, and return (record, "").
+
+    If there is no usable record, return (None, "missing") or (None, "damaged"). Raises UnusableData if the file cannot
+    be read or was written by a newer version.
+    """
     try:
         data = json.loads(path.read_bytes())
         if data["format"] > FORMAT:

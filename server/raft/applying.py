@@ -27,9 +27,9 @@ APPLY_TURN_S, APPLY_SLICE = 0.001, 4
 class Applier:
     """Applies committed entries to the state machine.
 
-    `apply(proposals)` returns one result per finished proposal. If it returns fewer results than it got proposals, the
-    first unfinished proposal is partly applied and must be passed again. `members_committed(index)` is called for each
-    configuration entry. `perf` is a clock in seconds, and `schedule()` asks the Raft driver to run again.
+    `apply(proposals)` returns one result per finished proposal. If there are fewer results than proposals, the first
+    unfinished proposal is partly applied and must be passed again. `members_committed(index)` is called for each
+    configuration entry. `perf` is a clock in seconds, and `schedule()` asks the Raft main loop to run again.
     """
 
     def __init__(
@@ -55,7 +55,7 @@ class Applier:
         return self._partly is None
 
     def run(self) -> None:
-        """Apply committed entries for about APPLY_TURN_S seconds, and schedule another call if entries remain."""
+        """Apply committed entries for about `APPLY_TURN_S` seconds, and schedule another call if entries remain."""
         syncobj = self._syncobj
         if self._snapshots.holds_apply:  # its end schedules another turn
             return

@@ -1,7 +1,8 @@
-"""The main loop of the Raft layer. One iteration of it is called a *turn*.
+"""The main loop of the Raft layer. One iteration of the loop is called a *turn*.
 
-A turn ticks pysyncobj, appends proposals to the log, sends messages, starts a disk sync and answers confirmed reads. A
-turn runs after each message, proposal, completed sync and connection change, and on a timer.
+A turn ticks the Raft library (pysyncobj), appends proposals to the log, sends messages and starts a disk sync. It also
+completes the consistent reads for which a majority has confirmed the leadership. A turn runs after each message,
+proposal, completed sync and connection change, and on a timer.
 """
 
 from __future__ import annotations
@@ -135,8 +136,8 @@ class Driver:
     def _has_room(self) -> bool:
         """Return whether the leader may append another batch of proposals.
 
-        It may if all entries are committed, few are unapplied, the log is not full, and no leadership transfer is in
-        progress.
+        All earlier entries must be committed, and only a few of them may be unapplied. The log must not be full, and no
+        leadership transfer may be in progress.
         """
         commit = self.syncobj.commit_index()
         return (

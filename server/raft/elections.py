@@ -1,9 +1,10 @@
 """Election rules that pysyncobj lacks: pre-vote, leader stickiness, and counting each voter only once.
 
-Let T be the shortest election timeout. A server that heard from the leader less than STICKINESS × T ago votes for no
-one, not even itself. The leader's lease lasts LEASE × T from when it *sent* a message that a majority acknowledged.
-LEASE < STICKINESS, and the clocks keep running during a suspend, so no other leader exists while a lease is valid. A
-restarted server does not know when it last heard from a leader, so it uses its start time instead.
+Let T be the shortest election timeout. For `STICKINESS` × T after hearing from the leader, a server votes for no one,
+not even itself. The leader's lease lasts `LEASE` × T, counted from when the leader *sent* a message that a majority
+acknowledged. `LEASE` is smaller than `STICKINESS`, so no other leader can be elected while a lease is valid. This holds
+even if a machine is suspended, because the clock in use keeps running. A restarted server does not know when it last
+heard from a leader, so it uses its start time instead.
 """
 
 from __future__ import annotations
@@ -27,7 +28,9 @@ RANK_S = 0.015
 
 
 def boottime_ns() -> int:
-    """Return the clock for leases: monotonic, and running while the machine is suspended."""
+    """Return the time in nanoseconds on the lease clock, which is monotonic and keeps running during a system
+    suspend.
+    """
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
 
 
@@ -190,9 +193,9 @@ class Elections:
         return not self.is_sticky()
 
     def accepts_vote(self, peer_id: str, message: Message) -> bool:
-        """Return whether to count this vote: it is for the current term, and is the first from the voter `peer_id`.
+        """Return whether to count a received vote. Only a voter's first vote in the current term is counted.
 
-        pysyncobj would count a duplicate vote twice (hazard H18).
+        pysyncobj alone would count a duplicate vote twice (hazard H18 in docs/internals/raft.md).
         """
         vote = (message["term"], peer_id)
         if message["term"] != self._syncobj.term() or peer_id not in self._voters or vote in self._votes:

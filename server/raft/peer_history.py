@@ -1,10 +1,12 @@
-"""Remembers the other servers' starts and acknowledged entries, to detect a server that has lost data.
+"""Remembers the other servers' process starts and acknowledged entries, to detect a server that has lost data.
 
-A server gives each of its starts a random ID (`server/members/incarnation.py`). On each connection it sends its latest
-start IDs and its last durable log index. If the start ID that this server saw last is missing, the peer is running on
-an older copy of its data directory, however often it has restarted since. If the peer's log ends before an entry that
-it acknowledged, it has lost entries. Start IDs are stored on disk, acknowledgements only in memory. A server that is
-removed from the cluster is forgotten.
+A server picks a random ID each time it starts (`server/members/incarnation.py`). On each connection, a peer sends its
+latest start IDs and its last durable log index. If the list lacks the ID that this server last saw from that peer, the
+peer is running on an older copy of its data directory. Further restarts of the peer do not hide this. If the peer's log
+ends before an entry that the peer acknowledged, the peer has lost entries.
+
+Start IDs are stored on disk; acknowledgements are kept only in memory. A server that is removed from the cluster is
+forgotten.
 """
 
 from __future__ import annotations
@@ -23,7 +25,9 @@ FORMAT = 1
 
 
 class PeerHistory:
-    """Each peer's last seen start and highest acknowledged log index, by the hash of the peer's key."""
+    """Remembers each peer's last seen process start and highest acknowledged log index, by the hash of the
+    peer's key.
+    """
 
     def __init__(self, disk: Disk | None) -> None:
         self._disk = disk
@@ -39,9 +43,10 @@ class PeerHistory:
             self._acknowledged[key_hash] = index
 
     def problem(self, key_hash: str, message: Message) -> str:
-        """Check a peer's report of its starts and last log index (a "lived" message) for signs of lost data.
+        """Check a peer's "lived" message, which has its recent start IDs and its last log index, for signs of lost
+        data.
 
-        Return a description of the loss. If there is none, record the peer's current start and return "".
+        Return a description of the loss. If nothing was lost, record the peer's current start ID and return "".
         """
         starts, lineage = message["starts"], message["lineage"]
         seen_starts, seen_process = self._seen.get(key_hash, (0, ""))
