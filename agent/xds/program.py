@@ -1,8 +1,8 @@
 """Find and verify the Envoy binary, and launch it.
 
-When this module is run as a program, it drops all privileges that Envoy does not need, and then execs Envoy:
+`main` drops all privileges that Envoy does not need, and then execs Envoy. It is run through a stable entry point:
 
-    python -m rostra.agent.xds.program DIRECTORY MEMORY_BYTES START_FD ENVOYS_OWN_ARGUMENTS… -lifeline-fd N
+    python -m rostra.connect_proxy.xds.program DIRECTORY MEMORY_BYTES START_FD ENVOYS_OWN_ARGUMENTS… -lifeline-fd N
 
 START_FD is a file with the fields of a `bootstrap.Start` as a JSON list; the file is overwritten with Envoy's bootstrap
 configuration. Envoy runs in DIRECTORY and uses relative socket paths, so it needs no permission on the parent
