@@ -1,8 +1,8 @@
 """Resume a watch on another server without resending the rows that the agent already has.
 
-The agent sends an *offer*: a list with a hash of the key and content (a *mark*) of each row that it holds. The server
-computes the initial result as usual, but omits the rows whose hashes were offered. Finally the server sends the list
-positions of the hashes that match no row of the result, and the agent deletes those rows.
+The agent sends an *offer*: a list with one hash for each row that it holds. Each hash, called a *mark*, covers the
+row's key and content. The server computes the initial result as usual, but omits the rows whose marks were offered.
+Finally it sends the list positions of the marks that match no row of the result, and the agent deletes those rows.
 
 The agent thus has that server's full result, even if the state or the caller's permissions have changed meanwhile.
 Servers keep no history for this, and never reveal a key that the caller may not see. An older server ignores the offer

@@ -777,7 +777,7 @@ async def authorize(request: Request, agent: Agent) -> Response:
 async def explain(request: Request, agent: Agent) -> Response:
     """Reports whether a token has a permission, and lists every rule that applies.
 
-    Better: Consul reports only the result.
+    Beyond Consul: Consul reports only the result.
     """
     accessor, resource, verb, name = map(request.query.get, ("accessor", "resource", "verb", "name"))
     asked = Permission(accessor=accessor, resource=resource, verb=verb, name=name)
@@ -787,7 +787,7 @@ async def explain(request: Request, agent: Agent) -> Response:
 async def who_can(request: Request, agent: Agent) -> Response:
     """Lists the tokens and roles that have a permission, and the rules that grant it.
 
-    Better: Consul has no equivalent.
+    Beyond Consul: Consul has no equivalent.
     """
     resource, verb, name = map(request.query.get, ("resource", "verb", "name"))
     asked = Permission(resource=resource, verb=verb, name=name)

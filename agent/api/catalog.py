@@ -258,7 +258,7 @@ _DEREGISTRATION = Table(
 async def register(request: Request, agent: Agent) -> Response:
     """Registers a node, and optionally a service and checks, directly in the catalog. No agent maintains them.
 
-    Better: it rejects invalid values that would break clients, and a node keeps its ID if the request has none.
+    Beyond Consul: it rejects invalid values that would break clients, and a node keeps its ID if the request has none.
     """
     body = read_body(request, _REGISTRATION)
     node_name, service = _node_of(body, agent), body["service"]

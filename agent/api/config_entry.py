@@ -134,7 +134,7 @@ async def read(request: Request, agent: Agent) -> Response:
 async def put(request: Request, agent: Agent) -> Response:
     """Creates or replaces a [configuration entry](config-entries.md).
 
-    Better: a rejection lists all errors with their field paths, and `X-Rostra-Warnings` reports likely mistakes.
+    Beyond Consul: a rejection lists all errors with their field paths, and `X-Rostra-Warnings` reports likely mistakes.
     """
     entry, faults = await entry_in(request, _body(request))
     _refuse(faults)
@@ -164,8 +164,8 @@ async def apply(request: Request, agent: Agent) -> Response:
     """Writes the entries in `Write` and deletes each `KIND/NAME` in `Delete`, if the entries in `CAS` have the given
     indexes.
 
-    Better: all changes are one transaction, so their order does not matter. Consul accepts entries one at a time, in
-    dependency order.
+    Beyond Consul: all changes are one transaction, so their order does not matter. Consul accepts entries one at a
+    time, in dependency order.
     """
     command = await changes_in(request)
     check_arguments(encode_value(command)[1])  # a server disconnects an agent that sends an oversized command
@@ -189,7 +189,7 @@ async def changes_in(request: Request) -> ChangeEntries:
 async def schema(request: Request, agent: Agent) -> Response:
     """Returns the JSON Schema of a kind of entry. Without a kind, it lists the kinds.
 
-    Better: Consul has no equivalent.
+    Beyond Consul: Consul has no equivalent.
     """
     kind = request.params["kind"]
     return json_response(entries.schema(kind_named(kind)) if kind else list(KINDS))
@@ -352,7 +352,7 @@ async def chain(request: Request, agent: Agent) -> Response:
     """Returns a service's compiled routers, splitters and resolvers. A POST body may override the protocol, the connect
     timeout and the mesh gateway mode.
 
-    Better: `?explain` names the configuration entry that produced each node of the chain.
+    Beyond Consul: `?explain` names the configuration entry that produced each node of the chain.
     """
     service = request.require("service", "Bad request: Missing chain name")
     overrides = _read(request, _OVERRIDES, _body(request)) if request.method == "POST" else {}

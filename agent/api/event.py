@@ -47,7 +47,7 @@ async def every(request: Request, agent: Agent) -> Response:
 
     As in Consul, `X-Consul-Index` is computed from the newest event's ID, so it may also decrease.
 
-    Better: it includes events from before the agent started.
+    Beyond Consul: it includes events from before the agent started.
     """
     name, node = request.query.get("name"), agent.node_name
     services = tuple(sorted((service_id, service.row.tags) for service_id, service in agent.local.services.items()))

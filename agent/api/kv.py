@@ -34,7 +34,7 @@ _UUID_LENGTH = 36
 async def read(request: Request, agent: Agent) -> Response:
     """Reads a key. `?recurse` returns all keys with that prefix, `?keys` only their names, and `?raw` only the value.
 
-    Better: a blocking query on a key is woken only by changes to that key.
+    Beyond Consul: a blocking query on a key is woken only by changes to that key.
     """
     prefix, query = request.params["key"], request.query
     if query.has("keys"):
@@ -56,8 +56,8 @@ async def read(request: Request, agent: Agent) -> Response:
 async def put(request: Request, agent: Agent) -> Response:
     """Writes the body as the key's value. Returns false if `?cas`, `?acquire` or `?release` prevented the write.
 
-    Better: `LockIndex` never decreases, even if the key is written without the lock, so it can serve as a fencing
-    token.
+    Beyond Consul: `LockIndex` never decreases, even if the key is written without the lock, so it can serve as a
+    fencing token.
     """
     key = request.require("key", "Missing key name")
     query = request.query

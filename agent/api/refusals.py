@@ -20,7 +20,7 @@ async def refused_registrations(request: Request, agent: Agent) -> Response:
     instances per node, and at most 256 in total from other nodes. An instance is shown only to callers with
     `service:read` and `node:read` on it.
 
-    Better: Consul shows the reason only in the log of the instance's agent.
+    Beyond Consul: Consul shows the reason only in the log of the instance's agent.
     """
     service, node = request.query.get("name"), agent.node_name
     own = refused_rows(agent.sync) if agent.sync is not None and request.can.node_read(node) else []

@@ -33,7 +33,7 @@ T = TypeVar("T")
 async def save(request: Request, agent: Agent) -> Response:
     """Returns the state as an archive that ends with a checksum, so that the client can verify it.
 
-    Better: the private keys in it are encrypted.
+    Beyond Consul: the private keys in it are encrypted.
     """
     mode = "stale" if request.query.has("stale") else "default"
     state = agent.servers.download(SNAPSHOT_SAVE, {"mode": mode}, caller=request.caller)
@@ -61,7 +61,7 @@ async def restore(request: Request, agent: Agent) -> Response:
     """Replaces the cluster state with the state in the archive, on all servers at the same Raft index. The parts of the
     current state named in `?keep` are preserved.
 
-    Better: a corrupted archive is detected before anything is replaced, and no index decreases.
+    Beyond Consul: a corrupted archive is detected before anything is replaced, and no index decreases.
     """
     assert request.pieces is not None
     if request.query.has("stale"):

@@ -62,7 +62,7 @@ async def transaction(request: Request, agent: Agent) -> Response:
 
     Each operation needs the permission of its own route; see [acl.md](acl.md#transactions).
 
-    Better: a write is one entry in the Raft log, and each refused operation has its own reason.
+    Beyond Consul: a write is one entry in the Raft log, and each refused operation has its own reason.
     """
     operations = _operations(request, agent.config.kv_max_value_bytes)
     parts: dict[int, object] = {}  # by the position of the operation

@@ -383,8 +383,8 @@ class _LimitedConnection(asyncio.Protocol):
     def _queue(self) -> None:
         """Pause reading until the scheduler gives this connection its next time slice.
 
-        Connections of the agent's own Envoys, and connections with an authorized stream, are served before untrusted
-        clients. They cannot starve the others, because each connection is limited to `BYTES_PER_S` bytes per second.
+        The agent's own Envoys, and connections with an authorized stream, have priority over untrusted clients.
+        Priority cannot starve other connections, because each is limited to `BYTES_PER_S` bytes per second.
         """
         if not self.transport.is_closing():
             self._is_queued = True

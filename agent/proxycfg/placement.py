@@ -82,8 +82,8 @@ Placement = dict[str, Step]
 def key_of(proxy: Json, listener: Json) -> str:
     """Return the key that identifies a listener in a `Placement`.
 
-    If `listener` is `proxy` itself, the key is PUBLIC. Otherwise `listener` is an upstream, and the key is its local
-    address or socket path, or "" if it has neither.
+    For the public listener, pass `proxy` as both arguments; its key is PUBLIC. An upstream's key is its local address
+    or socket path, or "" if it has neither.
     """
     if listener is proxy:
         return PUBLIC

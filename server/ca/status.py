@@ -118,9 +118,10 @@ def _root(ca: Authority, root: RootRow) -> dict[str, str]:
 
 
 def _bundles(ca: Authority, nodes: Nodes) -> list[dict[str, object]]:
-    """Group the nodes by the set of roots that all proxies and other certificate holders on the node trust.
+    """Group the nodes by the roots that they trust.
 
-    While there is only one root, nodes send no reports and are assumed to trust it.
+    A node trusts a root only if all its proxies and other certificate holders do. While there is only one root, nodes
+    send no reports and are assumed to trust it.
     """
     holding: dict[tuple[str, ...], list[str]] = {}
     for member in nodes.members:

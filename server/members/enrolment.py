@@ -100,8 +100,8 @@ class Enrolment:
     async def enrol(self, peer: Peer, *, gone: str = "") -> None:
         """Bind a new node name to the peer's key, or check an existing binding. Raises Conflict or NoLeader.
 
-        `gone` is the key hash of the name's previous holder, if `displace_holder` has just marked that node as failed.
-        That node is not probed again.
+        Before a name passes to another key, its current holder is normally probed, to make sure that it is down. Pass
+        the holder's key hash as `gone` to skip that probe, if `displace_holder` has just found it down.
         """
         s, about = self._settings, self._about(peer)
         if peer.local:

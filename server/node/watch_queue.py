@@ -1,9 +1,8 @@
-"""Throttles the sending of watches' initial results and of large reads, so that both wait when the server is
-overloaded.
+"""Throttles large responses: the initial result of a watch, and large reads. They wait if the server is overloaded.
 
-Encoding and sending these responses gets a fixed time budget in each event loop iteration. They therefore never delay
-pings, writes, or updates to existing watches. Within the budget the oldest request goes first, and short responses have
-their own queue.
+Encoding and sending them gets a fixed time budget in each event loop iteration, so they never delay pings, writes, or
+updates to existing watches. The oldest request goes first. Short results have a separate queue, so that they do not
+wait behind long ones.
 
 Two caches avoid repeated work. A row is encoded once for all agents that request it at about the same time. An agent
 that resumes a watch sends fingerprints of the rows it already has (an `Offer`), and identical offers are compared with

@@ -47,7 +47,7 @@ class SnapshotFound:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Found:
-    """What was read from one server's data directory: its identity, log, snapshot and member list.
+    """The contents of one server's data directory: its identity, log, snapshot and member list.
 
     `problems` lists the reasons why a server would not start on this directory, or would lack data.
     """

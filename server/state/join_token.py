@@ -102,10 +102,11 @@ class UseJoinToken(ServerCommand):
 
 
 def in_use(tables: Tables, token_id: str, key_hash: str, now_ms: int) -> JoinTokenRow | None:
-    """Return a join token's row without the abandoned joins of the node key `key_hash`, or None for an unknown token.
+    """Return a copy of a join token's row, or None if the token is unknown.
 
-    A join is abandoned if the node has not become a member under its requested name within `GETTING_MS` milliseconds.
-    Such a join does not count against the token's limit of uses.
+    The row records each use of the token. The copy omits abandoned uses by the node key `key_hash`, so that they do not
+    count against the token's limit. A use is abandoned if the node has not become a member under its requested name
+    within `GETTING_MS` milliseconds.
     """
     row: JoinTokenRow | None = tables.join_tokens.get(token_id)
     if row is None:

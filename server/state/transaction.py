@@ -32,7 +32,7 @@ PART_ROWS = 256
 
 
 class Leader(Protocol):
-    """What a command's `before_log(leader)` hook may ask of the leader, such as the time or a secret's hash.
+    """The leader's services for a command's `before_log(leader)` hook, such as the time or a secret's hash.
 
     The leader calls `before_log` before it appends a command to the Raft log. The hook returns the command to append:
     the same one, or a copy with the leader's decisions filled in. A transaction calls the hook of each of its

@@ -1,7 +1,7 @@
 """The tables of docs/reference/api.md, from the routes: `make docs` writes them, and a test compares them.
 
 A route has its declaration (`Route` and `parameters` in agent/http) and the docstring of its handler: what it does, and
-behind `Better: ` what Consul lacks. Meanings of parameters stand in parameters.py. Rights are followed from the code.
+after `Beyond Consul: ` what Consul lacks. parameters.py describes the parameters. Permissions are traced in the code.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _TOLD_APART = EVERYWHERE | MODES | BLOCKING | {"cached", "hash", "ns"}
 def told(of: Callable[..., Any]) -> tuple[str, str]:
     """Return a handler's description and its advantage over Consul, from its docstring."""
     function = of.func if isinstance(of, partial) else of
-    text, _, better = " ".join((inspect.getdoc(function) or "").split()).partition("Better: ")
+    text, _, better = " ".join((inspect.getdoc(function) or "").split()).partition("Beyond Consul: ")
     return text.strip(), better[:1].upper() + better[1:]
 
 

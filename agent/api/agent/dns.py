@@ -53,7 +53,7 @@ _MEANINGS = {
 async def explain(request: Request, agent: Agent) -> Response:
     """Returns the agent's DNS response for a name, and why each instance is included or excluded.
 
-    Better: Consul has no equivalent.
+    Beyond Consul: Consul has no equivalent.
     """
     text = request.require("name", "Missing name").lower().rstrip(".")
     return json_response(await _explained(agent, text, request.query.get("type") or "A", request.token))

@@ -31,7 +31,7 @@ _FIELDS = Fields(Name=Kind.TEXT, Addr=Kind.TEXT, Tags=ByName(Kind.TEXT), **dict.
 async def members(request: Request, agent: Agent) -> Response:
     """Lists the nodes of the cluster, including failed ones.
 
-    Better: if there is no leader, the response gives the age of the list.
+    Beyond Consul: if there is no leader, the response gives the age of the list.
     """
     segment, is_meant = request.query.get("segment"), compile_filter(request, _FIELDS)
     if segment and request.query.get("wan"):
@@ -135,7 +135,7 @@ async def leave(request: Request, agent: Agent) -> Response:
 async def force_leave(request: Request, agent: Agent) -> Response:
     """Marks a failed node as left. `?prune` also removes it from the member list.
 
-    Better: a live node cannot be forced to leave.
+    Beyond Consul: a live node cannot be forced to leave.
     """
     name = request.params["node"]
     try:

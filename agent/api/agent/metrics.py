@@ -31,7 +31,7 @@ async def metrics(request: Request, agent: Agent) -> Response:
 async def proxies(request: Request, agent: Agent) -> Response:
     """Returns the metrics of all proxies on this host in Prometheus format, with Envoy's metric names.
 
-    Better: Consul needs an unauthenticated port for each proxy.
+    Beyond Consul: Consul needs an unauthenticated port for each proxy.
     """
     text = await text_of(agent.envoys, agent.local.services) if agent.envoys else b""
     return Response(200, text, {"Content-Type": CONTENT_TYPE})

@@ -23,7 +23,7 @@ log = get("monitor")
 async def monitor(request: Request, agent: Agent) -> Response:
     """Streams the process log until the client disconnects.
 
-    Better: it includes the log of the server on this host.
+    Beyond Consul: it includes the log of the server on this host.
     """
     level = request.query.get("loglevel") or "info"
     try:

@@ -64,7 +64,7 @@ _HEALTH_STATUS = {PASSING: 200, WARNING: 429, CRITICAL: 503, MAINTENANCE: 503}
 async def register_service(request: Request, agent: Agent) -> Response:
     """Registers a service with this agent, which runs its checks. The body is a service definition.
 
-    Better: it responds once the service is in the catalog. If that sync fails, `X-Rostra-Synced` is `false` and
+    Beyond Consul: it responds once the service is in the catalog. If that sync fails, `X-Rostra-Synced` is `false` and
     `X-Rostra-Sync-Error` gives the reason. With `?create-token`, `X-Rostra-Token` has `created` or `kept`, and the
     token's AccessorID. `X-Rostra-Node` has the node's name, if the caller has `node:read`.
     """
@@ -94,7 +94,7 @@ async def register_service(request: Request, agent: Agent) -> Response:
 async def preview_service(request: Request, agent: Agent) -> Response:
     """Reports what this registration would change, or why it would be refused. It changes nothing.
 
-    Better: Consul has no equivalent.
+    Beyond Consul: Consul has no equivalent.
     """
     definition, replace = _service_in(request, agent), request.query.flag("replace-existing-checks")
     preview = partial(agent.local.preview_service, definition, replace_existing_checks=replace, can=request.can)

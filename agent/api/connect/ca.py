@@ -25,7 +25,7 @@ async def status(request: Request, agent: Agent) -> Response:
     """Reports the CA roots, which nodes have received each root, which nodes a rotation is waiting for, and which
     certificates expire soon.
 
-    Better: Consul does not track which nodes have a root.
+    Beyond Consul: Consul does not track which nodes have a root.
     """
     return json_response(await agent.servers.call(CA_STATUS, {}, caller=request.caller))
 
@@ -47,7 +47,7 @@ async def configure(request: Request, agent: Agent) -> Response:
     """Configures the mesh CA. Changing the provider or key type starts a root rotation, and the change takes effect
     when the new root starts signing certificates.
 
-    Better: the new root is tested first, and is used only when all proxies trust it.
+    Beyond Consul: the new root is tested first, and is used only when all proxies trust it.
     """
     return await _change(request, agent, CA_CONFIGURE, {"config": request.json_object()})
 

@@ -25,7 +25,7 @@ _Hosts = Iterable[tuple[str, Host | None]]
 async def read(request: Request, agent: Agent) -> Response:
     """Lists the open connections of the built-in proxies on all hosts, or on one `host`.
 
-    Better: Consul has no equivalent.
+    Beyond Consul: Consul has no equivalent.
     """
     return await _ask(request, agent, request.can.service_read, ends=False)
 

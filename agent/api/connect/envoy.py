@@ -27,7 +27,7 @@ _LEVELS = ("info", "warning", "error", "critical", "off", "debug", "trace")
 async def proxies(request: Request, agent: Agent) -> Response:
     """Lists this host's sidecars and gateways, the process that serves each, and any configuration that Envoy rejected.
 
-    Better: Consul has no equivalent.
+    Beyond Consul: Consul has no equivalent.
     """
     rows = [one.row for _, one in sorted(agent.local.services.items()) if one.row.kind in PROXIES]
     shown = [status_of(agent.envoys, row) for row in rows if request.can.service_read(service_of(row))]
@@ -68,7 +68,7 @@ async def traffic(request: Request, agent: Agent) -> Response:
 
     `Counts` excludes denied requests. `Callers` has the denials and the causes of failures, by calling service.
 
-    Better: Consul has no such metrics.
+    Beyond Consul: Consul has no such metrics.
     """
     service = request.require("service", "Missing service name")
     totals, callers = list[Json](), list[Json]()

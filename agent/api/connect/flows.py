@@ -54,7 +54,7 @@ async def read(request: Request, agent: Agent) -> Response:
     """Lists the calls between services, grouped by the fields named in `by`. `service` matches the source or the
     destination. See [observability.md](../guides/observability.md#flows).
 
-    Better: Consul gets traffic metrics only from Prometheus, and does not show denials.
+    Beyond Consul: Consul gets traffic metrics only from Prometheus, and does not show denials.
     """
     query = request.query
     by = tuple(dict.fromkeys(query.get("by", "source,destination").split(",")))
@@ -69,7 +69,7 @@ async def read(request: Request, agent: Agent) -> Response:
 async def simulate(request: Request, agent: Agent) -> Response:
     """Lists the flows whose decision would change if this body were sent to `/v1/config/apply`. Writes nothing.
 
-    Better: Consul has no equivalent.
+    Beyond Consul: Consul has no equivalent.
     """
     question, command = FlowQuery.read((_since_s(request, "14d"), replay.BY)), await changes_in(request)
     kinds = INTENTIONS, "service-defaults", GLOBAL[0]

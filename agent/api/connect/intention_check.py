@@ -25,7 +25,7 @@ async def explain(request: Request, agent: Agent) -> Response:
 
     The body may be a draft service-intentions entry, which is used instead of the stored one.
 
-    Better: Consul reports only the result.
+    Beyond Consul: Consul reports only the result.
     """
     asked = [request.query.get(name) for name in ("source", "destination", "method", "path")]
     source, destination, method, path = asked

@@ -151,7 +151,7 @@ async def list_intentions(request: Request, agent: Agent) -> Response:
 async def create(request: Request, agent: Agent) -> Response:
     """Creates an intention, which allows or denies connections from one service to another.
 
-    Better: a deny also closes open connections.
+    Beyond Consul: a deny also closes open connections.
     """
     try:
         given, named = await _parse(request)

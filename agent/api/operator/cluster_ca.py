@@ -13,7 +13,8 @@ from rostra.wire.methods.ca import CLUSTER_CA_ROTATE, CLUSTER_CA_STATUS, CLUSTER
 async def status(request: Request, agent: Agent) -> Response:
     """Reports which CA issues the nodes' certificates, and which nodes a rotation is waiting for.
 
-    Better: Consul's agents get their certificates from files or from the mesh CA, and Consul does not track them.
+    Beyond Consul: Consul's agents get their certificates from files or from the mesh CA, and Consul does not track
+    them.
     """
     found = await agent.servers.call(CLUSTER_CA_STATUS, {}, caller=request.caller)
     return json_response(

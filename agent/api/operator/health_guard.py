@@ -27,7 +27,7 @@ async def status(request: Request, agent: Agent) -> Response:
     """Returns the health guard's `Percent`, `AtLeast` and `Window`, and the failing instances that it still reports as
     passing.
 
-    Better: in Consul, one wrong check can remove all instances of a service at once.
+    Beyond Consul: in Consul, one wrong check can remove all instances of a service at once.
     """
     rows = (await agent.results.fetch(GuardState(), token=request.token)).rows
     settings = read_row(GuardRow, rows[SETTINGS_KEY])

@@ -78,7 +78,7 @@ async def peers(request: Request, agent: Agent) -> Response:
 async def raft_configuration(request: Request, agent: Agent) -> Response:
     """Lists the servers. With `?stale`, it returns the queried server's list, even if there is no leader.
 
-    Better: it shows which servers vote and, if the leader responds, which are waiting to be admitted.
+    Beyond Consul: it shows which servers vote and, if the leader responds, which are waiting to be admitted.
     """
     stale = read_options(request, agent).mode == "stale"
     if not stale:
@@ -118,7 +118,7 @@ async def raft_configuration(request: Request, agent: Agent) -> Response:
 async def remove_peer(request: Request, agent: Agent) -> Response:
     """Removes a server from the cluster, by its ID or address.
 
-    Better: the response says whether the server was removed, even if the leader changes meanwhile.
+    Beyond Consul: the response says whether the server was removed, even if the leader changes meanwhile.
     """
     given = {name: value for name in ("id", "address") if (value := request.query.get(name))}
     if not given:
@@ -151,7 +151,8 @@ async def remove_peer(request: Request, agent: Agent) -> Response:
 async def add_peer(request: Request, agent: Agent) -> Response:
     """Admits a server that is waiting to join.
 
-    Better: Consul admits every server that joins. Rostra asks for approval, because a server receives all secrets.
+    Beyond Consul: Consul admits every server that joins. Rostra asks for approval, because a server receives all
+    secrets.
     """
     args = _one_of(request, "name", "id", what="the waiting server to admit")
     ((name, value),) = args.items()
@@ -393,7 +394,7 @@ def _cas(request: Request) -> int | None:
 async def features(request: Request, agent: Agent) -> Response:
     """Lists the features added since the first release, and the servers that must be upgraded to enable each.
 
-    Better: Consul has no such list. Prefer `/v1/rostra/features`, because a future Consul may use
+    Beyond Consul: Consul has no such list. Prefer `/v1/rostra/features`, because a future Consul may use
     `/v1/operator/features` for something else.
     """
     read_options(request, agent)

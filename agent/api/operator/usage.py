@@ -18,7 +18,7 @@ _KINDS = (_NATIVE, "connect-proxy", "ingress-gateway", "mesh-gateway", "terminat
 
 
 async def usage(request: Request, agent: Agent) -> Response:
-    """Counts the nodes, services and instances. Better: Consul has this endpoint only since 1.14."""
+    """Counts the nodes, services and instances. Beyond Consul: Consul has this endpoint only since 1.14."""
     found = await read_lists(request, agent, Nodes(), Services())
     nodes, services = (entry.rows for entry in found.entries)
     names: set[str] = set()
