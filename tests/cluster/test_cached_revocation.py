@@ -144,7 +144,7 @@ async def test_cached_reads_go_on_without_a_leader_and_are_checked_again_afterwa
 async def test_a_watch_gets_no_change_that_is_newer_than_the_revocation(world, monkeypatch):
     await world.new_token()
     watches, go_on = world.core.node.watches, asyncio.Event()
-    monkeypatch.setattr(watches, "_ask_again", go_on.wait)  # there are many other subscribers to check first
+    monkeypatch.setattr(watches, "_recheck_permissions", go_on.wait)  # as if many other subscribers came first
     source = CatalogSource(world.api.agent.results, token=world.secret)
     assert await source.ready(30)
     names = source._names
