@@ -151,10 +151,13 @@ async def test_kept_work_ends_with_its_owner_even_where_it_takes_no_notice():
     assert task.done()
 
 
-async def test_an_owner_that_ends_the_process_hears_of_kept_work_that_returns():
+async def test_owner_is_notified_when_a_supervised_task_returns():
+    async def return_at_once():
+        pass
+
     told = asyncio.get_running_loop().create_future()
     async with Tasks("owner", lambda name, error: told.set_result((name, str(error)))) as tasks:
-        tasks.supervise("duties", lambda: asyncio.sleep(0))
+        tasks.supervise("duties", return_at_once)
         assert await asyncio.wait_for(told, 60) == ("duties", "duties exited unexpectedly")
 
 
