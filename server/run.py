@@ -44,6 +44,7 @@ from rostra.server.ca.node_certificates import NodeCertificates, bound_member
 from rostra.server.ca.own_certificate import OwnCertificate
 from rostra.server.ca.seal_keys import SealKeys
 from rostra.server.ca.vault_tokens import keep_tokens
+from rostra.server.federation.parts import Federation
 from rostra.server.leader.duties import LeaderDuties
 from rostra.server.leader.health_guard import keep_guard
 from rostra.server.leader.node_health import NodeHealth
@@ -260,8 +261,20 @@ class Server:
         self._certificates = NodeCertificates(node)
         self._own_certificate = OwnCertificate(self._identity, node, self._certificates, s.node_name)
         of_acls = {**acls.table, **logins.table, **self._token_secrets.table} if s.acl_enabled else {}
+        self._federation = self._make_federation(authorizers)
         self._endpoint = self._make_endpoint({**cluster_ca.table, **self._probing.table, **of_acls})
         node.subscribe(self._on_effects)
+
+    def _make_federation(self, authorizers: TokenAuthorizers) -> Federation:
+        return Federation(
+            self.node,
+            self.settings,
+            identity=self._identity,
+            peers=self._peers,
+            authorizers=authorizers,
+            spawn=self._spawn,
+            directory=None if self.settings.dev else self._directory,
+        )
 
     def _make_endpoint(self, more_handlers: dict[str, MethodHandler]) -> Endpoint:
         node, s = self.node, self.settings
@@ -301,6 +314,7 @@ class Server:
                 **Streams(node, self._seal_keys, () if s.secrets_are_local else parse_secrets(s.secrets)).table,
                 **Flows(node, self._peers.clients, self._agents.is_heard).table,
                 **Connections(node, self._peers.clients, self._agents.is_heard).table,
+                **self._federation.table,
                 **more_handlers,
             },
             about=self._about,
@@ -500,6 +514,8 @@ class Server:
         self._tasks.supervise("leader duties", self._leader.run)
         self._tasks.supervise("autopilot", self._autopilot.run)
         self._tasks.supervise("garbage collection", tuning.collect_when_memory_doubles)
+        for name, task in self._federation.tasks.items():
+            self._tasks.supervise(name, task)
         rediscovery = self._rediscovery = Rediscovery(
             self.node,
             raft,

@@ -25,7 +25,8 @@ from typing import Any
 #:    Transactions with `get-or-empty` or up to 128 operations. A token's name, and an auth method's format for it.
 #:    Checks that follow a session. A prepared query's `Failover.Targets`. `Defaults` and `TLS` of an api-gateway, and
 #:    `Limits` and `TLS` of a tcp-route's service. The recovery key, and recovery data in saved snapshots.
-LEVEL = 4
+#: 5: links to other datacenters, and following a primary.
+LEVEL = 5
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2
 

@@ -21,9 +21,11 @@ from rostra.server.state.health_guard import GuardResource
 from rostra.server.state.intention import IntentionResource
 from rostra.server.state.join_token import JoinTokenResource
 from rostra.server.state.kv import KVResource
+from rostra.server.state.link import LinkResource
 from rostra.server.state.lock import LockResource
 from rostra.server.state.operator import OperatorResource
 from rostra.server.state.prepared_query import QueryResource
+from rostra.server.state.primary import PrimaryResource
 from rostra.server.state.recovery_key import RecoveryKeyResource
 from rostra.server.state.restore import ReplacementResource
 from rostra.server.state.revoked import RevokedResource
@@ -56,5 +58,7 @@ class Tables(
     AuthorityResource,
     GuardResource,
     RecoveryKeyResource,
+    LinkResource,
+    PrimaryResource,
 ):
     """All replicated tables and their derived data."""

@@ -1,0 +1,163 @@
+"""Links to other datacenters: what this site knows about each of them, and what it allows them.
+
+The rows are in the Raft log, so a restart forgets no site. Only servers write them: see `server/federation/`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import ClassVar, NamedTuple
+
+from rostra.server.state.resource import Resource, Table
+from rostra.server.state.transaction import PublicQuery, ServerCommand, Tx, UnfilteredQuery, View
+from rostra.wire.codec import decode_row
+from rostra.wire.errors import BadRequest, Conflict
+
+WATCH_KEY = "table:links"
+LINKS_MAX = 64
+
+#: A link token was created here, and has not been used yet.
+PENDING = "pending"
+#: The other site has asked for a link, and an operator of this site has not accepted it yet.
+WAITING = "waiting"
+#: This site has accepted the link, but has never been connected.
+ESTABLISHING = "establishing"
+ACTIVE = "active"
+#: The link was active, and now no server of this site has a connection.
+FAILING = "failing"
+#: Both sites claim to be the primary. They are connected, but refuse each other's requests.
+CONFLICT = "conflict"
+#: The other site has removed the link.
+TERMINATED = "terminated"
+STATES = (PENDING, WAITING, ESTABLISHING, ACTIVE, FAILING, CONFLICT, TERMINATED)
+#: The states in which this site accepts connections from the other site.
+ACCEPTED = (ESTABLISHING, ACTIVE, FAILING, CONFLICT)
+
+#: The other site may forward requests, which this site authorizes by their ACL tokens.
+REQUESTS = "requests"
+#: The other site may follow this one, and so read its policies, roles, token hashes and configuration entries.
+REPLICATION = "replication"
+GRANTS = (REQUESTS, REPLICATION)
+
+#: A server of the other site: (node name, host, RPC port, version).
+LinkServer = tuple[str, str, int, str]
+
+
+class LinkRow(NamedTuple):
+    """One link, as this site sees it. It holds no secret."""
+
+    name: str  # the other site's datacenter
+    state: str = ESTABLISHING
+    cluster_id: str = ""  # "" while the link is pending
+    grants: tuple[str, ...] = GRANTS  # what the other site may do here
+    ca_pems: tuple[str, ...] = ()  # the CAs that the other site's servers must have a certificate of
+    servers: tuple[LinkServer, ...] = ()
+    level: int = 0  # the other cluster's feature level
+    primary: str = ""  # the other site's `PrimaryRow`, as it last announced it
+    federation_id: str = ""
+    epoch: int = 0
+    reason: str = ""  # why the link is not active
+    since_ms: int = 0  # when `state` last changed
+    rtt_us: int = 0  # the round trip time, updated only when it changes considerably; 0: not measured yet
+    create_index: int = 0
+    modify_index: int = 0
+
+    @property
+    def is_datacenter(self) -> bool:
+        """True if clients can name the other site with `?dc=`, even if it is unreachable now."""
+        return self.state in ACCEPTED and REQUESTS in self.grants
+
+
+@dataclass(frozen=True, slots=True)
+class SetLink(ServerCommand):
+    """Create the link `name`, or change some fields of it. `link` has fields of `LinkRow`.
+
+    With `exists`, a link that has been removed meanwhile is not created again.
+    """
+
+    kind: ClassVar[str] = "link.set"
+    since: ClassVar[int] = 5
+    maps: ClassVar[dict[str, type]] = {"link": LinkRow}
+    name: str
+    link: Mapping[str, object]
+    exists: bool = False
+
+    def apply(self, tx: Tx) -> bool:
+        """Return False if the link had to exist and does not. Raises Conflict for a duplicate name or cluster."""
+        old = tx.tables.links.get(self.name)
+        if old is None and self.exists:
+            return False
+        given = decode_row(LinkRow, self.link, "link", name=self.name)
+        row = given if old is None else old._replace(**{field: getattr(given, field) for field in self.link})
+        put_link(tx, row)
+        return True
+
+
+@dataclass(frozen=True, slots=True)
+class DeleteLink(ServerCommand):
+    """Remove a link."""
+
+    kind: ClassVar[str] = "link.delete"
+    since: ClassVar[int] = 5
+    name: str
+
+    def apply(self, tx: Tx) -> bool:
+        """Return True if the link existed."""
+        if tx.delete(tx.tables.links, self.name) is None:
+            return False
+        _changed(tx, self.name)
+        return True
+
+
+def put_link(tx: Tx, row: LinkRow) -> None:
+    """Validate and store a link, and set its indexes and `since_ms`. Raises BadRequest or Conflict."""
+    tables = tx.tables
+    old = tables.links.get(row.name)
+    if row.state not in STATES or not set(row.grants) <= set(GRANTS):
+        raise BadRequest(f"a link has one of the states {', '.join(STATES)}, and grants among {', '.join(GRANTS)}")
+    if row.name == tables.cluster.rows[""].datacenter:
+        raise Conflict(f"{row.name} is the name of this datacenter; linked datacenters need different names")
+    if old is None and len(tables.links.rows) >= LINKS_MAX:
+        raise Conflict(f"this datacenter already has {LINKS_MAX} links, which is the limit")
+    if old is not None and old.cluster_id not in ("", row.cluster_id):
+        raise Conflict(
+            f"another cluster is already linked as {row.name}; if it is gone, run `rostra link remove {row.name}` first"
+        )
+    if row == old:
+        return
+    row = row._replace(
+        since_ms=old.since_ms if old is not None and old.state == row.state else tx.at_ms,
+        create_index=old.create_index if old is not None else tx.index,
+        modify_index=tx.index,
+    )
+    tx.put(tables.links, row.name, row)
+    _changed(tx, row.name)
+
+
+def _changed(tx: Tx, name: str) -> None:
+    tx.invalidate(WATCH_KEY, name)
+    tx.effect("link-changed", name)
+
+
+@dataclass(frozen=True, slots=True)
+class Links(PublicQuery, UnfilteredQuery):
+    """Query {name: LinkRow} of all links.
+
+    It needs no permission, because every agent needs the names to route requests, and Consul lists datacenters and
+    their servers to anyone. HTTP routes that show more than that check `operator:read`.
+    """
+
+    kind: ClassVar[str] = "link.list"
+
+    def keys(self, view: View) -> list[str]:
+        view.reads(WATCH_KEY)
+        return list(view.tables.links.order or ())
+
+    def row(self, view: View, key: str) -> LinkRow | None:
+        return view.tables.links.get(key)
+
+
+class LinkResource(Resource, commands=(SetLink, DeleteLink), queries=(Links,)):
+    def declare(self) -> None:
+        self.links: Table[str, LinkRow] = Table("links", LinkRow, key=lambda row: row.name, ordered=True, stays=True)

@@ -1,0 +1,69 @@
+"""The primary datacenter of this site: the one that owns its policies, roles, global tokens, entries and intentions."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar, NamedTuple
+
+from rostra.server.state.resource import Resource, Table
+from rostra.server.state.transaction import PublicQuery, ServerCommand, Tables, Tx, UnfilteredQuery, View
+
+WATCH_KEY = "table:primary"
+
+
+class PrimaryRow(NamedTuple):
+    """The primary that this site recognizes, which may be the site itself. A site without this row is independent.
+
+    `federation_id` names the replicated data: it is the cluster ID of the first primary, and outlives promotions. Each
+    promotion raises `epoch`. A follower has "" and 0 until it first reaches its primary.
+    """
+
+    datacenter: str
+    federation_id: str = ""
+    epoch: int = 0
+
+
+def followed(tables: Tables) -> str:
+    """Return the datacenter that this site follows, or "" if it is a primary or independent."""
+    row = tables.primary.get("")
+    return row.datacenter if row is not None and row.datacenter != tables.cluster.rows[""].datacenter else ""
+
+
+@dataclass(frozen=True, slots=True)
+class SetPrimary(ServerCommand):
+    """Record the primary that this site recognizes."""
+
+    kind: ClassVar[str] = "primary.set"
+    since: ClassVar[int] = 5
+    datacenter: str
+    federation_id: str = ""
+    epoch: int = 0
+
+    def apply(self, tx: Tx) -> None:
+        put_primary(tx, PrimaryRow(self.datacenter, self.federation_id, self.epoch))
+
+
+def put_primary(tx: Tx, row: PrimaryRow) -> None:
+    if row != tx.tables.primary.get(""):
+        tx.put(tx.tables.primary, "", row)
+        tx.invalidate(WATCH_KEY, "")
+        tx.effect("primary-changed")
+
+
+@dataclass(frozen=True, slots=True)
+class Primary(PublicQuery, UnfilteredQuery):
+    """Query {"": PrimaryRow}, which is empty at an independent site."""
+
+    kind: ClassVar[str] = "primary.get"
+
+    def keys(self, view: View) -> list[str]:
+        view.reads(WATCH_KEY)
+        return [""]
+
+    def row(self, view: View, key: str) -> PrimaryRow | None:
+        return view.tables.primary.get(key)
+
+
+class PrimaryResource(Resource, commands=(SetPrimary,), queries=(Primary,)):
+    def declare(self) -> None:
+        self.primary: Table[str, PrimaryRow] = Table("primary", PrimaryRow, key=lambda _: "", stays=True)  # one row
