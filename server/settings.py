@@ -20,6 +20,8 @@ class ServerSettings:
     bind: str
     advertise: str
     datacenter: str = "dc1"
+    primary_datacenter: str = ""  # as configured; the replicated `PrimaryRow` takes precedence
+    advertise_wan: str = ""  # the address for other datacenters; "" is `advertise`
     rpc_port: int = 8300
     serf_port: int = 8301
     bootstrap_expect: int = 0
@@ -38,6 +40,7 @@ class ServerSettings:
     acl_lists_keys: bool = False
     acl_seals_secrets: bool = False  # `acl.token_secrets` is "sealed"
     acl_management: str = ""  # the secret of the management token, which is created if there is none
+    acl_replication_token: str = ""  # `acl.tokens.replication` at the start; only the primary may see it
     ca_config: str = ""  # of the mesh's first root, as JSON; it may hold a key or a token
     token_dirs: tuple[str, ...] = ()  # if any, the only directories from which credentials for Vault are read
     trust_domain: str = ""  # of that root; "" derives it from the cluster's ID

@@ -45,6 +45,8 @@ def server_settings(config: Config) -> dict[str, object]:
         "bind": config.bind_addr,
         "advertise": advertise,
         "datacenter": config.datacenter,
+        "primary_datacenter": config.primary_datacenter,
+        "advertise_wan": config.advertise_wan,
         "rpc_port": config.server_port,
         "serf_port": config.join_port,
         "bootstrap_expect": 1 if config.dev or config.bootstrap else config.bootstrap_expect,
@@ -62,6 +64,7 @@ def server_settings(config: Config) -> dict[str, object]:
         "acl_lists_keys": config.acl_lists_keys,
         "acl_seals_secrets": config.acl_token_secrets == "sealed",  # noqa: S105
         "acl_management": config.token_management.reveal(),
+        "acl_replication_token": config.token_replication.reveal(),
         "ca_config": config.ca_config.reveal(),
         "token_dirs": [one.strip() for one in config.token_dirs.split(",") if one.strip()],
         "trust_domain": config.trust_domain,

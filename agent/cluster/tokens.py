@@ -8,8 +8,7 @@ in `acl-tokens.json` in the data directory, as in Consul. `Tokens` has these att
 - `files`: for services that are defined in configuration files.
 - `dns`: for DNS queries. It falls back to `default`, and then to the agent token received when the node joined.
 - `recovery`: grants access to this agent's own endpoints while no server responds (`authorizers.py`).
-
-The replication token is stored but unused.
+- `replication`: shown to the primary datacenter when this server asks it for a link.
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ class Tokens:
         self._giving = asyncio.Lock()
         #: Called whenever a token may have changed.
         self.on_change: list[Callable[[], None]] = []
-        self.default = self.agent = self.files = self.dns = self.recovery = ""
+        self.default = self.agent = self.files = self.dns = self.recovery = self.replication = ""
         self._changed()
 
     def follow(self, config: Config) -> None:
@@ -61,6 +60,7 @@ class Tokens:
             "config_file_service_registration": config.token_files.reveal(),
             "dns": config.token_dns.reveal(),
             "agent_recovery": config.token_recovery.reveal(),
+            "replication": config.token_replication.reveal(),
         }
         self._changed()
 
@@ -108,6 +108,7 @@ class Tokens:
         self.dns = self._given.get("dns") or self._configured.get("dns", "") or self.default
         self.dns = self.dns or self._given.get("agent", "")
         self.recovery = self._given.get("agent_recovery") or self._configured.get("agent_recovery", "")
+        self.replication = self._given.get("replication") or self._configured.get("replication", "")
         for callback in self.on_change:
             callback()
 

@@ -106,16 +106,16 @@ IGNORED: tuple[Ignored, ...] = (
         "validation of paths and keys cannot be disabled"),
 
     # Other datacenters, and Consul Enterprise
-    unsupported(
-        "retry_join_wan start_join_wan primary_gateways connect.enable_mesh_gateway_wan_federation"
-        " acl.enable_token_replication enable_acl_replication -join-wan -retry-join-wan -primary-gateway",
-        "there is no federation: this datacenter is a cluster of its own, with its own ACLs, intentions and CA"),
+    harmless("acl.enable_token_replication enable_acl_replication",
+        "a datacenter that follows a primary always replicates its global tokens"),
+    unsupported("primary_gateways connect.enable_mesh_gateway_wan_federation -primary-gateway",
+        "links do not go through mesh gateways: use `retry_join_wan` or `link_token`; one reachable side is enough"),
+    unsupported("serf_wan_allowed_cidrs -serf-wan-allowed-cidrs",
+        "links use the server port, which `serf_lan_allowed_cidrs` restricts"),
     harmless(
-        "acl.tokens.replication acl_replication_token ports.serf_wan primary_gateways_interval reconnect_timeout_wan"
-        " retry_interval_wan retry_max_wan serf_wan serf_wan_allowed_cidrs gossip_wan.* translate_wan_addrs"
-        " federation_state_anti_entropy_sync_interval peering.* -retry-interval-wan -retry-max-wan"
-        " -serf-wan-allowed-cidrs -serf-wan-bind -serf-wan-port",
-        "no WAN port is opened, and no other datacenter or peer can connect"),
+        "primary_gateways_interval reconnect_timeout_wan serf_wan gossip_wan.*"
+        " federation_state_anti_entropy_sync_interval peering.* -serf-wan-bind",
+        "there is no WAN gossip and no peering: links between datacenters use the server port"),
     unsupported("partition", "there are no admin partitions: this node shares catalog and ACLs with all others",
         _other_than("", "default")),
     unsupported("segment segments -segment", "there are no network segments: every node must reach every server"),

@@ -35,7 +35,8 @@ def settle(found: LoadState) -> None:
     _settle_servers(found)
     _settle_addresses(found)
     _settle_tagged_addresses(found)
-    _settle_joins(found)
+    _settle_joins(found, "retry_join", "join_sources")
+    _settle_federation(found)
     _settle_acls(found)
     _settle_rest(found)
     if found.values["node_networks"] and not found.problems:
@@ -177,22 +178,36 @@ def _settle_tagged_addresses(found: LoadState) -> None:
         found.malformed(*found.origin("tagged_addresses"), f"may have at most {limits}")
 
 
-def _settle_joins(found: LoadState) -> None:
-    """Move the `provider=` and `exec=` entries of `retry_join` to `join_sources`, leaving only plain addresses."""
+def _settle_joins(found: LoadState, name: str, sources_name: str) -> None:
+    """Move the `provider=` and `exec=` entries of the setting `name` to `sources_name`, leaving plain addresses."""
     v = found.values
-    sources = list(dict.fromkeys(entry for entry in v["retry_join"] if isinstance(entry, JoinSource)))
-    v["retry_join"] = tuple(entry for entry in v["retry_join"] if isinstance(entry, str))
+    sources = list(dict.fromkeys(entry for entry in v[name] if isinstance(entry, JoinSource)))
+    v[name] = tuple(entry for entry in v[name] if isinstance(entry, str))
     if len(sources) > SOURCES_MAX:
-        found.reject_setting(
-            "retry_join", f"has {len(sources)} entries with provider= or exec=; the limit is {SOURCES_MAX}"
-        )
-    v["join_sources"] = tuple(_settle_cloud(found, one) if one.provider else one for one in sources)
+        found.reject_setting(name, f"has {len(sources)} entries with provider= or exec=; the limit is {SOURCES_MAX}")
+    v[sources_name] = tuple(_settle_cloud(found, one, name) if one.provider else one for one in sources)
 
 
-def _settle_cloud(found: LoadState, source: JoinSource) -> JoinSource:
+def _settle_federation(found: LoadState) -> None:
+    from rostra.wire.bounds import DATACENTER_CHARS_MAX
+
+    v = found.values
+    v["primary_datacenter"] = v["primary_datacenter"].lower()
+    if not re.fullmatch(rf"[a-z0-9_-]{{0,{DATACENTER_CHARS_MAX}}}", v["primary_datacenter"]):
+        v["primary_datacenter"] = ""
+        rule = f"must be the name of a datacenter: only a-z, 0-9, - and _, {DATACENTER_CHARS_MAX} at most"
+        found.malformed(*found.origin("primary_datacenter"), rule)
+    if not v["server"]:
+        for name in ("retry_join_wan", "start_join_wan", "link_token"):
+            if name in found.origins:
+                found.unused[found.origins[name][1]] = None
+    _settle_joins(found, "retry_join_wan", "join_wan_sources")
+
+
+def _settle_cloud(found: LoadState, source: JoinSource, setting: str) -> JoinSource:
     import json
 
-    keys, (where, key) = json.loads(source.details.reveal()), found.origin("retry_join")
+    keys, (where, key) = json.loads(source.details.reveal()), found.origin(setting)
     for name in CREDENTIALS:
         for kind in ("file", "env"):
             if (reference := keys.pop(f"{name}_{kind}", None)) is None:
@@ -262,12 +277,6 @@ def _settle_acls(found: LoadState) -> None:
             automatic.key,
             "not supported: this agent would get no ACL settings from the servers, and start without access control;"
             " set acl.enabled and acl.default_policy here",
-        )
-    if v["primary_datacenter"].lower() not in ("", v["datacenter"]):
-        found.concern(
-            *found.origin("primary_datacenter"),
-            f'not supported: there is no federation, so "{v["datacenter"]}" is a cluster of its own. The ACLs,'
-            " intentions and CA of the primary datacenter do not apply, and ACLs must be bootstrapped here",
         )
 
 

@@ -142,7 +142,7 @@ class Config:
         "Metadata of this node, as key:value. Repeatable.")
     datacenter: str = setting("dc1", TEXT, "datacenter", "datacenter", "Datacenter of this node.")
     primary_datacenter: str = setting("", TEXT, "primary_datacenter acl_datacenter", "",
-        "Warns unless it is this node's datacenter. acl_datacenter also enables ACLs, unless acl.enabled is set.")
+        "Datacenter that owns ACLs and intentions. acl_datacenter also enables ACLs, unless acl.enabled is set.")
     domain: str = reloadable("consul", TEXT, "domain", "domain", "DNS domain.")
     alt_domain: str = reloadable("", TEXT, "alt_domain", "alt-domain", "Additional DNS domain.")
     data_dir: str = setting("", TEXT, "data_dir", "data-dir", "Directory for the state of this node.")
@@ -163,7 +163,7 @@ class Config:
     advertise_ipv6: str = setting("", advertised(6), "advertise_addr_ipv6", "",
         "The tagged address lan_ipv6, which DNS returns for AAAA queries.")
     advertise_wan: str = setting("", advertised(), "advertise_addr_wan", "advertise-wan",
-        "The tagged address wan. Default: -advertise.")
+        "Address that other datacenters use to reach this node: the tagged address wan. Default: -advertise.")
     advertise_wan_ipv4: str = setting("", advertised(4), "advertise_addr_wan_ipv4", "", "The tagged address wan_ipv4.")
     advertise_wan_ipv6: str = setting("", advertised(6), "advertise_addr_wan_ipv6", "", "The tagged address wan_ipv6.")
     tagged_addresses: dict[str, str] = setting({}, TEXT_MAP, "tagged_addresses", "",
@@ -283,6 +283,22 @@ class Config:
         "Token from 'rostra join-token create' that admits this node at its first start.")
     raft_multiplier: int = setting(1, between(1, 10), "performance.raft_multiplier", "",
         "Scales the election timeouts.")
+
+    # Other datacenters
+    retry_join_wan: tuple[str, ...] = setting((), RETRY_JOINS, "retry_join_wan", "retry-join-wan",
+        "On a server: a server of another datacenter to link with, in any form of -retry-join. Repeatable.")
+    start_join_wan: tuple[str, ...] = setting((), START_JOINS, "start_join_wan", "join-wan",
+        "Like -retry-join-wan, but the agent exits if it cannot reach any address at startup. Repeatable.")
+    retry_interval_wan_s: float = setting(30.0, duration_up_to(86_400, 30), "retry_interval_wan", "retry-interval-wan",
+        "Time between attempts to link with other datacenters.")
+    retry_max_wan: int = setting(0, whole_up_to(1 << 31), "retry_max_wan", "retry-max-wan",
+        "Number of attempts to reach another datacenter before exiting. Default: 0, which retries forever.")
+    wan_port: int = setting(8302, OPTIONAL_PORT, "ports.serf_wan", "serf-wan-port",
+        "Nothing listens on it. In an address of another datacenter, this port stands for ports.server.")
+    link_token: Secret = reloadable(Secret(), TOKEN, "link_token", "",
+        "On a server: tokens from 'rostra link create' to establish links with, separated by commas.")
+    translate_wan_addrs: bool = reloadable(False, QUOTABLE_SWITCH, "translate_wan_addrs", "",
+        "Return the tagged address wan for the nodes and services of other datacenters.")
 
     # Autopilot. A leader writes these if the cluster has no autopilot configuration yet.
     autopilot_cleanup: bool = setting(True, QUOTABLE_SWITCH, "autopilot.cleanup_dead_servers", "",
@@ -469,6 +485,8 @@ class Config:
     token_recovery: Secret = reloadable(Secret(), TOKEN,
         "acl.tokens.agent_recovery acl.tokens.agent_master acl_agent_master_token", "",
         "Token that grants agent:write on this agent, and node:read, even while no server is reachable.")
+    token_replication: Secret = reloadable(Secret(), TOKEN, "acl.tokens.replication acl_replication_token", "",
+        "On a server: a token with acl:write in the primary datacenter, which then accepts this one's link at once.")
     keep_tokens: bool = setting(False, SWITCH, "acl.enable_token_persistence", "",
         "Store tokens that are set through the HTTP API in the data directory.")
     # fmt: on
@@ -479,6 +497,8 @@ class Config:
     watches: tuple[Definition, ...] = ()
     #: The `exec=` and `provider=` entries that were given in `retry_join`.
     join_sources: tuple[JoinSource, ...] = ()
+    #: The same for `retry_join_wan`.
+    join_wan_sources: tuple[JoinSource, ...] = ()
     #: With `check_tls`, what its files contain: the CAs, and the certificate followed by its key.
     check_anchors: str = field(default="", repr=False)
     check_certificate: Secret = Secret()

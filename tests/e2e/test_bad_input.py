@@ -109,11 +109,11 @@ def test_the_secret_is_never_printed(processes: Processes) -> None:
 
 def test_ignored_consul_keys_give_one_warning(processes: Processes, tmp_path: Path) -> None:
     file = tmp_path / "consul.hcl"
-    file.write_text("raft_protocol = 3\nsegments = []\ndisable_update_check = true\nports { serf_wan = 1 }\n")
+    file.write_text('raft_protocol = 3\nsegments = []\ndisable_update_check = true\nacl { role_ttl = "1s" }\n')
     agent = processes.dev("consul", "-log-level=warn", f"-config-file={file}")
     [line] = agent.process.lines
     assert "[WARN]" in line
-    assert all(key in line for key in ("raft_protocol", "segments", "disable_update_check", "ports.serf_wan"))
+    assert all(key in line for key in ("raft_protocol", "segments", "disable_update_check", "acl.role_ttl"))
 
 
 def test_non_loopback_address_without_a_secret_is_refused(processes: Processes) -> None:

@@ -326,13 +326,13 @@ def test_a_key_given_twice_is_warned_about() -> None:
 def test_harmless_keys_give_one_warning_that_names_them_all() -> None:
     c = from_hcl(
         "raft_protocol = 3 disable_update_check = true "
-        'gossip_lan { gossip_nodes = 3 } acl { tokens { replication = "s3cr3t" } } rejoin_after_leave = true',
+        'gossip_lan { gossip_nodes = 3 } acl { token_ttl = "30s" } rejoin_after_leave = true',
         "-raft-protocol=3",
         "-disable-host-node-id",
     )
     assert c.warnings == (
         "accepted because Consul knows them, without effect here: -disable-host-node-id, -raft-protocol, "
-        "acl.tokens.replication, disable_update_check, gossip_lan, raft_protocol, rejoin_after_leave",
+        "acl.token_ttl, disable_update_check, gossip_lan, raft_protocol, rejoin_after_leave",
     )
 
 

@@ -45,8 +45,7 @@ def test_acl_datacenter_enables_acls():
     [
         ('acl_datacenter = "dc1" acl { enabled = false }', "acl_datacenter: ACLs stay disabled"),
         ('acl_default_policy = "deny"', "acl_default_policy: nothing is denied until acl.enabled is true"),
-        ('acl_datacenter = "dc2"', "acl_datacenter: not supported: there is no federation"),
-        ('primary_datacenter = "dc2"', "primary_datacenter: not supported: there is no federation"),
+        ('primary_datacenter = "dc 2"', "primary_datacenter: must be the name of a datacenter"),
     ],
 )
 def test_acl_settings_that_do_less_than_they_seem_get_a_warning(text, said):
@@ -141,7 +140,7 @@ def test_unsupported_key_gets_its_own_warning_only_if_its_value_asks_for_more(ke
 
 
 def test_doctor_repeats_each_warning_of_its_own():
-    config = of('partition = "team" primary_datacenter = "dc2" raft_protocol = 3')
+    config = of('partition = "team" segment = "a" raft_protocol = 3')
     found = [one for one in examine(Facts(0.0, "", config=config)) if one.name == "settings"]
     assert [(one.status, one.found) for one in found] == [(HEALTHY, concern) for concern in config.concerns]
     assert len(found) == 2
@@ -276,7 +275,7 @@ def test_allowed_networks_without_the_nodes_own_address_get_a_warning():
     ("text", "status"),
     [
         ('partition = "team"', HEALTHY),
-        ('retry_join_wan = ["10.0.0.1"]', HEALTHY),
+        ('primary_gateways = ["10.0.0.1"]', HEALTHY),
         ("ui = true ui_config { enabled = false }", HEALTHY),
         ('dns_config { recursor_timeout = "60s" }', HEALTHY),
         ('acl { default_policy = "deny" }', FAULT),

@@ -35,6 +35,7 @@ CONSUL = {
     "token_default": "acl.tokens.default acl_token",
     "token_agent": "acl.tokens.agent acl_agent_token",
     "token_recovery": "acl.tokens.agent_recovery acl.tokens.agent_master acl_agent_master_token",
+    "token_replication": "acl.tokens.replication acl_replication_token",
     "primary_datacenter": "primary_datacenter acl_datacenter",
     "enable_local_script_checks": "enable_local_script_checks enable_script_checks",
     "non_voting_server": "read_replica non_voting_server",
@@ -108,7 +109,7 @@ def test_effective_settings_never_depend_on_the_order(seed, tmp_path):
         for name, ranked in CONSUL.items():
             if values := [given[key] for key in ranked.split() if key in given]:
                 effective = first[name].reveal() if isinstance(first[name], Secret) else first[name]
-                assert effective == values[0], (name, given)
+                assert effective == (values[0].lower() if name == "primary_datacenter" else values[0]), (name, given)
         assert first["acl_enabled"] == given.get("acl.enabled", "acl_datacenter" in given), given
 
 
