@@ -320,6 +320,7 @@ class Server:
             about=self._about,
             met=self._met,
             mesh_enabled=s.mesh_enabled,
+            site_protocols=self._federation.protocols,
         )
 
     async def stop(self) -> None:
@@ -687,6 +688,8 @@ class Server:
 
     def metrics(self) -> dict[str, object]:
         found = measured(self.node, self._endpoint, self._autopilot, self._steps.seen, self._resolving, self._started)
+        if samples := [tuple(sample) for source in self._federation.metrics for sample in source()]:
+            found["federation"] = samples
         return found | {"suspects": self._leader.suspects}
 
 

@@ -36,7 +36,7 @@ COUNTERS = frozenset(
     """.split()  # noqa: SIM905
 )
 #: Keys of the server process's metrics that have their own format: see `server/methods/metrics.py`.
-APART = frozenset({"consul", "autopilot"})
+APART = frozenset({"consul", "autopilot", "federation"})
 #: Check statuses as the values that dashboards expect.
 STATUSES = {"passing": 0, "warning": 1, "critical": 2}
 
@@ -128,6 +128,8 @@ def measure_server_process(core: Mapping[str, Any], timers: dict[str, Histogram]
         for name, kinds in consul.get("by_kind", {}).items():
             for kind, value in kinds.items():
                 found.gauge(name, value, {"kind": kind})
+    for name, value, datacenter, is_counter in core.get("federation", ()):
+        (found.count if is_counter else found.gauge)(name, value, {"datacenter": datacenter} if datacenter else {})
     raft = core.get("raft", {})
     of_raft = {"raft.commitTime": raft.get("commit"), "raft.leader.dispatchLog": raft.get("sync")}
     for name, told in (of_raft | core.get("consul", {}).get("timers", {})).items():

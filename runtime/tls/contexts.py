@@ -403,13 +403,20 @@ class Handshakes:
             limits.pop(oldest).reschedule(asyncio.get_running_loop().time())
 
     async def handshake(
-        self, accepted: socket.socket, protocol: Callable[[], asyncio.Protocol], group: asyncio.Lock | None = None
+        self,
+        accepted: socket.socket,
+        protocol: Callable[[], asyncio.Protocol],
+        group: asyncio.Lock | None = None,
+        *,
+        select: Callable[[bytes], ssl.SSLContext | None] = lambda client_hello: None,
     ) -> None:
         """Complete the TLS handshake on an accepted socket, and then attach a new `protocol()` to the connection.
 
         On OSError, SSLError or TimeoutError, close the socket and raise. Connections that share a `group` lock, such as
         those from one host, queue for a handshake slot one at a time, so a large group cannot starve the others. If too
         many connections are pending, a connection of the largest group is evicted.
+
+        `select` gets the peer's first TLS record, and may return a context to use instead of the listener's.
         """
         loop = asyncio.get_running_loop()
         if len(self._pending) >= self._strangers_max:
@@ -419,7 +426,7 @@ class Handshakes:
                 self._pending[accepted] = limit
                 if group is not None:
                     self._groups[accepted] = group
-                await _first_record(accepted)
+                context = select(await _first_record(accepted))
                 left_s = (limit.when() or 0.0) - loop.time()
                 async with group or contextlib.nullcontext():
                     await self._places.acquire()
@@ -433,7 +440,7 @@ class Handshakes:
                     self._dawdling[accepted] = limit
                     if len(self._dawdling) > STALLED_MAX:
                         self._end_oldest(self._dawdling)
-                    await self._shake(accepted, protocol)
+                    await self._shake(accepted, protocol, context or self._context())
         except BaseException:
             accepted.close()
             raise
@@ -442,10 +449,12 @@ class Handshakes:
             self._dawdling.pop(accepted, None)
             self._groups.pop(accepted, None)
 
-    async def _shake(self, accepted: socket.socket, protocol: Callable[[], asyncio.Protocol]) -> None:
+    async def _shake(
+        self, accepted: socket.socket, protocol: Callable[[], asyncio.Protocol], context: ssl.SSLContext
+    ) -> None:
         loop = asyncio.get_running_loop()
         shaken: asyncio.Future[None] = loop.create_future()
-        layer = TlsLayer(self._context(), self._buffers, protocol, shaken, self._closing_s)
+        layer = TlsLayer(context, self._buffers, protocol, shaken, self._closing_s)
         try:
             await loop.connect_accepted_socket(lambda: layer, accepted)
             await shaken
@@ -465,8 +474,8 @@ async def yield_to_established() -> None:
             await get_scheduler().yield_to_waiting()
 
 
-async def _first_record(accepted: socket.socket) -> None:
-    """Wait for a whole TLS record without taking it from the kernel. Raises NotTls for anything else."""
+async def _first_record(accepted: socket.socket) -> bytes:
+    """Return the first TLS record without taking it from the kernel. Raises NotTls for anything else."""
     accepted.setblocking(False)
     wanted = 5
     for _ in range(25):
@@ -487,7 +496,7 @@ async def _first_record(accepted: socket.socket) -> None:
                 raise NotTls("the data received is not TLS")
             if len(head) >= length:
                 accepted.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
-                return
+                return head
             if wanted < length:
                 wanted = length
                 continue

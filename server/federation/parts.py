@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from pathlib import Path
 
 from rostra.runtime.tls.identity import NodeIdentity
+from rostra.server.federation.metrics import Sample
 from rostra.server.node.authorizers import TokenAuthorizers
 from rostra.server.node.forwarding import Spawn
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.server_pool import Peers
+from rostra.server.rpc.endpoint import Serve
 from rostra.server.rpc.method import MethodHandler
 from rostra.server.settings import ServerSettings
 
@@ -33,5 +35,10 @@ class Federation:
     ) -> None:
         #: The handlers of RPC methods, by wire name.
         self.table: dict[str, MethodHandler] = {}
+        #: The protocols over node TLS that nodes of other clusters may use, by the name in the hello. The endpoint only
+        #: checks the peer's name and that its key is not revoked, so a handler must authorize the peer itself.
+        self.protocols: dict[str, Serve] = {}
+        #: The sources of metrics. Each is called when the server's metrics are requested.
+        self.metrics: list[Callable[[], Iterable[Sample]]] = []
         #: The background tasks by name. The server supervises them once its Raft log has started.
         self.tasks: dict[str, Callable[[], Coroutine[object, object, None]]] = {}

@@ -45,6 +45,8 @@ class Peer:
     clients: set[str] = field(default_factory=set)
     #: The newest expiry of a token that a barrier has reported to it, in milliseconds since 1970.
     reported_expiry_ms: int = 0
+    #: The peer's datacenter, if its role is "link": it is then a server of that site.
+    link: str = ""
 
 
 @dataclass(frozen=True, slots=True)

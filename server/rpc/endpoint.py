@@ -9,6 +9,10 @@ its user ID. The peer's first message, its hello, names the connection's protoco
 - "join": a node with a join token.
 - "knock": an admission check, in which a node only asks whether it would be admitted.
 
+Servers of other datacenters use the same TCP port. A link has its own TLS contexts, which the ClientHello selects, so a
+link certificate never reaches the protocols above. `server/federation/` serves links, and registers the protocols with
+which another site asks for one.
+
 Any other connection is closed with a rate-limited log line. Nothing that a peer sends may crash this process or exhaust
 its memory.
 """
@@ -20,8 +24,9 @@ import os
 import socket
 import ssl
 import struct
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
+from typing import Protocol
 
 from rostra.runtime.accept import accept
 from rostra.runtime.log import RateLimited, get
@@ -74,6 +79,21 @@ CONNECTIONS_OF_A_NODE_MAX = 8
 #: Prefixes of the reasons for which `FrameConnection` and `Served` close a misbehaving peer's connection.
 _VIOLATIONS = ("frame of", "malformed", "peer does not read", "silent", "too many")
 
+#: Serves a connection, given its peer and its hello. It either takes over the connection and sends the hello in
+#: response, or raises RostraError to refuse it.
+Serve = Callable[[FrameConnection, Peer, dict[str, object]], Awaitable[None]]
+
+
+class LinkListener(Protocol):
+    """The part of federation that accepts the connections of links."""
+
+    @property
+    def is_in_use(self) -> bool:
+        """True if this site has or had a link, so that servers of other sites may connect from any network."""
+
+    def select(self, client_hello: bytes) -> tuple[ssl.SSLContext, Serve] | None:
+        """Return the TLS context and the handler of a link's connection, or None for any other ClientHello."""
+
 
 class Endpoint:
     """The listeners of one server."""
@@ -94,6 +114,8 @@ class Endpoint:
         about: Callable[[], dict[str, object]],
         met: Callable[[str, dict[str, object]], None] = lambda server_id, hello: None,
         mesh_enabled: bool = True,
+        site_protocols: Mapping[str, Serve] | None = None,
+        links: LinkListener | None = None,
     ) -> None:
         self._node, self._spawn = node, spawn
         self._dispatcher = Dispatcher(node, spawn, handlers, bootstrap, mesh_enabled)
@@ -103,6 +125,17 @@ class Endpoint:
         self._enrol, self._accept_raft = enrol, accept_raft
         self._refusal = refusal  # returns why a node would not be admitted, or ""
         self._about = about
+        self._protocols: dict[str, Serve] = {
+            "rpc": self._serve_agent,
+            "peer": self._serve_peer,
+            "raft": self._serve_raft,
+            "bootstrap": self._serve_bootstrap,
+            "join": self._serve_join,
+            "knock": self._serve_knock,
+        }
+        self._site_protocols = site_protocols or {}  # for nodes of other clusters; each handler authorizes its peer
+        self._links = links
+        self._networks = Networks()
         self._rejects = RateLimited(log, 10.0)
         #: Counters of connections that were rejected during the handshake, and dropped later for misbehaviour.
         self.rejected = self.dropped = 0
@@ -127,16 +160,22 @@ class Endpoint:
 
         `has_server(address)` tells whether an address is another server's. Servers have their own queue for TLS
         handshakes, so that a flood of connecting agents cannot keep them from forming a quorum.
+
+        `networks` restricts the nodes of this cluster. Once links are in use, other addresses may connect too, but only
+        for links. They have a third queue.
         """
         listener.setblocking(False)
         self._sockets.append(listener)
-        servers, others = Handshakes(context), Handshakes(context)
-        allowed = Networks(networks)
+        servers, others, outsiders = Handshakes(context), Handshakes(context), Handshakes(context)
+        self._networks = Networks(networks)
 
         async def serve(accepted: socket.socket, address: str) -> None:
-            if address not in allowed:
+            if address in self._networks:
+                await self._tls(accepted, address, servers if has_server(address) else others)
+            elif self._links is not None and self._links.is_in_use:
+                await self._tls(accepted, address, outsiders)
+            else:
                 raise PermissionError(OUTSIDE)
-            await self._tls(accepted, address, servers if has_server(address) else others)
 
         self._spawn(self._accept(listener, serve))
 
@@ -219,14 +258,24 @@ class Endpoint:
 
     async def _tls(self, accepted: socket.socket, address: str, handshakes: Handshakes) -> None:
         connection, first = self._expecting(address)
+        serve_link: Serve | None = None
+
+        def select(client_hello: bytes) -> ssl.SSLContext | None:
+            nonlocal serve_link
+            context, serve_link = (self._links and self._links.select(client_hello)) or (None, None)
+            return context
+
         try:
-            await handshakes.handshake(accepted, lambda: connection)
+            await handshakes.handshake(accepted, lambda: connection, select=select)
         except BaseException:
             connection.abort("no TLS")  # break the reference cycle through its callbacks
             raise
         ssl_object = connection.ssl_object
         if ssl_object is None:
             raise ConnectionResetError("closed after the handshake")
+        if serve_link is not None:
+            await self._greet(connection, first, Peer(key_hash="", address=address, role="link"), serve_link)
+            return
         try:
             public_key, (node_id, name) = peer_public_key(ssl_object), peer_node(ssl_object)
             key_hash = peer_key_hash(ssl_object)
@@ -243,7 +292,7 @@ class Endpoint:
             ca_key=peer_ca_key(ssl_object),
             join_token=peer_join_token(ssl_object),
         )
-        await self._greet(connection, first, peer)
+        await self._greet(connection, first, peer, self._serve)
 
     async def _local(self, accepted: socket.socket, address: str) -> None:
         pid, uid, _ = struct.unpack("3i", accepted.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
@@ -255,7 +304,7 @@ class Endpoint:
         connection, first = self._expecting(address)
         connection.is_of_the_cluster()
         await self._loop.connect_accepted_socket(lambda: connection, accepted)
-        await self._greet(connection, first, Peer(key_hash="", address="", local=True))
+        await self._greet(connection, first, Peer(key_hash="", address="", local=True), self._serve)
 
     def _expecting(self, address: str) -> tuple[FrameConnection, asyncio.Future[bytes]]:
         """Return a new connection and a future for its first frame, which may arrive together with the handshake."""
@@ -281,12 +330,12 @@ class Endpoint:
         connection.on_lost = lost
         return connection, first
 
-    async def _greet(self, connection: FrameConnection, first: asyncio.Future[bytes], peer: Peer) -> None:
+    async def _greet(self, connection: FrameConnection, first: asyncio.Future[bytes], peer: Peer, serve: Serve) -> None:
         where = peer.address or "local"
         try:
             async with asyncio.timeout(HELLO_S):
                 message = check_hello(await first)
-            await self._serve(connection, peer, message)
+            await serve(connection, peer, message)
         except RostraError as e:
             if isinstance(e, NoLeader):
                 self._rejects.info(
@@ -314,11 +363,15 @@ class Endpoint:
     # -- what a connection is for -----------------------------------------------------------------------------
 
     async def _serve(self, connection: FrameConnection, peer: Peer, message: dict[str, object]) -> None:
-        protocol = message.get("protocol")
+        """Check what all protocols over node TLS have in common, and serve the one that the hello names."""
+        protocol = str(message.get("protocol"))[:32]
+        is_of_a_site = protocol in self._site_protocols
+        if not is_of_a_site and not peer.local and peer.address not in self._networks:
+            raise Denied(OUTSIDE)
         peer.level, peer.version = level_in(message), version_in(message)
         cluster = text_in(message, "cluster", 64)
         ours = self._node.cluster_id
-        if cluster and ours and cluster != ours:
+        if cluster and ours and cluster != ours and not is_of_a_site:
             raise Denied(f"the peer belongs to cluster {cluster}, this server to {ours}")
         name, node_id = text_in(message, "name", 64), text_in(message, "node_id", 64)
         if peer.local:
@@ -328,51 +381,64 @@ class Endpoint:
         if not is_node_name(peer.name):
             raise BadRequest(f"the hello names no node: {NODE_NAME_RULE}")
         self._check_revoked(peer)
+        if is_of_a_site:
+            await self._site_protocols[protocol](connection, peer, message)
+            return
         if peer.ca_key and not is_trusted(self._node.store.tables, peer.ca_key):
             raise Denied(f"{OF_PREVIOUS_CA}: without `encrypt` it needs a join token")
         if protocol != "knock" and bool(peer.join_token) != (protocol == "join"):
             raise Denied("a join token can only be used to join")
-        if protocol in ("raft", "peer"):
-            server_id = self._server_key(peer.key_hash) if peer.key_hash else None
-            if server_id is None and protocol == "raft" and peer.key_hash:
-                server_id = self._introduced_key(peer.key_hash)
-            if server_id is None or server_id != peer.node_id:
-                raise Denied(f"{not_a_server(self._node, peer)} ({protocol} connection refused)")
-            if reason := self._node.level.refusal(peer.name, peer.version, peer.level):
-                raise Denied(reason)
-            peer.role = "server"
-            self._met(server_id, message)
-            connection.is_of_the_cluster()
-            if protocol == "raft":
-                connection.send(hello("raft", **self._about()))
-                connection.flush()
-                self._accept_raft(server_id, connection)
-                return
-            self._take(connection, peer, self._dispatcher.handle_peer)
-        elif protocol == "bootstrap":
-            self._take(connection, peer, self._dispatcher.handle_bootstrap)
-        elif protocol == "join":
-            peer.about = message
-            self._take(connection, peer, self._dispatcher.handle_join)
-        elif protocol == "knock":
-            # An admission check writes nothing, and does not count as a sign of life.
-            peer.about = message
-            answer = {"refusal": await self._refusal(peer), "at_ms": self._node.wall_ms()}
-            near = () if peer.join_token else self.capacity.near()
-            connection.send(hello("ok", **self._about(), **answer, near=near))
-            connection.close()
-        elif protocol == "rpc":
-            peer.about = message
-            await self._enrol(peer)
-            peer.about = {}  # only enrolment reads it
-            self._check_revoked(peer)  # the key may have been revoked during enrolment
-            served = self._take(connection, peer, self._dispatcher.handle_rpc)
-            if served is not None:
-                self.agents.took(peer, served)
-        else:
-            raise Unknown(
-                f"unknown protocol {str(protocol)[:32]!r} of a peer that announces version {peer.version or 'none'}"
-            )
+        if protocol not in self._protocols:
+            raise Unknown(f"unknown protocol {protocol!r} of a peer that announces version {peer.version or 'none'}")
+        await self._protocols[protocol](connection, peer, message)
+
+    def _admit_server(self, connection: FrameConnection, peer: Peer, message: dict[str, object]) -> None:
+        """Give the peer the role of a server. Raises Denied unless it is a server of this cluster."""
+        protocol = message["protocol"]
+        server_id = self._server_key(peer.key_hash) if peer.key_hash else None
+        if server_id is None and protocol == "raft" and peer.key_hash:
+            server_id = self._introduced_key(peer.key_hash)
+        if server_id is None or server_id != peer.node_id:
+            raise Denied(f"{not_a_server(self._node, peer)} ({protocol} connection refused)")
+        if reason := self._node.level.refusal(peer.name, peer.version, peer.level):
+            raise Denied(reason)
+        peer.role = "server"
+        self._met(server_id, message)
+        connection.is_of_the_cluster()
+
+    async def _serve_raft(self, connection: FrameConnection, peer: Peer, message: dict[str, object]) -> None:
+        self._admit_server(connection, peer, message)
+        connection.send(hello("raft", **self._about()))
+        connection.flush()
+        self._accept_raft(peer.node_id, connection)
+
+    async def _serve_peer(self, connection: FrameConnection, peer: Peer, message: dict[str, object]) -> None:
+        self._admit_server(connection, peer, message)
+        self._take(connection, peer, self._dispatcher.handle_peer)
+
+    async def _serve_bootstrap(self, connection: FrameConnection, peer: Peer, message: dict[str, object]) -> None:
+        self._take(connection, peer, self._dispatcher.handle_bootstrap)
+
+    async def _serve_join(self, connection: FrameConnection, peer: Peer, message: dict[str, object]) -> None:
+        peer.about = message
+        self._take(connection, peer, self._dispatcher.handle_join)
+
+    async def _serve_knock(self, connection: FrameConnection, peer: Peer, message: dict[str, object]) -> None:
+        """Answer an admission check. It writes nothing, and does not count as a sign of life."""
+        peer.about = message
+        answer = {"refusal": await self._refusal(peer), "at_ms": self._node.wall_ms()}
+        near = () if peer.join_token else self.capacity.near()
+        connection.send(hello("ok", **self._about(), **answer, near=near))
+        connection.close()
+
+    async def _serve_agent(self, connection: FrameConnection, peer: Peer, message: dict[str, object]) -> None:
+        peer.about = message
+        await self._enrol(peer)
+        peer.about = {}  # only enrolment reads it
+        self._check_revoked(peer)  # the key may have been revoked during enrolment
+        served = self._take(connection, peer, self._dispatcher.handle_rpc)
+        if served is not None:
+            self.agents.took(peer, served)
 
     def _check_revoked(self, peer: Peer) -> None:
         if (revoked := self._node.store.tables.revoked.get(peer.key_hash)) is not None:

@@ -60,6 +60,8 @@ class LinkRow(NamedTuple):
     reason: str = ""  # why the link is not active
     since_ms: int = 0  # when `state` last changed
     rtt_us: int = 0  # the round trip time, updated only when it changes considerably; 0: not measured yet
+    #: (host, port) that worked when the link was made, such as a NAT's. They are dialled besides `servers`.
+    addresses: tuple[tuple[str, int], ...] = ()
     create_index: int = 0
     modify_index: int = 0
 
@@ -73,7 +75,8 @@ class LinkRow(NamedTuple):
 class SetLink(ServerCommand):
     """Create the link `name`, or change some fields of it. `link` has fields of `LinkRow`.
 
-    With `exists`, a link that has been removed meanwhile is not created again.
+    With `exists`, a link that has been removed meanwhile is not created again. With `cas`, the link must also still
+    have that `modify_index`.
     """
 
     kind: ClassVar[str] = "link.set"
@@ -82,11 +85,14 @@ class SetLink(ServerCommand):
     name: str
     link: Mapping[str, object]
     exists: bool = False
+    cas: int = 0
 
     def apply(self, tx: Tx) -> bool:
-        """Return False if the link had to exist and does not. Raises Conflict for a duplicate name or cluster."""
+        """Return False if `exists` or `cas` does not hold. Raises Conflict for a duplicate name or cluster."""
         old = tx.tables.links.get(self.name)
         if old is None and self.exists:
+            return False
+        if self.cas and (old is None or old.modify_index != self.cas):
             return False
         given = decode_row(LinkRow, self.link, "link", name=self.name)
         row = given if old is None else old._replace(**{field: getattr(given, field) for field in self.link})
