@@ -14,6 +14,8 @@ from typing import NamedTuple, Protocol
 ANY = "*"
 #: A special drain time: connections stay open after a deny.
 KEEP = -1
+#: The key in `Meta` that marks an intention as the effect of a local deny. Its value is "SOURCE => DESTINATION".
+LOCAL_DENY = "rostra-local-deny"
 
 
 class Intention(Protocol):

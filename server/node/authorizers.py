@@ -39,6 +39,10 @@ class AclSettings:
     lists_keys: bool = False
 
 
+class TokenBlocked(Denied):
+    """The token exists, but an operator has blocked it at this site."""
+
+
 class Granted(NamedTuple):
     """A rule and its source, such as `policy web`, `role ops, policy web` or `service identity web`."""
 
@@ -123,7 +127,7 @@ class TokenAuthorizers:
         return PolicyAuthorizer(grants, self._settings.default_allow, self._settings.lists_keys)
 
     def token(self, caller: Caller) -> TokenRow:
-        """Return the caller's token. Raises Denied if it is unknown."""
+        """Return the caller's token. Raises Denied if it is unknown, and TokenBlocked if it is blocked."""
         tables = self._store().tables
         state = tables.acl.get("")
         if caller.token in ("", ANONYMOUS_SECRET):
@@ -131,10 +135,24 @@ class TokenAuthorizers:
         accessor = tables.accessors.get(secret_hash(state.key, caller.token)) if state is not None else None
         if accessor is None:
             raise Denied("ACL not found")
+        if accessor in tables.blocks.rows:
+            raise TokenBlocked(
+                f"Permission denied: the token with AccessorID '{accessor}' is blocked in {self._datacenter}"
+            )
         row = tables.tokens.rows[accessor]
         if row.expires_ms and (late_ms := self._wall() * 1000 - row.expires_ms) >= 0:
             raise Denied(f"ACL not found: the token with AccessorID '{accessor}' expired {late_ms / 1000:.0f} s ago")
         return row
+
+    def is_blocked(self, caller: Caller) -> bool:
+        """Return True if an operator has blocked the caller's token at this site."""
+        if not self._store().tables.blocks.rows:
+            return False
+        try:
+            self.token(caller)
+        except Denied as e:
+            return isinstance(e, TokenBlocked)
+        return False
 
     def accessor(self, caller: Caller) -> str:
         """Return the AccessorID of the caller's token, or "" if the token is not in the cache.

@@ -25,6 +25,7 @@ from rostra.server.state.acl import (
     TokenRow,
 )
 from rostra.server.state.auth_method import DeleteMethod
+from rostra.server.state.local_override import BlockToken
 from rostra.server.state.protocols import Command
 from rostra.server.state.tables import Tables
 from rostra.wire.codec import decode_row
@@ -32,12 +33,13 @@ from rostra.wire.errors import BadRequest
 
 #: The kinds of commands that can take `acl:write` away from a token.
 CAN_LOCK_OUT = frozenset(
-    command.kind for command in (SetToken, DeleteToken, SetRole, DeleteRole, SetPolicy, DeletePolicy, DeleteMethod)
+    command.kind
+    for command in (SetToken, DeleteToken, SetRole, DeleteRole, SetPolicy, DeletePolicy, DeleteMethod, BlockToken)
 )
 
 
 def check_lockout(command: Command[object], accessor: str, tables: Tables, datacenter: str, now_ms: int) -> None:
-    """Raise BadRequest if the command deletes the caller's token, or leaves no unexpired token with `acl:write`.
+    """Raise BadRequest if the command deletes or blocks the caller's token, or leaves no usable token with `acl:write`.
 
     `accessor` identifies the caller's token. Other tokens are examined only if the command takes `acl:write` away from
     that token.
@@ -47,11 +49,15 @@ def check_lockout(command: Command[object], accessor: str, tables: Tables, datac
         return
     if isinstance(command, DeleteToken) and command.accessor == accessor and own.hash:
         raise BadRequest("Deletion of the request's authorization token is not permitted")
+    if isinstance(command, BlockToken) and command.accessor == accessor and own.hash:
+        raise BadRequest("Blocking the request's authorization token is not permitted: use another management token")
     after = _tables_after(command, tables)
     deleted_method = command.name if isinstance(command, DeleteMethod) else None
     for candidate in chain((accessor,), tables.tokens.rows):
         token = after.tokens.get(candidate)
         if token is None or 0 < token.expires_ms <= now_ms or (token.method and token.method == deleted_method):
+            continue
+        if candidate in tables.blocks.rows:
             continue
         levels = {one.grant.level for one in granted(after, token, datacenter) if one.grant.resource == "acl"}
         if "write" in levels and "deny" not in levels:

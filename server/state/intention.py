@@ -17,6 +17,7 @@ from rostra.acl.permission import connection_action
 from rostra.mesh.entries import CHARS_MAX, INTENTIONS, decode, lines, size_of, size_problems
 from rostra.mesh.graph import missing_providers
 from rostra.mesh.kinds.intentions import SOURCES_MAX, open_connections
+from rostra.server.state.effective_intention import effective, with_local_denies
 from rostra.server.state.normalize import canonical
 from rostra.server.state.resource import Pair, Resource, Table, add, move, take
 from rostra.server.state.rows import IntentionRow
@@ -200,7 +201,8 @@ class DeleteIntention:
 class Intentions(PublicQuery):
     """Query {(source, destination): IntentionRow} of all intentions, or of those that match `id`, `pair` or `source`.
 
-    Older servers ignore these filters, so the caller must also filter the rows.
+    Older servers ignore these filters, so the caller must also filter the rows. `id` and `pair` select stored rows, for
+    callers that edit them. Other results include the effect of local denies (`effective_intention.py`).
     """
 
     kind: ClassVar[str] = "intention.list"
@@ -218,11 +220,12 @@ class Intentions(PublicQuery):
         if self.pair:
             return sorted(tables.intentions_like(*self.pair))
         if self.source:
-            return sorted(key for name in _or_any(self.source) for key in tables.intentions_from.get(name, ()))
-        return list(tables.intentions.order or ())
+            stored = (key for name in _or_any(self.source) for key in tables.intentions_from.get(name, ()))
+            return with_local_denies(tables, stored)
+        return with_local_denies(tables, tables.intentions.order or ())
 
     def row(self, view: View, key: Pair) -> IntentionRow | None:
-        row = view.tables.intentions.get(key)
+        row = view.tables.intentions.get(key) if self.id or self.pair else effective(view.tables, key)
         return row if row is not None and self._selects(row) else None
 
     def _selects(self, row: IntentionRow) -> bool:
@@ -241,7 +244,7 @@ class IntentionsFor(UnfilteredQuery):
     """Query {(source, destination): IntentionRow} of the intentions that can apply to connections to `destination`.
 
     `source` narrows them to connections from that service. Older servers ignore that field, so the caller filters the
-    rows, too.
+    rows, too. The result includes the effect of local denies (`effective_intention.py`).
     """
 
     kind: ClassVar[str] = "intention.match"
@@ -260,12 +263,12 @@ class IntentionsFor(UnfilteredQuery):
                     found += view.tables.intentions_like(source, destination)
             else:
                 found += view.tables.intentions_for.get(destination, ())
-        return sorted(found)
+        return with_local_denies(view.tables, found, _or_any(self.destination))
 
     def row(self, view: View, key: Pair) -> IntentionRow | None:
         if self.source and key[0].lower() not in _or_any(self.source):
             return None
-        return view.tables.intentions.get(key) if key[1].lower() in _or_any(self.destination) else None
+        return effective(view.tables, key) if key[1].lower() in _or_any(self.destination) else None
 
 
 def _or_any(name: str) -> set[str]:
@@ -335,6 +338,10 @@ def invalidate_entry(tx: Tx, destination: str) -> None:
     key = (INTENTIONS, destination)
     tx.invalidate("intention:" + destination, key)
     tx.invalidate("table:intentions", key)
+    for source, denied in tx.tables.denies.order or ():
+        if denied == ANY:  # the rows that such a deny adds depend on the destination's intentions
+            tx.invalidate("intention:" + destination, (source, destination))
+            tx.invalidate("table:intentions", (source, destination))
     if destination not in tx.tables.intentions_for:
         tx.delete(tx.tables.entries, key)
 

@@ -22,6 +22,7 @@ from rostra.server.state.intention import IntentionResource
 from rostra.server.state.join_token import JoinTokenResource
 from rostra.server.state.kv import KVResource
 from rostra.server.state.link import LinkResource
+from rostra.server.state.local_override import LocalOverrideResource
 from rostra.server.state.lock import LockResource
 from rostra.server.state.operator import OperatorResource
 from rostra.server.state.prepared_query import QueryResource
@@ -60,5 +61,6 @@ class Tables(
     RecoveryKeyResource,
     LinkResource,
     PrimaryResource,
+    LocalOverrideResource,
 ):
     """All replicated tables and their derived data."""
