@@ -1,8 +1,7 @@
 """The agent's RPC connection to one server at a time, with failover to the other servers.
 
-The connection carries writes, reads, read barriers, watches and other RPC methods; `interface.py` describes each.
-Writes are idempotent: a write keeps its client ID and sequence number when it is retried, even on another server, and
-the Raft state machine applies each such pair only once.
+This module keeps the connection, and sends reads and read barriers. `server_requests.py` sends the other requests.
+`interface.py` describes each.
 """
 
 from __future__ import annotations
@@ -11,44 +10,33 @@ import asyncio
 import random
 import ssl
 import time
-import uuid
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar, cast
 
-from rostra.agent.cluster.interface import Barrier, Delta, Key, Mode, R, ReadAnswer, Result
+from rostra.agent.cluster.interface import Barrier, Key, Mode, R, ReadAnswer
+from rostra.agent.cluster.server_requests import HOLD_S, NOT_IN_TIME, UNKNOWN, WRITE_S, ServerRequests, by_deadline
 from rostra.runtime.log import RateLimited, get
 from rostra.runtime.metrics import Metrics
 from rostra.runtime.tls.contexts import explain
-from rostra.server.state.protocols import Command, Query
+from rostra.server.state.protocols import Query
 from rostra.server.state.required_level import NEEDS
 from rostra.server.state.rows import WireRow
 from rostra.wire.address import host_port
-from rostra.wire.caller import ANONYMOUS, Caller
+from rostra.wire.caller import Caller
 from rostra.wire.codec import encode_value
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError, Timeout
-from rostra.wire.feature_level import FIRST_LEVEL
 from rostra.wire.frames import ANSWER_FRAME_BYTES_MAX
 from rostra.wire.jitter import patience_s, respite_s, spread_s
-from rostra.wire.methods import Method, Reply, Request, RequestOf, StreamMethod
 from rostra.wire.outcome import Outcome
-from rostra.wire.resume import Held
-from rostra.wire.rpc import CHUNK_BYTES, DONE, END, FULL, HIDES, ByteStream, Lost, RpcClient, check_hello, hello
+from rostra.wire.rpc import END, HIDES, Lost, RpcClient, check_hello, hello
 from rostra.wire.single_flight import SingleFlight
 
 log = get("servers")
 
-T = TypeVar("T")
 
-#: The agent's timeout for a write.
-WRITE_S = 10.0
-#: Consul's rpc_hold_timeout: how long a request waits for a server that can answer it.
-HOLD_S = 7.0
-NOT_IN_TIME = "the servers did not answer in time: a write may or may not have been done"
-UNKNOWN = "the server was lost before it answered: the write may or may not have been done"
 #: Minimum timeout of a barrier, however long its requests waited for the previous one.
 ASK_MIN_S = 0.5
 DIAL_S = 3.0
@@ -64,11 +52,8 @@ LEADERLESS_S = 3.0
 RECONNECT_MIN_S, RECONNECT_MAX_S = 0.05, 5.0
 #: How long to wait at most before the join addresses are asked again, while none of them knows a server.
 DISCOVER_MAX_S = 1.0
-#: Prefixes of the errors with which an older server rejects what it does not support.
-_NOT_KNOWN = ("unknown verb", "unknown stream", "unknown act", "unknown kind")
 #: Retry and log intervals after a rejection, which lasts until an operator acts or another node is declared dead.
 REFUSED_RETRY_S, REFUSED_TELL_S = 5.0, 60.0
-_GIVEN_UP = object()
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +69,7 @@ class ServerAddress:
         return self.path or host_port(self.host, self.port)
 
 
-class ServerLink:
+class ServerLink(ServerRequests):
     """Implements `Servers` over whichever server can be reached."""
 
     def __init__(
@@ -99,15 +84,12 @@ class ServerLink:
         fleet: Callable[[], int] = lambda: 0,
     ) -> None:
         """`addresses(has_failed)` returns the servers to try; `has_failed` is true if the last attempt failed."""
+        super().__init__(jitter)
         self._addresses, self._context, self._about, self._key_of = addresses, context, about, key_of
-        self._spawn, self._jitter = spawn, jitter
+        self._spawn = spawn
         self._loop = asyncio.get_running_loop()
-        self._client: RpcClient | None = None
         self._connection: FrameConnection | None = None
         self._changed = asyncio.Event()
-        self._client_id = str(uuid.uuid4())
-        self._sequence = 0
-        self._outstanding: dict[int, _Begun | None] = {}  # by sequence; those of `begin_write` are looked after here
         self._since = 0
         self._barriers = {
             m: SingleFlight(partial(self._barrier, m), self._spawn) for m in ("default", "consistent", "stale")
@@ -115,16 +97,13 @@ class ServerLink:
         self._invalidation_callbacks: list[Callable[[int, frozenset[int] | None], None]] = []
         self.on_connected: list[Callable[[], None]] = []
         self.on_refused: list[Callable[[str], None]] = []
-        #: Set while writes are traced: see agent/telemetry/control_spans.py.
-        self.trace_write: Callable[[str, Caller], tuple[Caller, Callable[[Exception | None], None]]] | None = None
         #: Returns the cluster's number of nodes. Larger clusters spread their reconnects further.
         self.fleet = fleet
-        self.server_hello: dict[str, object] = {}
         self._address: ServerAddress | None = None  # of the current server
         self._left: ServerAddress | None = None  # the previous server, which is tried last
         self._next: tuple[FrameConnection, dict[str, object], ServerAddress] | None = None  # see `move_to`
-        self._once_until = 0.0  # until then, a call that cannot be retried may be in flight
-        self._for_people: list[ByteStream] = []
+        #: The senders of requests to other datacenters, which share this connection.
+        self.remote: dict[str, ServerRequests] = {}
         self.last_error = ""
         self.reconnects = 0
         self._quiet = RateLimited(log, REFUSED_TELL_S)
@@ -145,23 +124,6 @@ class ServerLink:
     def on_invalidated(self, callback: Callable[[int, frozenset[int] | None], None]) -> None:
         self._invalidation_callbacks.append(callback)
 
-    async def write(
-        self, command: Command[Result], *, caller: Caller = ANONYMOUS, timeout_s: float = WRITE_S
-    ) -> Result:
-        kind, args = encode_value(command)
-        self._sequence += 1
-        if self.trace_write is None:
-            result: Result = await self._write(self._sequence, kind, args, caller, time.monotonic() + timeout_s)
-            return result
-        caller, end = self.trace_write(kind, caller)
-        try:
-            result = await self._write(self._sequence, kind, args, caller, time.monotonic() + timeout_s)
-        except Exception as error:
-            end(error)
-            raise
-        end(None)
-        return result
-
     def begin_write(self, kind: str, args: Mapping[str, object], caller: Caller, outcome: Outcome) -> bool:
         client = self._client
         if client is None or not client.open or kind in NEEDS:
@@ -176,50 +138,11 @@ class ServerLink:
         client.call_for(begun, "write", (self._client_id, self._sequence, first), kind, args, caller.packed())
         return True
 
-    async def _write(
-        self,
-        sequence: int,
-        kind: str,
-        args: Mapping[str, object],
-        caller: Caller,
-        deadline: float,
-        is_unknown: bool = False,
-    ) -> Any:
-        """Send a write, and retry it with the same sequence number after a lost connection.
-
-        `is_unknown` is true if an earlier attempt was sent but got no response, and so may have been applied.
-        """
-        self._outstanding[sequence] = None
-        try:
-            while True:
-                try:
-                    client = self._client
-                    if client is None or not client.open:
-                        client = await self._connected_by(deadline)
-                    if kind in NEEDS and (needed := NEEDS.level(kind, args)) > max(client.level, FIRST_LEVEL):
-                        name, version = self.server_hello.get("name", ""), client.version or "an older version"
-                        why = f"{kind} needs level {needed}: upgrade server {name}, which runs {version}"
-                        raise Timeout(UNKNOWN) if is_unknown else Conflict(why)
-                    origin = self._client_id, sequence, next(iter(self._outstanding))
-                    return await _by(client.call("write", origin, kind, args, caller.packed()), deadline)
-                except Lost as e:
-                    is_unknown |= e.was_sent
-                    if time.monotonic() >= deadline:
-                        if is_unknown:
-                            raise Timeout(UNKNOWN) from None
-                        raise
-                except NoLeader:
-                    if is_unknown:
-                        raise Timeout(UNKNOWN) from None
-                    raise
-        finally:
-            del self._outstanding[sequence]
-
     async def read(self, query: Query[R], *, min_index: int = 0, token: str = "") -> ReadAnswer[R]:
         kind, args = encode_value(query)
         deadline = time.monotonic() + HOLD_S
         while True:
-            client = await self._connected_by(deadline)
+            client = await self.connected_by(deadline)
             try:
                 async with asyncio.timeout(max(0.0, deadline - time.monotonic())):
                     return await self._told(self._read(client, kind, args, min_index, Caller(token)))
@@ -244,107 +167,6 @@ class ServerLink:
     def barrier(self, mode: Mode) -> asyncio.Future[Barrier]:
         return self._barriers[mode].join()
 
-    async def watch(self, query: Query[R], *, token: str = "") -> AsyncIterator[Delta[R]]:
-        kind, args = encode_value(query)
-        seen = 0  # the next server may be behind the last one: it answers when it has caught up
-        present = 0  # the leader's index after a refusal: a server that is behind may not know the token yet
-        held = Held()
-        while True:
-            offer = await held.offer()
-            try:
-                client = await self._connected_by(time.monotonic() + 60.0)
-            except NoLeader:
-                continue
-            stream = client.stream("watch", kind, args, Caller(token).packed(), max(seen, present), offer)
-            full = True
-            try:
-                while (came := await stream.next()) is not None:
-                    if (chunk := held.take(came)) is None:
-                        continue
-                    # That server has come as far, but its watch may be older: an index moves only with rows there.
-                    full, seen, present = False, max(seen, chunk.index), 0
-                    yield Delta(
-                        seen,
-                        bool(chunk.flags & FULL),
-                        bool(chunk.flags & DONE),
-                        chunk.watch_keys,
-                        list(chunk.rows),
-                        list(chunk.removed),
-                        bool(chunk.flags & HIDES),
-                        held.is_resumed and bool(chunk.flags & FULL),
-                    )
-            except Lost:
-                await asyncio.sleep(self._jitter(0.0, 0.05) if full else 0)
-            except NoLeader:
-                # Before the first answer: the server is starting. After it: the rows that callers hold are outdated,
-                # for example because the token has other permissions now.
-                await asyncio.sleep(self._jitter(0.05, 0.2) if full else 0)
-            except Denied:
-                if present or not (seen and full):
-                    raise
-                try:
-                    present = (await self.barrier("default")).index
-                except NoLeader:
-                    await asyncio.sleep(self._jitter(0.2, 1.0))
-            except BadRequest as e:
-                raise self._of_older(e) from None
-            except Timeout:
-                seen = present = 0  # it does not catch up; its history may differ (a restore, or -dev)
-            finally:
-                stream.close()
-
-    async def call(
-        self,
-        method: Method[Request, Reply],
-        args: RequestOf[Request],
-        *,
-        caller: Caller = ANONYMOUS,
-        timeout_s: float = 10.0,
-        once: bool = False,
-    ) -> Reply:
-        deadline = time.monotonic() + timeout_s
-        if once:
-            self._once_until = max(self._once_until, deadline)
-        while True:
-            client = await self._connected_by(deadline)
-            try:
-                reply: Reply = await self._told(_by(client.call("act", method, args, caller.packed()), deadline))
-                return reply
-            except Lost:
-                if once:
-                    raise Timeout("the server was lost before it answered; it may or may not have been done") from None
-                if time.monotonic() >= deadline:
-                    raise
-
-    async def download(
-        self, method: StreamMethod[Request, Reply], args: RequestOf[Request], *, caller: Caller = ANONYMOUS
-    ) -> AsyncGenerator[bytes, None]:
-        stream = await self._byte_stream(method, args, caller)
-        try:
-            while (data := await self._told(stream.next())) is not None:
-                yield data
-        finally:
-            stream.close()
-
-    async def upload(
-        self,
-        method: StreamMethod[Request, Reply],
-        args: RequestOf[Request],
-        body: AsyncIterator[bytes],
-        *,
-        caller: Caller = ANONYMOUS,
-    ) -> Reply:
-        stream = await self._byte_stream(method, args, caller)
-        try:
-            async for data in body:
-                for at in range(0, len(data), CHUNK_BYTES):
-                    if not await stream.send(data[at : at + CHUNK_BYTES]):
-                        return cast(Reply, await self._told(stream.result()))  # raises the reason
-            await stream.send(b"")
-            return cast(Reply, await self._told(stream.result()))
-        finally:
-            stream.close()
-
     async def prove(self) -> None:
         """Test on a new connection that the server accepts this node's current certificate. Raises RostraError."""
         address = self._address
@@ -366,7 +188,7 @@ class ServerLink:
             try:
                 trial = RpcClient(connection, server)
                 connection.on_frame, connection.on_lost = trial.on_frame, trial.on_lost
-                await _by(trial.call("barrier", "default", 0), time.monotonic() + DIAL_S)
+                await by_deadline(trial.call("barrier", "default", 0), time.monotonic() + DIAL_S)
                 if self._connection is not None and self._may_move():
                     self._next = connection, server, address
                     self._connection.abort("switching to another server")
@@ -375,35 +197,11 @@ class ServerLink:
                     connection.abort("it stays")
 
     def _may_move(self) -> bool:
-        """Return whether every request in flight can be retried on another server.
-
-        Downloads, uploads and other streams opened for a caller cannot be retried, nor can calls made with `once=True`.
-        """
-        return time.monotonic() >= self._once_until and all(stream.is_over for stream in self._for_people)
-
-    async def _byte_stream(self, kind: str, args: object, caller: Caller) -> ByteStream:
-        client = await self._connected_by(time.monotonic() + HOLD_S)
-        stream = client.byte_stream("stream", kind, args, caller.packed())
-        if args:  # streams without arguments are the agent's own, and are reopened
-            self._for_people = [stream, *(other for other in self._for_people if not other.is_over)]
-        return stream
-
-    async def _told(self, answer: Awaitable[T]) -> T:
-        """Await a server's response, and reword the error of an older server that does not support the request."""
-        try:
-            return await answer
-        except BadRequest as e:
-            raise self._of_older(e) from None
-
-    def _of_older(self, refusal: BadRequest) -> BadRequest:
-        if not refusal.message.startswith(_NOT_KNOWN):
-            return refusal
-        version, what = self.server_hello.get("version", ""), refusal.message.partition(":")[0]
-        return BadRequest(f"the server runs version {version}, which does not support this: {what}")
+        return all(requests.can_retry_all for requests in (self, *self.remote.values()))
 
     # -- the session ------------------------------------------------------------------------------------------
 
-    async def _connected_by(self, deadline: float) -> RpcClient:
+    async def connected_by(self, deadline: float) -> RpcClient:
         while True:
             client = self._client
             if client is not None and client.open:
@@ -538,7 +336,7 @@ class ServerLink:
     def _end_overdue(self) -> None:
         """Fail each write that `begin_write` started and that is past its deadline."""
         now = time.monotonic()
-        for begun in [b for b in self._outstanding.values() if b is not None and b.deadline <= now]:
+        for begun in [b for b in self._outstanding.values() if isinstance(b, _Begun) and b.deadline <= now]:
             begun.set_exception(Timeout(NOT_IN_TIME))
 
     async def _dial(self, address: ServerAddress) -> tuple[FrameConnection, dict[str, object]]:
@@ -577,10 +375,10 @@ class ServerLink:
         # A request that waited for the end of the last round has used up that part of its time.
         deadline = max(first_came + HOLD_S, time.monotonic() + ASK_MIN_S)
         while True:
-            client = await self._connected_by(deadline)
+            client = await self.connected_by(deadline)
             since = self._since
             try:
-                index, packed, known, contact_ms = await _by(client.call("barrier", mode, since), deadline)
+                index, packed, known, contact_ms = await by_deadline(client.call("barrier", mode, since), deadline)
             except Timeout:
                 raise NoLeader from None
             except Lost:
@@ -669,25 +467,3 @@ class _Begun:
         else:
             assert isinstance(error, Exception)
             self._outcome.set_exception(error)
-
-
-async def _by(call: asyncio.Future[Any], deadline: float) -> Any:
-    """Await `call`, or raise Timeout at `deadline` (monotonic seconds). This is 4 µs faster than `asyncio.timeout`."""
-    timer = call.get_loop().call_later(max(0.0, deadline - time.monotonic()), _give_up, call)
-    try:
-        answer = await call
-    finally:
-        timer.cancel()
-        del call, timer  # its error holds this frame: that would be a cycle
-    if answer is _GIVEN_UP:
-        raise Timeout(NOT_IN_TIME)
-    return answer
-
-
-def _give_up(call: asyncio.Future[object]) -> None:
-    """Signal a timeout by setting the result of `call` to `_GIVEN_UP`.
-
-    Setting an exception instead would keep the waiter's stack frames in memory until the server responds.
-    """
-    if not call.done():
-        call.set_result(_GIVEN_UP)
