@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from rostra.agent.api_differences import ApiDifferences
 from rostra.agent.cluster.authorizers import Known
+from rostra.agent.cluster.datacenters import Datacenters
 from rostra.agent.cluster.token_watches import TokenWatches
 from rostra.agent.cluster.tokens import Tokens
 from rostra.agent.fast_path import FastPath
@@ -59,6 +60,7 @@ class Agent:
 
     servers: Servers
     results: Results
+    datacenters: Datacenters = field(default_factory=Datacenters)
     metrics: Metrics = field(default_factory=Metrics)
     node_name: str = ""
     node_id: str = ""

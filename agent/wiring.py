@@ -28,6 +28,7 @@ from rostra.agent.checks.tls import AgentTls, use_agent_tls
 from rostra.agent.cluster.authorizers import AgentAuthorizers, with_recovery_token
 from rostra.agent.cluster.cache import Results
 from rostra.agent.cluster.coordinate import CoordinateUpdater
+from rostra.agent.cluster.datacenters import Datacenters
 from rostra.agent.cluster.discovery import Discovery
 from rostra.agent.cluster.enrolment import Certificate, follow_server_certificate, follow_server_trust
 from rostra.agent.cluster.indirect_probe import serve_indirect_probes
@@ -258,6 +259,7 @@ class RunningAgent:
         agent = Agent(
             servers=link,
             results=results,
+            datacenters=Datacenters(link, results),
             metrics=metrics,
             node_name=config.node_name,
             node_id=node_id,

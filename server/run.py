@@ -263,6 +263,7 @@ class Server:
         of_acls = {**acls.table, **logins.table, **self._token_secrets.table} if s.acl_enabled else {}
         self._federation = self._make_federation(authorizers)
         self._endpoint = self._make_endpoint({**cluster_ca.table, **self._probing.table, **of_acls})
+        self._federation.attach(self._endpoint.dispatcher)
         node.subscribe(self._on_effects)
 
     def _make_federation(self, authorizers: TokenAuthorizers) -> Federation:

@@ -22,6 +22,8 @@ class RostraError(Exception):
 
 #: Consul's answer while `connect.enabled` is false. Its clients compare the text.
 MESH_DISABLED = "Connect must be enabled in order to use this endpoint"
+#: Consul's error for a datacenter that is not linked. Its clients compare the text.
+NO_PATH = "No path to datacenter"
 
 
 class BadRequest(RostraError):

@@ -12,7 +12,7 @@ import asyncio
 import math
 import time
 import uuid
-from collections.abc import Callable, Iterator, MutableMapping, MutableSequence, Sequence
+from collections.abc import Awaitable, Callable, Iterator, MutableMapping, MutableSequence, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from itertools import islice
@@ -62,6 +62,9 @@ FREED_AFTER_S, FREED_AT_ONCE = 60.0, 1000
 _acting_for: ContextVar[str] = ContextVar("acting for", default="")
 #: What applied commands report to the server: each is a name followed by its arguments.
 Effects = Sequence[tuple[Any, ...]]
+#: Takes a write's origin, kind, fields and caller, and the datacenter that it came from ("" for this one). Returns None
+#: if this site applies the write, or else a function that carries it out elsewhere and returns its value.
+DivertWrite = Callable[[Origin, str, dict[str, object], Caller, str], Callable[[], Awaitable[object]] | None]
 
 
 class ServerNode:
@@ -104,6 +107,8 @@ class ServerNode:
         self.raft: RaftLog | None = None
         #: Returns the client to the server with an id, or None while that server is down.
         self.peer: Callable[[str], RpcClient | None] = lambda server_id: None
+        #: Set while this site follows a primary, to which some writes are sent instead of the Raft log.
+        self.divert_write: DivertWrite | None = None
         self._subscribers: list[Callable[[Effects], None]] = []
         #: Must end the process. Called, after logging why, if this version cannot apply an entry of the Raft log.
         self.on_outdated = on_outdated

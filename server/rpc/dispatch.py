@@ -7,18 +7,18 @@ Each request begins with a verb, such as "write" or "watch". `endpoint.py` authe
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.runtime.log import RateLimited, get
-from rostra.server.node.forwarding import Spawn
+from rostra.server.node.forwarding import Origin, Spawn
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.watches import bytes_of, hashes_of
 from rostra.server.rpc.arguments import Peer, caller_of_peer, index_in, origin_in
 from rostra.server.rpc.method import MethodHandler
-from rostra.server.rpc.outcomes import AgentWrite, Proposed
+from rostra.server.rpc.outcomes import AgentWrite, Proposed, settle, unforeseen
 from rostra.server.state.acl import PERMISSIONS_KEY, last_expiry_ms
 from rostra.server.state.commands import COMMAND_VOCABULARY, EDGE_VOCABULARY, QUERY_VOCABULARY
 from rostra.server.state.operator import SetAutopilot, check_remote_autopilot
@@ -28,7 +28,7 @@ from rostra.server.state.watch_keys import watch_key_hash
 from rostra.wire.bounds import NAME_CHARS_MAX, check_arguments
 from rostra.wire.caller import Caller, read_caller
 from rostra.wire.codec import Unknown
-from rostra.wire.errors import MESH_DISABLED, BadRequest, Denied, Internal, NoLeader, RostraError, TooLarge
+from rostra.wire.errors import MESH_DISABLED, BadRequest, Denied, NoLeader, RostraError, TooLarge
 from rostra.wire.feature_level import LEVEL
 from rostra.wire.methods.members import NODE_JOIN
 from rostra.wire.rpc import (
@@ -80,6 +80,8 @@ class Dispatcher:
         self._node, self._spawn, self._handlers, self._bootstrap = node, spawn, handlers, bootstrap
         self._disabled = frozenset() if mesh_enabled else _OF_MESH_CA
         self._rejects = RateLimited(log, 10.0)
+        #: Serves the verb "dc", a request for another datacenter: see `server/federation/outbound.py`.
+        self.forward: Callable[[Served, int, Sequence[Any]], None] | None = None
 
     def handle_rpc(self, served: Served, request_id: int, verb: str, arguments: Sequence[Any]) -> None:
         if verb == "write":
@@ -119,13 +121,15 @@ class Dispatcher:
             served.count_question()
             known, contact_ms = self._node.contact()
             served.reply(request_id, (known, contact_ms))
+        elif verb == "dc" and self.forward is not None:
+            self.forward(served, request_id, arguments)
         else:
             raise Unknown(f"unknown verb {verb[:64]!r}")
 
     def handle_peer(self, served: Served, request_id: int, verb: str, arguments: Sequence[Any]) -> None:
         """Serve a request from another server."""
         if served.peer.role == REMOVED and tuple(arguments[:1]) != ("ping",):
-            if verb in ("propose", "index"):  # it forwards for clients, which should try another server
+            if verb in ("propose", "index", "dc"):  # it forwards for clients, which should try another server
                 raise NoLeader(f"No cluster leader: {not_a_server(self._node, served.peer)}")
             raise Denied(not_a_server(self._node, served.peer))
         if verb == "propose":
@@ -134,10 +138,12 @@ class Dispatcher:
             self._node.append(proposed, origin_in(origin), kind, args, actor, source, caller_of_peer(caller))
         elif verb == "index":
             (mode,) = arguments
-            self._spawn(self._settle(*_answers(served, request_id), partial(self._node.leader_index, mode)))
+            self._spawn(settle(*_answers(served, request_id), partial(self._node.leader_index, mode)))
         elif verb == "act":
             kind, args, *caller = arguments
             self._call_method(served, request_id, kind, args, caller_of_peer(caller))
+        elif verb == "dc" and self.forward is not None:
+            self.forward(served, request_id, arguments)
         else:
             raise Unknown(f"unknown verb {verb[:64]!r} between servers")
 
@@ -154,7 +160,16 @@ class Dispatcher:
 
     def _write(self, served: Served, request_id: int, arguments: Sequence[Any]) -> None:
         origin, kind, args, caller = arguments
-        peer, origin, caller = served.peer, origin_in(origin), read_caller(caller)
+        origin, caller, clients = origin_in(origin), read_caller(caller), served.peer.clients
+        self.check_write(served, kind, args)
+        if origin[0] not in clients:
+            if len(clients) >= CLIENTS_OF_A_CONNECTION_MAX:
+                raise Denied(f"more than {CLIENTS_OF_A_CONNECTION_MAX} clients write on one connection")
+            clients.add(origin[0])
+        self.submit_write(served, request_id, origin, kind, args, caller)
+
+    def check_write(self, served: Served, kind: str, args: dict[str, object]) -> None:
+        """Raise unless agents may send the command of the current request, and its fields are within the limits."""
         if kind not in _EDGE_KINDS:
             if kind not in COMMAND_VOCABULARY:
                 raise Unknown(f"unknown command {str(kind)[:64]!r}")
@@ -164,15 +179,20 @@ class Dispatcher:
                 check_arguments(fields)
         elif served.request_bytes > NAME_CHARS_MAX or kind not in _FLAT_KINDS:
             check_arguments(args)
-            if kind == SetAutopilot.kind and not peer.local:
+            if kind == SetAutopilot.kind and not served.peer.local:
                 check_remote_autopilot(args)
-        clients = peer.clients
-        if origin[0] not in clients:
-            if len(clients) >= CLIENTS_OF_A_CONNECTION_MAX:
-                raise Denied(f"more than {CLIENTS_OF_A_CONNECTION_MAX} clients write on one connection")
-            clients.add(origin[0])
+
+    def submit_write(
+        self, served: Served, request_id: int, origin: Origin, kind: str, args: dict[str, object], caller: Caller
+    ) -> None:
+        """Start a write that `check_write` has passed, and send its outcome to the peer."""
+        peer, divert = served.peer, self._node.divert_write
+        if divert is not None and (work := divert(origin, kind, args, caller, peer.link)) is not None:
+            self._spawn(settle(*_answers(served, request_id), work))
+            return
+        actor = f"{peer.name}.{peer.link}" if peer.link else peer.name
         source = peer.address if not caller.address else f"{caller.address} via {peer.address or peer.name}"
-        AgentWrite(self._node, origin, kind, args, peer.name, source, caller).answer(served, request_id)
+        AgentWrite(self._node, origin, kind, args, actor, source, caller).answer(served, request_id)
 
     def _once_at(
         self,
@@ -214,7 +234,7 @@ class Dispatcher:
         except RostraError as e:
             stream.fail(e)
         except Exception as e:
-            stream.fail(self.unforeseen("read", e))
+            stream.fail(unforeseen("read", e))
 
     def _read_now(self, query: Query[object], stream: ServedStream, can: Authorizer) -> None:
         try:
@@ -255,7 +275,7 @@ class Dispatcher:
 
     def _barrier_later(self, served: Served, request_id: int, mode: str, since: int) -> None:
         fail, work = partial(served.fail, request_id), partial(self._node.barrier, mode)
-        self._spawn(self._settle(lambda _: self._reply_barrier(served, request_id, since), fail, work))
+        self._spawn(settle(lambda _: self._reply_barrier(served, request_id, since), fail, work))
 
     def _reply_barrier(self, served: Served, request_id: int, since: int) -> None:
         store = self._node.store
@@ -274,7 +294,7 @@ class Dispatcher:
         self, served: Served, request_id: int, kind: str, args: dict[str, object], caller: Caller | None
     ) -> None:
         work = partial(self._run, self._named("act", kind, args), kind, args, caller, served.peer)
-        self._spawn(self._settle(*_answers(served, request_id), work))
+        self._spawn(settle(*_answers(served, request_id), work))
 
     def _stream(self, served: Served, request_id: int, kind: str, args: dict[str, object], caller: Caller) -> None:
         handler = self._named("stream", kind, args)
@@ -286,7 +306,7 @@ class Dispatcher:
             stream.on_cancel = asyncio.current_task().cancel  # type: ignore[union-attr]
             return None if stream.cancelled else await self._run(handler, kind, args, caller, served.peer, stream)
 
-        self._spawn(self._settle(stream.end, stream.fail, work))
+        self._spawn(settle(stream.end, stream.fail, work))
 
     def _named(self, what: str, kind: str, args: dict[str, object]) -> MethodHandler:
         handler = self._handlers.get(kind)
@@ -311,27 +331,6 @@ class Dispatcher:
         self._node.set_audit_caller(caller)
         return await handler.run(peer, args, caller, *stream)
 
-    async def _settle(
-        self,
-        reply: Callable[[object], None],
-        fail: Callable[[RostraError], None],
-        work: Callable[[], Awaitable[object]],
-    ) -> None:
-        """Await `work()`, and pass its result to `reply` or its error to `fail`.
-
-        `work` is a function rather than a coroutine object, because a stopping server may never start this task. A
-        coroutine object would then be left unawaited.
-        """
-        try:
-            reply(await work())
-        except RostraError as e:
-            fail(e)
-        except (TypeError, ValueError, LookupError) as e:
-            # Missing or mistyped arguments are the peer's mistake, so tell the peer.
-            fail(BadRequest(f"malformed arguments: {type(e).__name__}: {e}"))
-        except Exception as e:
-            fail(self.unforeseen("request", e))
-
     def log_unknown(self, peer: Peer, error: Unknown) -> None:
         self._rejects.warn(
             "a node sent a request that this version does not support",
@@ -342,10 +341,6 @@ class Dispatcher:
             our_level=LEVEL,
             reason=error.message,
         )
-
-    def unforeseen(self, what: str, error: Exception) -> Internal:
-        self._rejects.err("unexpected error in a request", verb=what, error=repr(error))
-        return Internal(f"{what}: unforeseen error")
 
 
 def not_a_server(node: ServerNode, peer: Peer) -> str:

@@ -51,6 +51,7 @@ from rostra.server.rpc.capacity import Capacity
 from rostra.server.rpc.dispatch import REMOVED, STREAMS_MAX, Dispatcher, not_a_server
 from rostra.server.rpc.listeners import has_hung_up, listen_locally
 from rostra.server.rpc.method import MethodHandler
+from rostra.server.rpc.outcomes import unforeseen
 from rostra.server.state.cluster_ca import is_trusted
 from rostra.server.state.dedup import clients_max
 from rostra.wire.bounds import NODE_NAME_RULE, is_node_name
@@ -118,7 +119,7 @@ class Endpoint:
         links: LinkListener | None = None,
     ) -> None:
         self._node, self._spawn = node, spawn
-        self._dispatcher = Dispatcher(node, spawn, handlers, bootstrap, mesh_enabled)
+        self.dispatcher = Dispatcher(node, spawn, handlers, bootstrap, mesh_enabled)
         self._met = met  # called with (server id, hello) when a server connects
         self._server_key = server_key  # key hash -> server id in the replicated member list, or None
         self._introduced_key = introduced_key  # the same for introduced servers, which may only use Raft
@@ -414,14 +415,14 @@ class Endpoint:
 
     async def _serve_peer(self, connection: FrameConnection, peer: Peer, message: dict[str, object]) -> None:
         self._admit_server(connection, peer, message)
-        self._take(connection, peer, self._dispatcher.handle_peer)
+        self._take(connection, peer, self.dispatcher.handle_peer)
 
     async def _serve_bootstrap(self, connection: FrameConnection, peer: Peer, message: dict[str, object]) -> None:
-        self._take(connection, peer, self._dispatcher.handle_bootstrap)
+        self._take(connection, peer, self.dispatcher.handle_bootstrap)
 
     async def _serve_join(self, connection: FrameConnection, peer: Peer, message: dict[str, object]) -> None:
         peer.about = message
-        self._take(connection, peer, self._dispatcher.handle_join)
+        self._take(connection, peer, self.dispatcher.handle_join)
 
     async def _serve_knock(self, connection: FrameConnection, peer: Peer, message: dict[str, object]) -> None:
         """Answer an admission check. It writes nothing, and does not count as a sign of life."""
@@ -436,7 +437,7 @@ class Endpoint:
         await self._enrol(peer)
         peer.about = {}  # only enrolment reads it
         self._check_revoked(peer)  # the key may have been revoked during enrolment
-        served = self._take(connection, peer, self._dispatcher.handle_rpc)
+        served = self._take(connection, peer, self.dispatcher.handle_rpc)
         if served is not None:
             self.agents.took(peer, served)
 
@@ -449,9 +450,7 @@ class Endpoint:
     ) -> Served | None:
         if not connection.open:
             return None
-        served = Served(
-            connection, handle, peer, unforeseen=self._dispatcher.unforeseen, unknown=self._dispatcher.log_unknown
-        )
+        served = Served(connection, handle, peer, unforeseen=unforeseen, unknown=self.dispatcher.log_unknown)
         self._connections[connection] = peer
         of_node = self._of_node.setdefault(peer.key_hash, {})
         of_node[connection] = None

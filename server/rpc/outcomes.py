@@ -1,11 +1,41 @@
-"""Adapters that send the outcome of a write back to the server or the agent that requested it."""
+"""Sends the outcome of a request back to the server or the agent that made it."""
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+
+from rostra.runtime.log import RateLimited, get
 from rostra.server.node.forwarding import Write
 from rostra.server.state.dedup import Result
-from rostra.wire.errors import NoLeader, RostraError
+from rostra.wire.errors import BadRequest, Internal, NoLeader, RostraError
 from rostra.wire.rpc import Served
+
+_defects = RateLimited(get("rpc"), 10.0)
+
+
+async def settle(
+    reply: Callable[[object], None], fail: Callable[[RostraError], None], work: Callable[[], Awaitable[object]]
+) -> None:
+    """Await `work()`, and pass its result to `reply` or its error to `fail`.
+
+    `work` is a function rather than a coroutine object, because a stopping server may never start this task. A
+    coroutine object would then be left unawaited.
+    """
+    try:
+        reply(await work())
+    except RostraError as e:
+        fail(e)
+    except (TypeError, ValueError, LookupError) as e:
+        # Missing or mistyped arguments are the peer's mistake, so tell the peer.
+        fail(BadRequest(f"malformed arguments: {type(e).__name__}: {e}"))
+    except Exception as e:
+        fail(unforeseen("request", e))
+
+
+def unforeseen(what: str, error: Exception) -> Internal:
+    """Log an unexpected exception in a request, and return the error that the peer gets instead."""
+    _defects.err("unexpected error in a request", verb=what, error=repr(error))
+    return Internal(f"{what}: unforeseen error")
 
 
 class Proposed:

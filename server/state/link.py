@@ -5,7 +5,7 @@ The rows are in the Raft log, so a restart forgets no site. Only servers write t
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
@@ -69,6 +69,11 @@ class LinkRow(NamedTuple):
     def is_datacenter(self) -> bool:
         """True if clients can name the other site with `?dc=`, even if it is unreachable now."""
         return self.state in ACCEPTED and REQUESTS in self.grants
+
+
+def by_round_trip(links: Iterable[LinkRow]) -> list[LinkRow]:
+    """Return the links that clients can name, nearest first. Those without a measured round trip come last."""
+    return sorted((row for row in links if row.is_datacenter), key=lambda row: (not row.rtt_us, row.rtt_us, row.name))
 
 
 @dataclass(frozen=True, slots=True)
