@@ -8,7 +8,7 @@ same.) The intention with the highest precedence wins. For source→destination,
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple, Protocol
 
 ANY = "*"
@@ -51,6 +51,11 @@ def matches(intention: Intention, source: str, destination: str) -> bool:
         return False
     named = intention.destination
     return named in (destination, ANY) or named.lower() == destination.lower()
+
+
+def is_local_deny(action: str, meta: Mapping[str, str] | None) -> bool:
+    """Return True if an intention with this action and `Meta` is the effect of a local deny."""
+    return action == "deny" and LOCAL_DENY in (meta or ())
 
 
 def decide(source: str, destination: str, intentions: Iterable[Intention], default_allow: bool) -> Decision:

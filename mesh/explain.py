@@ -13,16 +13,21 @@ from rostra.mesh.plan import Policy
 def explain_call(policy: Policy, source: str, destination: str, request: HttpRequest) -> Json:
     """Return the decision, its reasons, and how to change it. `request` matters only for an L7 intention."""
     fitting, ruling = policy.fitting(source, destination), policy.ruling(source, destination)
-    if isinstance(ruling, bool):
+    winner, overruled = _spelled(fitting[0]) if fitting else "none", fitting[1:]
+    if deny := policy.local_deny(source, destination):
+        winner, overruled = f"{deny} (local deny)", fitting
+        allowed, reasons = False, ["a local deny wins over every intention in this datacenter"]
+        change = shlex.join(["rostra", "link", "unblock", *deny.split(" => ", 1)])
+    elif isinstance(ruling, bool):
         allowed, (reasons, change) = ruling, _of_connection(source, destination, fitting, ruling)
     else:
         verdict = decide_request(source, destination, request, fitting, policy.default_allow)
         allowed, (reasons, change) = verdict.allowed, _of_request(ruling, request, verdict)
     return {
         "Allowed": allowed,
-        "Winner": _spelled(fitting[0]) if fitting else "none",
+        "Winner": winner,
         "Because": reasons,
-        "Overruled": [_spelled(one) for one in fitting[1:]],
+        "Overruled": [_spelled(one) for one in overruled],
         "Default": "allow" if policy.default_allow else "deny",
         "Change": change,
     }

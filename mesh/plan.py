@@ -43,9 +43,18 @@ class Effect(NamedTuple):
 
 
 class Policy:
-    """The intentions of a set of entries."""
+    """The intentions of a set of entries, and the local denies that win over them.
 
-    def __init__(self, entries: Mapping[EntryKey, Json], default_allow: bool) -> None:
+    `local_denies` maps each (source, destination) that is denied to the local deny that causes it, as "SRC => DST".
+    """
+
+    def __init__(
+        self,
+        entries: Mapping[EntryKey, Json],
+        default_allow: bool,
+        local_denies: Mapping[tuple[str, str], str] | None = None,
+    ) -> None:
+        self._local_denies = {(pair[0], pair[1].lower()): deny for pair, deny in (local_denies or {}).items()}
         self._find, self.default_allow = entries.get, default_allow
         #: By destination in lower case, then by source.
         self.of: dict[str, dict[str, HttpIntention]] = {
@@ -59,11 +68,18 @@ class Policy:
         pairs = dict.fromkeys(product((destination.lower(), ANY), (source, ANY)))
         return [found for to, of in pairs if (found := self.of.get(to, {}).get(of))]
 
+    def local_deny(self, source: str, destination: str) -> str:
+        """Return the local deny that matches this pair, as "SRC => DST", or "" if there is none."""
+        pairs = product((source, ANY), (destination.lower(), ANY)) if self._local_denies else ()
+        return next((self._local_denies[pair] for pair in pairs if pair in self._local_denies), "")
+
     def speaks_http(self, destination: str) -> bool:
         return protocol_of(destination, self._find)[0] in HTTP_PROTOCOLS
 
     def ruling(self, source: str, destination: str) -> bool | HttpIntention:
         """Return the decision for all of the pair's traffic, or the L7 intention that decides per request."""
+        if self.local_deny(source, destination):
+            return False
         allowed, winner = decide(source, destination, self.fitting(source, destination), self.default_allow)
         if isinstance(winner, HttpIntention) and (winner.permissions or winner.jwt) and self.speaks_http(destination):
             return winner._replace(source=source, destination=destination)

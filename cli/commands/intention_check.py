@@ -6,7 +6,7 @@ import base64
 from collections.abc import Iterator
 from typing import Any
 
-from rostra.acl.intention import ANY
+from rostra.acl.intention import ANY, LOCAL_DENY, is_local_deny
 from rostra.acl.permission import HttpRequest
 from rostra.cli import findings
 from rostra.cli.api import Client, path
@@ -34,7 +34,8 @@ def _explain(call: Call) -> int:
     with failing("Error explaining the call", 2):
         keys = [(INTENTIONS, destination), (INTENTIONS, ANY), ("service-defaults", destination), GLOBAL]
         entries = {key_of(one): decoded(one) for key in keys if (one := call.client.find(path("config", *key)))}
-        policy = Policy(entries, default_allows(call.client))
+        matched = call.client.get(path("connect", "intentions", "match"), {"by": "destination", "name": destination})
+        policy = Policy(entries, default_allows(call.client), _local_denies(matched.get(destination)))
         request = _request(call, providers_of(entries.get((INTENTIONS, destination.lower()), {})))
     response = explain_call(policy, source, destination, request)
     allowed = response.pop("Allowed")
@@ -80,6 +81,15 @@ def _verified(client: Client, token: str, providers: set[str]) -> Iterator[tuple
             note(f"{name} rejects the JWT: {e}")
 
 
+def _local_denies(intentions: list[Json] | None) -> dict[tuple[str, str], str]:
+    """Return the effects of local denies among the API's intentions, as `Policy` takes them."""
+    return {
+        (one["SourceName"], one["DestinationName"]): one["Meta"][LOCAL_DENY]
+        for one in intentions or ()
+        if is_local_deny(one.get("Action", ""), one.get("Meta"))
+    }
+
+
 def default_allows(client: Client) -> bool:
     answer = client.request("GET", path("config", INTENTIONS, ANY))
     if "X-Rostra-Default-Intention" not in answer.headers:
@@ -107,6 +117,7 @@ def _plan(call: Call) -> int:
     files = read_files(call.args)
     call = Call({**call.flags, "force": True}, call.args)  # a plan writes nothing, so skip the ownership checks
     wanted, default_allow = files.entries, call["default"] == "allow"
+    denies: dict[tuple[str, str], str] = {}
     if call["against"]:
         before, after = read_files(call["against"]).entries, wanted
     elif call["snapshot"]:
@@ -116,9 +127,12 @@ def _plan(call: Call) -> int:
         with failing("Error reading the entries of the cluster"):
             before, _ = read_cluster(call.client, (INTENTIONS, "service-defaults", GLOBAL[0]))
             default_allow = default_allow if call["default"] else default_allows(call.client)
+            denies = _local_denies(call.client.get(path("connect", "intentions")))
         after = applied(call, wanted, before)
+    for deny in sorted(set(denies.values())):
+        note(f"Warning: the local deny {deny} wins over these files in this datacenter, but not in others")
     found = []
-    for effect in plan(Policy(before, default_allow), Policy(after, default_allow)):
+    for effect in plan(Policy(before, default_allow, denies), Policy(after, default_allow, denies)):
         file = files.written.get((INTENTIONS, effect.destination))
         rule = "may-differ" if effect.outcome == "changed" else f"newly-{effect.outcome}"
         more = {name.capitalize(): value for name, value in effect._asdict().items()}

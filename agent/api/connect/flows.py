@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from rostra.agent.api.config_entry import changes_in
+from rostra.agent.api.connect.intention_check import local_denies
 from rostra.agent.cluster.interface import Row
 from rostra.agent.context import Agent
 from rostra.agent.flows.flow_log import Answer
@@ -29,6 +30,7 @@ from rostra.mesh.fields import Json
 from rostra.mesh.flows import DESTINATION, NAME_CHARS_MAX, SOURCE, Counts, Flow, FlowQuery, Tallies
 from rostra.mesh.plan import Policy
 from rostra.server.state.config_entry import ConfigEntries
+from rostra.server.state.intention import Intentions
 from rostra.wire.blocks import rows_in
 from rostra.wire.durations import SECOND, parse_duration
 from rostra.wire.errors import BadRequest, NotFound
@@ -74,6 +76,7 @@ async def simulate(request: Request, agent: Agent) -> Response:
     question, command = FlowQuery.read((_since_s(request, "14d"), replay.BY)), await changes_in(request)
     kinds = INTENTIONS, "service-defaults", GLOBAL[0]
     stored = [dict((await agent.results.fetch(ConfigEntries(kind), token=request.token)).rows) for kind in kinds]
+    denies = await local_denies(request, agent, Intentions())
     found = await _of_all_hosts(request, agent, question)
 
     def changes() -> Iterable[Json]:
@@ -81,7 +84,7 @@ async def simulate(request: Request, agent: Agent) -> Response:
         gone = {named.lower() for named in command.deletes}
         after = {key: entry for key, entry in before.items() if "/".join(key) not in gone}
         after |= {key_of(entry): entry for entry in command.writes}
-        policies = (Policy(entries, agent.config.intentions_default_allow) for entries in (before, after))
+        policies = (Policy(entries, agent.config.intentions_default_allow, denies) for entries in (before, after))
         for change, (calls, last_ms) in sorted(replay.simulate(found.tallies, *policies).items()):
             named = {name.capitalize(): value for name, value in change._asdict().items()}
             yield named | {"Requests": calls, "Last": min(last_ms, int(found.now_s * 1000))}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from rostra.acl.intention import LOCAL_DENY, is_local_deny
 from rostra.acl.permission import HttpRequest
 from rostra.agent.api.config_entry import entry_in
 from rostra.agent.context import Agent
@@ -15,9 +16,12 @@ from rostra.mesh.fields import ERRORS_MAX, Json
 from rostra.mesh.lint import remarks
 from rostra.mesh.plan import Policy
 from rostra.server.state.config_entry import ChainEntries, ConfigEntries
+from rostra.server.state.intention import Intentions, IntentionsFor
+from rostra.server.state.rows import IntentionRow, read_row
 from rostra.wire.errors import BadRequest
 
 _CHARS_MAX = 2048
+_META = IntentionRow._fields.index("meta")
 
 
 async def explain(request: Request, agent: Agent) -> Response:
@@ -37,7 +41,8 @@ async def explain(request: Request, agent: Agent) -> Response:
     if request.method == "POST":
         draft = await _draft(request)
         entries[key_of(draft)] = draft
-    policy = Policy(entries, agent.config.intentions_default_allow)
+    denies = await local_denies(request, agent, IntentionsFor(destination, source))
+    policy = Policy(entries, agent.config.intentions_default_allow, denies)
     call = HttpRequest(method.upper() or "GET", path or "/", {}, {})
     return json_response(explain_call(policy, source, destination, call))
 
@@ -48,6 +53,16 @@ async def lint(request: Request, agent: Agent) -> Response:
     entries = await _entries(request, agent, draft["Name"])
     found = zip(range(ERRORS_MAX), remarks(draft, entries.get, agent.config.intentions_default_allow))
     return json_response([{"Rule": remark.rule, "Text": str(remark)} for _, remark in found])
+
+
+async def local_denies(request: Request, agent: Agent, query: Intentions | IntentionsFor) -> dict[tuple[str, str], str]:
+    """Return the effects of local denies among the query's intentions, as `Policy` takes them."""
+    rows = (await agent.results.fetch(query, token=request.token)).rows.values()
+    return {
+        (one.source, one.destination): one.meta[LOCAL_DENY]
+        for row in rows
+        if row[_META] and is_local_deny((one := read_row(IntentionRow, row)).action, one.meta)
+    }
 
 
 async def _draft(request: Request) -> Json:
