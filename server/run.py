@@ -191,6 +191,7 @@ class Server:
             node_id=self._identity.node_id,
             name=s.node_name,
             datacenter=s.datacenter,
+            primary_datacenter=s.primary_datacenter,
             spawn=self._spawn,
             authorize=authorizers if s.acl_enabled else lambda caller: EVERYTHING,
             who=authorizers.who,

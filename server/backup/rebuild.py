@@ -25,7 +25,7 @@ from rostra.server.ca.issue import sign_node
 from rostra.server.ca.seal_keys import first_sealer
 from rostra.server.ca.sealing import seal
 from rostra.server.members import bootstrap_file
-from rostra.server.node.authorizers import secret_hash
+from rostra.server.node.authorizers import stored_hash
 from rostra.server.raft.persistence.disk import DirectoryDisk
 from rostra.server.raft.persistence.snapshots import SnapshotWriter
 from rostra.server.state.acl import MANAGEMENT, TOKEN_KEY, SetToken
@@ -35,6 +35,7 @@ from rostra.server.state.cluster_ca import trust_of
 from rostra.server.state.dedup import Result
 from rostra.server.state.entry import FORMAT, pack_entry
 from rostra.server.state.join_token import SetJoinToken
+from rostra.server.state.primary import followed
 from rostra.server.state.protocols import Command
 from rostra.server.state.revoked import RevokeKey
 from rostra.server.state.rows import MemberRow
@@ -210,12 +211,14 @@ class Rebuild:
         return server
 
     def _hash(self, secret: str) -> str:
-        return secret_hash(self.tables.acl.rows[""].key, secret)
+        return stored_hash(self.tables, secret)
 
     def _add_token(self, secret: str, token: dict[str, object]) -> None:
         accessor, sealed = str(uuid.uuid4()), ""
         if (key := next(iter(self.tables.token_keys.rows.values()), None)) is not None:
             sealed = f"{key.id}:{seal(Secret(key.sealed.encode()), accessor, secret)}"  # the key is still in the clear
+        if followed(self.tables):  # replication would delete a global token that the primary does not have
+            token = {**token, "is_local": True}
         self._apply(SetToken(accessor, {**token, "hash": self._hash(secret)}, sealed=sealed))
 
     def _apply(self, command: Command[object]) -> None:

@@ -22,6 +22,7 @@ from rostra.server.state.acl import DeleteTokens
 from rostra.server.state.catalog import SERF_HEALTH, Deregister, Register
 from rostra.server.state.cluster import ForgetNode, SetMemberStatus
 from rostra.server.state.join_token import RevokeJoinToken, of_agent
+from rostra.server.state.primary_owned import is_own_token
 from rostra.server.state.revoked import RevokeKey
 from rostra.server.state.rows import MemberRow
 from rostra.wire.errors import Conflict, NoLeader, NotFound, RostraError, Timeout
@@ -169,7 +170,8 @@ class NodeHealth:
         tables = node.store.tables
         names = [one for one in tables.members.rows.values() if one.key_hash == member.key_hash]
         begins = tuple(of_agent(one.name) for one in names)
-        tokens = [row.accessor for row in tables.tokens.rows.values() if row.description.startswith(begins)]
+        named = (row for row in tables.tokens.rows.values() if row.description.startswith(begins))
+        tokens = [row.accessor for row in named if is_own_token(tables, row)]  # the primary may have such a node too
         if tokens:
             await node.own_write(DeleteTokens(tuple(tokens)), hold_s=2)
         for one in names:

@@ -17,7 +17,7 @@ from rostra.acl.rules import RESOURCES
 from rostra.runtime.inputs import read_text
 from rostra.runtime.log import get
 from rostra.server.methods.token_secrets import TokenSecrets
-from rostra.server.node.authorizers import TokenAuthorizers, granted, secret_hash
+from rostra.server.node.authorizers import TokenAuthorizers, granted
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import Arguments, acl_read, anyone, handle, method_table
@@ -90,13 +90,14 @@ class Acls:
         state = tables.acl.get("")
         if state is None:
             await node.own_write(BeginAcls(secrets.token_hex(32)), hold_s=2)
-            log.info("ACL system initialized", next="rostra acl bootstrap" if not self._management else "")
+            log.info("ACL system initialized", next="" if self._management or node.followed else "rostra acl bootstrap")
             state = tables.acl.rows[""]
-        if self._management and secret_hash(state.key, self._management) not in tables.accessors:
+        if self._management and not node.followed and node.hash_of(self._management) not in tables.accessors:
             await self._token_secrets.settle()  # the key comes first, so that this secret is sealed, too
             accessor = str(uuid.uuid4())
             token = {"description": "Initial Management Token", "policies": (MANAGEMENT,)}
-            is_first = not state.bootstrapped  # bootstrapping also prevents a later `acl bootstrap`
+            # Bootstrapping also prevents a later `acl bootstrap`.
+            is_first = not state.bootstrapped and not tables.hash_keys.rows
             command = (
                 BootstrapAcls(accessor, self._management)
                 if is_first

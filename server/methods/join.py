@@ -25,6 +25,7 @@ from rostra.server.rpc.fanout import call_servers
 from rostra.server.rpc.method import Arguments, checked_by_handler, handle, method_table, operator_read
 from rostra.server.state.acl import DeleteTokens, SetToken
 from rostra.server.state.join_token import SetJoinToken, UseJoinToken, in_use, of_agent, refusal
+from rostra.server.state.primary_owned import is_own_token
 from rostra.server.state.tables import Tables
 from rostra.wire.address import host_port
 from rostra.wire.caller import Caller
@@ -159,14 +160,19 @@ class Joining:
         if not NAME.fullmatch(name):
             return "", "no agent token: an identity has a name of letters, digits, - and _"
         description = of_agent(peer.name, peer.join_token)
-        made = [row for row in self._node.store.tables.tokens.rows.values() if row.description == description]
+        tables = self._node.store.tables
+        made = [
+            row for row in tables.tokens.rows.values() if row.description == description and is_own_token(tables, row)
+        ]
         lost = sorted(made, key=lambda row: row.created_ms)[:-1]  # the newest one's reply may still be in flight
         if lost:
             await self._node.own_write(DeleteTokens(tuple(row.accessor for row in lost)))
         secret = str(uuid.uuid4())
         own = ("node", name, (self._node.datacenter,))
         # the agent serves DNS with it
-        token = {"description": description, "identities": (own, ("builtin/dns", "", ()))}
+        token: dict[str, object] = {"description": description, "identities": (own, ("builtin/dns", "", ()))}
+        if self._node.followed:  # so that nodes can join while the primary is unreachable
+            token["is_local"] = True
         await self._node.own_write(SetToken(str(uuid.uuid4()), token, secret=secret))
         return secret, ""
 

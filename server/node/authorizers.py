@@ -24,7 +24,7 @@ from rostra.server.state.acl import ANONYMOUS, ANONYMOUS_SECRET, Identity, RoleR
 from rostra.server.state.store import Store
 from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
-from rostra.wire.errors import Denied
+from rostra.wire.errors import Denied, NoLeader
 from rostra.wire.hcl import SyntaxProblem, parse_entries
 
 #: The number of cached tokens. The limit protects memory, yet allows for a token per node of a large fleet.
@@ -52,6 +52,19 @@ class Granted(NamedTuple):
 
 def secret_hash(key: str, secret: str) -> str:
     return hmac.new(bytes.fromhex(key), secret.encode(), hashlib.sha256).hexdigest()
+
+
+def stored_hash(tables: Tables, secret: str) -> str:
+    """Return the hash under which the token with this secret is stored, or else the hash under this site's own key.
+
+    Replicated tokens are hashed with the key of the primary that created them. The result is "" without any key.
+    """
+    state = tables.acl.get("")
+    own = secret_hash(state.key, secret) if state is not None else ""
+    if own in tables.accessors:
+        return own
+    hashes = (secret_hash(key, secret) for key in tables.hash_keys.rows)
+    return next((one for one in hashes if one in tables.accessors), own)
 
 
 @functools.lru_cache(maxsize=512)
@@ -129,10 +142,11 @@ class TokenAuthorizers:
     def token(self, caller: Caller) -> TokenRow:
         """Return the caller's token. Raises Denied if it is unknown, and TokenBlocked if it is blocked."""
         tables = self._store().tables
-        state = tables.acl.get("")
+        if tables.is_partly_replicated:
+            raise NoLeader("No cluster leader: this server is applying a large change of the primary datacenter")
         if caller.token in ("", ANONYMOUS_SECRET):
             return tables.tokens.get(ANONYMOUS) or TokenRow(ANONYMOUS)
-        accessor = tables.accessors.get(secret_hash(state.key, caller.token)) if state is not None else None
+        accessor = tables.accessors.get(stored_hash(tables, caller.token))
         if accessor is None:
             raise Denied("ACL not found")
         if accessor in tables.blocks.rows:

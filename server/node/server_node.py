@@ -22,7 +22,7 @@ from rostra import __version__
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.acl.refusal import refusal
 from rostra.runtime.log import get
-from rostra.server.node.authorizers import secret_hash
+from rostra.server.node.authorizers import stored_hash
 from rostra.server.node.feature_gate import ClusterLevel
 from rostra.server.node.forwarding import HOLD_S, AwaitedWrite, Forwarder, Origin, Spawn
 from rostra.server.node.lockout import CAN_LOCK_OUT, check_lockout
@@ -36,6 +36,8 @@ from rostra.server.state.commands import COMMAND_VOCABULARY
 from rostra.server.state.dedup import Result
 from rostra.server.state.entry import FORMAT as ENTRY_FORMAT
 from rostra.server.state.entry import UnknownEntry, pack_entry
+from rostra.server.state.primary import followed
+from rostra.server.state.primary_owned import OWNED_KINDS, check_not_for_primary
 from rostra.server.state.protocols import Command, Query, Result_co
 from rostra.server.state.required_level import NEEDS
 from rostra.server.state.snapshot import Dump, Loader, dump
@@ -77,6 +79,7 @@ class ServerNode:
         name: str,
         datacenter: str,
         spawn: Spawn,
+        primary_datacenter: str = "",
         clock: Callable[[], float] = time.monotonic,
         wall: Callable[[], float] = time.time,
         client_id: str = "",
@@ -99,6 +102,7 @@ class ServerNode:
         self.acl_reset = acl_reset
         self.seal_secret: Callable[[str, str], str] = lambda accessor, secret: ""
         self.node_id, self.name, self.datacenter = node_id, name, datacenter
+        self._configured_primary = primary_datacenter
         self.clock, self._wall = clock, wall
         self.store = Store() if store is None else store
         #: The cluster id for new entries. It comes from the bootstrap file, before the state knows it.
@@ -398,6 +402,8 @@ class ServerNode:
                 check_lockout(command, accessor, store.tables, self.datacenter, self.wall_ms())
             if isinstance(command, SetToken):
                 command.check_secrets_stay_private(self)
+        if kind in OWNED_KINDS and (primary := self.followed):
+            check_not_for_primary(command, store.tables, primary, self.wall_ms())
         if kind in NEEDS:
             self.level.check(kind, args)
         if (before_log := getattr(command, "before_log", None)) is not None:
@@ -431,10 +437,16 @@ class ServerNode:
 
     def hash_of(self, secret: str) -> str:
         """Return the keyed hash of a token's secret. Raises Conflict if ACLs are disabled."""
-        state = self.store.tables.acl.get("")
-        if state is None:
+        if not self.store.tables.acl.rows:
             raise Conflict(NO_ACLS)
-        return secret_hash(state.key, secret)
+        return stored_hash(self.store.tables, secret)
+
+    @property
+    def followed(self) -> str:
+        """The datacenter that this site follows, or "". The setting applies only until the state records a primary."""
+        if self.store.tables.primary.rows:
+            return followed(self.store.tables)
+        return self._configured_primary if self._configured_primary != self.datacenter else ""
 
     def wall_ms(self) -> int:
         return int(self._wall() * 1000)

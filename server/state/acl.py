@@ -111,6 +111,12 @@ class AclRow(NamedTuple):
     bootstrapped: int = 0
 
 
+class HashKeyRow(NamedTuple):
+    """The hex hash key of a current or previous primary datacenter, which replicated tokens may need."""
+
+    key: str
+
+
 @dataclass(frozen=True, slots=True)
 class BeginAcls(ServerCommand):
     """Initialize ACLs with the hash key, the built-in policies and the anonymous token. The leader proposes it once."""
@@ -124,6 +130,9 @@ class BeginAcls(ServerCommand):
         if tables.acl.get("") is not None:
             return False
         tx.put(tables.acl, "", AclRow(self.key))
+        if tables.hash_keys.rows:  # a follower that already has the primary's built-in objects
+            permissions_changed(tx)
+            return True
         for policy_id, name, level, description in (
             (MANAGEMENT, "global-management", "write", "Builtin Policy that grants unlimited access"),
             (READ_ONLY, "builtin/global-read-only", "read", "Reads everything, tokens and policies included"),
@@ -175,8 +184,10 @@ class BootstrapAcls:
         """Return the new token, without the hash of its secret."""
         tables = tx.tables
         state = begun(tables)
-        if state.bootstrapped and state.bootstrapped != self.reset:
-            raise Denied(f"Permission denied: ACL bootstrap no longer allowed (reset index: {state.bootstrapped})")
+        # A promoted follower has the tokens of its previous primary, so it is not open to anyone either.
+        bootstrapped = state.bootstrapped or (1 if tables.hash_keys.rows else 0)
+        if bootstrapped and bootstrapped != self.reset:
+            raise Denied(f"Permission denied: ACL bootstrap no longer allowed (reset index: {bootstrapped})")
         row = TokenRow(
             self.accessor,
             self.hash,
@@ -571,6 +582,9 @@ class AclResource(
         self.tokens_of_method: dict[str, dict[str, None]] = {}  # in the order of the table's rows
         self.acl_changes = 0  # grows with each change that can alter the permissions of an existing token
         self.acl: Table[str, AclRow] = Table("acl", AclRow, self._acl_changed, key=lambda _: "", part="acl")
+        self.hash_keys: Table[str, HashKeyRow] = Table(
+            "hash-keys", HashKeyRow, self._acl_changed, key=lambda row: row.key, part="acl"
+        )
         self.policies: Table[str, PolicyRow] = Table(
             "policies", PolicyRow, self._policy_changed, key=lambda row: row.id, ordered=True, part="acl"
         )
@@ -585,13 +599,13 @@ class AclResource(
             "token-secrets", TokenSecretRow, key=lambda row: row.accessor, part="acl"
         )
 
-    def _acl_changed(self, key: str, old: AclRow | None, new: AclRow | None) -> None:
+    def _acl_changed(self, key: str, old: object, new: object) -> None:
         self.acl_changes += 1
 
     def _policy_changed(self, key: str, old: PolicyRow | None, new: PolicyRow | None) -> None:
         if key in self.tokens_linked_to or key in self.roles_linked_to:
             self.acl_changes += 1
-        if old is not None:
+        if old is not None and self.policy_ids.get(old.name) == key:  # a replicated transaction may swap two names
             del self.policy_ids[old.name]
         if new is not None:
             self.policy_ids[new.name] = key
@@ -600,7 +614,7 @@ class AclResource(
         if key in self.tokens_linked_to:
             self.acl_changes += 1
         regroup(self.roles_linked_to, key, old.policies if old else (), new.policies if new else ())
-        if old is not None:
+        if old is not None and self.role_ids.get(old.name) == key:
             del self.role_ids[old.name]
         if new is not None:
             self.role_ids[new.name] = key
@@ -611,7 +625,8 @@ class AclResource(
         regroup(self.tokens_of_method, key, filter(None, [before.method]), filter(None, [after.method]))
         if old is not None:
             self.acl_changes += 1
-            self.accessors.pop(old.hash, None)
+            if self.accessors.get(old.hash) == key:
+                del self.accessors[old.hash]
             if old.expires_ms:
                 self.ends.remove((old.expires_ms, key))
         if new is not None:

@@ -19,6 +19,8 @@ from rostra.server.state.acl import (
     keys_among,
     permissions_changed,
 )
+from rostra.server.state.primary import followed
+from rostra.server.state.primary_owned import is_own_token
 from rostra.server.state.resource import Resource, Table, regroup
 from rostra.server.state.transaction import Leader, Tables, Tx, View
 from rostra.wire.codec import decode_row
@@ -79,6 +81,8 @@ class SetMethod:
             return self
         if problem := problem_of(row):
             raise BadRequest(problem)
+        if row.locality == "global" and followed(leader.tables):
+            raise BadRequest("Invalid Auth Method: TokenLocality 'global' can only be used in the primary datacenter")
         return self
 
     def apply(self, tx: Tx) -> None:
@@ -161,7 +165,8 @@ class DeleteMethod:
         for binding in list(tables.bindings_of_method.get(self.name, ())):
             tx.delete(tables.bindings, binding)
         for accessor in list(tables.tokens_of_method.get(self.name, ())):
-            delete_token(tx, accessor)
+            if is_own_token(tables, tables.tokens.rows[accessor]):  # the primary may have a method of the same name
+                delete_token(tx, accessor)
         permissions_changed(tx)
         return True
 

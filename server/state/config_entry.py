@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.permission import written_action
@@ -24,6 +24,7 @@ from rostra.mesh.kinds.intentions import drain_ms, open_connections
 from rostra.mesh.kinds.parts import is_name
 from rostra.server.state.intention import DeleteIntention, SetIntention, invalidate_entry
 from rostra.server.state.normalize import canonical
+from rostra.server.state.primary import followed
 from rostra.server.state.resource import Resource, Table, add, take
 from rostra.server.state.rows import ConfigEntryRow, IntentionRow
 from rostra.server.state.transaction import Leader, PublicQuery, Tables, Tx, UnfilteredQuery, View, watch_key_index
@@ -32,6 +33,13 @@ from rostra.wire.errors import BadRequest, Conflict
 #: The watch key of all gateway entries. It is invalidated without a row key: one entry can bind or unbind others.
 OF_ALL_GATEWAYS = "table:gateways"
 _WITH_STATUS = (API, *ROUTES)
+
+
+class IntentionIndexRow(NamedTuple):
+    """The ModifyIndex that a service-intentions entry has at the primary datacenter, which a follower shows too."""
+
+    destination: str  # in lower case
+    modify_index: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,6 +213,9 @@ class ConfigEntryResource(Resource, commands=(ChangeEntries,), queries=(ConfigEn
         self.entries: Table[EntryKey, ConfigEntryRow] = Table(
             "config-entries", ConfigEntryRow, self._entry_changed, key=lambda row: key_of(row.entry)
         )
+        self.intention_indexes: Table[str, IntentionIndexRow] = Table(
+            "intention-indexes", IntentionIndexRow, key=lambda row: row.destination
+        )
         self.has_watch_keys("config-entries", config=self.entries_named)
 
     def _entry_changed(self, key: EntryKey, old: ConfigEntryRow | None, new: ConfigEntryRow | None) -> None:
@@ -237,6 +248,8 @@ def entry_row(tables: Tables, key: EntryKey) -> ConfigEntryRow | None:
     head = row.entry if row else {"Kind": INTENTIONS, "Name": intentions[0].destination}
     created = row.create_index if row else min(one.create_index for one in intentions)
     modified = watch_key_index(tables, f"intention:{key[1]}")
+    if (replicated := tables.intention_indexes.get(key[1])) is not None and followed(tables):
+        modified = replicated.modify_index
     return ConfigEntryRow(head | {"Sources": tuple(map(source_of, intentions))}, created, modified)
 
 
@@ -276,6 +289,11 @@ def source_of(row: IntentionRow) -> Json:
 
 def _set(tx: Tx, key: EntryKey, entry: Json | None) -> None:
     _put(tx, key, entry)
+    invalidate_queries(tx, key)
+
+
+def invalidate_queries(tx: Tx, key: EntryKey) -> None:
+    """Invalidate the queries that depend on an entry of any kind but service-intentions."""
     tx.invalidate(f"config:{key[1]}")  # no row key: a chain may now depend on other entries
     tx.invalidate(f"table:{key[0]}", key)
     if key[0] in OF_GATEWAYS:

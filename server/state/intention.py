@@ -335,15 +335,20 @@ def invalidate_entry(tx: Tx, destination: str) -> None:
 
     If the destination has no intentions left, also delete the entry.
     """
-    key = (INTENTIONS, destination)
-    tx.invalidate("intention:" + destination, key)
-    tx.invalidate("table:intentions", key)
+    invalidate_intention(tx, destination)
+    if destination not in tx.tables.intentions_for:
+        tx.delete(tx.tables.entries, (INTENTIONS, destination))
+
+
+def invalidate_intention(tx: Tx, destination: str, *pairs: Pair) -> None:
+    """Invalidate the queries for the intentions `pairs`, and for the entry of their lower-case `destination`."""
+    for key in (*pairs, (INTENTIONS, destination)):
+        tx.invalidate("intention:" + destination, key)
+        tx.invalidate("table:intentions", key)
     for source, denied in tx.tables.denies.order or ():
         if denied == ANY:  # the rows that such a deny adds depend on the destination's intentions
             tx.invalidate("intention:" + destination, (source, destination))
             tx.invalidate("table:intentions", (source, destination))
-    if destination not in tx.tables.intentions_for:
-        tx.delete(tx.tables.entries, key)
 
 
 def _touch(tx: Tx, key: Pair) -> None:

@@ -29,18 +29,25 @@ def followed(tables: Tables) -> str:
     return row.datacenter if row is not None and row.datacenter != tables.cluster.rows[""].datacenter else ""
 
 
+def has_reached_primary(tables: Tables) -> bool:
+    """Return True if this site is a follower whose policies, global tokens and entries are copies of the primary's."""
+    return bool(followed(tables) and tables.primary.rows[""].federation_id)
+
+
 @dataclass(frozen=True, slots=True)
 class SetPrimary(ServerCommand):
-    """Record the primary that this site recognizes."""
+    """Record the primary that this site recognizes. With `if_unset`, an existing record stays."""
 
     kind: ClassVar[str] = "primary.set"
     since: ClassVar[int] = 5
     datacenter: str
     federation_id: str = ""
     epoch: int = 0
+    if_unset: bool = False
 
     def apply(self, tx: Tx) -> None:
-        put_primary(tx, PrimaryRow(self.datacenter, self.federation_id, self.epoch))
+        if not (self.if_unset and tx.tables.primary.rows):
+            put_primary(tx, PrimaryRow(self.datacenter, self.federation_id, self.epoch))
 
 
 def put_primary(tx: Tx, row: PrimaryRow) -> None:

@@ -28,6 +28,7 @@ from rostra.server.state.operator import OperatorResource
 from rostra.server.state.prepared_query import QueryResource
 from rostra.server.state.primary import PrimaryResource
 from rostra.server.state.recovery_key import RecoveryKeyResource
+from rostra.server.state.replication import ReplicationResource
 from rostra.server.state.restore import ReplacementResource
 from rostra.server.state.revoked import RevokedResource
 from rostra.server.state.session import SessionResource
@@ -61,6 +62,7 @@ class Tables(
     RecoveryKeyResource,
     LinkResource,
     PrimaryResource,
+    ReplicationResource,
     LocalOverrideResource,
 ):
     """All replicated tables and their derived data."""

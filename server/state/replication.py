@@ -1,0 +1,225 @@
+"""The commands with which a follower's leader stores what it has received from the primary datacenter.
+
+They can write only the tables in `REPLICATED`. Each names the *stream* that it belongs to. A stream ends when another
+one is claimed or the site's primary changes, so neither a previous leader nor a previous primary can write any more.
+
+Replicated rows keep the primary's indexes, so a compare-and-set that is forwarded to the primary needs no translation.
+The leader validates the rows before it proposes them (`server/federation/replication/validation.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, ClassVar, NamedTuple
+
+import msgpack
+
+from rostra.mesh.entries import INTENTIONS
+from rostra.server.state.acl import HashKeyRow, PolicyRow, RoleRow, TokenRow, delete_token, permissions_changed
+from rostra.server.state.config_entry import IntentionIndexRow, invalidate_queries
+from rostra.server.state.intention import invalidate_intention
+from rostra.server.state.primary import PrimaryRow, followed, put_primary
+from rostra.server.state.primary_owned import is_site_entry
+from rostra.server.state.resource import Resource, Table
+from rostra.server.state.rows import ConfigEntryRow, IntentionRow
+from rostra.server.state.transaction import Key, ServerCommand, Tables, Tx
+from rostra.wire.codec import decode_row
+from rostra.wire.errors import BadRequest, Conflict
+
+#: The replicated tables, by their attribute of `Tables`. The names are sent over links and stored in the Raft log.
+REPLICATED: Mapping[str, Any] = {
+    "hash_keys": HashKeyRow,
+    "policies": PolicyRow,
+    "roles": RoleRow,
+    "tokens": TokenRow,
+    "intentions": IntentionRow,
+    "entries": ConfigEntryRow,
+    "intention_indexes": IntentionIndexRow,
+}
+_OF_ACLS = ("hash_keys", "policies", "roles", "tokens")
+#: The maximum number of staged chunks of one transaction.
+CHUNKS_MAX = 16_384
+
+#: A row of the table that is named first, or None for its deletion.
+Change = tuple[str, Key, Any]
+
+_pack = msgpack.Packer(use_bin_type=True).pack
+
+
+class ReplicationRow(NamedTuple):
+    """The progress of replication at a follower."""
+
+    stream: str = ""  # the only stream that may write
+    primary: tuple[str, str, int] = ("", "", 0)  # the `PrimaryRow` under which that stream is valid
+    primary_index: int = 0  # the index of the last complete batch
+    at_ms: int = 0  # when that batch was stored
+
+
+def table_of(tables: Tables, name: str) -> Table[Any, Any]:
+    """Return the table with this name in `REPLICATED`."""
+    table: Table[Any, Any] = getattr(tables, name)
+    return table
+
+
+def is_replicated(name: str, key: Key, row: object) -> bool:
+    """Return False for the rows of replicated tables that stay at their site: local tokens and private keys."""
+    if isinstance(row, TokenRow):
+        return not row.is_local
+    return name != "entries" or not is_site_entry(key[0])
+
+
+def pack_change(name: str, key: Key, row: Any) -> bytes:
+    """Encode a change. Fields with their default are omitted, so that a newer field is sent only once it is used."""
+    if row is None:
+        return _pack((name, key, None))  # type: ignore[no-any-return]
+    defaults = row._field_defaults
+    fields = {field: value for field, value in zip(row._fields, row) if defaults.get(field) != value}
+    return _pack((name, key, fields))  # type: ignore[no-any-return]
+
+
+def unpack_changes(chunk: bytes) -> Iterator[Change]:
+    """Decode the concatenated results of `pack_change`. Raises BadRequest."""
+    unpacker = msgpack.Unpacker(use_list=False)
+    unpacker.feed(chunk)
+    for name, key, fields in unpacker:
+        if name not in REPLICATED:
+            raise BadRequest(f"the table {str(name)[:64]!r} is not replicated")
+        yield name, key, None if fields is None else decode_row(REPLICATED[name], fields, name)
+
+
+def is_claimed(tables: Tables, stream: str) -> bool:
+    """Return True if this stream may write."""
+    row = tables.replication.get("")
+    return row is not None and row.stream == stream and row.primary == tables.primary.get("")
+
+
+@dataclass(frozen=True, slots=True)
+class ClaimStream(ServerCommand):
+    """Make `stream` the only one that may write, and discard the chunks that an earlier one has staged."""
+
+    kind: ClassVar[str] = "replication.claim"
+    since: ClassVar[int] = 5
+    stream: str
+    datacenter: str
+
+    def apply(self, tx: Tx) -> None:
+        tables = tx.tables
+        if not self.datacenter or followed(tables) != self.datacenter:
+            raise Conflict(f"this datacenter does not follow {self.datacenter}")
+        for number in list(tables.replication_staged.rows):
+            tx.delete(tables.replication_staged, number)
+        old, primary = tables.replication.get("") or ReplicationRow(), tables.primary.rows[""]
+        index = old.primary_index if old.primary[0] == self.datacenter else 0
+        tx.put(tables.replication, "", ReplicationRow(self.stream, primary, index, old.at_ms))
+
+
+@dataclass(frozen=True, slots=True)
+class StageReplicated(ServerCommand):
+    """Stage chunk `number` of a transaction that is too large for one command. It has no effect yet."""
+
+    kind: ClassVar[str] = "replication.stage"
+    since: ClassVar[int] = 5
+    stream: str
+    number: int
+    changes: bytes
+
+    def apply(self, tx: Tx) -> None:
+        staged = tx.tables.replication_staged
+        _check_stream(tx.tables, self.stream)
+        if self.number != len(staged.rows) or self.number >= CHUNKS_MAX:
+            raise Conflict(f"replicated chunk {self.number} is out of sequence")
+        tx.put(staged, self.number, self.changes)
+
+
+@dataclass(frozen=True, slots=True)
+class ApplyReplicated(ServerCommand):
+    """Apply `staged` staged chunks and then `changes`, as one transaction.
+
+    `index` is the primary's index if this command completes a batch, and otherwise 0. A follower that has never reached
+    its primary adopts `federation_id`. Raises Conflict for a stale stream, another federation or an older epoch.
+    """
+
+    kind: ClassVar[str] = "replication.apply"
+    since: ClassVar[int] = 5
+    stream: str
+    federation_id: str
+    epoch: int
+    changes: bytes = b""
+    staged: int = 0
+    index: int = 0
+
+    def apply(self, tx: Tx) -> None:
+        tables = tx.tables
+        if tx.left is None:
+            self._check(tables)
+        number, acl_changes = tx.left or (0, tables.acl_changes)
+        tx.left, tables.is_partly_replicated = None, False
+        if number < self.staged:
+            _store(tx, tx.delete(tables.replication_staged, number) or b"")
+            tx.left, tables.is_partly_replicated = (number + 1, acl_changes), True
+            return
+        _store(tx, self.changes)
+        if tables.acl_changes != acl_changes:
+            permissions_changed(tx)
+        primary = PrimaryRow(followed(tables), self.federation_id, self.epoch)
+        put_primary(tx, primary)
+        row = tables.replication.rows[""]._replace(primary=primary)
+        if self.index:
+            row = row._replace(primary_index=self.index, at_ms=tx.at_ms)
+        tx.put(tables.replication, "", row)
+
+    def _check(self, tables: Tables) -> None:
+        _check_stream(tables, self.stream)
+        own = tables.primary.rows[""]
+        if own.federation_id not in ("", self.federation_id) or self.epoch < own.epoch:
+            raise Conflict("the replicated rows are of another federation, or of an older epoch")
+        if self.staged != len(tables.replication_staged.rows):
+            raise Conflict("the staged chunks of this transaction are incomplete")
+
+
+def _check_stream(tables: Tables, stream: str) -> None:
+    if not is_claimed(tables, stream):
+        raise Conflict("this replication stream has ended: the leader or the primary datacenter has changed")
+
+
+def _store(tx: Tx, chunk: bytes) -> None:
+    """Store a chunk of changes, and invalidate the queries that they affect."""
+    for name, key, row in unpack_changes(chunk):
+        table = table_of(tx.tables, name)
+        old = table.get(key)
+        # The leader has checked this too, but a local token may have been created since.
+        if old == row or not (is_replicated(name, key, old) and is_replicated(name, key, row)):
+            continue
+        if name == "tokens" and (row is None or (old is not None and old.hash != row.hash)):
+            delete_token(tx, str(key))  # with its sealed secret, if this site was the primary once
+        if row is None:
+            tx.delete(table, key)
+        else:
+            tx.put(table, key, row)
+        _invalidate(tx, name, key)
+
+
+def _invalidate(tx: Tx, name: str, key: Any) -> None:
+    if name in _OF_ACLS:
+        permissions_changed(tx, permissions=False)
+    elif name == "intentions":
+        invalidate_intention(tx, key[1].lower(), key)
+    elif name == "intention_indexes":
+        invalidate_intention(tx, key)
+    elif key[0] == INTENTIONS:
+        invalidate_intention(tx, key[1])
+    else:
+        invalidate_queries(tx, key)
+
+
+class ReplicationResource(Resource, commands=(ClaimStream, StageReplicated, ApplyReplicated)):
+    """The progress of replication, and the staged chunks of a large transaction."""
+
+    def declare(self) -> None:
+        self.replication: Table[str, ReplicationRow] = Table(
+            "replication", ReplicationRow, key=lambda _: "", stays=True
+        )
+        self.replication_staged: Table[int, bytes] = Table("replication-staged", stays=True)
+        #: True between the parts of a large transaction, when no token may be resolved.
+        self.is_partly_replicated = False
