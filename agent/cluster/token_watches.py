@@ -48,7 +48,7 @@ class TokenState(NamedTuple):
     def cannot_act_as(self, service: str) -> str:
         """Return why the token may not get a leaf certificate and private key for `service`, or "" if it may."""
         if not self.exists:
-            return f"ACL not found: the {self.who or 'token'} was deleted or has expired"
+            return f"ACL not found: the {self.who or 'token'} was deleted or has expired, or is blocked"
         return "" if self.can.service_write(service) else f"the {self.who} lacks service:write on {service}"
 
     def cannot_proxy(self, service: str) -> str:
