@@ -76,6 +76,7 @@ class Client:
         """Create a client. `token_hint` is appended to 403 errors, and says how to give another token."""
         self.address = address
         self.secret = token
+        self.datacenter = datacenter
         self._token_hint = token_hint
         self._always: dict[str, str] = {}
         if datacenter:
@@ -132,7 +133,14 @@ class Client:
     def put(self, path: str, body: object = None, query: Query | None = None, *, method: str = "PUT") -> HttpReply:
         """Send `body`: bytes unchanged, anything else as JSON. Raises ApiError unless the status is 2xx."""
         data = body if isinstance(body, bytes) else b"" if body is None else json.dumps(body).encode()
-        return self._check_status(self.request(method, path, query, data))
+        answer = self._check_status(self.request(method, path, query, data))
+        if self.datacenter and 'parameter "dc"' in answer.headers.get("X-Rostra-Warning", ""):
+            note(f"Warning: -datacenter={self.datacenter} was ignored, because this command changes only its own agent")
+        return answer
+
+    def is_for_other_datacenter(self) -> bool:
+        """Return whether requests are for another datacenter than the agent's. Raises Failed."""
+        return bool(self.datacenter) and self.datacenter != self.get(path("catalog", "datacenters"))[0]
 
     def upload(self, path: str, file: IO[bytes], query: Query | None = None, *, within_s: float) -> HttpReply:
         """PUT a file, and wait up to `within_s` seconds for the response.

@@ -92,7 +92,7 @@ _SYNONYMS = {"ls": "list", "list": "ls"}
 #: Consul's commands that Rostra does not have, and what to use instead.
 NOT_AVAILABLE = {
     "acl translate-rules": "there are no legacy ACL rules; translate them with Consul before you migrate",
-    "operator area": "there is one datacenter; `rostra members` lists its nodes",
+    "operator area": "there are no network areas; `rostra link` connects datacenters",
     "operator utilization": "there are no licence reports; `rostra operator usage instances` counts services",
     "peering": "there is no cluster peering; reach another cluster through its ingress or API gateway",
     "resource": "there is no resource API; use `rostra config` and `rostra catalog`",

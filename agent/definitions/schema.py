@@ -99,7 +99,7 @@ UPSTREAM = Table(
         destination_type="`service` (default) or `prepared_query`",
         destination_namespace="accepted, but has no effect",
         destination_name="the service to reach, or the name or ID of the query; required",
-        datacenter="default: the agent's datacenter; other datacenters are not supported",
+        datacenter="default: the agent's datacenter; the mesh does not reach other datacenters",
         local_bind_address="address to which the application connects; default `127.0.0.1`",
     ),
     fields(types.WHOLE, local_bind_port="port to which the application connects; required without a Unix socket"),

@@ -41,7 +41,7 @@ def _proxy_id(call: Call) -> str:
     proxy_id = call["proxy-id"] or os.environ.get("CONNECT_PROXY_ID", "")
     beside = call["sidecar-for"] or os.environ.get("CONNECT_SIDECAR_FOR", "")
     if call["gateway"] == "mesh" or call["mesh-gateway"]:
-        raise Failed("mesh gateways are not yet available in this version: there is one datacenter")
+        raise Failed("mesh gateways are not yet available in this version: the mesh does not reach other datacenters")
     kind = call["gateway"] and f"{call['gateway']}-gateway"
     if call["register"] and not kind:
         raise UsageError("-register is for gateways: give -gateway")
@@ -196,7 +196,7 @@ _FLAGS = (
     Flag("envoy-ready-bind-address", "Address of the listener that serves /ready.", default="127.0.0.1"),
     Flag("envoy-ready-bind-port", "Port of the listener that serves /ready.", "whole"),
     Flag("prometheus-scrape-path", "Path of the metrics at envoy_prometheus_bind_addr.", default="/metrics"),
-    Flag("mesh-gateway", "Not supported: there is one datacenter.", "switch"),
+    Flag("mesh-gateway", "Not supported: the mesh does not reach other datacenters.", "switch"),
     *unsupported("expose-servers", "there is no federation through mesh gateways; omit the flag", "switch"),
     *unsupported("node-name", "proxies belong to an agent; name that agent with -http-addr"),
     *unsupported("prometheus-backend-port", "metrics are not merged; scrape Envoy and the application separately"),

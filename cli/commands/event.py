@@ -33,7 +33,7 @@ COMMANDS = {
             Flag("tag", "With -service, only services with a tag that matches this regular expression."),
             FORMAT,
         ),
-        http_flags="agent",
+        http_flags="server",
         text="/v1/event/list returns the last 256 events, and supports blocking queries.",
         max_args=1,
         example="rostra event -name=deploy -service=web v1.4.2",

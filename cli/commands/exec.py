@@ -119,11 +119,13 @@ class _Answers:
         return bool(keys)
 
     def _nodes(self) -> float:
-        """Return the number of live nodes, or infinity if the members cannot be listed.
+        """Return the number of live nodes, or infinity if the datacenter's members cannot be listed.
 
         `collect` stops early once that many nodes have finished.
         """
         try:
+            if self._client.is_for_other_datacenter():
+                return math.inf
             members = self._client.get(path("agent", "members"))
         except Failed:
             return math.inf

@@ -21,9 +21,7 @@ COMMANDS = {
         _force_leave,
         (
             Flag("prune", "Also remove the node from the member list.", "switch"),
-            *unsupported(
-                "wan", "there is no WAN pool; omit the flag, and name the node without its datacenter", "switch"
-            ),
+            *unsupported("wan", "there is no WAN pool; remove a whole datacenter with `rostra link remove`", "switch"),
         ),
         http_flags="agent",
         text="A live node is refused. If the node comes back later, it becomes a member again.",

@@ -92,7 +92,7 @@ COMMANDS = {
             Flag("detailed", "Show all tags of each node.", "switch"),
             Flag("filter", "Filter expression."),
             Flag("status", "Show only nodes whose status matches this regular expression."),
-            Flag("wan", "Show only servers, in the format of Consul's WAN pool.", "switch"),
+            Flag("wan", "Show the servers of this datacenter and of all linked ones.", "switch"),
         ),
         http_flags="agent",
         max_args=0,

@@ -352,7 +352,7 @@ class ExternalNodes(Resource[Json, Json]):
             self.target.put(path("txn"), operations[at : at + BATCH])
 
     def delete(self, name: str, there: Json) -> None:
-        self.target.put(path("catalog", "deregister"), {"Node": name})
+        self.target.put(path("catalog", "deregister"), {"Node": name, "Datacenter": self.target.datacenter})
 
 
 def _check(row: Json) -> Json:

@@ -55,7 +55,7 @@ def _with_appended(call: Call, file: Path) -> Path:
     with failing("Error querying the agent"):
         about = call.client.get(path("agent", "self"))
     config, is_leader = about["Config"], about["Stats"].get("consul", {}).get("leader") == "true"
-    parts = {"version": config["Version"], "dc": config["Datacenter"], "node": config["NodeName"]}
+    parts = {"version": config["Version"], "dc": call["datacenter"] or config["Datacenter"], "node": config["NodeName"]}
     parts["status"] = "leader" if is_leader else "follower"
     appended = "".join(f"-{text}" for name, text in parts.items() if name in wanted).replace("/", "_")
     return file.with_name(f"{file.stem}{appended}{file.suffix}")

@@ -24,7 +24,10 @@ class Session:
         invalidated.
         """
         self._client, self.renewed_at = client, time.monotonic()
-        created = client.put(path("session", "create"), {"Name": name, "TTL": f"{TTL_S}s", "Behavior": behavior})
+        body: dict[str, object] = {"Name": name, "TTL": f"{TTL_S}s", "Behavior": behavior}
+        if client.is_for_other_datacenter():  # the agent's node is not in that catalog, so only the TTL applies
+            body |= {"Node": _healthy_server(client), "NodeChecks": []}
+        created = client.put(path("session", "create"), body)
         self.id: str = json.loads(created.body)["ID"]
 
     def __enter__(self) -> Session:
@@ -40,3 +43,14 @@ class Session:
         if asked_at - self.renewed_at >= WAIT_S / 2:
             self._client.put(path("session", "renew", self.id))
             self.renewed_at = asked_at
+
+
+def _healthy_server(client: Client) -> str:
+    """Return the name of a healthy server of the client's datacenter. Raises Failed."""
+    servers = client.get(path("health", "service", "consul"), {"passing": ""})
+    if not servers:
+        raise Failed(
+            f"no healthy server of {client.datacenter} is visible. A session in another datacenter belongs to one of"
+            " its servers, so the token needs service:read on consul, and node:read and session:write on that server"
+        )
+    return str(servers[0]["Node"]["Node"])

@@ -48,7 +48,7 @@ _OF_PROXIES = (
     Field(
         "MeshGateway",
         parts.MESH_GATEWAY,
-        "Mesh gateway mode. It has no effect, because there is only one datacenter.",
+        "Mesh gateway mode. It has no effect, because the mesh does not reach other datacenters.",
         always=True,
     ),
     Field("Expose", _EXPOSE, "HTTP paths that are available without mutual TLS.", always=True),
@@ -79,7 +79,7 @@ UPSTREAM = Table(
     Field(
         "MeshGateway",
         parts.MESH_GATEWAY,
-        "Mesh gateway mode. It has no effect, because there is only one datacenter.",
+        "Mesh gateway mode. It has no effect, because the mesh does not reach other datacenters.",
         always=True,
     ),
     Field("BalanceOutboundConnections", _balance("outbound"), "Balance connections evenly across Envoy's threads."),
