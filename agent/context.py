@@ -1,18 +1,19 @@
 """The class `Agent`, which gives HTTP handlers and background tasks access to the parts of the running agent.
 
-`agent/wiring.py` builds the only instance. The class has no behaviour of its own.
+`agent/wiring.py` builds the instance. `Agent.in_datacenter` derives one from it for each linked datacenter.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from rostra.agent.api_differences import ApiDifferences
 from rostra.agent.cluster.authorizers import Known
-from rostra.agent.cluster.datacenters import Datacenters
+from rostra.agent.cluster.datacenters import Datacenters, Site
+from rostra.agent.cluster.remote_authorizer import RemoteAuthorizer
 from rostra.agent.cluster.token_watches import TokenWatches
 from rostra.agent.cluster.tokens import Tokens
 from rostra.agent.fast_path import FastPath
@@ -91,7 +92,54 @@ class Agent:
     creating_token: asyncio.Lock = field(default_factory=asyncio.Lock)
     #: Held while a snapshot is restored through this agent, which buffers it on disk.
     restoring: asyncio.Lock = field(default_factory=asyncio.Lock)
+    _home: Agent | None = None
+    _remote: dict[str, Agent] = field(default_factory=dict)  # by datacenter
 
     @property
     def config(self) -> Config:
         return self.current_config.config
+
+    @property
+    def home(self) -> Agent:
+        """The agent for this node's own datacenter."""
+        return self._home or self
+
+    @property
+    def is_remote(self) -> bool:
+        """True if `in_datacenter` derived this agent for another datacenter."""
+        return self._home is not None
+
+    @property
+    def near_node(self) -> str:
+        """The node that `?near=_agent` means. Another datacenter has no coordinate of this node, so it is "" there."""
+        return "" if self.is_remote else self.node_name
+
+    async def in_datacenter(self, name: str) -> Agent:
+        """Return the agent for the datacenter `name`, or `home` for "". Raises NoLeader if there is no link to it.
+
+        For another datacenter, `servers`, `results`, `datacenter` and `authorize` are that datacenter's. All other
+        parts, such as `local` and `config`, remain those of this node.
+        """
+        home = self.home
+        if name in ("", home.datacenter):
+            return home
+        site = await home.datacenters.site(name)
+        remote = home._remote.get(name)
+        if remote is None or remote.results is not site.results:
+            for removed in home._remote.keys() - home.datacenters.names():
+                del home._remote[removed]
+            remote = home._remote[name] = home._for_site(site)
+        return remote
+
+    def _for_site(self, site: Site) -> Agent:
+        return replace(
+            self,
+            servers=site.servers,
+            results=site.results,
+            datacenter=site.name,
+            authorize=RemoteAuthorizer(site, self.config.acl_down_policy),
+            token_watches=TokenWatches(),  # this datacenter may not know the token
+            summary_slots=asyncio.Semaphore(1),  # a slow link must not delay local summaries
+            _home=self,
+            _remote={},
+        )

@@ -29,7 +29,7 @@ from rostra.agent.definitions.schema import fields
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.parameters import WARNING_HEADER, parameters, read_body, read_parameters
 from rostra.agent.http.permissions import May, anybody, at_servers, once_read
-from rostra.agent.http.reads import consistency_headers, read_options
+from rostra.agent.http.reads import consistency_headers, read_barrier, read_options
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response, load_json
 from rostra.mesh.fields import Many, Table
 from rostra.server.state.acl import (
@@ -562,7 +562,7 @@ async def own_token(request: Request, agent: Agent) -> Response:
     options = read_options(request, agent)
     until = time.monotonic() + options.wait_s
     while True:
-        barrier = await agent.servers.barrier("consistent" if options.mode == "consistent" else "stale")
+        barrier = await read_barrier(agent, "consistent" if options.mode == "consistent" else "stale")
         found = await agent.servers.call(ACL_TOKEN, {}, caller=request.caller)
         row, left_s = read_row(TokenRow, found["token"]), until - time.monotonic()
         if row.modify_index > options.index or left_s <= 0:
@@ -590,7 +590,7 @@ async def token_shown(request: Request, agent: Agent, row: Row, secret: str, **m
                 **await _among(request, agent, Roles, token.roles),
             }
         else:
-            await agent.servers.barrier("default")  # a follower may not have the token yet
+            await read_barrier(agent, "default")  # a follower may not have the token yet
             found = await agent.servers.call(ACL_TOKEN, {}, caller=Caller(secret))
             named = {i: (i, name) for i, name in found["names"].items()}
     except RostraError:
@@ -840,6 +840,10 @@ async def legacy_token(request: Request, agent: Agent) -> Response:
 assert set(IDENTITIES.values()) <= set(TEMPLATES)
 
 
+#: Bootstrapping needs access to the datacenter itself. So does an OIDC login, which keeps state on a server.
+_NOT_FORWARDED = ("/v1/acl/bootstrap", "/v1/acl/oidc/")
+
+
 def routes(*table: tuple[str, str, Handler, May, str]) -> tuple[Route, ...]:
     """Return the ACL routes, built from (method, path, handler, permission check, parameters)."""
     found = []
@@ -847,7 +851,9 @@ def routes(*table: tuple[str, str, Handler, May, str]) -> tuple[Route, ...]:
         is_read = method == "GET" and may is at_servers and handler not in (explain, who_can)
         query = read_parameters(names) if is_read else parameters(names)
         handle = _blocking(handler) if is_read and handler is not own_token else handler
-        found.append(Route(method, path, _enabled(handle), may, query=query, datacenter=False))
+        found.append(
+            Route(method, path, _enabled(handle), may, query=query, forwards=not path.startswith(_NOT_FORWARDED))
+        )
     return tuple(found)
 
 

@@ -21,6 +21,7 @@ from rostra.agent.definitions.fields import stored
 from rostra.agent.definitions.location import locality_of, location_fields
 from rostra.agent.definitions.proxy_limits import refuse_beyond_limits
 from rostra.agent.definitions.schema import CHECK, LOCALITY, PROXY, SERVICE, api_name, fields
+from rostra.agent.http.datacenter import DC_IGNORED, in_datacenter
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.parameters import parameters, read_body, read_parameters
 from rostra.agent.http.permissions import anybody, at_servers
@@ -199,8 +200,10 @@ async def gateway_services(request: Request, agent: Agent) -> Response:
 
 
 async def datacenters(request: Request, agent: Agent) -> Response:
-    """Lists the datacenters. There is always exactly one."""
-    return json_response([agent.datacenter])
+    """Lists the datacenters: first the agent's, then the linked ones by round-trip time, even if unreachable."""
+    if not agent.datacenters.is_ready:
+        await agent.datacenters.refresh()
+    return json_response([agent.datacenter, *agent.datacenters.names()])
 
 
 # -- writing -----------------------------------------------------------------------------------------------------------
@@ -257,11 +260,13 @@ _DEREGISTRATION = Table(
 
 async def register(request: Request, agent: Agent) -> Response:
     """Registers a node, and optionally a service and checks, directly in the catalog. No agent maintains them.
+    `Datacenter` in the body chooses the datacenter, not `?dc=`.
 
     Beyond Consul: it rejects invalid values that would break clients, and a node keeps its ID if the request has none.
     """
     body = read_body(request, _REGISTRATION)
-    node_name, service = _node_of(body, agent), body["service"]
+    agent = await _agent_of(request, agent, body["datacenter"])
+    node_name, service = _node_of(body), body["service"]
     if not body["address"] and not body["skip_node_update"]:
         raise HttpError(500, "Must provide address if SkipNodeUpdate is not set")
     checks = [check for check in (body["check"], *(body["checks"] or ())) if check is not None]
@@ -291,16 +296,24 @@ async def register(request: Request, agent: Agent) -> Response:
 
 
 async def deregister(request: Request, agent: Agent) -> Response:
-    """Deregisters a check, a service, or a node with all its services and checks."""
+    """Deregisters a check, a service, or a node with all its services and checks. `Datacenter` in the body chooses
+    the datacenter, not `?dc=`.
+    """
     body = read_body(request, _DEREGISTRATION)
-    command = Deregister(_node_of(body, agent), body["service_id"] or None, body["check_id"] or None)
+    agent = await _agent_of(request, agent, body["datacenter"])
+    command = Deregister(_node_of(body), body["service_id"] or None, body["check_id"] or None)
     await write(agent.servers, command, request.caller)
     return json_response(True)
 
 
-def _node_of(body: Mapping[str, object], agent: Agent) -> str:
-    if body["datacenter"] not in ("", agent.datacenter):
-        raise HttpError(500, "No path to datacenter")
+async def _agent_of(request: Request, agent: Agent, name: str) -> Agent:
+    """Return the agent of the datacenter that a body names. As in Consul, `?dc=` has no effect on these routes."""
+    if name == request.query.get("dc") and DC_IGNORED in request.ignored:
+        request.ignored.remove(DC_IGNORED)
+    return await in_datacenter(agent, name)
+
+
+def _node_of(body: Mapping[str, object]) -> str:
     if not body["node"]:
         raise HttpError(500, "Must provide node")
     return str(body["node"])

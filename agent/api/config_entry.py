@@ -290,12 +290,12 @@ async def _about(request: Request, agent: Agent, entry: Json) -> AsyncIterator[s
             known |= entries_in(await rows(ConfigEntries(INTENTIONS, "*")))
     for remark in remarks(entry, known.get, default_allow):
         yield str(remark)
-    if asks_http and not agent.proxies.has_envoy:
+    if asks_http and not agent.is_remote and not agent.proxies.has_envoy:
         yield ONLY_TCP
     if KINDS[entry["Kind"]].has_effect and (idle := _idle(entry)):
         yield f"{', '.join(idle)}: stored, but without effect on proxies"
     if foreign := sorted(datacenters_of(entry) - {agent.datacenter}):
-        yield f"no connection can be made to {', '.join(foreign)}: there is only the datacenter {agent.datacenter}"
+        yield f"no connection can be made to {', '.join(foreign)}: the mesh does not reach other datacenters"
     if "Until" in entry and datetime.fromisoformat(entry["Until"]) < datetime.now(UTC):
         yield "Until: that time is in the past"
     subsets = [(f"Subsets.{name}", entry["Name"], subset) for name, subset in entry.get("Subsets", {}).items()]

@@ -8,6 +8,7 @@ from rostra.agent.cluster.interface import Row
 from rostra.agent.context import Agent
 from rostra.agent.definitions import types
 from rostra.agent.definitions.schema import fields
+from rostra.agent.http.datacenter import named_in_body
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.parameters import parameters, read_body, read_parameters
 from rostra.agent.http.permissions import at_servers
@@ -63,8 +64,7 @@ _UPDATE = Table(fields(types.TEXT, "datacenter node"), fields(types.UNREAD, "seg
 async def update(request: Request, agent: Agent) -> Response:
     """Sets a node's network coordinate, for tools that measure it. The change appears after a few seconds."""
     body = read_body(request, _UPDATE)
-    if body["datacenter"] not in ("", agent.datacenter):
-        raise HttpError(500, "No path to datacenter")
+    agent = await named_in_body(request, agent, body["datacenter"])
     given = body["coord"] or {}
     vec, others = given.get("vec"), [given.get(name) or 0 for name in ("error", "adjustment", "height")]
     if type(vec) is not list or not all(type(number) in (int, float) for number in (*vec, *others)):

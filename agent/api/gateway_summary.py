@@ -178,5 +178,12 @@ def _reads_gateway(can: Authorizer, request: Request, agent: Agent) -> bool:
 
 ROUTES = (
     Route("GET", "/v1/internal/page/gateway/{gateway}", summary, _reads_gateway, query=parameters()),
-    Route("GET", "/v1/internal/page/gateway-certificates/{gateway}", certificates, _reads_gateway, query=parameters()),
+    Route(
+        "GET",
+        "/v1/internal/page/gateway-certificates/{gateway}",
+        certificates,
+        _reads_gateway,
+        query=parameters(),
+        forwards=False,
+    ),
 )

@@ -1,4 +1,4 @@
-"""Routes of cluster peering and of federation between datacenters. Rostra has neither, so every list is empty.
+"""Routes of cluster peering and of federation through mesh gateways. Rostra has neither, so every list is empty.
 
 The lists still support blocking queries. Otherwise a client that watches one, such as consul-template, would get an
 immediate response each time and poll continuously.
@@ -22,12 +22,12 @@ _EMPTY_MAP = _NOTHING.view("map", keep=lambda key, row: False, join=as_object)
 
 
 async def empty_list(request: Request, agent: Agent) -> Response:
-    """Always `[]`: there are no peers and no other datacenters."""
+    """Always `[]`: there are no peers and no mesh gateways."""
     return await answer(request, agent, Roots(), _EMPTY_LIST)
 
 
 async def empty_map(request: Request, agent: Agent) -> Response:
-    """Always `{}`: there are no other datacenters."""
+    """Always `{}`: there are no mesh gateways."""
     return await answer(request, agent, Roots(), _EMPTY_MAP)
 
 
@@ -52,8 +52,8 @@ async def begin_peering(request: Request, agent: Agent) -> Response:
 
 
 async def federation_state(request: Request, agent: Agent) -> Response:
-    """Always 404: there are no other datacenters."""
-    raise HttpError(404, "Federation between datacenters is not supported")
+    """Always 404: a federation state lists mesh gateways, and there are none."""
+    raise HttpError(404, "Federation states are not supported, because there are no mesh gateways. See /v1/links")
 
 
 ROUTES = (

@@ -23,6 +23,9 @@ async def refused_registrations(request: Request, agent: Agent) -> Response:
     Beyond Consul: Consul shows the reason only in the log of the instance's agent.
     """
     service, node = request.query.get("name"), agent.node_name
+    if agent.is_remote:
+        reported = await agent.servers.call(REFUSALS_LIST, {"service": service}, caller=request.caller)
+        return json_response([dict(zip(_FIELDS, row)) for row in sorted(reported)])
     own = refused_rows(agent.sync) if agent.sync is not None and request.can.node_read(node) else []
     rows = [(node, *row) for row in own if service.lower() in ("", row[1].lower()) and request.can.service_read(row[1])]
     with suppress(BadRequest, NoLeader, Timeout):  # older server, or no leader: list only this node's

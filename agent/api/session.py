@@ -12,6 +12,7 @@ from rostra.agent.context import Agent
 from rostra.agent.definitions import types
 from rostra.agent.definitions.fields import given
 from rostra.agent.definitions.schema import fields
+from rostra.agent.http.datacenter import named_in_body
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.parameters import parameters, read_body, read_parameters
 from rostra.agent.http.permissions import at_servers
@@ -46,8 +47,7 @@ _SESSIONS = Shape(lambda key, row: session_json(row)).all
 async def create(request: Request, agent: Agent) -> Response:
     """Creates a session for holding locks. The body may set its node, checks, TTL and invalidation `Behavior`."""
     body = read_body(request, _SESSION, empty=True, by=given)
-    if body.get("datacenter") not in (None, "", agent.datacenter):
-        raise HttpError(500, "No path to datacenter")
+    agent = await named_in_body(request, agent, body.get("datacenter"))
     behavior = body.get("behavior") or "release"
     if behavior not in ("release", "delete"):
         raise HttpError(500, f"Invalid Behavior setting '{behavior}'")

@@ -29,6 +29,7 @@ from rostra.agent.http.compression import BYTES_MIN as COMPRESSED_BYTES_MIN
 from rostra.agent.http.compression import Compression
 from rostra.agent.http.connection import Connection, ConnectionReaper, Connections, PayloadBroken, aiohttp_is_compatible
 from rostra.agent.http.consul_api import respond
+from rostra.agent.http.datacenter import agent_for
 from rostra.agent.http.errors import (
     OUTCOME_HEADER,
     HttpError,
@@ -353,13 +354,14 @@ class HttpServer:
             self._deadlines.extend(self._blocking_s)
         if not self._rates.is_open and remote:
             self._rates.check(method, remote, request.own_token)
-        check_parameters(request, route, self._agent.datacenter)
+        check_parameters(request, route)
+        agent = await agent_for(request, route, self._agent) if request.query.has("dc") else self._agent
         try:
             if may_block and remote and (request.query.get("index") not in ("", "0") or request.query.get("hash")):
                 with self._blocking_queries.place(request.token, base.protocol):
-                    response = await respond(request, route, self._agent, self._allowed_answer)
+                    response = await respond(request, route, agent, self._allowed_answer)
             else:
-                response = await respond(request, route, self._agent, self._allowed_answer)
+                response = await respond(request, route, agent, self._allowed_answer)
         except (HttpError, Denied) as e:
             is_refusal = isinstance(e, Denied) or e.status == 403
             if is_refusal and route.if_refused and (instead := await route.if_refused(request, self._agent)):
@@ -368,6 +370,8 @@ class HttpServer:
             raise blame_default_token(e) if is_the_agents else e from None
         if request.default_token != self._agent.tokens.default:
             response.fast_path = None  # the default token changed during the request
+        if agent is not self._agent:
+            response.fast_path = None  # the fast path asks only this datacenter's servers
         if response.pieces is not None:
             assert route.streams == "answer", route.path
             response.body = await anext(response.pieces, b"")
@@ -379,13 +383,13 @@ class HttpServer:
             await self._compression.apply(response, base.headers.get("Accept-Encoding", ""))
         return response, f"{method} {route.path}"
 
-    async def _allowed_answer(self, request: Request, route: Route) -> Response:
+    async def _allowed_answer(self, request: Request, route: Route, agent: Agent) -> Response:
         """Check the RPC rate limit and the caller's permissions, and run the handler.
 
         During a blocking query, the caller's permissions may change, and so may the service that the requested ID
         belongs to. The permissions are therefore checked again when the query returns.
         """
-        agent, may = self._agent, route.may
+        may = route.may
         if not self._rpc_rate.is_open:
             self._rpc_rate.check(request, route.path)
         await check_permissions(request, agent, may)
@@ -400,10 +404,12 @@ class HttpServer:
                 break
             response = await route.handler(request, agent)
         if response.pieces is not None:
-            response.pieces = self._while_allowed(request, may, response.pieces)
+            response.pieces = self._while_allowed(request, agent, may, response.pieces)
         return response
 
-    async def _while_allowed(self, request: Request, may: May, pieces: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:
+    async def _while_allowed(
+        self, request: Request, agent: Agent, may: May, pieces: AsyncGenerator[bytes]
+    ) -> AsyncGenerator[bytes]:
         """Yield the chunks of a streamed response, and stop when the caller loses the permission to read it.
 
         `may` is the route's ACL check, which is repeated while the stream runs. Raises Denied if it fails.
@@ -411,9 +417,9 @@ class HttpServer:
         async with aclosing(pieces):
             checked = time.monotonic()
             try:
-                while (piece := await next_piece(request, self._agent, may, anext(pieces, None))) is not None:
+                while (piece := await next_piece(request, agent, may, anext(pieces, None))) is not None:
                     if time.monotonic() - checked > REAUTHORIZE_EVERY_S:
-                        await check_permissions(request, self._agent, may)
+                        await check_permissions(request, agent, may)
                         checked = time.monotonic()
                     yield piece
             except HttpError as e:

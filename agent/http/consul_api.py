@@ -137,7 +137,7 @@ _SERVER_META = {api: b'"serf_protocol_min":"1","version":"%s"' % ANNOUNCED[api].
 
 
 async def respond(
-    request: Request, route: Route, agent: Agent, handle: Callable[[Request, Route], Awaitable[Response]]
+    request: Request, route: Route, agent: Agent, handle: Callable[[Request, Route, Agent], Awaitable[Response]]
 ) -> Response:
     """Run the request handler `handle`, and return its response or raise its error.
 
@@ -157,7 +157,7 @@ async def respond(
     if is_blocking and await _lacks_service_read(request, agent) and is_replaced(_MESH_HEALTH):
         raise _error(_MESH_HEALTH, request, route, None)  # without waiting for a change first
     try:
-        response = await handle(request, route)
+        response = await handle(request, route, agent)
     except (HttpError, RostraError) as error:
         if difference and difference.applies and difference.applies(request, error) and is_replaced(difference):
             raise _error(difference, request, route, error) from None

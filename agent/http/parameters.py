@@ -45,7 +45,7 @@ MEANINGS = {
     "compile-dc": "the datacenter for which the discovery chain is compiled",
     "connect": "`true`: only instances that accept mesh connections",
     "consistent": "the leader confirms its leadership before it responds",
-    "dc": "the datacenter; any other than the agent's is refused",
+    "dc": "the datacenter; see [above](#other-datacenters)",
     "denied": "only traffic that intentions denied",
     "destination": "name of a service, or `*`",
     "enable": "`true` or `false`",
@@ -55,7 +55,7 @@ MEANINGS = {
     "filter": "an expression in Consul's [filter language](#filters)",
     "flags": "a number to store with the value",
     "format": "an alternative response format: `text` or `prometheus`",
-    "global": "include all datacenters; there is only one",
+    "global": "include all datacenters",
     "hash": "wait up to `wait` until `X-Consul-ContentHash` differs from this value",
     "host": "only the node with this name",
     "id": "ID or name of a server",
@@ -129,14 +129,12 @@ def read_parameters(names: str = "") -> frozenset[str]:
     return parameters(names) | MODES | BLOCKING
 
 
-def check_parameters(request: Request, route: Route, datacenter: str) -> None:
-    """Refuse requests for namespaces, other partitions and other datacenters. Raises BadRequest, HttpError.
+def check_parameters(request: Request, route: Route) -> None:
+    """Refuse requests for namespaces and other partitions. Raises BadRequest, HttpError.
 
     Parameters that the route does not declare are removed from the query, and recorded for the warning header.
     """
     _refuse_other_partition(request)
-    if route.datacenter and request.query and request.query.get("dc", datacenter) not in ("", datacenter):
-        raise HttpError(500, "No path to datacenter")
     declared = route.query
     if declared is None:
         return

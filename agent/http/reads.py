@@ -25,6 +25,7 @@ from rostra.agent.http.routing import JSON_TYPE, Request, Response
 from rostra.agent.views.api_json import filtered
 from rostra.agent.views.near import OF_NODES, apart, nearest_first, nearness, pieces_in
 from rostra.runtime.filter import Fields, Test, compiled, conditions
+from rostra.server.state.ca import Roots
 from rostra.server.state.protocols import Query
 from rostra.server.state.transaction import UnfilteredQuery
 from rostra.wire.durations import SECOND, parse_duration
@@ -183,11 +184,18 @@ async def answer(
         out |= headers
     body = rendered.body
     if near:
-        order = await nearness(agent.results, near, own=agent.node_name, token=request.token)
+        order = await nearness(agent.results, near, own=agent.near_node, token=request.token)
         body = join(await nearest_first(pieces_in(body), order))
     if is_explained:
         body = with_source(body, options.mode, barrier, age_s if hit else None)
     return Response(200, body, out, fast_path)
+
+
+async def read_barrier(agent: Agent, mode: Mode) -> Barrier:
+    """Wait until the server that responds to `agent` is as current as `mode` requires, and return its leader status."""
+    if agent.is_remote:  # a link has no separate barriers, so read something small and public
+        return (await agent.results.fetch_with_barrier(Roots(), mode=mode))[1]
+    return await agent.servers.barrier(mode)
 
 
 def consistency_headers(mode: Mode, index: int, barrier: Barrier) -> dict[str, str]:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Literal
 from urllib.parse import unquote, unquote_plus
 
@@ -49,7 +49,9 @@ class Route:
     - `may(can, request, agent)`: the ACL check; see permissions.py.
     - `body_bytes_max`: larger bodies get 413 before the handler runs.
     - `query`: the parameters that the handler reads (see parameters.py); None accepts all.
-    - `datacenter`: if true, `?dc=` with another datacenter is refused; if false, `?dc=` is ignored.
+    - `datacenter`: if true, `?dc=` chooses the datacenter of the handler's `agent`; if false, `?dc=` is ignored.
+    - `forwards`: if false, `?dc=` with another datacenter is refused.
+    - `all_datacenters`: the handler supports `?dc=*`, for which it gets the local agent.
     - `streams`: "body" if the handler streams the request body; "answer" if it streams the response.
     - `if_refused`: a handler that may replace a 403. Anyone can get its response, so it must contain no cluster data.
     """
@@ -63,6 +65,13 @@ class Route:
     datacenter: bool = True
     streams: Literal["", "body", "answer"] = ""
     if_refused: Callable[[Request, Agent], Awaitable[Response | None]] | None = None
+    forwards: bool = True
+    all_datacenters: bool = False
+
+
+def not_forwarded(*routes: Route) -> tuple[Route, ...]:
+    """Return the routes, changed so that they refuse `?dc=` with another datacenter."""
+    return tuple(replace(route, forwards=False) for route in routes)
 
 
 @dataclass(slots=True, eq=False)

@@ -20,7 +20,7 @@ from rostra.server.state.link import CONFLICT, REQUESTS, LinkRow
 from rostra.wire.caller import read_caller
 from rostra.wire.codec import Unknown
 from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError
-from rostra.wire.methods import acl, backup, ca, raft, sessions, status
+from rostra.wire.methods import acl, backup, ca, members, mesh, raft, sessions, status
 from rostra.wire.rpc import Served
 
 log = get("link")
@@ -109,11 +109,16 @@ METHODS: dict[str, bool] = {
     status.STATUS_PEERS: True,
     status.UI_SERVICES: True,
     status.UI_CHANGES: True,
+    status.UI_DISKS: True,
+    status.UI_CERTIFICATE: True,
+    members.COORDINATE_UPDATE: True,
+    mesh.REFUSALS_LIST: True,
     sessions.SESSION_RENEW: True,
     sessions.LOCK_STATE: True,
     sessions.TXN_READ: True,
     sessions.TXN_DENIED: True,
     raft.RAFT_CONFIGURATION: True,
+    raft.RAFT_WAITING: True,
     raft.AUTOPILOT_HEALTH: True,
     raft.FEATURE_LIST: True,
     raft.RAFT_REMOVE_PEER: False,
@@ -128,6 +133,8 @@ METHODS: dict[str, bool] = {
     acl.ACL_LOGIN: False,
     acl.ACL_LOGOUT: False,
     ca.CA_STATUS: True,
+    ca.CA_CONFIGURE: False,
+    ca.CA_ROTATE: False,
     backup.SNAPSHOT_SAVE: True,
     backup.SNAPSHOT_RESTORE: False,
 }

@@ -89,6 +89,6 @@ ROUTES = (
     Route("GET", "/v1/connect/ca/health", health, at_servers, query=parameters()),
     Route("PUT", "/v1/connect/ca/configuration", configure, at_servers, query=parameters("force")),
     Route("PUT", "/v1/connect/ca/rotation", rotate, at_servers, query=parameters("step force")),
-    Route("PUT", "/v1/connect/ca/csr", make_request, at_servers, query=parameters()),
-    Route("PUT", "/v1/connect/ca/chain", take_chain, at_servers, query=parameters("force")),
+    Route("PUT", "/v1/connect/ca/csr", make_request, at_servers, query=parameters(), forwards=False),
+    Route("PUT", "/v1/connect/ca/chain", take_chain, at_servers, query=parameters("force"), forwards=False),
 )

@@ -10,7 +10,7 @@ from rostra.agent.context import Agent
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.permissions import row_by_row
 from rostra.agent.http.reads import acl_filtered_header
-from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route, dump_json
+from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route, dump_json, not_forwarded
 from rostra.agent.proxies.connections import COLUMNS, Host, ask_proxies, read_host, sidecars
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.connect_proxy.snapshot import NAME_CHARS_MAX
@@ -93,7 +93,7 @@ def _body(hosts: _Hosts, hides: bool) -> bytes:
 
 
 _QUERY = parameters("source destination host local")
-ROUTES = (
+ROUTES = not_forwarded(
     Route("GET", "/v1/connect/connections", read, row_by_row, query=_QUERY),
     Route("DELETE", "/v1/connect/connections", end, row_by_row, query=_QUERY),
 )

@@ -117,5 +117,5 @@ ROUTES = (
     Route("GET", _ENVOY + "/config/{id}", resources, holds_key_of_proxy, query=parameters(), datacenter=False),
     Route("GET", _ENVOY + "/clusters/{id}", clusters, holds_key_of_proxy, query=parameters(), datacenter=False),
     Route("PUT", _ENVOY + "/log-level/{id}", log_level, agent_write, query=parameters("loglevel"), datacenter=False),
-    Route("GET", "/v1/connect/traffic/{service}", traffic, row_by_row, query=parameters()),
+    Route("GET", "/v1/connect/traffic/{service}", traffic, row_by_row, query=parameters(), forwards=False),
 )

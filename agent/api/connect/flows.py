@@ -182,7 +182,7 @@ async def _answer(request: Request, found: _Gathered, name: str, rows: Iterable[
 
 _OF_FLOWS = parameters("since source destination service denied local live by")
 ROUTES = (
-    Route("GET", "/v1/connect/flows", read, row_by_row, query=_OF_FLOWS),
-    Route("POST", "/v1/connect/flows/simulate", simulate, row_by_row, query=parameters("since")),
+    Route("GET", "/v1/connect/flows", read, row_by_row, query=_OF_FLOWS, forwards=False),
+    Route("POST", "/v1/connect/flows/simulate", simulate, row_by_row, query=parameters("since"), forwards=False),
     Route("PUT", "/v1/agent/connect/flows/{id}", report, holds_key_of_proxy, query=parameters(), datacenter=False),
 )

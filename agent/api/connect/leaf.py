@@ -136,7 +136,14 @@ ROUTES = (
     Route(
         "PUT", "/v1/agent/connect/proxy/{id}", report, holds_key_of_proxy, query=parameters("order"), datacenter=False
     ),
-    Route("GET", "/v1/agent/connect/ca/leaf/{service}", leaf, holds_key_of_service, query=parameters("index wait ns")),
+    Route(
+        "GET",
+        "/v1/agent/connect/ca/leaf/{service}",
+        leaf,
+        holds_key_of_service,
+        query=parameters("index wait ns"),
+        forwards=False,
+    ),
     Route("POST", "/v1/agent/connect/authorize", authorize, once_read, query=parameters(), datacenter=False),
     Route(
         "GET",

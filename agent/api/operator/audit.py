@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator
 from rostra.agent.context import Agent
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.permissions import at_servers
-from rostra.agent.http.routing import Request, Response, Route
+from rostra.agent.http.routing import Request, Response, Route, not_forwarded
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest
 from rostra.wire.methods.backup import AUDIT_READ, AuditQuery
@@ -35,7 +35,7 @@ async def _lines(agent: Agent, asked: AuditQuery, caller: Caller) -> AsyncGenera
         yield piece
 
 
-ROUTES = (
+ROUTES = not_forwarded(
     Route(
         "GET",
         "/v1/operator/audit",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from rostra.agent.context import Agent
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.permissions import at_servers
-from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.agent.http.routing import Request, Response, Route, json_response, not_forwarded
 from rostra.runtime.wall_clock import show_time
 from rostra.wire.methods.ca import CLUSTER_CA_ROTATE, CLUSTER_CA_STATUS, CLUSTER_CA_TRUST_SECRET
 
@@ -50,7 +50,7 @@ async def take_secret(request: Request, agent: Agent) -> Response:
     return json_response(True)
 
 
-ROUTES = (
+ROUTES = not_forwarded(
     Route("GET", "/v1/operator/cluster-ca", status, at_servers, query=parameters()),
     Route("PUT", "/v1/operator/cluster-ca/rotate", rotate, at_servers, query=parameters()),
     Route("PUT", "/v1/operator/cluster-ca/secret", take_secret, at_servers, query=parameters()),

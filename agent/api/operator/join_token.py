@@ -10,7 +10,7 @@ from rostra.agent.definitions.schema import fields
 from rostra.agent.http.errors import write
 from rostra.agent.http.parameters import parameters, read_body
 from rostra.agent.http.permissions import at_servers
-from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.agent.http.routing import Request, Response, Route, json_response, not_forwarded
 from rostra.mesh.fields import Table
 from rostra.runtime.wall_clock import show_time
 from rostra.server.state.join_token import JoinTokenRow, JoinTokens, RevokeJoinToken
@@ -80,7 +80,7 @@ async def attempts(request: Request, agent: Agent) -> Response:
     )
 
 
-ROUTES = (
+ROUTES = not_forwarded(
     Route("PUT", "/v1/operator/join-token", create, at_servers, query=parameters()),
     Route("GET", "/v1/operator/join-tokens", tokens, at_servers, query=parameters()),
     Route("DELETE", "/v1/operator/join-token/{id}", revoke, at_servers, query=parameters()),

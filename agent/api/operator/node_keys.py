@@ -6,7 +6,7 @@ from rostra.agent.context import Agent
 from rostra.agent.http.errors import write
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.permissions import at_servers
-from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.agent.http.routing import Request, Response, Route, json_response, not_forwarded
 from rostra.runtime.wall_clock import show_time
 from rostra.server.state.revoked import RestoreKey, RevokedKeys, RevokedRow
 from rostra.server.state.rows import read_row
@@ -31,7 +31,7 @@ async def restore(request: Request, agent: Agent) -> Response:
     return json_response(await write(agent.servers, RestoreKey(request.params["key"]), request.caller))
 
 
-ROUTES = (
+ROUTES = not_forwarded(
     Route("PUT", "/v1/operator/node/{node}/revoke", revoke, at_servers, query=parameters()),
     Route("GET", "/v1/operator/revoked-keys", revoked, at_servers, query=parameters()),
     Route("DELETE", "/v1/operator/revoked-key/{key}", restore, at_servers, query=parameters()),

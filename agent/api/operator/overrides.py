@@ -7,7 +7,7 @@ from rostra.agent.context import Agent
 from rostra.agent.http.parameters import parameters, read_parameters
 from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.reads import answer
-from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.agent.http.routing import Request, Response, Route, json_response, not_forwarded
 from rostra.agent.views.api_json import Shape, rfc3339
 from rostra.server.state.local_override import (
     TOKEN,
@@ -75,7 +75,7 @@ def _pair(request: Request) -> tuple[str, str]:
 
 
 _PATH, _PAIR = "/v1/operator/overrides", parameters("source destination")
-ROUTES = (
+ROUTES = not_forwarded(
     Route("GET", _PATH, list_overrides, at_servers, query=read_parameters()),
     Route("PUT", _PATH + "/token/{accessor}", block_token, at_servers, query=parameters()),
     Route("DELETE", _PATH + "/token/{accessor}", unblock_token, at_servers, query=parameters()),

@@ -81,7 +81,7 @@ async def raft_configuration(request: Request, agent: Agent) -> Response:
     Beyond Consul: it shows which servers vote and, if the leader responds, which are waiting to be admitted.
     """
     stale = read_options(request, agent).mode == "stale"
-    if not stale:
+    if not stale and not agent.is_remote:
         known = await agent.servers.barrier("stale")
         if not known.known_leader and known.last_contact_ms > LEADERLESS_MS:
             raise NoLeader("No cluster leader: use ?stale for this server's last known list")  # fail fast
@@ -430,7 +430,7 @@ ROUTES = (
     Route("GET", "/v1/status/peers", peers, at_servers, query=parameters()),
     Route("GET", "/v1/operator/raft/configuration", raft_configuration, at_servers, query=parameters("stale")),
     Route("DELETE", "/v1/operator/raft/peer", remove_peer, operator_write, query=parameters("id address")),
-    Route("POST", "/v1/operator/raft/peer", add_peer, operator_write, query=parameters("id name")),
+    Route("POST", "/v1/operator/raft/peer", add_peer, operator_write, query=parameters("id name"), forwards=False),
     Route("POST", "/v1/operator/raft/transfer-leader", transfer_leader, at_servers, query=parameters("id")),
     Route("PUT", "/v1/operator/raft/transfer-leader", transfer_leader, at_servers, query=parameters("id")),
     Route(

@@ -12,7 +12,7 @@ from rostra.agent.definitions.schema import fields
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.parameters import parameters, read_body
 from rostra.agent.http.permissions import at_servers
-from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.agent.http.routing import Request, Response, Route, json_response, not_forwarded
 from rostra.mesh.fields import Table
 from rostra.runtime.wall_clock import show_time
 from rostra.wire.methods.backup import RECOVERY_KEY_SET, RECOVERY_KEY_STATUS, NewRecoveryKey, RecoveryKeyStatus
@@ -47,7 +47,7 @@ def _shown(found: RecoveryKeyStatus) -> Response:
     return json_response({"ClusterID": found["cluster_id"], "ID": found["id"], "CreateTime": created})
 
 
-ROUTES = (
+ROUTES = not_forwarded(
     Route("GET", "/v1/operator/recovery-key", status, at_servers, query=parameters()),
     Route("PUT", "/v1/operator/recovery-key", set_key, at_servers, query=parameters()),
 )

@@ -167,7 +167,7 @@ OF_THE_CLUSTER = [route for route in all_routes() if route.datacenter]
     [r for r in OF_THE_CLUSTER if not r.path.startswith("/v1/agent/")],
     ids=lambda route: f"{route.method} {route.path}",
 )
-async def test_cluster_routes_refuse_another_datacenter(api, route):
+async def test_cluster_routes_refuse_an_unknown_datacenter(api, route):
     path = re.sub(r"{\w+}", "x", route.path)
     index = api.servers.store.index
     reply = await api.call(route.method, f"{path}?dc=elsewhere", b"{}" if route.method != "GET" else b"")
@@ -178,8 +178,7 @@ async def test_cluster_routes_refuse_another_datacenter(api, route):
 def test_agent_local_routes_ignore_the_datacenter():
     of_the_agent = {route.path for route in all_routes() if not route.datacenter}
     served_by_servers = {"/v1/agent/connect/ca/roots", "/v1/agent/connect/ca/leaf/{service}"}
-    acl = ("/v1/acl/", "/v1/internal/acl/")
-    others = {path for path in of_the_agent if not path.startswith(("/v1/agent/", *acl))}
+    others = {path for path in of_the_agent if not path.startswith("/v1/agent/")}
     said_in_the_body = {"/v1/catalog/register", "/v1/catalog/deregister"}
     assert others - said_in_the_body == {"/v1/catalog/datacenters", "/v1/coordinate/datacenters", "/v1/event/list"}
     assert {route.path for route in OF_THE_CLUSTER if route.path.startswith("/v1/agent/")} == served_by_servers
