@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from rostra import __version__
-from rostra.agent.api.agent.dns import in_lines
+from rostra.agent.api.agent.dns import in_lines, source_for
 from rostra.agent.auto_encrypt import AutoEncrypt
 from rostra.agent.checks.tls import AgentTls, use_agent_tls
 from rostra.agent.cluster.authorizers import AgentAuthorizers, with_recovery_token
@@ -367,7 +367,7 @@ class RunningAgent:
     def _dns_source(agent: Agent) -> CatalogSource:
         """Return the catalog source for DNS. It uses the agent's DNS token, because DNS queries carry none."""
         token, seldom = agent.tokens.dns, logging.RateLimited(log, 60.0)
-        source = CatalogSource(agent.results, node=agent.node_name, datacenter=agent.datacenter, token=token)
+        source = source_for(agent, token)
         source.on_refusal(lambda e: seldom.warn("DNS answers SERVFAIL", error=agent.tokens.named(e, token).message))
         return source
 
@@ -377,7 +377,7 @@ class RunningAgent:
         if config.dns_port < 0:
             return config.dns_port
         tokens = agent.tokens
-        source, token = self._dns_source(agent), tokens.dns
+        source, token, translates = self._dns_source(agent), tokens.dns, config.translate_wan_addrs
         hosts = config.dns_addrs or config.client_addrs
         count, explain = agent.metrics.count, partial(in_lines, agent)
         dns = DnsServer(dns_config(config), source, hosts=hosts, port=config.dns_port, count=count, explain=explain)
@@ -387,22 +387,24 @@ class RunningAgent:
             if self._known:
                 source.expect(self._known.fleet)
 
-        def follow_token() -> None:
-            nonlocal source, token
-            if tokens.dns != token:
+        def follow_source() -> None:
+            nonlocal source, token, translates
+            if (tokens.dns, agent.config.translate_wan_addrs) != (token, translates):
                 before, source, token = source, self._dns_source(agent), tokens.dns
+                translates = agent.config.translate_wan_addrs
                 dns.resolver.ask(source)
                 before.close()
                 follow_fleet()
 
         follow_fleet()
         self._known.on_learnt.append(follow_fleet)
-        tokens.on_change.append(follow_token)
+        tokens.on_change.append(follow_source)
         if systemd.IS_AWAITED:
             await source.ready(AWAITED_S)
         await dns.start()
         self._stop_steps.append(("dns", dns.stop))
         reload.parts.append(lambda config: dns.follow(dns_config(config)))
+        reload.parts.append(lambda config: follow_source())
         return dns.port
 
     def _follow(self, agent: Agent, config: Config) -> None:

@@ -107,6 +107,8 @@ class AnswerPlan(NamedTuple):
     - `needs_all_records`: the records are not interchangeable, so their number is not limited.
     - `is_ordered`: the records are sorted by distance, and must not be shuffled.
     - `is_for_client`: that order depends on the query's client subnet.
+    - `groups`: the sizes of consecutive groups of records. Records are shuffled only within their group.
+    - `edns_option`: an encoded EDNS option that marks the answer as stale.
     - `is_cacheable`: the plan may be cached. NXDOMAIN is never cached, because random names would fill the cache.
     """
 
@@ -121,6 +123,8 @@ class AnswerPlan(NamedTuple):
     needs_all_records: bool = False
     is_ordered: bool = False
     is_for_client: bool = False
+    groups: tuple[int, ...] = ()
+    edns_option: bytes = b""
 
 
 @lru_cache(maxsize=16)

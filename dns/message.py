@@ -31,7 +31,8 @@ NAME_BYTES_MAX = 255
 #: The EDNS payload size that we advertise. It avoids IP fragmentation.
 EDNS_ADVERTISED_BYTES = 1232
 OPT_BYTES = 11
-OPTION_CLIENT_SUBNET = 8
+OPTION_CLIENT_SUBNET, OPTION_EXTENDED_ERROR = 8, 15
+_STALE_ANSWER = 3
 
 _HEADER = Struct(">HHHHH")  # flags and counts; the id is not read, only copied
 _TYPE_CLASS = Struct(">HH")
@@ -271,6 +272,11 @@ class Record(NamedTuple):
     glue: bytes = b""  # type, class, TTL and address, without the owner
 
 
+def with_priority(record: Record, priority: int) -> Record:
+    """Return a copy of an SRV record from `encode_srv_record` with another priority."""
+    return record._replace(wire=record.wire[:12] + priority.to_bytes(2, "big") + record.wire[14:])
+
+
 def owned_by(owner: bytes, record: Record) -> Record:
     """Return a copy of `record` with `owner` as its owner name instead of the query's name, and without target
     or glue.
@@ -358,16 +364,26 @@ def _fitting(records: Sequence[Record], room: int) -> Sequence[Record]:
     return records
 
 
-def encode_reply(query: Query, rcode: int, flags: int, sections: Sections) -> bytes:
-    """Encode a reply without its ID. `flags` may have AA, TC and RA; RD and CD are copied from the query."""
+def stale_answer_option(text: str) -> bytes:
+    """Encode the EDNS option of the Extended DNS Error "Stale Answer" (RFC 8914)."""
+    data = _STALE_ANSWER.to_bytes(2, "big") + text.encode()
+    return _TYPE_CLASS.pack(OPTION_EXTENDED_ERROR, len(data)) + data
+
+
+def encode_reply(query: Query, rcode: int, flags: int, sections: Sections, option: bytes = b"") -> bytes:
+    """Encode a reply without its ID. `flags` may have AA, TC and RA; RD and CD are copied from the query.
+
+    `option` is an encoded EDNS option, which is sent only if the query uses EDNS.
+    """
     opt = b""
     answers, authorities, additionals = sections.counts
     if query.edns_bytes is not None:
         additionals += 1
+        options = query.subnet + option
         opt = b"\0" + _RECORD.pack(
-            TYPE_OPT, EDNS_ADVERTISED_BYTES, (rcode >> 4) << 24 | (0x8000 if query.edns_do else 0), len(query.subnet)
+            TYPE_OPT, EDNS_ADVERTISED_BYTES, (rcode >> 4) << 24 | (0x8000 if query.edns_do else 0), len(options)
         )
-        opt += query.subnet
+        opt += options
     header = _HEADER.pack(
         FLAG_QR | flags | (query.flags & (FLAG_RD | FLAG_CD)) | (rcode & 15), 1, answers, authorities, additionals
     )

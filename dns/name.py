@@ -4,6 +4,9 @@ Parsing does no I/O and never fails. Labels are lower case here, because DNS ign
 keyword gives the kind of a name: `v1.web.service.dc1.consul` is tag `v1` of service `web`. Empty non-terminals such as
 `service.consul` have the kind `EMPTY` (NODATA), not `UNKNOWN` (NXDOMAIN). Resolvers that minimise query names would
 otherwise conclude that nothing exists below them (RFC 8020).
+
+A name may have any datacenter: the resolver knows which ones exist. `web.service.all.datacenters.consul` names all of
+them. That suffix has two labels, so it cannot be the name of a datacenter, and it is a valid host name.
 """
 
 from __future__ import annotations
@@ -12,6 +15,8 @@ from enum import Enum
 from typing import NamedTuple
 
 TYPE_SRV = 33
+#: `Lookup.datacenter` of a name for all datacenters.
+ALL = "*"
 
 Labels = tuple[str, ...]
 
@@ -92,24 +97,27 @@ def _parse_inside(labels: Labels, qtype: int, zone: Labels, datacenter: str) -> 
         # A (partial) suffix is an empty non-terminal: `_web._tcp.consul` and `web.service.default.ap.consul` lie below
         # one.
         tails = (labels, labels[1:]) if labels[0] == "_tcp" else (labels, ("default", *labels), (datacenter, *labels))
-        is_above = any(_parse_suffix(tail, datacenter)[0] == datacenter for tail in tails)
-        return Lookup(Kind.EMPTY, zone=zone) if is_above else unknown
+        named = [_parse_suffix(tail, datacenter)[0] for tail in tails]
+        if datacenter in named or labels == ("datacenters",):
+            return Lookup(Kind.EMPTY, zone=zone)
+        other = next(filter(None, named), "")
+        return Lookup(Kind.EMPTY, datacenter=other, zone=zone) if other else unknown
 
     where, port = _parse_suffix(suffix, datacenter)
     if where is None or (port and keyword != "service"):
         return unknown
     if keyword == "addr":
         return _parse_address(parts, where, zone)
-    if where != datacenter:
+    if where == ALL and keyword not in ("service", "connect", "ingress"):
         return unknown
+    if not parts or (parts == ("_tcp",) and keyword in ("service", "query")):
+        return Lookup(Kind.EMPTY, datacenter="" if where == datacenter else where, zone=zone)
     if keyword == "service":
         found = _parse_service(parts, where, zone)
         return found._replace(port=port) if port and found.kind is Kind.SERVICE else found
     if keyword in ("connect", "ingress", "virtual"):  # tags are ignored here, as in Consul
-        return Lookup(Kind(keyword), parts[-1], "", where, zone) if parts else Lookup(Kind.EMPTY, zone=zone)
+        return Lookup(Kind(keyword), parts[-1], "", where, zone)
     if keyword == "node":
-        if not parts:
-            return Lookup(Kind.EMPTY, zone=zone)
         return Lookup(Kind.NODE, ".".join(parts), "", where, zone)
     if keyword == "query":
         return _parse_query(parts, where, zone)
@@ -119,14 +127,17 @@ def _parse_inside(labels: Labels, qtype: int, zone: Labels, datacenter: str) -> 
 def _parse_suffix(suffix: Labels, default: str) -> tuple[str | None, str]:
     """Parse the labels between a keyword such as `service` and the domain into (datacenter, port name).
 
-    The labels are either a single datacenter, or any of the pairs `DC.dc`, `NAME.port`, `default.ns` and `default.ap`,
-    each at most once. Return (None, "") if they are invalid.
+    The labels are either a single datacenter, or any of the pairs `DC.dc` (or `all.datacenters`), `NAME.port`,
+    `default.ns` and `default.ap`, each at most once. Return (None, "") if they are invalid.
     """
     if len(suffix) <= 1:
         return suffix[0] if suffix else default, ""
     named = dict(zip(suffix[1::2], suffix[::2], strict=False))
     if len(named) * 2 != len(suffix):
         return None, ""
+    if named.get("datacenters") == "all" and "dc" not in named:
+        del named["datacenters"]
+        default = ALL
     where, port = named.pop("dc", default), named.pop("port", "")
     if any(key not in ("ns", "ap") or value != "default" for key, value in named.items()):
         return None, ""
@@ -134,8 +145,6 @@ def _parse_suffix(suffix: Labels, default: str) -> tuple[str | None, str]:
 
 
 def _parse_service(parts: Labels, datacenter: str, zone: Labels) -> Lookup:
-    if not parts or parts == ("_tcp",):
-        return Lookup(Kind.EMPTY, zone=zone)
     if len(parts) == 2 and parts[0].startswith("_") and parts[1].startswith("_"):
         tag = parts[1][1:]
         return Lookup(Kind.SERVICE, parts[0][1:], "" if tag == "tcp" else tag, datacenter, zone)
@@ -144,8 +153,6 @@ def _parse_service(parts: Labels, datacenter: str, zone: Labels) -> Lookup:
 
 
 def _parse_query(parts: Labels, datacenter: str, zone: Labels) -> Lookup:
-    if not parts or parts == ("_tcp",):
-        return Lookup(Kind.EMPTY, zone=zone)
     if len(parts) == 2 and parts[0].startswith("_") and parts[1] == "_tcp":
         return Lookup(Kind.QUERY, parts[0][1:], "", datacenter, zone)
     return Lookup(Kind.QUERY, ".".join(parts), "", datacenter, zone)

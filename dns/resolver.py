@@ -5,6 +5,8 @@ cache holds the records for each name, type and reply size, encoded in several o
 These records are reshuffled every second. The second cache, `fast_path`, holds whole replies, keyed by the query packet
 without its ID. Both caches are invalidated as soon as a service changes. A query for an unregistered name is answered
 from memory and never cached, so a flood of such queries is cheap.
+
+Names of other datacenters take the same path, with that datacenter's source; see `datacenters.py`.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import accumulate, count, cycle
+from itertools import accumulate, count, cycle, islice
 from typing import NamedTuple, cast
 
 from rostra.dns.alias import AliasChain, Ask, Known, Step, follow, place, spell_out
@@ -35,6 +37,7 @@ from rostra.dns.answer import (
     plan_service,
     plan_texts,
 )
+from rostra.dns.datacenters import Patience, SiteInstances, aged, plan_all
 from rostra.dns.message import (
     BADVERS,
     CLASS_ANY,
@@ -70,8 +73,8 @@ from rostra.dns.message import (
     labels_of,
     parse_query,
 )
-from rostra.dns.name import Kind, Lookup, parse_name
-from rostra.dns.source import Instance, LiveRows, QueriesView, ServiceView, Source
+from rostra.dns.name import ALL, Kind, Lookup, parse_name
+from rostra.dns.source import Instance, LiveRows, NodesView, PreparedQuery, QueriesView, ServiceView, Source
 
 #: `ROUND_BYTES_MAX` never reduces the number of orders below this.
 ROTATIONS = 16
@@ -84,9 +87,9 @@ SIZE_CLASSES = (4096, 2048, 1452, 1400, 1232, 1024, 512)
 SERVERS_SERVICE = "consul"
 #: Host names in one SRV answer whose addresses are looked up.
 HOSTS_MAX = 8
-#: Identifies a live view: a service, a mesh destination, all service addresses, or all prepared queries.
-_WatchKey = tuple[Kind, str]
-_ADDRESSES, _QUERIES = (Kind.ADDRESS, ""), (Kind.QUERY, "")
+#: Identifies a live view in one datacenter's source: a service, a mesh destination, or one of the lists below.
+_WatchKey = tuple[Kind, str, Source]
+_ADDRESSES, _QUERIES, _NODES, _NAMES = Kind.ADDRESS, Kind.QUERY, Kind.NODE, Kind.EMPTY
 #: Answers from data older than this are counted as stale.
 STALE_AFTER_S = 5.0
 _EXPLAIN = b"\x08_explain"
@@ -133,6 +136,7 @@ class _Watched:
     keys: set[_Key] = field(default_factory=set)
     used: int = 0
     remove: Callable[[], None] = lambda: None
+    patience: Patience | None = None
 
 
 class _Planned(NamedTuple):
@@ -140,6 +144,11 @@ class _Planned(NamedTuple):
 
     plan: AnswerPlan
     watched: tuple[_Watched, ...] = ()
+
+
+def _depending(plan: AnswerPlan | int, watched: Sequence[_Watched]) -> _Planned | int:
+    """Pair a plan with the watches whose changes invalidate it. A bare rcode is returned unchanged."""
+    return plan if isinstance(plan, int) else _Planned(plan, tuple(dict.fromkeys(watched)))
 
 
 class _Key(NamedTuple):
@@ -192,6 +201,7 @@ class _Rotation:
 
     __slots__ = (
         "_dealt",
+        "_groups",
         "_next",
         "_round",
         "_shuffled",
@@ -224,7 +234,8 @@ class _Rotation:
         self._dealt = 0  # orders encoded from this shuffle
         self._step = 1  # records that a reply holds
         self._wheel: _Wheel | None = None
-        weights = [r.weight for r in plan.records]
+        self._groups: list[list[Record]] = []
+        weights = [1] * max(plan.groups) if plan.groups else [r.weight for r in plan.records]
         self._weighted = len(set(weights)) > 1
         self._round = len(weights)  # orders per round
         if self._weighted:
@@ -251,13 +262,14 @@ class _Rotation:
         freed, self.size = self.size, 0
         self.made = []
         if self._dealt >= self._round:  # otherwise continue the round, so that rare queries are balanced too
-            self._shuffled, self._wheel, self._dealt = [], None, 0
+            self._shuffled, self._groups, self._wheel, self._dealt = [], [], None, 0
         return freed
 
     def _encode(self, room: int, chance: Callable[[], float]) -> tuple[Sections, bool]:
         plan = self.plan
         order = self._order(chance)
         chosen = order[: self.take]
+        room -= len(plan.edns_option)
         sections = assemble(chosen, plan.authority, plan.additional, self.offset, room, plan.lead, plan.extras)
         if not self._dealt:
             self._step = max(sections.counts[0] - len(plan.lead), 1)
@@ -270,6 +282,8 @@ class _Rotation:
         records = self.plan.records
         if self.wanted == 1:
             return records
+        if self.plan.groups:
+            return self._order_in_groups(chance)
         if self._weighted:
             self._wheel = self._wheel or _Wheel(records, self._round, chance)
             return self._wheel.order(self._dealt, self._step, self.take)
@@ -280,6 +294,17 @@ class _Rotation:
         at = (n * self._step + n * math.gcd(size, self._step) // size) % size
         order = self._shuffled[at : at + self.take]
         return order + self._shuffled[: min(at, self.take - len(order))]
+
+    def _order_in_groups(self, chance: Callable[[], float]) -> Sequence[Record]:
+        """Return the groups of records in their own order, each shuffled once and rotated by one for each reply."""
+        if not self._groups:
+            records = iter(self.plan.records)
+            self._groups = [sorted(islice(records, size), key=lambda _: chance()) for size in self.plan.groups]
+        order: list[Record] = []
+        for group in self._groups:
+            at = self._dealt % len(group)
+            order += group[at:] + group[:at]
+        return order
 
 
 class Resolver:
@@ -314,6 +339,7 @@ class Resolver:
         self._fast_path_bytes = 0
         self._watched: dict[_WatchKey, _Watched] = {}
         self._nodes: _Watched | None = None
+        self._datacenters: _Watched | None = None
         self._now = 0
         self._cache_max, self._cache_bytes_max, self._fast_path_bytes_max = (
             cache_max,
@@ -336,6 +362,7 @@ class Resolver:
         if not self._zones:
             raise ValueError("the DNS domain is empty")
         self._config = config
+        self._own_datacenter = config.datacenter.lower()
         self._source.prepare = partial(encode_ahead, config)  # else the first SRV answer would encode all in one step
         self._ra = FLAG_RA if config.recursors else 0
         for key in list(self._cache):
@@ -397,7 +424,7 @@ class Resolver:
         sections, is_cut = rotation.draw(room, self._chance)
         if rotation.plan.is_cacheable:
             self._cache_bytes += rotation.size - size
-        reply = self._encode(query, rotation.plan.rcode, sections, is_cut, tcp)
+        reply = self._encode(query, rotation.plan.rcode, sections, is_cut, tcp, rotation.plan.edns_option)
         is_complete = len(rotation.made) == rotation.wanted
         if query.is_plain and not tcp and is_complete and rotation.plan.is_cacheable:
             self._add_to_fast_path(packet[2:], query, rotation)
@@ -425,11 +452,16 @@ class Resolver:
         for key, rotation in list(self._cache.items()):
             if rotation.plan.authority:
                 self._invalidate(key)  # its SOA carries the time
+            elif self._datacenters in rotation.watched and (
+                rotation.plan.edns_option or any(watched.view.age_s for watched in rotation.watched)
+            ):
+                self._invalidate(key)  # it carries the age of its data, or must do so now
             else:
                 self._cache_bytes -= rotation.renew()
         if self._now % 60 == 0 and not self._source.age_s:  # without servers, a released view could not be reloaded
             for watched_key, watched in list(self._watched.items()):
-                if self._now - watched.used > self._idle_ticks:
+                is_last_known = watched.view.is_ready and watched.view.age_s
+                if self._now - watched.used > self._idle_ticks and not is_last_known:
                     self._unwatch(watched_key, watched)
         if self.fast_path_hits:
             self._add("queries", self.fast_path_hits)
@@ -447,9 +479,9 @@ class Resolver:
     def close(self) -> None:
         for key, watched in list(self._watched.items()):
             self._unwatch(key, watched)
-        if self._nodes is not None:
-            self._nodes.remove()
-            self._nodes = None
+        for watched in filter(None, (self._nodes, self._datacenters)):
+            watched.remove()
+        self._nodes = self._datacenters = None
         self.fast_path.clear()
         self._cache.clear()
 
@@ -490,13 +522,15 @@ class Resolver:
         our domains.
         """
         config, source = self._config, self._source
-        lookup = parse_name(tuple(labels), qtype, self._zones, config.datacenter)
+        lookup = parse_name(tuple(labels), qtype, self._zones, self._own_datacenter)
         kind = lookup.kind
         if kind is Kind.OUTSIDE:
             return None
         if kind is Kind.REVERSE:
             return self._plan_reverse(lookup, qtype)
         soa = make_soa(config, lookup.zone, len(name), int(self._clock()))
+        if lookup.datacenter and lookup.datacenter != self._own_datacenter and kind is not Kind.ADDRESS:
+            return self._plan_elsewhere(lookup, qtype, soa, client)
         if kind is Kind.VIRTUAL:
             if not source.is_ready:
                 return SERVFAIL
@@ -516,7 +550,7 @@ class Resolver:
         if kind is Kind.QUERY:
             return self._plan_query(lookup, qtype, soa, client)
         of_servers = kind is Kind.APEX or kind is Kind.SERVERS
-        key = (Kind.SERVICE, SERVERS_SERVICE) if of_servers else (kind, lookup.name)
+        key = (Kind.SERVICE, SERVERS_SERVICE, source) if of_servers else (kind, lookup.name, source)
         watched = self._watch(key)
         if isinstance(watched, Wait):
             return watched
@@ -530,20 +564,22 @@ class Resolver:
         return _Planned(plan_service(lookup, qtype, instances, config, soa), (watched,) if watched is not None else ())
 
     def _plan_query(self, lookup: Lookup, qtype: int, soa: bytes, client: Subnet | None) -> _Planned | Wait | int:
-        queries = self._watch(_QUERIES)
+        queries = self._watch((_QUERIES, "", self._source))
         if not isinstance(queries, _Watched):
             return queries or SERVFAIL
         query = cast(QueriesView, queries.view).find(lookup.name, client)
         if query is None:
             return _Planned(plan_nothing(NXDOMAIN, soa))
-        key = (Kind.CONNECT if query.is_connect else Kind.SERVICE, query.service)
+        key = (Kind.CONNECT if query.is_connect else Kind.SERVICE, query.service, self._source)
         watched = self._watch(key)
         if isinstance(watched, Wait):
             return watched
-        if watched is None:
-            return _Planned(plan_nothing(NXDOMAIN, soa)) if self._source.is_ready else SERVFAIL
-        instances = self._instances(key, watched)
-        return _Planned(plan_query(query, lookup.zone, qtype, instances, self._config, soa), (queries, watched))
+        if watched is None and not self._source.is_ready:
+            return SERVFAIL
+        plan = plan_query(query, lookup.zone, qtype, self._instances(key, watched), self._config, soa)
+        if plan.rcode == NXDOMAIN and query.has_failover:
+            return self._plan_failover(lookup, query, qtype, soa, queries)
+        return _Planned(plan, (queries, watched) if watched is not None else ())
 
     def _plan_reverse(self, lookup: Lookup, qtype: int) -> _Planned | Wait | None:
         nodes = self._watch_nodes() if qtype in (TYPE_PTR, TYPE_ANY) else None
@@ -552,12 +588,133 @@ class Resolver:
         ip, service = bytes.fromhex(lookup.name), ""
         node = self._source.nodes.by_address(ip)
         if node is None:
-            addresses = self._watch(_ADDRESSES)
+            addresses = self._watch((_ADDRESSES, "", self._source))
             if isinstance(addresses, Wait):
                 return addresses
             service = self._source.addresses.service_at(ip) if addresses is not None else ""
         plan = plan_reverse(node, service, self._config) if node is not None or service else None
         return None if plan is None else _Planned(plan)
+
+    # -- other datacenters --------------------------------------------------------------------------------------
+
+    def _plan_elsewhere(self, lookup: Lookup, qtype: int, soa: bytes, client: Subnet | None) -> _Planned | Wait | int:
+        """Select the records for a name of another datacenter, or of all datacenters."""
+        links = self._watch_datacenters()
+        if isinstance(links, Wait):
+            return links
+        kind, config, datacenters = lookup.kind, self._config, self._source.datacenters
+        source = self._source if lookup.datacenter == ALL else datacenters.source(lookup.datacenter)
+        if source is None or kind is Kind.VIRTUAL:  # a virtual IP is of use only in its own datacenter's mesh
+            return _Planned(plan_nothing(NXDOMAIN, soa))
+        if kind is Kind.EMPTY:
+            return _Planned(plan_nothing(NOERROR, soa))
+        if lookup.datacenter == ALL:
+            return self._plan_all(lookup, qtype, soa, links)
+        key = (kind, "" if kind in (_NODES, _QUERIES) else lookup.name, source)
+        watched = self._watch_or_names(key)
+        view = watched.view
+        if not view.is_ready:
+            return SERVFAIL if datacenters.problem(lookup.datacenter) else Wait(view)
+        if kind is Kind.QUERY:
+            query = cast(QueriesView, view).find(lookup.name, client)
+            if query is not None:
+                return self._plan_failover(lookup, query, qtype, soa, watched)
+            plan = plan_nothing(NXDOMAIN, soa)
+        elif kind is Kind.NODE:
+            nodes = cast(NodesView, view)
+            node = nodes.get(lookup.name)
+            plan = plan_node(node, qtype, config, soa, has_below=node is None and nodes.has_below(lookup.name))
+        else:
+            plan = plan_service(lookup, qtype, self._instances(key, self._watched.get(key)), config, soa)
+        return _depending(aged(plan, view.age_s), [links, watched])
+
+    def _plan_all(self, lookup: Lookup, qtype: int, soa: bytes, links: _Watched) -> _Planned | Wait | int:
+        used = [links]
+        # Start every watch before waiting for any, so that the datacenters are asked at the same time.
+        found = [self._in_site(name, lookup.kind, lookup.name, used) for name in self._source.datacenters.names()]
+        sites = [site for site in found if isinstance(site, SiteInstances)]
+        if len(sites) < len(found):
+            return next(site for site in found if isinstance(site, Wait))
+        return _depending(plan_all(lookup, qtype, sites, self._config, soa), used)
+
+    def _plan_failover(
+        self, lookup: Lookup, query: PreparedQuery, qtype: int, soa: bytes, queries: _Watched
+    ) -> _Planned | Wait | int:
+        """Run a prepared query in its own datacenter and then in those of its failover, until one has instances.
+
+        Last known instances are used only if no reachable datacenter has any.
+        """
+        links = self._watch_datacenters()
+        if isinstance(links, Wait):
+            return links
+        names = self._source.datacenters.names()
+        others = [name for name in names if name.lower() != lookup.datacenter]
+        kind, used = Kind.CONNECT if query.is_connect else Kind.SERVICE, [links, queries]
+        last_resort: AnswerPlan | int = plan_nothing(NXDOMAIN, soa)
+        failover = query.failover(others)
+        if not failover and lookup.datacenter == self._own_datacenter:
+            return _depending(last_resort, ())
+        has_last_known = False
+        for name in (lookup.datacenter, *failover):
+            site = self._in_site(name, kind, query.service, used)
+            if isinstance(site, Wait):
+                return site
+            plan = plan_query(query, lookup.zone, qtype, site.instances, self._config, soa)
+            if site.is_current and plan.rcode != NXDOMAIN:
+                return _depending(aged(plan, queries.view.age_s), used)
+            if not site.is_current and not has_last_known:
+                has_last_known = plan.rcode != NXDOMAIN
+                last_resort = aged(plan, site.age_s) if has_last_known else SERVFAIL
+        return _depending(last_resort, used)
+
+    def _in_site(self, datacenter: str, kind: Kind, service: str, used: list[_Watched]) -> SiteInstances | Wait:
+        """Return what is known about a service in one of several datacenters, and add the watch of it to `used`."""
+        datacenters = self._source.datacenters
+        source = datacenters.source(datacenter)
+        if source is None:
+            return SiteInstances(datacenter, problem="it is not linked", is_missing=True)
+        key = (kind, service, source)
+        watched = self._watch_or_names(key)
+        used.append(watched)
+        view, problem = watched.view, source.refusal or datacenters.problem(datacenter)
+        if view.is_ready:
+            instances = self._instances(key, self._watched.get(key))
+            if key not in self._watched:  # no such service, or it has just gone
+                used.append(self._watch_or_names(key))
+            return SiteInstances(datacenter, instances, view.age_s, problem or "it is unreachable")
+        if not problem:
+            watched.patience = watched.patience or Patience(view)
+            if not watched.patience.is_ready:
+                return Wait(watched.patience)
+        return SiteInstances(datacenter, problem=problem or "it has not responded", is_missing=True)
+
+    def sites_of(self, names: Sequence[str], kind: Kind, service: str) -> list[SiteInstances]:
+        """Return what is known now about a service in these datacenters, for an explanation."""
+        found = ((name, self._in_site(name, kind, service, [])) for name in names)
+        return [
+            site if isinstance(site, SiteInstances) else SiteInstances(name, (), 0.0, "it is loading", True)
+            for name, site in found
+        ]
+
+    def _watch_or_names(self, key: _WatchKey) -> _Watched:
+        """Watch the data for `key`, or the service names if they do not list that service. It may still be loading."""
+        if self._watch(key) is None:
+            key = (_NAMES, "", key[2])
+            self._watch(key)
+        return self._watched[key]
+
+    def _watch_datacenters(self) -> _Watched | Wait:
+        if self._datacenters is None:
+            self._datacenters = _Watched(self._source.datacenters)
+            self._datacenters.remove = self._datacenters.view.on_change(self._datacenters_changed)
+        return self._datacenters if self._datacenters.view.is_ready else Wait(self._datacenters.view)
+
+    def _datacenters_changed(self) -> None:
+        if self._datacenters is not None:
+            self._changed(self._datacenters)
+        for key, watched in list(self._watched.items()):
+            if key[2].is_closed:
+                self._unwatch(key, watched)
 
     # -- aliases ------------------------------------------------------------------------------------------------
 
@@ -621,14 +778,18 @@ class Resolver:
     # -- live views ---------------------------------------------------------------------------------------------
 
     def _view(self, key: _WatchKey) -> LiveRows | None:
-        kind, name = key
+        kind, name, source = key
         if kind is Kind.SERVICE:
-            return self._source.service(name)
+            return source.service(name)
         if kind is Kind.CONNECT:
-            return self._source.connect(name)
+            return source.connect(name)
         if kind is Kind.INGRESS:
-            return self._source.ingress(name)
-        return self._source.queries if kind is Kind.QUERY else self._source.addresses
+            return source.ingress(name)
+        if kind is _NAMES:
+            return source.names
+        if kind is _NODES:
+            return source.nodes
+        return source.queries if kind is _QUERIES else source.addresses
 
     def _watch(self, key: _WatchKey) -> _Watched | Wait | None:
         """Watch the catalog data for `key` and return it, or a `Wait` while it loads. Return None for an unknown
@@ -682,17 +843,20 @@ class Resolver:
 
     # -- encoding -----------------------------------------------------------------------------------------------
 
-    def _encode(self, query: Query, rcode: int, sections: Sections, is_cut: bool, tcp: bool) -> bytes:
+    def _encode(
+        self, query: Query, rcode: int, sections: Sections, is_cut: bool, tcp: bool, option: bytes = b""
+    ) -> bytes:
         flags = FLAG_AA | self._ra
         wants_tc = self._config.truncation_flag
         if not tcp and ((sections.truncated and wants_tc != "never") or (is_cut and wants_tc == "always")):
             flags |= FLAG_TC
             self._add("truncated")
-        return encode_reply(query, rcode, flags, sections)
+        return encode_reply(query, rcode, flags, sections, option)
 
     def _add_to_fast_path(self, fast_path_key: bytes, query: Query, rotation: _Rotation) -> None:
         # Encode each reply on first use: a thousand at once would block the event loop.
-        replies = (self._encode(query, rotation.plan.rcode, s, is_cut, False) for s, is_cut in rotation.made)
+        rcode, option = rotation.plan.rcode, rotation.plan.edns_option
+        replies = (self._encode(query, rcode, s, is_cut, False, option) for s, is_cut in rotation.made)
         self._fast_path_bytes += rotation.size + len(rotation.made) * len(fast_path_key) + 600
         if self._fast_path_bytes > self._fast_path_bytes_max:
             self.fast_path.clear()

@@ -4,6 +4,8 @@ DNS reads from *views*: local copies of catalog data that watches on the servers
 synchronous and put no load on the servers. One watch supplies all service names, so a query for an unknown name is
 answered from memory. The first query for a service starts the watch of its instances, and `ServiceView.ready` is the
 only call that waits. While the servers are unreachable, views serve their last known data.
+
+Each linked datacenter has a `Source` of its own, which `Source.datacenters` supplies.
 """
 
 from __future__ import annotations
@@ -116,6 +118,10 @@ class LiveRows(Protocol):
     @property
     def is_ready(self) -> bool: ...
 
+    @property
+    def age_s(self) -> float:
+        """Return the seconds since the data was last known to be current; 0 while it is current."""
+
     async def ready(self, timeout_s: float) -> bool:
         """Wait until the data has been loaded for the first time. Return False on timeout."""
 
@@ -157,6 +163,10 @@ class PreparedQuery(Protocol):
     ttl_s: int | None  # None: the service's TTL
     is_ordered: bool  # `choose` sorts by distance, so its result is not cached
     is_for_client: bool  # the distance is measured from the client
+    has_failover: bool
+
+    def failover(self, others: Sequence[str]) -> Sequence[str]:
+        """Return the datacenters to try in turn if no instance is selected. `others` are all, nearest first."""
 
     def choose(self, instances: Sequence[Instance]) -> Sequence[Instance]:
         """Return the instances that the query selects."""
@@ -165,6 +175,19 @@ class PreparedQuery(Protocol):
 class QueriesView(LiveRows, Protocol):
     def find(self, name: str, client: Subnet | None = None) -> PreparedQuery | None:
         """Return the prepared query with this lower-case name, or None. `client` is the EDNS client subnet, if any."""
+
+
+class DatacentersView(LiveRows, Protocol):
+    """This datacenter and the linked ones. It changes when a link is made or removed, or changes its state."""
+
+    def names(self) -> Sequence[str]:
+        """Return the names of all datacenters, nearest first. The first is this one."""
+
+    def source(self, name: str) -> Source | None:
+        """Return the catalog of the datacenter with this name in any letter case, or None if there is none."""
+
+    def problem(self, name: str) -> str:
+        """Return why a datacenter is known to be unreachable, or ""."""
 
 
 class Source(Protocol):
@@ -180,7 +203,10 @@ class Source(Protocol):
         """Return the seconds since the data was last known to be current; 0 while connected."""
 
     def service(self, name: str) -> ServiceView | None:
-        """Return the watched instances of the service with this lower-case name, or None if it is not registered."""
+        """Return the watched instances of the service with this lower-case name, or None if it is not registered.
+
+        While `is_ready` is false, None means that it is not known yet.
+        """
 
     def connect(self, name: str) -> ServiceView | None:
         """Return the watched mesh endpoints of a service, or None."""
@@ -190,6 +216,21 @@ class Source(Protocol):
 
     def virtual(self, name: str) -> bytes:
         """Return a service's packed virtual IP for transparent proxies, or b"" if it is not registered."""
+
+    @property
+    def is_closed(self) -> bool:
+        """Return whether the source has ended, as that of a datacenter does when its link is removed."""
+
+    @property
+    def refusal(self) -> str:
+        """Return why the servers refuse to supply the data, or ""."""
+
+    @property
+    def names(self) -> LiveRows:
+        """Return the watch of the service names, which changes when a service appears or disappears."""
+
+    @property
+    def datacenters(self) -> DatacentersView: ...
 
     @property
     def nodes(self) -> NodesView: ...

@@ -59,6 +59,7 @@ from rostra.agent.http.routing import (
 )
 from rostra.agent.http.static_files import StaticFiles
 from rostra.agent.settings.table import Config
+from rostra.agent.views import translate
 from rostra.runtime import systemd
 from rostra.runtime.log import RateLimited, get
 from rostra.runtime.metrics import Histogram
@@ -119,6 +120,8 @@ class HttpServer:
     def follow(self, config: Config) -> None:
         """Apply the HTTP settings of `config`: access rules, rate limits, size limits and response headers."""
         headers = {"X-Consul-Default-ACL-Policy": config.acl_default_policy, **config.http_response_headers}
+        if config.translate_wan_addrs:
+            headers[translate.HEADER] = "true"
         self._access = AccessRules(
             config.http_block_endpoints, config.allow_write_http_from, headers, config.mesh_enabled
         )

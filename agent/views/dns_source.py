@@ -3,7 +3,7 @@
 One watch lists the services, and each queried service has a watch of its instances. The watches of nodes, instance
 addresses, prepared queries and coordinates start with the first DNS query that needs them. Rows are converted to the
 resolver's objects only when they change. The first conversion of a large service runs in batches, so that it does not
-block the event loop.
+block the event loop. Each linked datacenter has the same watches, on its own cache of results (`_RemoteSource`).
 """
 
 from __future__ import annotations
@@ -14,12 +14,16 @@ import random
 import socket
 from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
+from rostra.agent.cluster.datacenters import Datacenters, Site
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.definitions.definition import SIDECAR_SUFFIX
+from rostra.agent.views.dns_datacenters import DnsDatacenters
+from rostra.agent.views.link_problem import printable
 from rostra.agent.views.near import CLIENTS_NODE, OWN_NODE, Nearness
-from rostra.agent.views.prepared_query import chooser, definitions_in
+from rostra.agent.views.prepared_query import chooser, definitions_in, failover_order
+from rostra.agent.views.translate import tagged_addresses, wan_address, wan_service
 from rostra.dns.answer import DnsConfig
 from rostra.dns.message import Subnet
 from rostra.dns.source import AddressesView, Instance, Node, PreparedQuery, QueriesView, Status
@@ -44,6 +48,8 @@ SLICE_ROWS = 100
 ORIGINS_MAX = 256
 #: Largest cluster in which agents watch the nodes eagerly: N agents that do so cost the servers N² rows.
 NODES_AHEAD_MAX = 300
+#: Services of another datacenter whose watches may start before its list of services has arrived.
+UNLISTED_MAX = 16
 
 
 def dns_config(config: Config) -> DnsConfig:
@@ -73,13 +79,26 @@ def dns_config(config: Config) -> DnsConfig:
 class CatalogSource:
     """The DNS resolver's source of catalog data. Its watches run until `close()`.
 
-    `token` is the agent's DNS token, and `node` is the agent's node name.
+    `token` is the agent's DNS token, and `node` is the agent's node name. With `translates`, the linked
+    `datacenters` are answered with their WAN addresses.
     """
 
-    def __init__(self, results: Results, *, node: str = "", datacenter: str = "dc1", token: str = "") -> None:
+    def __init__(
+        self,
+        results: Results,
+        *,
+        node: str = "",
+        datacenter: str = "dc1",
+        token: str = "",
+        datacenters: Datacenters | None = None,
+        translates: bool = False,
+    ) -> None:
+        self.is_closed = False
         self._results = results
+        self._links, self._translates = datacenters or Datacenters(), translates
+        self._datacenters: DnsDatacenters | None = None
+        self._place = Place(datacenter)
         self._node = node
-        self._datacenter = datacenter
         self._token = token
         self.prepare: Callable[[str, Sequence[Instance]], None] = _nothing
         self._names = results.live(BARE_SERVICE_NAMES, token=token)
@@ -88,11 +107,32 @@ class CatalogSource:
         self._removers = [self._names.on_change(_nothing)]  # a listener keeps the watch from expiring
 
     @property
+    def datacenters(self) -> DnsDatacenters:
+        if self._datacenters is None:
+            self._datacenters = DnsDatacenters(self._links, self._place.datacenter, self, self._open_site)
+            self._removers.append(self._datacenters.close)
+        return self._datacenters
+
+    def _open_site(self, site: Site) -> CatalogSource:
+        source = _RemoteSource(site, self._token, self._translates)
+        source.prepare = self.prepare
+        return source
+
+    @property
+    def names(self) -> _Watched:
+        return _Watched(self._names)
+
+    @property
+    def refusal(self) -> str:
+        refusal = self._names.refusal
+        return printable(f"it refuses the DNS token ({refusal.message})") if refusal else ""
+
+    @property
     def nodes(self) -> _Nodes:
         return self._nodes or self._watch_nodes()
 
     def _watch_nodes(self) -> _Nodes:
-        self._nodes = _Nodes(self._results.live(Nodes(), token=self._token), self._datacenter)
+        self._nodes = _Nodes(self._results.live(Nodes(), token=self._token), self._place)
         self._removers.append(self._nodes.on_change(_nothing))
         return self._nodes
 
@@ -110,6 +150,7 @@ class CatalogSource:
         return await _Watched(self._names).ready(timeout_s)
 
     def close(self) -> None:
+        self.is_closed = True
         for remove in self._removers:
             remove()
         self._removers.clear()
@@ -153,20 +194,73 @@ class CatalogSource:
         return pack_address(virtual_address(name)) if self._is_listed(name) else b""
 
     def _of_mesh(self, name: str, query: Query[object]) -> _Service | None:
-        return (
-            _Service(self._results.live(query, token=self._token), self._datacenter) if self._is_listed(name) else None
-        )
+        if not (self._is_listed(name) or self._may_exist(name)):
+            return None
+        return _Service(self._results.live(query, token=self._token), self._place)
+
+    def _may_exist(self, name: str) -> bool:
+        """Return whether to watch a service that the list of services does not have."""
+        return False
 
     def _is_listed(self, name: str) -> bool:
         """Return whether the catalog has a service called `name`, or its sidecar `NAME-sidecar-proxy`."""
         return bool(self._spelling.all_of(name) or self._spelling.all_of(name + SIDECAR_SUFFIX))
 
     def service(self, name: str) -> _Service | None:
-        if not self._spelling.all_of(name):
+        if not (self._spelling.all_of(name) or self._may_exist(name)):
             return None
         # The query is case-insensitive too, so one watch covers every spelling.
         live = self._results.live(ServiceInstances(name), token=self._token)
-        return _Service(live, self._datacenter, lambda instances: self.prepare(name, instances))
+        return _Service(live, self._place, lambda instances: self.prepare(name, instances))
+
+
+class _RemoteSource(CatalogSource):
+    """The catalog of a linked datacenter.
+
+    The first few services that are queried are watched at once, beside the list of services and not after it. That
+    saves a round trip across the link.
+    """
+
+    def __init__(self, site: Site, token: str, translates: bool) -> None:
+        super().__init__(site.results, datacenter=site.name, token=token)
+        self._place = Place(site.name, is_remote=True, is_translated=translates)
+        self._unlisted: set[str] = set()
+
+    @property
+    def nodes(self) -> _Nodes:
+        """Return a view that, unlike the local one, lets the watch end when it is no longer used."""
+        live = self._results.live(Nodes(), token=self._token)
+        if self._nodes is None or self._nodes._live is not live:
+            self._nodes = _Nodes(live, self._place)
+        return self._nodes
+
+    def _may_exist(self, name: str) -> bool:
+        if self._names.is_ready:
+            return False
+        if len(self._unlisted) < UNLISTED_MAX:
+            self._unlisted.add(name)
+        return name in self._unlisted
+
+
+class Place(NamedTuple):
+    """The datacenter that rows come from. If `is_translated`, DNS returns their WAN addresses."""
+
+    datacenter: str
+    is_remote: bool = False
+    is_translated: bool = False
+
+    def of(self, node: NodeRow) -> str:
+        """Return the datacenter for a node's DNS name. Another site's rows cannot choose it."""
+        return self.datacenter if self.is_remote else node.datacenter or self.datacenter
+
+
+def _wan_ips(address: str, tagged: Mapping[str, object]) -> dict[str, str]:
+    """Return the WAN addresses by IP version, under the keys of the LAN addresses that they replace.
+
+    One that only repeats the LAN `address` is a default, and must not hide the tagged address `wan`.
+    """
+    found = {lan: tagged.get(wan) for lan, wan in (("lan_ipv4", "wan_ipv4"), ("lan_ipv6", "wan_ipv6"))}
+    return {tag: ip for tag, ip in found.items() if type(ip) is str and ip != address}
 
 
 def _is_usable(live: Live[object]) -> bool:
@@ -225,6 +319,10 @@ class _Watched:
     def is_ready(self) -> bool:
         return _is_usable(self._live)
 
+    @property
+    def age_s(self) -> float:
+        return self._live.age_s
+
     async def ready(self, timeout_s: float) -> bool:
         """Wait for the first result, and return whether it arrived in time. Return False if the token is refused."""
         try:
@@ -237,9 +335,9 @@ class _Watched:
 
 
 class _Nodes(_Watched):
-    def __init__(self, live: Live[object], datacenter: str) -> None:
+    def __init__(self, live: Live[object], place: Place) -> None:
         super().__init__(live)
-        self._datacenter = datacenter
+        self._place = place
         self._spelling = _Spelling(live)
         self._by_address: dict[bytes, str] = {}
         self._addresses: list[tuple[int, bytes]] = []  # sorted (length, address) pairs; built lazily
@@ -250,7 +348,10 @@ class _Nodes(_Watched):
         if not found:
             return None
         row = read_row(NodeRow, self._live.rows[found[0]])
-        return Node(row.name, row.datacenter or self._datacenter, row.address, row.meta, row.tagged_addresses)
+        address, tagged = row.address, row.tagged_addresses
+        if self._place.is_translated:
+            address, tagged = wan_address(address, tagged), _wan_ips(address, tagged)
+        return Node(row.name, self._place.of(row), address, row.meta, tagged)
 
     def has_below(self, name: str) -> bool:
         self._update()
@@ -346,7 +447,11 @@ class _Query:
         self.service, self.is_connect, self.is_ordered = row.service.lower(), row.connect, bool(row.near)
         self.is_for_client = row.near == CLIENTS_NODE
         self.ttl_s = _ttl_s(row.dns_ttl)
+        self.has_failover = bool(row.nearest_datacenters or row.datacenters)
         self._row, self._nearness = row, nearness
+
+    def failover(self, others: Sequence[str]) -> Sequence[str]:
+        return failover_order(self._row, others)
 
     def choose(self, instances: Sequence[Instance]) -> Sequence[Instance]:
         chooses = chooser(self._row)
@@ -370,10 +475,10 @@ class _Service(_Watched):
     """One service's instances, converted for the DNS resolver. `ready` converts a large service in batches."""
 
     def __init__(
-        self, live: Live[object], datacenter: str, prepare: Callable[[Sequence[Instance]], None] = _nothing
+        self, live: Live[object], place: Place, prepare: Callable[[Sequence[Instance]], None] = _nothing
     ) -> None:
         super().__init__(live)
-        self._datacenter = datacenter
+        self._place = place
         self._prepare = prepare
         self._made: dict[Key, tuple[Row, Instance]] = {}
         self._instances: list[Instance] = []
@@ -412,18 +517,22 @@ class _Service(_Watched):
         return self._instances
 
     def _convert(self, key: Key, row: Row) -> None:
-        self._made[key] = (row, make_instance(row, self._datacenter))
+        self._made[key] = (row, make_instance(row, self._place))
 
 
-def make_instance(row: Row, datacenter: str) -> Instance:
+def make_instance(row: Row, place: Place) -> Instance:
     """Build an instance from a row of `health.service`: (node, service, checks of both)."""
     node, service = read_row(NodeRow, row[0]), read_row(ServiceRow, row[1])
-    tagged: Mapping[str, str | None] = node.tagged_addresses
-    if service.address:
-        tagged = {name: one.get("address") for name, one in service.tagged_addresses.items() if type(one) is dict}
+    tagged: Mapping[str, object] = tagged_addresses(service) if service.address else node.tagged_addresses
+    if place.is_translated:
+        lan, wan = service.address or node.address, wan_service(row[1])
+        tagged = _wan_ips(lan, tagged_addresses(service) if wan.address else node.tagged_addresses)
+        # As in Consul, the SRV target of a translated node is its address and not its name.
+        address = wan.address or wan_address(node.address, node.tagged_addresses)
+        service = wan._replace(address=address if wan.address or address != lan else "")
     return Instance(
         node.name,
-        node.datacenter or datacenter,
+        place.of(node),
         node.address,
         address=service.address,
         port=service.port,

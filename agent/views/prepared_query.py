@@ -212,6 +212,15 @@ def _with_texts(query: QueryRow, change: Callable[[str, str], str]) -> QueryRow:
 # -- instances ---------------------------------------------------------------------------------------------------------
 
 
+def failover_order(query: QueryRow, others: Sequence[str]) -> list[str]:
+    """Return the datacenters to try in turn if the query's own has no instance: the nearest, then the listed ones.
+
+    `others` are the other known datacenters, nearest first. Unknown and repeated names are skipped.
+    """
+    listed = (name for name in query.datacenters or () if name in others)
+    return list(dict.fromkeys((*others[: max(0, query.nearest_datacenters)], *listed)))
+
+
 def chooser(query: QueryRow) -> Callable[[Row], bool]:
     """Return a predicate that selects the rows of `health.service` or `health.connect` for this query."""
     tags = [tag.lower() for tag in query.tags or ()]

@@ -18,7 +18,7 @@ from rostra.agent.http.explain import about_watch, candidate
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.routing import Request, Response, Route, json_response
-from rostra.agent.views.dns_source import CatalogSource, dns_config, make_instance
+from rostra.agent.views.dns_source import CatalogSource, Place, dns_config, make_instance
 from rostra.agent.views.row_filters import Passing, Reason, about_check
 from rostra.dns.answer import AnswerPlan, DnsConfig, plan_query, plan_service, select_instances
 from rostra.dns.message import encode_host, encode_query, labels_of
@@ -48,6 +48,18 @@ _MEANINGS = {
     Kind.REVERSE: "the node or service that has this address",
     Kind.OUTSIDE: "outside the domain: forwarded to the recursors, if any are configured",
 }
+
+
+def source_for(agent: Agent, token: str) -> CatalogSource:
+    """Return the catalog data that DNS answers from, as this token may see it. The caller must close it."""
+    return CatalogSource(
+        agent.results,
+        node=agent.node_name,
+        datacenter=agent.datacenter,
+        token=token,
+        datacenters=agent.datacenters,
+        translates=agent.config.translate_wan_addrs,
+    )
 
 
 async def explain(request: Request, agent: Agent) -> Response:
@@ -91,7 +103,7 @@ async def _explained(agent: Agent, text: str, kind: str, token: str) -> dict[str
         raise NoLeader
     if names.refusal:
         raise names.refusal
-    source = CatalogSource(agent.results, node=agent.node_name, datacenter=agent.datacenter, token=token)
+    source = source_for(agent, token)
     resolver = Resolver(config, source)
     try:
         rcode, answer = await _ask(resolver, encode_query(name, qtype))
@@ -174,9 +186,9 @@ async def _candidates(asked: _Asked, datacenter: str) -> list[dict[str, object]]
         return {record.wire for record in asked.plan(instances).records}
 
     def is_chosen(row: Row) -> bool:
-        return bool(asked.choose([make_instance(row, datacenter)]))
+        return bool(asked.choose([make_instance(row, Place(datacenter))]))
 
-    instances = [make_instance(row, datacenter) async for _, row in in_turns(dict(enumerate(asked.rows)))]
+    instances = [make_instance(row, Place(datacenter)) async for _, row in in_turns(dict(enumerate(asked.rows)))]
     answered = records(instances)
     told = []
     async for _, instance in in_turns(dict(enumerate(instances))):

@@ -25,6 +25,7 @@ class FakeQuery:
     is_connect: bool = False
     is_ordered: bool = False
     is_for_client: bool = False
+    has_failover: bool = False
 
     def choose(self, instances: Sequence[Instance]) -> Sequence[Instance]:
         return [i for i in instances if not self.tag or self.tag in i.tags]
@@ -33,6 +34,7 @@ class FakeQuery:
 class FakeView:
     def __init__(self) -> None:
         self.is_ready = True
+        self.age_s = 0.0
         self.arrived = asyncio.Event()
         self.rows: list[Instance] = []
         self.nodes: dict[str, Node] = {}
@@ -76,6 +78,11 @@ class FakeView:
             callback()
 
 
+class NoDatacenters(FakeView):
+    def source(self, name: str) -> None:
+        return None
+
+
 class FakeCatalog:
     """`dns.source.Source`; `asked` lists every service whose watch DNS started."""
 
@@ -87,6 +94,7 @@ class FakeCatalog:
         self.addresses = FakeView()
         self.queries = FakeView()
         self.nodes = FakeView()
+        self.datacenters = NoDatacenters()
         self.asked: list[str] = []
         self.prepare: Callable[[str, Sequence[Instance]], None] = lambda name, instances: None
 

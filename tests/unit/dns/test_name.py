@@ -48,10 +48,10 @@ def meaning(name: str, qtype: int = A, zones: Any = ZONES) -> Any:
         ("dc1.consul", Kind.EMPTY, "", ""),
         ("dc1.dc.consul", Kind.EMPTY, "", ""),
         ("dc.consul", Kind.EMPTY, "", ""),
-        ("dc2.consul", Kind.UNKNOWN, "", ""),
-        ("web.service.dc2.consul", Kind.UNKNOWN, "", ""),
+        ("dc2.consul", Kind.EMPTY, "", ""),
+        ("web.service.dc2.consul", Kind.SERVICE, "web", ""),
         ("web.service.a.b.consul", Kind.UNKNOWN, "", ""),
-        ("n1.node.dc2.consul", Kind.UNKNOWN, "", ""),
+        ("n1.node.dc2.consul", Kind.NODE, "n1", ""),
         ("0a0000.addr.dc1.consul", Kind.UNKNOWN, "", ""),
         ("zz000001.addr.dc1.consul", Kind.UNKNOWN, "", ""),
         ("x.0a000001.addr.dc1.consul", Kind.UNKNOWN, "", ""),
@@ -61,7 +61,7 @@ def meaning(name: str, qtype: int = A, zones: Any = ZONES) -> Any:
         ("a.web.query.consul", Kind.QUERY, "a.web", ""),
         ("_web._tcp.query.dc1.consul", Kind.QUERY, "web", ""),
         ("_web._udp.query.consul", Kind.QUERY, "_web._udp", ""),
-        ("web.query.dc2.consul", Kind.UNKNOWN, "", ""),
+        ("web.query.dc2.consul", Kind.QUERY, "web", ""),
         ("_tcp.query.consul", Kind.EMPTY, "", ""),
         ("query.consul", Kind.EMPTY, "", ""),
         ("_web._tcp.consul", Kind.UNKNOWN, "", ""),
@@ -111,4 +111,4 @@ def test_every_name_means_something(labels: list[str], qtype: int) -> None:
     found = parse_name(tuple(labels), qtype, ZONES, "dc1")
     assert isinstance(found.kind, Kind)
     if found.kind is Kind.SERVICE:
-        assert found.datacenter == "dc1"
+        assert found.datacenter in ("dc1", *labels)

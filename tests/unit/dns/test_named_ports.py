@@ -40,7 +40,7 @@ def test_srv_answers_have_the_requested_port(name, ports) -> None:
     assert (plan.rcode == NXDOMAIN) == (not ports)
 
 
-@pytest.mark.parametrize("name", ["web.service.other.ns", "web.service.other.ap", "a.node.http.port", "x.dc"])
+@pytest.mark.parametrize("name", ["web.service.other.ns", "web.service.other.ap", "a.node.http.port"])
 def test_other_namespaces_and_partitions_do_not_exist(name) -> None:
     assert lookup(name).kind is Kind.UNKNOWN
 

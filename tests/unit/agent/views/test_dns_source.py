@@ -10,7 +10,7 @@ import dnslib
 import pytest
 
 from rostra.agent.cluster.cache import Results
-from rostra.agent.views.dns_source import NODES_AHEAD_MAX, SLICE_ROWS, CatalogSource, make_instance, worst_status
+from rostra.agent.views.dns_source import NODES_AHEAD_MAX, SLICE_ROWS, CatalogSource, Place, make_instance, worst_status
 from rostra.dns.answer import DnsConfig
 from rostra.dns.resolver import Resolver, Wait
 from rostra.dns.source import Instance
@@ -178,7 +178,7 @@ def test_the_worst_check_decides(statuses: Any, worst: Any) -> None:
 
 
 def test_a_row_of_an_older_server_makes_an_instance() -> None:
-    instance = make_instance((("n1", "", "10.0.0.1", ""), ("n1", "web", "web", "", 80, ("A",)), ()), "dc9")
+    instance = make_instance((("n1", "", "10.0.0.1", ""), ("n1", "web", "web", "", 80, ("A",)), ()), Place("dc9"))
     assert (instance.node, instance.datacenter, instance.port, instance.tags) == ("n1", "dc9", 80, frozenset({"a"}))
 
 

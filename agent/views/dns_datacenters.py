@@ -1,0 +1,90 @@
+"""Supplies the catalogs of linked datacenters to the DNS resolver: implements `dns.source.DatacentersView`.
+
+A datacenter's watches start with the first DNS query that names it. Its list of services decides which names get a
+watch, so random names open none.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Protocol
+
+from rostra.agent.cluster.datacenters import Datacenters, Site
+from rostra.agent.views.link_problem import link_problem
+from rostra.dns.source import Source
+
+_POLL_S = 0.1
+
+
+class ClosableSource(Source, Protocol):
+    def close(self) -> None: ...
+
+
+class DnsDatacenters:
+    """The datacenter `name`, whose catalog is `own`, and those linked to it. `open_source` starts a site's watches."""
+
+    age_s = 0.0
+
+    def __init__(
+        self, datacenters: Datacenters, name: str, own: Source, open_source: Callable[[Site], ClosableSource]
+    ) -> None:
+        self._datacenters, self._name, self._own, self._open_source = datacenters, name, own, open_source
+        self._sources: dict[str, tuple[Site, ClosableSource]] = {}
+        self._by_lower: dict[str, str] = {}
+        self._remove = datacenters.on_change(self._follow)  # before any callback of the resolver
+        self._follow()
+
+    @property
+    def is_ready(self) -> bool:
+        return self._datacenters.is_ready
+
+    async def ready(self, timeout_s: float) -> bool:
+        changed = asyncio.Event()
+        remove = self.on_change(changed.set)
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    while not self.is_ready:
+                        with suppress(TimeoutError):  # a server that is too old for links reports no change
+                            async with asyncio.timeout(_POLL_S):
+                                await changed.wait()
+                        changed.clear()
+        finally:
+            remove()
+        return self.is_ready
+
+    def on_change(self, callback: Callable[[], None]) -> Callable[[], None]:
+        return self._datacenters.on_change(callback)
+
+    def names(self) -> Sequence[str]:
+        return [self._name, *self._datacenters.names()]
+
+    def source(self, name: str) -> Source | None:
+        name = self._by_lower.get(name.lower(), "")
+        if name == self._name:
+            return self._own
+        if name not in self._sources:
+            site = self._datacenters.known_site(name)
+            if site is None:
+                return None
+            self._sources[name] = site, self._open_source(site)
+        return self._sources[name][1]
+
+    def problem(self, name: str) -> str:
+        return link_problem(self._datacenters, self._by_lower.get(name.lower(), ""))
+
+    def close(self) -> None:
+        self._remove()
+        for _, source in self._sources.values():
+            source.close()
+        self._sources.clear()
+
+    def _follow(self) -> None:
+        """Close the catalogs of datacenters that were removed, or replaced by another cluster of the same name."""
+        self._by_lower = {name.lower(): name for name in reversed(self.names())}
+        for name, (site, source) in list(self._sources.items()):
+            if self._datacenters.known_site(name) is not site:
+                del self._sources[name]
+                source.close()

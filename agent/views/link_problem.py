@@ -1,0 +1,25 @@
+"""Describes why another datacenter cannot answer, in text that is safe in an HTTP header and in a TXT record."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+from rostra.agent.cluster.datacenters import Datacenters
+from rostra.server.state.link import ACTIVE, FAILING
+
+CHARS_MAX = 200
+
+
+def link_problem(datacenters: Datacenters, name: str) -> str:
+    """Return since when and why the link to a datacenter is not active. Return "" if it is, or if there is no link."""
+    link = datacenters.links().get(name)
+    if link is None or link.state == ACTIVE:
+        return ""
+    since = datetime.fromtimestamp(link.since_ms // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    state = "down" if link.state == FAILING else f"in the state {link.state}"
+    return printable(f"the link has been {state} since {since}" + (f" ({link.reason})" if link.reason else ""))
+
+
+def printable(text: str) -> str:
+    """Shorten text that may come from another site, and replace everything but printable ASCII."""
+    return "".join(char if " " <= char <= "~" else "?" for char in text[:CHARS_MAX])
