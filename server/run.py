@@ -323,6 +323,7 @@ class Server:
             met=self._met,
             mesh_enabled=s.mesh_enabled,
             site_protocols=self._federation.protocols,
+            links=self._federation.connections.handshakes,
         )
 
     async def stop(self) -> None:

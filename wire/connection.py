@@ -47,14 +47,15 @@ class FrameConnection(asyncio.Protocol):
         self._end_reason = ""  # why the stream ended, kept until the buffered frames are handled
         #: The number of reads so far. Frames of one read were all sent before any of them was answered.
         self.arrivals = 0
+        self.bytes_sent = self.bytes_received = 0
         #: When the peer last sent something, in the loop's time.
         self.heard_at = self._loop.time()
 
     # -- what the owner calls -----------------------------------------------------------------------------------
 
-    async def dial(self, host: str, port: int, context: ssl.SSLContext) -> ssl.SSLObject:
+    async def dial(self, host: str, port: int, context: ssl.SSLContext, server_name: str = "") -> ssl.SSLObject:
         """Open the connection. Raises OSError, or ValueError or OverflowError for an invalid address."""
-        await self._loop.create_connection(lambda: self, host, port, ssl=context, server_hostname="")
+        await self._loop.create_connection(lambda: self, host, port, ssl=context, server_hostname=server_name)
         raw = self.info("socket")
         if raw is not None:
             raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -91,6 +92,7 @@ class FrameConnection(asyncio.Protocol):
             return
         data = b"".join(self._out) if len(self._out) > 1 else self._out[0]
         self._out.clear()
+        self.bytes_sent += len(data)
         self._transport.write(data)
         if self._transport.get_write_buffer_size() > BACKLOG_BYTES_MAX:
             self.abort("peer does not read")
@@ -140,6 +142,7 @@ class FrameConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self.heard_at = self._loop.time()
         self.arrivals += 1
+        self.bytes_received += len(data)
         self._decoder.feed(data)
         if self._waits:
             return

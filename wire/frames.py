@@ -18,6 +18,8 @@ HEADER_BYTES = 4
 _length = struct.Struct(">I").unpack_from
 #: The limits on the containers and items of one request. Requests below the byte size are not counted.
 CONTAINERS_MAX, ITEMS_MAX, _COUNTED_BYTES = 20_000, 20_000, 16 << 10
+#: The same limits for a response of another site. Above the byte size, it is checked for completeness first.
+RESPONSE_CONTAINERS_MAX, RESPONSE_ITEMS_MAX, _CHECKED_BYTES = 50_000, 250_000, 1 << 10
 #: The frame size limit of RPC requests.
 RPC_FRAME_BYTES_MAX = 1 << 20
 #: The limit of a request that a server forwards, including the fields that it adds.
@@ -141,14 +143,36 @@ def unpack_request(payload: bytes) -> Any:
     """
     if len(payload) <= _COUNTED_BYTES:
         return msgpack.unpackb(payload, use_list=False, strict_map_key=True)
-    containers, items = CONTAINERS_MAX, ITEMS_MAX
+    return _unpack_counting(payload, CONTAINERS_MAX, ITEMS_MAX)
+
+
+def unpack_response(payload: bytes) -> Any:
+    """Decode a response of another site like `unpack_request`, with limits that fit a chunk of rows.
+
+    Raises only ValueError.
+    """
+    try:
+        if len(payload) > _CHECKED_BYTES:
+            # The decoder allocates an array by its announced length, so first check that all items are really there.
+            unpacker = msgpack.Unpacker(max_buffer_size=len(payload))
+            unpacker.feed(payload)
+            unpacker.skip()
+        if len(payload) <= _COUNTED_BYTES:
+            return unpack_request(payload)
+        return _unpack_counting(payload, RESPONSE_CONTAINERS_MAX, RESPONSE_ITEMS_MAX)
+    except Exception as e:
+        raise ValueError(f"not a msgpack message within the limits: {type(e).__name__}") from None
+
+
+def _unpack_counting(payload: bytes, containers_max: int, items_max: int) -> Any:
+    containers, items = containers_max, items_max
 
     def count(container: Sized) -> Sized:
         nonlocal containers, items
         containers -= 1
         items -= len(container)
         if containers < 0 or items < 0:
-            raise ValueError(f"more than {CONTAINERS_MAX} arrays and maps, or {ITEMS_MAX} items in them")
+            raise ValueError(f"more than {containers_max} arrays and maps, or {items_max} items in them")
         return container
 
     return msgpack.unpackb(
@@ -157,8 +181,8 @@ def unpack_request(payload: bytes) -> Any:
         strict_map_key=True,
         list_hook=count,
         object_hook=count,
-        max_array_len=ITEMS_MAX,
-        max_map_len=ITEMS_MAX,
+        max_array_len=items_max,
+        max_map_len=items_max,
     )
 
 

@@ -157,6 +157,11 @@ class Taking(_End):
             self._took()
         return chunk
 
+    @property
+    def queued(self) -> int:
+        """The number of chunks that have arrived and were not consumed yet."""
+        return len(self._chunks)
+
     def _took(self) -> None:
         """Grant credit for another chunk after one was consumed."""
         raise NotImplementedError
@@ -311,9 +316,13 @@ class RpcClient:
     def notify(self, request_id: int, verb: str, *arguments: object) -> None:
         self._connection.send(pack((request_id, verb, *arguments)))
 
+    def decode(self, payload: bytes) -> Any:
+        """Decode a frame. Raises ValueError. A client of a less trusted server overrides this to validate the frame."""
+        return unpack(payload)
+
     def on_frame(self, payload: bytes) -> None:
         try:
-            message = unpack(payload)
+            message = self.decode(payload)
             request_id, kind = message[0], message[1]
         except (ValueError, TypeError, IndexError):
             self._connection.abort("malformed answer")
@@ -635,6 +644,11 @@ class Served:
         self._asked_at_once += 1
         if self._asked_at_once > QUESTIONS_AT_ONCE_MAX:
             self.connection.abort("too many pings and barriers that wait for no answer")
+
+    @property
+    def open_requests(self) -> int:
+        """The number of requests that await their response, plus the number of open streams."""
+        return self._open + len(self.streams)
 
     def open_stream(self, request_id: int) -> ServedStream:
         self._open -= 1

@@ -185,12 +185,14 @@ GENERAL, CLUSTER = "everybody", "cluster"
 CLUSTER_BUDGET_S = 0.004
 #: TLS handshakes in progress have their own budget, because one of them may be a server's.
 HANDSHAKES = "handshakes"
+#: Links to other datacenters have their own budget, so that another site cannot delay the agents of this one.
+LINKS = "links"
 
 _of_loop: WeakKeyDictionary[asyncio.AbstractEventLoop, dict[str, Scheduler]] = WeakKeyDictionary()
 
 
 def get_scheduler(budget: str = GENERAL) -> Scheduler:
-    """Return the running loop's `Scheduler` for `budget` (GENERAL, CLUSTER or HANDSHAKES), creating it on first use."""
+    """Return the running loop's `Scheduler` for `budget`, such as GENERAL or CLUSTER, creating it on first use."""
     loop = asyncio.get_running_loop()
     shares = _of_loop.get(loop)
     if shares is None:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Coroutine, Iterable
 from pathlib import Path
 
 from rostra.runtime.tls.identity import NodeIdentity
+from rostra.server.federation.connections import LinkConnections
 from rostra.server.federation.inbound import Inbound
 from rostra.server.federation.metrics import Sample
 from rostra.server.federation.outbound import Outbound
@@ -47,7 +47,10 @@ class Federation:
         self.metrics: list[Callable[[], Iterable[Sample]]] = []
         #: The background tasks by name. The server supervises them once its Raft log has started.
         self.tasks: dict[str, Callable[[], Coroutine[object, object, None]]] = {}
-        self.connections = _NoConnections()
+        self.connections = LinkConnections(node, settings, spawn)
+        self.table |= self.connections.table
+        self.tasks |= self.connections.tasks
+        self.metrics.append(self.connections.metrics)
         self.router = Router(node, self.connections, authorizers if settings.acl_enabled else None)
         self.outbound, self.inbound = Outbound(node, self.router, spawn), Inbound(node)
         self.connections.verbs["dc"] = self.inbound.handle
@@ -56,19 +59,3 @@ class Federation:
     def attach(self, dispatcher: Dispatcher) -> None:
         """Connect forwarding to the dispatcher of this server's requests. Call this before the listeners start."""
         dispatcher.forward, self.inbound.dispatcher = self.outbound.handle, dispatcher
-
-
-class _NoConnections:
-    """Stands in for `LinkConnections` until that exists: there is no connection to any site."""
-
-    def __init__(self) -> None:
-        self.verbs: dict[str, object] = {}
-
-    def client(self, datacenter: str) -> None:
-        return None
-
-    def neighbours(self, datacenter: str) -> tuple[()]:
-        return ()
-
-    async def changed(self) -> None:
-        await asyncio.Event().wait()

@@ -22,6 +22,7 @@ from rostra.server.state.intention import IntentionResource
 from rostra.server.state.join_token import JoinTokenResource
 from rostra.server.state.kv import KVResource
 from rostra.server.state.link import LinkResource
+from rostra.server.state.link_identity import LinkIdentityResource
 from rostra.server.state.local_override import LocalOverrideResource
 from rostra.server.state.lock import LockResource
 from rostra.server.state.operator import OperatorResource
@@ -61,6 +62,7 @@ class Tables(
     GuardResource,
     RecoveryKeyResource,
     LinkResource,
+    LinkIdentityResource,
     PrimaryResource,
     ReplicationResource,
     LocalOverrideResource,

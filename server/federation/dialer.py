@@ -1,0 +1,105 @@
+"""Keeps this server connected to one server of another site.
+
+Every server of both sites dials. A dialer opens two connections, one for the requests of each side, so a link works if
+only one site is reachable.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from rostra.runtime.tasks import backoff
+from rostra.server.federation.channel import Channel
+from rostra.server.federation.handshake import LinkHandshakes, Refused
+from rostra.server.federation.live_link import LiveLink
+from rostra.server.node.server_node import ServerNode
+from rostra.server.state.link import ESTABLISHING, LinkRow
+from rostra.wire.errors import NoLeader
+
+#: The first and the longest pause between rounds of attempts.
+RETRY_S, RETRY_MAX_S = 0.05, 2.0
+#: The pause while the other site's connections serve this server, although its own attempts fail.
+ONE_WAY_RETRY_S = 30.0
+#: A connection that lasted this long resets the backoff.
+STEADY_S = 5.0
+
+
+class Dialer:
+    """Dials the servers of one link. `terminate(row)` is called if the other site confirms that it has removed it."""
+
+    def __init__(
+        self,
+        node: ServerNode,
+        link: LiveLink,
+        handshakes: LinkHandshakes,
+        terminate: Callable[[LinkRow], Awaitable[None]],
+    ) -> None:
+        self._node, self._link, self._handshakes, self._terminate = node, link, handshakes, terminate
+        self._worked: tuple[str, int] | None = None
+
+    async def run(self) -> None:
+        link, delays = self._link, backoff(RETRY_S, RETRY_MAX_S)
+        while True:
+            if pair := await self._round():
+                began = self._node.clock()
+                await self._hold(pair)
+                if self._node.clock() - began >= STEADY_S:
+                    delays = backoff(RETRY_S, RETRY_MAX_S)
+            elif link.client is not None:
+                targets, until = self._targets(), self._node.clock() + ONE_WAY_RETRY_S
+                while link.client is not None and targets == self._targets() and self._node.clock() < until:
+                    await link.signal.wait(until - self._node.clock())
+            await asyncio.sleep(next(delays))
+
+    def _targets(self) -> list[tuple[str, int]]:
+        """List the addresses to try. Each server of this site starts with another one, which spreads the load."""
+        row, raft = self._link.row, self._node.raft
+        names = sorted(member.name for member in raft.members) if raft is not None else []
+        position = names.index(self._node.name) if self._node.name in names else 0
+        announced = [(host, port) for _, host, port, _ in row.servers]
+        first = position % len(announced) if announced else 0
+        announced = announced[first:] + announced[:first]
+        # An address from the making of the link comes second, because announced ones may all be behind a NAT.
+        others = [address for address in row.addresses if address not in announced]
+        targets = announced[:1] + others + announced[1:]
+        return sorted(targets, key=lambda target: target != self._worked)
+
+    async def _round(self) -> tuple[Channel, Channel] | None:
+        """Try each address once, and return the pair of connections to the first server that accepts."""
+        link = self._link
+        if not self._targets():
+            link.failed(f"no address of {link.name} is known")
+        problem = ""
+        for target in self._targets():
+            row = link.row
+            try:
+                return await self._pair(target)
+            except Refused as e:
+                problem = e.message  # a refusal says more than an unreachable address
+                if e.is_final and row.state != ESTABLISHING:
+                    await self._terminate(row)
+            except NoLeader as e:
+                problem = problem or e.message
+            if target == self._worked:
+                self._worked = None
+            link.failed(problem)
+        return None
+
+    async def _pair(self, target: tuple[str, int]) -> tuple[Channel, Channel]:
+        forward = await self._handshakes.dial(self._link, *target, reverse=False)
+        try:
+            reverse = await self._handshakes.dial(self._link, *target, reverse=True)
+        except BaseException:
+            forward.close("the connection for the other direction failed")
+            raise
+        self._worked = target
+        return forward, reverse
+
+    async def _hold(self, pair: tuple[Channel, Channel]) -> None:
+        """Wait until one of the connections is lost, and then close the other."""
+        while not any(channel.reason for channel in pair):
+            await self._link.channel_ended.wait()
+        reason = pair[0].reason or pair[1].reason
+        for channel in pair:
+            channel.close(reason)

@@ -1,0 +1,75 @@
+"""The leader's duty to record the status of each link in the Raft log. Damping keeps a steady link from writing."""
+
+from __future__ import annotations
+
+from rostra.runtime.log import get
+from rostra.server.federation.live_link import LiveLink
+from rostra.server.node.server_node import ServerNode
+from rostra.server.state.link import ACTIVE, CONFLICT, ESTABLISHING, FAILING, LinkRow, SetLink
+
+log = get("link")
+
+#: A link is failing once no server of this site has had a connection for this long.
+FAILING_AFTER_S = 5.0
+#: The reason of a link that stays failing is updated at most this often. So is the round trip time.
+REASON_EVERY_S, RTT_EVERY_S = 10.0, 30.0
+#: The round trip time is updated if it changes by both this share and this many microseconds.
+RTT_SHARE, RTT_STEP_US = 0.25, 5000
+#: A link may cause this many writes at once, and then one per interval, whatever the other site announces.
+WRITES_BURST, WRITE_EVERY_S = 20, 5.0
+
+
+class LinkStatus:
+    """Compares one link with its row, and writes the difference."""
+
+    def __init__(self, node: ServerNode, link: LiveLink) -> None:
+        self._node, self._link = node, link
+        self._writes_left, self._counted_at = float(WRITES_BURST), node.clock()
+        self._reason_at = self._rtt_at = float("-inf")
+
+    async def record(self) -> None:
+        """Write what has changed, if anything. Call this on the leader. Raises RostraError."""
+        row, now = self._node.tables.links.get(self._link.name), self._node.clock()
+        self._writes_left = min(WRITES_BURST, self._writes_left + (now - self._counted_at) / WRITE_EVERY_S)
+        self._counted_at = now
+        if row != self._link.row or row is None or self._writes_left < 1:
+            return
+        wanted = self._connected(row, now) if self._link.down_since is None else self._disconnected(row, now)
+        changes = {field: value for field, value in wanted.items() if getattr(row, field) != value}
+        if not changes:
+            return
+        self._writes_left -= 1
+        if not await self._node.own_write(SetLink(row.name, changes, exists=True, cas=row.modify_index), hold_s=2):
+            return
+        if "rtt_us" in changes:
+            self._rtt_at = now
+        if changes.get("reason"):
+            self._reason_at = now
+        if changes.get("state") == ACTIVE:
+            log.info("link is active", datacenter=row.name)
+        elif "state" in changes:
+            log.warn("link is not active", datacenter=row.name, state=wanted["state"], reason=wanted["reason"])
+
+    def _connected(self, row: LinkRow, now: float) -> dict[str, object]:
+        link, rtt_s = self._link, self._link.rtt_s
+        if rtt_s is None or link.card is None:
+            return {}
+        wanted: dict[str, object] = {"state": CONFLICT if link.conflict else ACTIVE, "reason": link.conflict}
+        # A card without the pinned CA is from a server that lags behind. Its CA must never be pinned again.
+        if link.is_card_current and set(row.ca_pems) <= set(link.card["ca_pems"]):
+            wanted |= link.fields
+        rtt_us = max(1, round(rtt_s * 1e6))
+        is_far = abs(rtt_us - row.rtt_us) > max(RTT_STEP_US, RTT_SHARE * row.rtt_us)
+        if not row.rtt_us or (is_far and now - self._rtt_at >= RTT_EVERY_S):
+            wanted["rtt_us"] = rtt_us
+        return wanted
+
+    def _disconnected(self, row: LinkRow, now: float) -> dict[str, object]:
+        link = self._link
+        problems = (link.problem, *(view["problem"] for view in link.views.values()))
+        reason = next(filter(None, problems), "")
+        if row.state in (ESTABLISHING, FAILING):
+            return {"reason": reason} if reason and now - self._reason_at >= REASON_EVERY_S else {}
+        if link.down_since is not None and now - link.down_since >= FAILING_AFTER_S:
+            return {"state": FAILING, "reason": reason or f"no server has a connection to {row.name}"}
+        return {}

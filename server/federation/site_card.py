@@ -1,0 +1,114 @@
+"""The site card: what a site announces about itself, when a link is made and whenever it changes."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, TypedDict
+
+from rostra.runtime.tls.link_ca import CA_CHARS_MAX, is_link_ca
+from rostra.server.raft.configuration import MEMBERS_MAX
+from rostra.server.state.link import LinkServer
+from rostra.server.state.link_identity import LINEAGE_MAX
+from rostra.wire.address import is_address
+from rostra.wire.bounds import DATACENTER_CHARS_MAX, is_node_name
+from rostra.wire.errors import BadRequest
+from rostra.wire.feature_level import LEVEL, VERSION_CHARS_MAX
+
+#: The limit of an encoded card, including the keys that other parts add to it.
+CARD_BYTES_MAX = 256 << 10
+#: Linked sites may be this many feature levels apart.
+LEVELS_APART_MAX = 1
+
+_DATACENTER = re.compile(rf"[a-z0-9_-]{{1,{DATACENTER_CHARS_MAX}}}")
+_ID = re.compile(r"[A-Za-z0-9_.-]{1,64}")
+_HOST_NAME = re.compile(r"[A-Za-z0-9_.-]{1,253}")
+
+
+class SiteCard(TypedDict):
+    """A site's identity. A card that is sent over a link has further keys: see `LinkConnections.card_keys`."""
+
+    cluster_id: str
+    datacenter: str
+    level: int  # the cluster's feature level
+    ca_pems: tuple[str, ...]  # the link CA and its predecessors, newest first
+    servers: tuple[LinkServer, ...]
+    primary: str  # this and the next two are the site's `PrimaryRow`
+    federation_id: str
+    epoch: int
+
+
+def link_fields(card: object) -> dict[str, object]:
+    """Validate another site's card, and return the fields of its `LinkRow` for `SetLink`. Raises BadRequest.
+
+    The link's name is `card["datacenter"]`, which is validated too. Only the newest CA is pinned. Unknown keys are
+    ignored.
+    """
+    if type(card) is not dict:
+        raise BadRequest("the other site's card is not a map")
+    _text(card, "datacenter", _DATACENTER)
+    lineage = _items(card, "ca_pems", LINEAGE_MAX)
+    if not lineage or not all(type(one) is str and len(one) <= CA_CHARS_MAX for one in lineage):
+        raise _invalid("ca_pems")
+    if not is_link_ca(lineage[0]):
+        raise _invalid("ca_pems")
+    return {
+        "cluster_id": _text(card, "cluster_id", _ID),
+        "level": _number(card, "level", 1 << 16),
+        "ca_pems": lineage[:1],
+        "servers": tuple(map(_server, _items(card, "servers", MEMBERS_MAX))),
+        "primary": "" if card.get("primary") == "" else _text(card, "primary", _DATACENTER),
+        "federation_id": "" if card.get("federation_id") == "" else _text(card, "federation_id", _ID),
+        "epoch": _number(card, "epoch", 1 << 48),
+    }
+
+
+def level_problem(datacenter: str, its_level: int, our_level: int) -> str:
+    """Return why clusters at these feature levels cannot be linked, or "" if they can.
+
+    The levels are those of the clusters, which stay the same throughout a rolling upgrade.
+    """
+    if abs(its_level - our_level) <= LEVELS_APART_MAX:
+        return ""
+    older = "this datacenter" if its_level > our_level else datacenter
+    if its_level > our_level and its_level <= LEVEL + LEVELS_APART_MAX:
+        older = "the remaining servers of this datacenter"
+    return (
+        f"{datacenter} is at feature level {its_level} and this datacenter at {our_level}, but linked datacenters may"
+        f" be only {LEVELS_APART_MAX} apart: upgrade {older}"
+    )
+
+
+def _server(server: Any) -> LinkServer:
+    if type(server) not in (tuple, list) or list(map(type, server[:4])) != [str, str, int, str]:
+        raise _invalid("servers")
+    name, host, port, version = server[:4]
+    is_host = _HOST_NAME.fullmatch(host) or (host.isascii() and is_address(host))
+    is_version = len(version) <= VERSION_CHARS_MAX and version.isprintable()
+    if not (is_node_name(name) and is_host and 0 < port < 65536 and is_version):
+        raise _invalid("servers")
+    return name, host, port, version
+
+
+def _text(card: dict[str, object], key: str, form: re.Pattern[str]) -> str:
+    value = card.get(key)
+    if type(value) is not str or not form.fullmatch(value):
+        raise _invalid(key)
+    return value
+
+
+def _number(card: dict[str, object], key: str, limit: int) -> int:
+    value = card.get(key)
+    if type(value) is not int or not 0 <= value < limit:
+        raise _invalid(key)
+    return value
+
+
+def _items(card: dict[str, object], key: str, limit: int) -> tuple[Any, ...]:
+    value = card.get(key)
+    if not isinstance(value, tuple | list) or len(value) > limit:
+        raise _invalid(key)
+    return tuple(value)
+
+
+def _invalid(key: str) -> BadRequest:
+    return BadRequest(f"the other site's card has a missing or invalid {key}")
