@@ -2,7 +2,7 @@
 PYTHON ?= python3
 VENV := .venv
 
-.PHONY: compiled demo test test-slow test-programs test-all unit lab attack fuzz-http fuzz-api fuzz-dns sim torture mutants check check-ansible check-envoy-api envoy-api xds-protos docs wheelhouse deb envoy-deb release sbom advisories bench venv clean
+.PHONY: compiled demo test test-slow test-programs test-all unit lab attack fuzz-http fuzz-api fuzz-dns sim torture torture-sites mutants check check-ansible check-envoy-api envoy-api xds-protos docs wheelhouse deb envoy-deb release sbom advisories bench venv clean
 
 demo: compiled  ## the whole product on this machine, step by step, each step verified
 	@$(VENV)/bin/python deploy/local/demo.py
@@ -43,6 +43,9 @@ fuzz-dns: venv  ## N=100000 mutated DNS packets over UDP and TCP: no crash, no h
 
 torture: venv  ## real processes, MINUTES=10 of kill -9, stops, partitions, torn tails, full and slow disks; SEED=, SERVERS=3,5
 	@$(VENV)/bin/python -m tests.torture --minutes $(or $(MINUTES),10) $(if $(SEED),--seed $(SEED)) $(if $(SERVERS),--servers $(SERVERS))
+
+torture-sites: venv  ## three datacenters, 40 ms apart, MINUTES=30 of link cuts, leader kills and restarts; SEED=
+	@$(VENV)/bin/python -m tests.torture.sites --minutes $(or $(MINUTES),30) $(if $(SEED),--seed $(SEED))
 
 mutants: venv  ## each rule of the Raft layer switched off in turn, in a copy: a test must notice; ONLY="H2 LEASE"
 	@$(VENV)/bin/python -m tests.mutants.run $(ONLY)

@@ -18,9 +18,7 @@ import http.client
 import json
 import os
 import random
-import shutil
 import signal
-import subprocess
 import sys
 import tempfile
 import time
@@ -34,9 +32,8 @@ from tests.torture.clients import Load, final_reads
 from tests.torture.faults import Faults
 from tests.torture.history import CONSISTENT, DEFAULT, DONE, NOT_DONE, History, Op
 from tests.torture.hosts import Cluster, Host
+from tests.torture.namespaces import INSIDE, enter_namespaces, prepare_namespace
 
-INSIDE = "ROSTRA_TORTURE_INSIDE"
-UNSHARE = ["unshare", "--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
 SHOWN = 40
 #: Extra time for startup, the last faults, healing and checks.
 BEYOND_S = 400.0
@@ -48,32 +45,6 @@ COUNTERS = {
     "snapshots_sent": "sent",
     "snapshots_installed": "installed",
 }
-
-
-# -- namespaces ---------------------------------------------------------------------------------------------------
-
-
-def enter_namespaces() -> bool:
-    """Re-execute this program in new namespaces, without returning. Return False if namespaces are unavailable."""
-    unshare = UNSHARE if os.geteuid() == 0 else [*UNSHARE, "--user", "--map-root-user"]
-    for tool in ("unshare", "ip", "nft", "mount"):
-        if shutil.which(tool) is None:
-            print(f"no `{tool}`: on loopback, without partitions and full disks")
-            return False
-    tried = subprocess.run([*unshare, "ip", "link", "add", "br0", "type", "bridge"], capture_output=True, check=False)
-    if tried.returncode:
-        print(f"no namespaces ({tried.stderr.decode().strip()}): on loopback, without partitions and full disks")
-        return False
-    sys.stdout.flush()
-    argv = [*unshare, sys.executable, "-m", "tests.torture", *sys.argv[1:]]
-    os.execvpe(argv[0], argv, {**os.environ, INSIDE: "1"})
-    return True
-
-
-def prepare_namespace() -> None:
-    """Give `ip netns` a private /run, so that the run leaves nothing on the host."""
-    subprocess.run(["mount", "-t", "tmpfs", "tmpfs", "/run"], check=True)
-    os.mkdir("/run/netns")
 
 
 # -- one cluster's share of the time ----------------------------------------------------------------------------------
@@ -295,7 +266,7 @@ def main() -> int:
     elif not options.loopback:
         if "--seed" not in " ".join(sys.argv):
             sys.argv.append(f"--seed={options.seed}")
-        enter_namespaces()
+        print(f"{enter_namespaces('tests.torture')}: on loopback, without partitions and full disks")
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.default_int_handler)
     try:

@@ -52,15 +52,25 @@ class NeverSent(Exception):
     """The request was not sent, because the connection failed."""
 
 
-class Connection:
-    """One keep-alive connection to a host's agent, opened again when it was lost."""
+def is_not_done(answer: Answer) -> bool:
+    """Return True if the error guarantees that the write is never applied."""
+    return answer.outcome == "not-done" or answer.text.startswith(NO_LEADER)
 
-    def __init__(self, host: Host) -> None:
-        self._host = host
+
+class Connection:
+    """One keep-alive connection to a host's agent, opened again when it was lost.
+
+    With `datacenter`, each request is for that datacenter.
+    """
+
+    def __init__(self, host: Host, datacenter: str = "") -> None:
+        self._host, self._datacenter = host, datacenter
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
     async def ask(self, method: str, path: str, body: bytes = b"", *, timeout_s: float) -> Answer:
         """Send a request and return the response. Raises Lost or NeverSent."""
+        if self._datacenter:
+            path += f"{'&' if '?' in path else '?'}dc={self._datacenter}"
         try:
             async with asyncio.timeout(3.0):
                 streams = self._streams or await self._open()
@@ -101,15 +111,37 @@ async def _exchange(
     writer.write(f"{method} {path} HTTP/1.1\r\nHost: {host}\r\n{length}\r\n".encode() + body)
     head = (await reader.readuntil(b"\r\n\r\n")).decode().lower()
     fields = dict(line.split(": ", 1) for line in head.split("\r\n")[1:-2])
-    size, index = int(fields["content-length"]), int(fields.get("x-consul-index", 0))
-    return Answer(int(head[9:12]), await reader.readexactly(size), index)
+    size = fields.get("content-length")
+    content = await (_chunked(reader) if size is None else reader.readexactly(int(size)))
+    return Answer(int(head[9:12]), content, int(fields.get("x-consul-index", 0)), fields.get("x-rostra-outcome", ""))
+
+
+async def _chunked(reader: asyncio.StreamReader) -> bytes:
+    """Read a chunked body, which Consul sends for longer responses."""
+    content = b""
+    while chunk := (await reader.readexactly(int(await reader.readline(), 16) + 2))[:-2]:
+        content += chunk
+    return content
 
 
 class Load:
-    """All clients of a run, and what they saw."""
+    """All clients of a run, and what they saw.
 
-    def __init__(self, hosts: list[Host], rng: random.Random, name: str, note: Callable[[str], None]) -> None:
+    With `datacenter`, all requests are for that datacenter. `slowdown` multiplies the pauses between requests.
+    """
+
+    def __init__(
+        self,
+        hosts: list[Host],
+        rng: random.Random,
+        name: str,
+        note: Callable[[str], None],
+        *,
+        datacenter: str = "",
+        slowdown: float = 1.0,
+    ) -> None:
         self._hosts, self._rng, self._name, self._note_pause = hosts, rng, name, note
+        self.datacenter, self._slowdown = datacenter, slowdown
         self.history = History()
         self.ledger: dict[str, str] = {}  # key → outcome of its only write
         self.texts: Counter[str] = Counter()  # error messages
@@ -147,9 +179,9 @@ class Load:
         return key
 
     async def _register_client(self, host: Host, name: str, rng: random.Random) -> None:
-        connection, n = Connection(host), 0
+        connection, n = Connection(host, self.datacenter), 0
         while not self.ending:
-            await asyncio.sleep(rng.uniform(0, 0.03))
+            await asyncio.sleep(rng.uniform(0, 0.03) * self._slowdown)
             kind = rng.choices(list(KINDS), list(KINDS.values()))[0]
             n += 1
             op = Op(kind, self._key(rng), 0, client=name, value=None if kind in (READ, DELETE) else f"{name}.{n}")
@@ -208,7 +240,7 @@ class Load:
             self._done()
             return True
         self.texts[f"write: {answer.status} {answer.text[:100]}"] += 1
-        if answer.text.startswith(NO_LEADER):  # this error guarantees that the write is never applied
+        if is_not_done(answer):
             self.history.end(op, NOT_DONE, self.now())
         else:
             self._unanswered(op)
@@ -229,9 +261,9 @@ class Load:
     # -- ledgers
 
     async def _ledger_client(self, host: Host, rng: random.Random) -> None:
-        connection, n = Connection(host), 0
+        connection, n = Connection(host, self.datacenter), 0
         while not self.ending:
-            await asyncio.sleep(rng.uniform(0, 0.04))
+            await asyncio.sleep(rng.uniform(0, 0.04) * self._slowdown)
             n += 1
             key = f"{self._name}-ledger/{host.name}/{n}"
             self.ledger[key] = UNKNOWN
@@ -248,14 +280,14 @@ class Load:
                 self._done()
                 continue
             self.texts[f"write: {answer.status} {answer.text[:100]}"] += 1
-            self.ledger[key] = NOT_DONE if answer.text.startswith(NO_LEADER) else UNKNOWN
+            self.ledger[key] = NOT_DONE if is_not_done(answer) else UNKNOWN
             await asyncio.sleep(rng.uniform(0.05, 0.2))
         connection.close()
 
     async def _bulk_client(self, rng: random.Random) -> None:
-        connections = [Connection(host) for host in self._hosts]
+        connections = [Connection(host, self.datacenter) for host in self._hosts]
         while not self.ending:
-            await asyncio.sleep(BULK_EVERY_S)
+            await asyncio.sleep(BULK_EVERY_S * self._slowdown**2)
             body = rng.randbytes(BULK_BYTES)
             path = f"/v1/kv/{self._name}-bulk/{rng.randrange(BULK_KEYS)}"
             with contextlib.suppress(Lost, NeverSent):
@@ -268,7 +300,7 @@ async def final_reads(load: Load, hosts: list[Host], progress: Callable[[str], N
     """Read every register in both fresh modes at every host: these reads end each history."""
     load.ending = True
     rng = random.Random(0)
-    connections = [(host, Connection(host)) for host in hosts]
+    connections = [(host, Connection(host, load.datacenter)) for host in hosts]
     keys = list(load.history.keys)
     progress(f"reading {len(keys)} registers at {len(hosts)} hosts")
 

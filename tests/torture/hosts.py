@@ -37,6 +37,7 @@ class Answer:
     status: int
     body: bytes
     index: int  # X-Consul-Index, 0 if there is none
+    outcome: str = ""  # X-Rostra-Outcome
 
     @property
     def text(self) -> str:
@@ -65,7 +66,7 @@ class Host:
                 enter(network.fd(self.name))
             _libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
 
-        argv = [*ROSTRA, "agent", *self._cluster.flags(self)]
+        argv = [*self._cluster.program, "agent", *self._cluster.flags(self)]
         self.process = self._cluster.processes.start(argv, env=env, preexec_fn=before_exec)
         self.logs.append(self.process.log_path)
 
@@ -167,6 +168,8 @@ def _mount(*words: str) -> None:
 
 class Cluster:
     """`servers` servers s1… and `clients` client agents c1…"""
+
+    program: Sequence[str] = ROSTRA
 
     def __init__(self, processes: Processes, *, servers: int, clients: int, with_network: bool) -> None:
         self.processes, self.expect = processes, servers

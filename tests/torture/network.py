@@ -30,7 +30,7 @@ Pairs = frozenset[tuple[str, str]]
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-def _run(*argv: str, stdin: str = "") -> None:
+def run(*argv: str, stdin: str = "") -> None:
     done = subprocess.run(argv, input=stdin, text=True, capture_output=True, timeout=20, check=False)
     if done.returncode:
         raise RuntimeError(f"{' '.join(argv)}: {done.stderr.strip()}")
@@ -50,25 +50,25 @@ class Network:
         self._blocked: Counter[tuple[str, str]] = Counter()
         self._fds: dict[str, int] = {}
         self._lock = threading.Lock()
-        _run("ip", "link", "set", "lo", "up")
-        _run("ip", "link", "add", "br0", "type", "bridge")
-        _run("ip", "link", "set", "br0", "up")
+        run("ip", "link", "set", "lo", "up")
+        run("ip", "link", "add", "br0", "type", "bridge")
+        run("ip", "link", "set", "br0", "up")
         for host, address in self.addresses.items():
-            _run("ip", "netns", "add", host)
-            _run("ip", "link", "add", _port(host), "type", "veth", "peer", "name", "eth0", "netns", host)
-            _run("ip", "link", "set", _port(host), "master", "br0", "up")
-            _run("ip", "-n", host, "addr", "add", f"{address}/24", "dev", "eth0")
-            _run("ip", "-n", host, "link", "set", "eth0", "up")
-            _run("ip", "-n", host, "link", "set", "lo", "up")
+            run("ip", "netns", "add", host)
+            run("ip", "link", "add", port_of(host), "type", "veth", "peer", "name", "eth0", "netns", host)
+            run("ip", "link", "set", port_of(host), "master", "br0", "up")
+            run("ip", "-n", host, "addr", "add", f"{address}/24", "dev", "eth0")
+            run("ip", "-n", host, "link", "set", "eth0", "up")
+            run("ip", "-n", host, "link", "set", "lo", "up")
             self._fds[host] = os.open(f"/run/netns/{host}", os.O_RDONLY | os.O_CLOEXEC)
-        _run("nft", "-f", "-", stdin=TABLE)
+        run("nft", "-f", "-", stdin=TABLE)
 
     def close(self) -> None:
         for host, fd in self._fds.items():
             os.close(fd)
-            _run("ip", "netns", "del", host)
-        _run("nft", "delete table bridge torture")
-        _run("ip", "link", "del", "br0")
+            run("ip", "netns", "del", host)
+        run("nft", "delete table bridge torture")
+        run("ip", "link", "del", "br0")
 
     def fd(self, host: str) -> int:
         return self._fds[host]
@@ -108,21 +108,21 @@ class Network:
             lines = [f"add element bridge torture blocked {{ {_element(p)} }}" for p in after if p not in before]
             lines += [f"delete element bridge torture blocked {{ {_element(p)} }}" for p in before if p not in after]
             if lines:
-                _run("nft", "-f", "-", stdin="\n".join(lines) + "\n")
+                run("nft", "-f", "-", stdin="\n".join(lines) + "\n")
 
     def unplug(self, host: str) -> None:
-        _run("ip", "link", "set", _port(host), "down")
+        run("ip", "link", "set", port_of(host), "down")
 
     def plug(self, host: str) -> None:
-        _run("ip", "link", "set", _port(host), "up")
+        run("ip", "link", "set", port_of(host), "up")
 
 
-def _port(host: str) -> str:
+def port_of(host: str) -> str:
     return f"p-{host}"
 
 
 def _element(pair: tuple[str, str]) -> str:
-    return f'"{_port(pair[0])}" . "{_port(pair[1])}"'
+    return f'"{port_of(pair[0])}" . "{port_of(pair[1])}"'
 
 
 def between(some: Iterable[str], others: Iterable[str]) -> Pairs:
