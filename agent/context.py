@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from rostra.agent.api_differences import ApiDifferences
 from rostra.agent.cluster.authorizers import Known
 from rostra.agent.cluster.datacenters import Datacenters, Site
-from rostra.agent.cluster.remote_authorizer import RemoteAuthorizer
+from rostra.agent.cluster.remote_policy import RemotePolicy
 from rostra.agent.cluster.token_watches import TokenWatches
 from rostra.agent.cluster.tokens import Tokens
 from rostra.agent.fast_path import FastPath
@@ -93,6 +93,7 @@ class Agent:
     #: Held while a snapshot is restored through this agent, which buffers it on disk.
     restoring: asyncio.Lock = field(default_factory=asyncio.Lock)
     _home: Agent | None = None
+    _remote_policy: RemotePolicy | None = None
     _remote: dict[str, Agent] = field(default_factory=dict)  # by datacenter
 
     @property
@@ -114,6 +115,12 @@ class Agent:
         """The node that `?near=_agent` means. Another datacenter has no coordinate of this node, so it is "" there."""
         return "" if self.is_remote else self.node_name
 
+    async def intentions_default_allow(self) -> bool:
+        """Return whether `datacenter` allows a connection that matches no intention. Raises NoLeader."""
+        if self._remote_policy is None:
+            return self.config.intentions_default_allow
+        return (await self._remote_policy.defaults())["intentions_allow"]
+
     async def in_datacenter(self, name: str) -> Agent:
         """Return the agent for the datacenter `name`, or `home` for "". Raises NoLeader if there is no link to it.
 
@@ -132,14 +139,16 @@ class Agent:
         return remote
 
     def _for_site(self, site: Site) -> Agent:
+        policy = RemotePolicy(site, self.config.acl_down_policy)
         return replace(
             self,
             servers=site.servers,
             results=site.results,
             datacenter=site.name,
-            authorize=RemoteAuthorizer(site, self.config.acl_down_policy),
+            authorize=policy.authorize,
             token_watches=TokenWatches(),  # this datacenter may not know the token
             summary_slots=asyncio.Semaphore(1),  # a slow link must not delay local summaries
             _home=self,
+            _remote_policy=policy,
             _remote={},
         )

@@ -303,7 +303,7 @@ class Server:
                 **self._member_methods.table,
                 **RaftMethods(node, self._roster, self._autopilot).table,
                 **SessionMethods(node, self._leader).table,
-                **StatusMethods(node, self._servers, self.metrics).table,
+                **StatusMethods(node, self._servers, self.metrics, self.settings).table,
                 **ReportMethods(node).table,
                 **self._certificates.table,
                 **joining.table,

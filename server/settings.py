@@ -37,6 +37,7 @@ class ServerSettings:
     heartbeat_s: float = 0.1
     acl_enabled: bool = False
     acl_default_allow: bool = True
+    intentions_default_allow: bool = True  # only reported, to other datacenters
     acl_lists_keys: bool = False
     acl_seals_secrets: bool = False  # `acl.token_secrets` is "sealed"
     acl_management: str = ""  # the secret of the management token, which is created if there is none

@@ -117,8 +117,9 @@ async def read(request: Request, agent: Agent) -> Response:
         query = ConfigEntries(kind_named(kind).name, name)
     except BadRequest as error:
         raise HttpError(500, error.message) from None
-    default = "allow" if agent.config.intentions_default_allow else "deny"
-    headers = {DEFAULT_HEADER: default} if kind == INTENTIONS else None
+    headers = None
+    if kind == INTENTIONS:
+        headers = {DEFAULT_HEADER: "allow" if await agent.intentions_default_allow() else "deny"}
     shape = _entries_of(kind_named(kind).name)
     view = shape.view("one", join=b"".join) if name else shape.all
     if name and request.query.get("filter"):  # as in Consul, only lists are filtered
@@ -284,7 +285,7 @@ async def _about(request: Request, agent: Agent, entry: Json) -> AsyncIterator[s
     needs_http = asks_http or entry["Kind"] in ("fault-injection", "rate-limit")
     legs = subsets_named(entry)
     known = entries_in(await rows(ChainEntries(entry["Name"])) if needs_http or legs else {})
-    default_allow = agent.config.intentions_default_allow
+    default_allow = await agent.intentions_default_allow()
     if asks_http and default_allow:
         with suppress(RostraError):  # the writer may lack the permission to read them
             known |= entries_in(await rows(ConfigEntries(INTENTIONS, "*")))

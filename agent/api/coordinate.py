@@ -16,10 +16,12 @@ from rostra.agent.http.reads import answer
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.views.api_json import Shape
 from rostra.agent.views.near import node_of
+from rostra.agent.views.wan import remote_coordinates, remote_servers
 from rostra.mesh.fields import Table
 from rostra.server.state.coordinate import CoordinateRow, Coordinates
 from rostra.server.state.health import ServiceInstances
 from rostra.server.state.rows import read_row
+from rostra.wire.coordinate import Coordinate
 from rostra.wire.errors import BadRequest
 from rostra.wire.methods.members import COORDINATE_UPDATE, NodeCoordinate
 
@@ -27,8 +29,12 @@ from rostra.wire.methods.members import COORDINATE_UPDATE, NodeCoordinate
 def coordinate_json(row: Row) -> dict[str, object]:
     """Return a node's entry in a list of coordinates."""
     c = read_row(CoordinateRow, row)
+    return _entry(c.node, Coordinate(c.vec, c.error, c.adjustment, c.height))
+
+
+def _entry(node: str, c: Coordinate) -> dict[str, object]:
     coordinate = {"Vec": c.vec, "Error": c.error, "Adjustment": c.adjustment, "Height": c.height}
-    return {"Node": c.node, "Segment": "", "Coord": coordinate}
+    return {"Node": node, "Segment": "", "Coord": coordinate}
 
 
 _COORDINATES = Shape(lambda key, row: coordinate_json(row))
@@ -49,12 +55,19 @@ async def node(request: Request, agent: Agent) -> Response:
 
 
 async def datacenters(request: Request, agent: Agent) -> Response:
-    """Returns the network coordinates of the servers."""
+    """Returns the network coordinates of the servers of all datacenters. Only distances from the agent's datacenter
+    are measured.
+    """
     servers = await agent.results.fetch(ServiceInstances("consul"), token=request.token)
     names = {node_of(key).lower() for key in servers.keys}
     known = await agent.results.fetch(Coordinates(), token=request.token)
-    shown = [coordinate_json(row) for key, row in known.rows.items() if key in names]
-    return json_response([{"Datacenter": agent.datacenter, "AreaID": "wan", "Coordinates": shown}])
+    own = [row for key, row in known.rows.items() if key in names]
+    shown = {agent.datacenter: [coordinate_json(row) for row in own]} | {name: [] for name in agent.datacenters.names()}
+    places = remote_coordinates(agent.datacenters, [Coordinate(*row[1:5]) for row in own])
+    for name, server in remote_servers(agent.datacenters):
+        if name in places:
+            shown[name].append(_entry(server.name, places[name]))
+    return json_response([{"Datacenter": name, "AreaID": "wan", "Coordinates": rows} for name, rows in shown.items()])
 
 
 _COORDINATE = Table(fields(types.UNREAD, "vec error adjustment height"))

@@ -70,8 +70,8 @@ class _Service:
 class _Mesh:
     """The catalog, configuration entries and intentions that the caller may read, keyed by lower-case name."""
 
-    def __init__(self, agent: Agent, entries: dict[EntryKey, Json]) -> None:
-        self._datacenter, self._default_allow = agent.datacenter, agent.config.intentions_default_allow
+    def __init__(self, datacenter: str, default_allow: bool, entries: dict[EntryKey, Json]) -> None:
+        self._datacenter, self._default_allow = datacenter, default_allow
         self._entries = entries
         self._intentions: dict[tuple[str, str], IntentionRow] = {}
         self._checks: defaultdict[tuple[str, str], list[CheckRow]] = defaultdict(list)
@@ -216,7 +216,8 @@ async def topology(request: Request, agent: Agent) -> Response:
         raise HttpError(400, f'Unsupported service kind "{kind[:64]}": use {INGRESS}, {API} or an empty value')
     found = await read_lists(request, agent, Services(), Checks(), Intentions(), *map(ConfigEntries, _KINDS))
     instances, checks, intentions, *of_kinds = found.entries
-    mesh = _Mesh(agent, {key: entry for rows in of_kinds for key, entry in entries_in(rows.rows).items()})
+    entries = {key: entry for rows in of_kinds for key, entry in entries_in(rows.rows).items()}
+    mesh = _Mesh(agent.datacenter, await agent.intentions_default_allow(), entries)
     await mesh.load(instances, checks, intentions)
     own = mesh.service(name)
     shown = {

@@ -10,6 +10,7 @@ from contextlib import aclosing
 
 import msgpack
 
+from rostra.acl.authorizer import EVERYTHING
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.context import Agent
 from rostra.agent.http.parameters import parameters, read_parameters
@@ -58,7 +59,8 @@ async def access(request: Request, agent: Agent) -> Response:
         "key": can.key_read_all(""),
         "mesh": can.mesh_read(),
     }
-    return json_response({"ACLsEnabled": agent.config.acl_enabled, "ReadsAll": reads_all})
+    has_acls = can is not EVERYTHING if agent.is_remote else agent.config.acl_enabled
+    return json_response({"ACLsEnabled": has_acls, "ReadsAll": reads_all})
 
 
 async def services(request: Request, agent: Agent) -> Response:

@@ -61,6 +61,7 @@ def server_settings(config: Config) -> dict[str, object]:
         "election_max_s": 0.7 * scale,
         "acl_enabled": config.acl_enabled,
         "acl_default_allow": config.acl_default_policy == "allow",
+        "intentions_default_allow": config.intentions_default_allow,
         "acl_lists_keys": config.acl_lists_keys,
         "acl_seals_secrets": config.acl_token_secrets == "sealed",  # noqa: S105
         "acl_management": config.token_management.reveal(),

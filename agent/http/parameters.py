@@ -110,7 +110,7 @@ MEANINGS = {
     "verb": "`read`, `list` or `write`",
     "verify": "check that the audit log has not been modified",
     "wait": "how long to wait for a change, such as `30s`",
-    "wan": "only the servers",
+    "wan": "members: the servers of all datacenters; join: link with another datacenter",
     "why": "report who holds the lock, and why the previous holder lost it",
 }
 

@@ -107,6 +107,7 @@ QUERIES = frozenset(
 METHODS: dict[str, bool] = {
     status.STATUS_LEADER: True,
     status.STATUS_PEERS: True,
+    status.SITE_DEFAULTS: True,
     status.UI_SERVICES: True,
     status.UI_CHANGES: True,
     status.UI_DISKS: True,

@@ -9,6 +9,7 @@ from rostra.runtime import log as logging
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import anyone, by_node_key, handle, method_table, text_in
+from rostra.server.settings import ServerSettings
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied
 from rostra.wire.methods import Done, NoArguments
@@ -17,22 +18,29 @@ from rostra.wire.methods.status import (
     LOG_CONFIGURE,
     PING,
     SERVER_METRICS,
+    SITE_DEFAULTS,
     STATUS_LEADER,
     STATUS_PEERS,
     ListedServer,
     LogSettings,
+    SiteDefaults,
 )
 
 
 class StatusMethods:
     def __init__(
-        self, node: ServerNode, servers: Callable[[], list[ListedServer]], metrics: Callable[[], dict[str, Any]]
+        self,
+        node: ServerNode,
+        servers: Callable[[], list[ListedServer]],
+        metrics: Callable[[], dict[str, Any]],
+        settings: ServerSettings,
     ) -> None:
-        self._node, self._servers, self._metrics = node, servers, metrics
+        self._node, self._servers, self._metrics, self._settings = node, servers, metrics, settings
         self.table = method_table(
             handle(PING, self.ping, anyone),
             handle(STATUS_LEADER, self.leader, anyone),  # as in Consul
             handle(STATUS_PEERS, self.peers, anyone),
+            handle(SITE_DEFAULTS, self.defaults, anyone),
             handle(LIST_SERVERS, self.list_servers, by_node_key),
             handle(SERVER_METRICS, self.metrics, by_node_key),
             handle(LOG_CONFIGURE, self.configure_log, by_node_key),
@@ -46,6 +54,9 @@ class StatusMethods:
 
     async def peers(self, peer: Peer, args: NoArguments, caller: Caller | None) -> list[str]:
         return [f"{s['host']}:{s['port']}" for s in self._servers()]
+
+    async def defaults(self, peer: Peer, args: NoArguments, caller: Caller | None) -> SiteDefaults:
+        return {"acl_enabled": self._settings.acl_enabled, "intentions_allow": self._settings.intentions_default_allow}
 
     async def list_servers(self, peer: Peer, args: NoArguments, caller: Caller | None) -> list[ListedServer]:
         return [{**server, "fleet": len(self._node.store.tables.members.rows)} for server in self._servers()]

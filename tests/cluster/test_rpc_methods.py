@@ -23,7 +23,7 @@ WIRE_NAMES = """
     raft.configuration raft.moved raft.remove-peer raft.transfer-leader raft.waiting recovery-key.set
     recovery-key.status refusals.list refusals.report seal-key.give seal-key.take server.log server.metrics
     server.telemetry servers session.held session.renew snapshot.restore snapshot.save status.leader status.peers
-    traffic.figures traffic.report txn.denied txn.read
+    traffic.figures traffic.report txn.denied txn.read status.defaults
 """
 
 

@@ -10,6 +10,9 @@ PING = Method[NoArguments, Done]("ping")
 #: Return the leader's "host:port", or "" if no leader is known.
 STATUS_LEADER = Method[NoArguments, str]("status.leader")
 STATUS_PEERS = Method[NoArguments, Sequence[str]]("status.peers")
+SiteDefaults = TypedDict("SiteDefaults", {"acl_enabled": bool, "intentions_allow": bool})
+#: Return the default policies of the server's datacenter, which agents of other datacenters cannot know.
+SITE_DEFAULTS = Method[NoArguments, SiteDefaults]("status.defaults")
 
 
 class ListedServer(TypedDict):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import platform
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -24,10 +24,12 @@ from rostra.agent.http.parameters import parameters
 from rostra.agent.http.permissions import agent_read, anybody, operator_read
 from rostra.agent.http.routing import Request, Response, Route, json_response, remote_address
 from rostra.agent.telemetry.gauges import ASK_SERVERS_S, ask_servers, server_stats
+from rostra.agent.views.wan import remote_servers
 from rostra.agent.xds.program import VERSIONS
 from rostra.runtime.consul_version import ANNOUNCED, node_meta
 from rostra.server.state.cluster import Members
 from rostra.server.state.coordinate import Coordinates
+from rostra.server.state.primary import Primary, PrimaryRow
 from rostra.server.state.protocols import Query
 from rostra.server.state.rows import MemberRow, read_row
 from rostra.wire.address import host_port
@@ -47,11 +49,12 @@ async def self_(request: Request, agent: Agent) -> Response:
     """Returns this agent's configuration and member information."""
     config = agent.config
     is_server = config.server or config.dev
-    known, places, leader, server_process = await asyncio.gather(
+    known, places, leader, server_process, primary = await asyncio.gather(
         _rows(agent, Members()),
         _rows(agent, Coordinates()),
         ask_servers(agent, STATUS_LEADER, ""),
         server_stats(agent),
+        _primary(agent),
     )
     members = {str(name): read_row(MemberRow, row) for name, row in known.items()}
     place = places.get(agent.node_name.lower())
@@ -61,7 +64,7 @@ async def self_(request: Request, agent: Agent) -> Response:
         {
             "Config": {
                 "Datacenter": agent.datacenter,
-                "PrimaryDatacenter": agent.datacenter,
+                "PrimaryDatacenter": primary,
                 "NodeName": agent.node_name,
                 "NodeID": agent.node_id,
                 "Revision": "",
@@ -104,6 +107,15 @@ async def _rows(agent: Agent, query: Query[object]) -> Mapping[Key, Row]:
     return {}
 
 
+async def _primary(agent: Agent) -> str:
+    """Return the primary datacenter. After a promotion, the replicated one differs from the configured one."""
+    configured = agent.config.primary_datacenter or agent.datacenter
+    if configured == agent.datacenter and not agent.datacenters.links():
+        return configured
+    row = (await _rows(agent, Primary())).get("")
+    return configured if row is None else read_row(PrimaryRow, row).datacenter
+
+
 def _announced(agent: Agent) -> str:
     return ANNOUNCED[agent.config.consul_api]
 
@@ -125,11 +137,10 @@ def _own_address(config: Config) -> str:
 # -- stats -------------------------------------------------------------------------------------------------------------
 
 
-def _stats(agent: Agent, is_server: bool, members: Iterable[MemberRow], leader: str, raft: Json) -> Json:
+def _stats(agent: Agent, is_server: bool, members: Collection[MemberRow], leader: str, raft: Json) -> Json:
     """Return the `Stats` section. All values are strings, as in Consul."""
     local = agent.local
     types = [c.row.type for c in local.checks.values()] if local is not None else []
-    statuses = [member.status for member in members]
     stats: Json = {
         "agent": {
             "check_monitors": str(types.count("script")),
@@ -142,7 +153,7 @@ def _stats(agent: Agent, is_server: bool, members: Iterable[MemberRow], leader: 
             "acl": "enabled" if agent.config.acl_enabled else "disabled",
             "bootstrap": _text(agent.config.bootstrap and not agent.config.dev),
             "server": _text(is_server),
-            "known_datacenters": "1",
+            "known_datacenters": str(1 + len(agent.datacenters.names())),
             "known_servers": str(sum(member.role == "server" for member in members)),
             "leader_addr": leader,
             "leader": _text(bool(raft.get("is_leader"))),
@@ -153,13 +164,11 @@ def _stats(agent: Agent, is_server: bool, members: Iterable[MemberRow], leader: 
             "os": platform.system().lower(),
             "version": f"python{platform.python_version()}",
         },
-        "serf_lan": {
-            "members": str(len(statuses)),
-            "failed": str(statuses.count("failed")),
-            "left": str(statuses.count("left")),
-            "encrypted": "true",
-        },
+        "serf_lan": _pool(members),
     }
+    if is_server:
+        own = [member for member in members if member.role == "server"]
+        stats["serf_wan"] = _pool([*own, *(member for _, member in remote_servers(agent.datacenters))])
     server_process = agent.server_process
     if server_process is not None:
         is_up = agent.servers.connected if server_process.attached else server_process.is_up
@@ -167,6 +176,12 @@ def _stats(agent: Agent, is_server: bool, members: Iterable[MemberRow], leader: 
     if raft:
         stats["raft"] = {k: _text(v) for k, v in raft.items() if isinstance(v, str | int | float)} | _as_consul(raft)
     return stats
+
+
+def _pool(members: Iterable[MemberRow]) -> Json:
+    statuses = [member.status for member in members]
+    counts = {"members": len(statuses), "failed": statuses.count("failed"), "left": statuses.count("left")}
+    return {name: str(count) for name, count in counts.items()} | {"encrypted": "true"}
 
 
 def _as_consul(raft: Json) -> Json:
@@ -197,7 +212,7 @@ def _debug_config(agent: Agent, is_server: bool) -> Json:
         "NodeID": agent.node_id,
         "NodeName": agent.node_name,
         "Datacenter": agent.datacenter,
-        "PrimaryDatacenter": agent.datacenter,
+        "PrimaryDatacenter": config.primary_datacenter or agent.datacenter,
         "ServerMode": is_server,
         "TaggedAddresses": config.node_addresses,
         "Version": _announced(agent),
@@ -268,12 +283,15 @@ _SETTINGS: dict[str, Callable[[Config], object]] = {
     "RPCAdvertiseAddr": lambda c: f"tcp://{host_port(_own_address(c), c.server_port)}",
     "RPCBindAddr": lambda c: f"tcp://{host_port(c.bind_addr, c.server_port)}",
     "RetryJoinLAN": lambda c: (*c.retry_join, *(source.label for source in c.join_sources)),
+    "RetryJoinWAN": lambda c: (*c.retry_join_wan, *(source.label for source in c.join_wan_sources)),
     "SerfAdvertiseAddrLAN": lambda c: f"tcp://{host_port(_own_address(c), c.join_port)}",
     "SerfBindAddrLAN": lambda c: f"tcp://{host_port(c.bind_addr, c.join_port)}",
     "SerfPortLAN": lambda c: c.join_port,
     "ServerPort": lambda c: c.server_port,
     "SessionTTLMin": lambda c: _duration(c.session_ttl_min_s),
     "StartJoinAddrsLAN": lambda c: c.start_join,
+    "StartJoinAddrsWAN": lambda c: c.start_join_wan,
+    "TranslateWANAddrs": lambda c: c.translate_wan_addrs,
 }
 
 ROUTES = (

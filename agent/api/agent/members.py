@@ -11,6 +11,7 @@ from rostra.agent.http.parameters import parameters
 from rostra.agent.http.permissions import agent_write, operator_write, row_by_row
 from rostra.agent.http.reads import acl_filtered_header, anonymous, compile_filter
 from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.agent.views.wan import remote_servers
 from rostra.runtime.consul_version import ANNOUNCED
 from rostra.runtime.filter import ByName, Fields, Kind
 from rostra.server.state.cluster import Members
@@ -29,7 +30,7 @@ _FIELDS = Fields(Name=Kind.TEXT, Addr=Kind.TEXT, Tags=ByName(Kind.TEXT), **dict.
 
 
 async def members(request: Request, agent: Agent) -> Response:
-    """Lists the nodes of the cluster, including failed ones.
+    """Lists the nodes of the cluster, including failed ones. `?wan` lists the servers of all datacenters.
 
     Beyond Consul: if there is no leader, the response gives the age of the list.
     """
@@ -51,7 +52,11 @@ async def members(request: Request, agent: Agent) -> Response:
     rows = [read_row(MemberRow, live.rows[key]) for key in live.keys if request.can.node_read(str(key))]
     hides = live.hides or len(rows) < len(live.keys)
     if request.query.get("wan"):
-        found = [_wan_member_json(row, agent) for row in rows if row.role == "server"]
+        remote = remote_servers(agent.datacenters)
+        visible = [(datacenter, row) for datacenter, row in remote if request.can.node_read(row.name)]
+        hides |= len(visible) < len(remote)
+        servers = [(agent.datacenter, row) for row in rows if row.role == "server"] + visible
+        found = [_wan_member_json(row, agent, datacenter) for datacenter, row in servers]
     else:
         found = [member_json(row, agent) for row in rows]
     headers = await _how_old(agent) | acl_filtered_header(request, hides) | anonymous(request, agent)
@@ -72,11 +77,11 @@ async def _how_old(agent: Agent) -> dict[str, str]:
     return {"X-Consul-KnownLeader": known, "X-Consul-LastContact": str(barrier.last_contact_ms)}
 
 
-def _wan_member_json(row: MemberRow, agent: Agent) -> Json:
+def _wan_member_json(row: MemberRow, agent: Agent, datacenter: str) -> Json:
     """Return a server's JSON as a member of the WAN pool."""
     member = member_json(row, agent)
-    tags = {name: value for name, value in member["Tags"].items() if name != "wan_join_port"}
-    return member | {"Name": f"{row.name}.{agent.datacenter}", "Port": WAN_PORT, "Tags": tags}
+    tags = {name: value for name, value in member["Tags"].items() if name != "wan_join_port"} | {"dc": datacenter}
+    return member | {"Name": f"{row.name}.{datacenter}", "Port": WAN_PORT, "Tags": tags}
 
 
 def member_json(row: MemberRow, agent: Agent) -> Json:

@@ -42,7 +42,7 @@ async def explain(request: Request, agent: Agent) -> Response:
         draft = await _draft(request)
         entries[key_of(draft)] = draft
     denies = await local_denies(request, agent, IntentionsFor(destination, source))
-    policy = Policy(entries, agent.config.intentions_default_allow, denies)
+    policy = Policy(entries, await agent.intentions_default_allow(), denies)
     call = HttpRequest(method.upper() or "GET", path or "/", {}, {})
     return json_response(explain_call(policy, source, destination, call))
 
@@ -51,7 +51,7 @@ async def lint(request: Request, agent: Agent) -> Response:
     """Reports unreachable or overly permissive rules in a draft service-intentions entry. An invalid draft gets 400."""
     draft = await _draft(request)
     entries = await _entries(request, agent, draft["Name"])
-    found = zip(range(ERRORS_MAX), remarks(draft, entries.get, agent.config.intentions_default_allow))
+    found = zip(range(ERRORS_MAX), remarks(draft, entries.get, await agent.intentions_default_allow()))
     return json_response([{"Rule": remark.rule, "Text": str(remark)} for _, remark in found])
 
 

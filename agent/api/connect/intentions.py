@@ -325,7 +325,7 @@ async def check(request: Request, agent: Agent) -> Response:
     options = read_options(request, agent)
     entry = await agent.results.fetch(IntentionsFor(destination, source), mode=options.mode, token=request.token)
     rows = [read_row(IntentionRow, row) for row in entry.rows.values()]
-    return json_response({"Allowed": decide(source, destination, rows, agent.config.intentions_default_allow).allowed})
+    return json_response({"Allowed": decide(source, destination, rows, await agent.intentions_default_allow()).allowed})
 
 
 def _pair(request: Request) -> tuple[str, str]:

@@ -16,6 +16,7 @@ from rostra.agent.http.errors import HttpError
 from rostra.agent.http.parameters import parameters, read_body
 from rostra.agent.http.permissions import operator_read, operator_write
 from rostra.agent.http.routing import Request, Response, Route
+from rostra.agent.views.wan import remote_servers
 from rostra.mesh.fields import Table
 from rostra.runtime.flags import BOOLEANS
 from rostra.server.state.cluster import Members
@@ -66,6 +67,7 @@ async def _refusal(request: Request, agent: Agent, why: str, *, is_local: bool) 
     rows = [read_row(MemberRow, row) for row in found.rows.values()]
     alive = [row for row in rows if row.status == "alive"]
     servers = [f"{row.name}.{agent.datacenter}" for row in alive if row.role == "server"]
+    servers += [f"{row.name}.{name}" for name, row in remote_servers(agent.datacenters) if row.status == "alive"]
     lines = [] if is_local else _of_pool("WAN", servers, why)
     return HttpError(500, _errors(lines + _of_pool(f"{agent.datacenter} (LAN)", [row.name for row in alive], why)))
 
@@ -80,10 +82,11 @@ def _errors(lines: list[str]) -> str:
     return f"{len(lines)} errors occurred:\n" + "".join(f"\t* {line}\n" for line in lines) + "\n"
 
 
+_QUERY = parameters("relay-factor local-only")
 ROUTES = (
-    Route("GET", "/v1/operator/keyring", keys, operator_read, query=parameters("relay-factor local-only")),
+    Route("GET", "/v1/operator/keyring", keys, operator_read, query=_QUERY, datacenter=False),
     *(
-        Route(method, "/v1/operator/keyring", change, operator_write, query=parameters("relay-factor local-only"))
+        Route(method, "/v1/operator/keyring", change, operator_write, query=_QUERY, datacenter=False)
         for method in ("POST", "PUT", "DELETE")
     ),
 )

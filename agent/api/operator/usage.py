@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
+from collections.abc import Mapping
 
 from rostra.agent.api.ui import in_turns, read_lists
+from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.context import Agent
 from rostra.agent.http.parameters import read_parameters
 from rostra.agent.http.permissions import operator_read
+from rostra.agent.http.reads import read_options
 from rostra.agent.http.routing import Request, Response, Route, dump_json
 from rostra.agent.registration.bounds import SERVERS_SERVICE
 from rostra.server.state.catalog import Nodes, Services
@@ -18,9 +22,33 @@ _KINDS = (_NATIVE, "connect-proxy", "ingress-gateway", "mesh-gateway", "terminat
 
 
 async def usage(request: Request, agent: Agent) -> Response:
-    """Counts the nodes, services and instances. Beyond Consul: Consul has this endpoint only since 1.14."""
+    """Counts the nodes, services and instances. `?global` fails if any datacenter is unreachable.
+
+    Beyond Consul: Consul has this endpoint only since 1.14.
+    """
     found = await read_lists(request, agent, Nodes(), Services())
-    nodes, services = (entry.rows for entry in found.entries)
+    counts = {agent.datacenter: await _count(*(entry.rows for entry in found.entries))}
+    if request.query.flag("global"):
+        others = [name for name in (agent.home.datacenter, *agent.datacenters.names()) if name not in counts]
+        counts |= zip(others, await asyncio.gather(*(_count_in(request, agent, name) for name in others)))
+    headers = found.headers
+    shown = {
+        "Usage": counts,
+        "Index": int(headers["X-Consul-Index"]),
+        "LastContact": int(headers["X-Consul-LastContact"]),
+        "KnownLeader": headers["X-Consul-KnownLeader"] == "true",
+    }
+    return Response(200, dump_json(shown), headers)
+
+
+async def _count_in(request: Request, agent: Agent, datacenter: str) -> dict[str, object]:
+    results, mode = (await agent.in_datacenter(datacenter)).results, read_options(request, agent).mode
+    nodes = await results.fetch(Nodes(), mode=mode, token=request.token)
+    services = await results.fetch(Services(), mode=mode, token=request.token)
+    return await _count(nodes.rows, services.rows)
+
+
+async def _count(nodes: Mapping[Key, Row], services: Mapping[Key, Row]) -> dict[str, object]:
     names: set[str] = set()
     kinds: Counter[str] = Counter()
     billable = 0
@@ -29,22 +57,13 @@ async def usage(request: Request, agent: Agent) -> Response:
         names.add(service.name.lower())
         kinds.update([service.kind, *([_NATIVE] if service.native else [])])
         billable += not service.kind and service.name != SERVERS_SERVICE
-    headers = found.headers
-    shown = {
-        "Usage": {
-            agent.datacenter: {
-                "Services": len(names),
-                "ServiceInstances": len(services),
-                "ConnectServiceInstances": {kind: kinds[kind] for kind in _KINDS},
-                "BillableServiceInstances": billable,
-                "Nodes": len(nodes),
-            }
-        },
-        "Index": int(headers["X-Consul-Index"]),
-        "LastContact": int(headers["X-Consul-LastContact"]),
-        "KnownLeader": headers["X-Consul-KnownLeader"] == "true",
+    return {
+        "Services": len(names),
+        "ServiceInstances": len(services),
+        "ConnectServiceInstances": {kind: kinds[kind] for kind in _KINDS},
+        "BillableServiceInstances": billable,
+        "Nodes": len(nodes),
     }
-    return Response(200, dump_json(shown), headers)
 
 
 ROUTES = (Route("GET", "/v1/operator/usage", usage, operator_read, query=read_parameters("global")),)

@@ -180,5 +180,10 @@ def test_agent_local_routes_ignore_the_datacenter():
     served_by_servers = {"/v1/agent/connect/ca/roots", "/v1/agent/connect/ca/leaf/{service}"}
     others = {path for path in of_the_agent if not path.startswith("/v1/agent/")}
     said_in_the_body = {"/v1/catalog/register", "/v1/catalog/deregister"}
-    assert others - said_in_the_body == {"/v1/catalog/datacenters", "/v1/coordinate/datacenters", "/v1/event/list"}
+    assert others - said_in_the_body == {
+        "/v1/catalog/datacenters",
+        "/v1/coordinate/datacenters",
+        "/v1/event/list",
+        "/v1/operator/keyring",
+    }
     assert {route.path for route in OF_THE_CLUSTER if route.path.startswith("/v1/agent/")} == served_by_servers

@@ -1,0 +1,79 @@
+"""What another datacenter allows: the permissions of an ACL token there, and that datacenter's default policies.
+
+The agent needs them for the few forwarded routes that it checks or evaluates itself. Only the other datacenter may know
+the token. Its servers still authorize every read and write.
+"""
+
+from __future__ import annotations
+
+from rostra.acl.authorizer import EVERYTHING
+from rostra.acl.policy_authorizer import PolicyAuthorizer
+from rostra.acl.rules import Grant
+from rostra.agent.cluster.authorizers import KNOWN_MAX, Known
+from rostra.agent.cluster.datacenters import Site
+from rostra.server.state.ca import Roots
+from rostra.wire.caller import Caller
+from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError, Timeout
+from rostra.wire.methods.acl import ACL_RESOLVE
+from rostra.wire.methods.status import SITE_DEFAULTS, SiteDefaults
+
+
+class RemotePolicy:
+    """Asks the other datacenter for each request, and uses its last reply while that datacenter is unreachable."""
+
+    def __init__(self, site: Site, down_policy: str) -> None:
+        """With the `down_policy` "deny", the last known permissions of a token are never used."""
+        self._site, self._keeps_permissions = site, down_policy != "deny"
+        self._last: dict[str, Known] = {}  # by token
+        self._defaults: SiteDefaults | None = None
+
+    async def authorize(self, caller: Caller) -> Known:
+        """Resolve the caller's token. Raises Denied if it does not exist, and NoLeader if it cannot be resolved."""
+        try:
+            known = await self._resolve(Caller(caller.token))
+        except Denied:
+            self._last.pop(caller.token, None)
+            raise
+        except (NoLeader, Timeout) as e:
+            if caller.token not in self._last:
+                raise NoLeader(e.message) from None  # only a read: the request itself has not begun
+            return self._last[caller.token]
+        if self._keeps_permissions:
+            if len(self._last) >= KNOWN_MAX:
+                self._last.clear()
+            self._last[caller.token] = known
+        return known
+
+    async def defaults(self) -> SiteDefaults:
+        """Return the datacenter's default policies. Raises NoLeader if it has never responded."""
+        try:
+            reply = await self._site.servers.call(SITE_DEFAULTS, {})
+        except (NoLeader, Timeout) as e:
+            if self._defaults is None:
+                raise NoLeader(e.message) from None
+            return self._defaults
+        if not isinstance(reply, dict) or not all(
+            type(reply.get(name)) is bool for name in SiteDefaults.__annotations__
+        ):
+            raise self._malformed()
+        self._defaults = reply
+        return reply
+
+    async def _resolve(self, caller: Caller) -> Known:
+        try:
+            reply = await self._site.servers.call(ACL_RESOLVE, {}, caller=caller)
+        except Denied:
+            await self._site.results.fetch(Roots())  # a follower may not have a new token yet; this read waits for it
+            reply = await self._site.servers.call(ACL_RESOLVE, {}, caller=caller)
+        except BadRequest:  # servers without ACLs do not have the method
+            if (await self.defaults())["acl_enabled"]:
+                raise
+            return Known(EVERYTHING, "provided token")
+        try:
+            grants = frozenset(Grant(*grant) for grant in reply["grants"])
+            return Known(PolicyAuthorizer(grants, reply["default_allow"], reply["lists_keys"]), str(reply["who"]))
+        except (LookupError, TypeError, ValueError):
+            raise self._malformed() from None
+
+    def _malformed(self) -> RostraError:
+        return RostraError(f"datacenter {self._site.name} sent a malformed reply about its ACLs")
