@@ -26,7 +26,7 @@ from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.context import Agent
 from rostra.agent.definitions import types
 from rostra.agent.definitions.schema import fields
-from rostra.agent.http.errors import HttpError, write
+from rostra.agent.http.errors import HttpError, after_write, write
 from rostra.agent.http.parameters import WARNING_HEADER, parameters, read_body, read_parameters
 from rostra.agent.http.permissions import May, anybody, at_servers, once_read
 from rostra.agent.http.reads import consistency_headers, read_barrier, read_options
@@ -382,7 +382,8 @@ async def set_policy(request: Request, agent: Agent) -> Response:
         if needs_new_parser and "needs level" in e.message:
             raise Conflict(f"{e.message}. {_OLD_PARSER}") from None
         raise
-    return _warning(_policy_shown(await row_of(request, agent, Policies, command.id)), remarks)
+    with after_write():
+        return _warning(_policy_shown(await row_of(request, agent, Policies, command.id)), remarks)
 
 
 async def delete_policy(request: Request, agent: Agent) -> Response:
@@ -459,7 +460,8 @@ async def set_role(request: Request, agent: Agent) -> Response:
     }
     command = SetRole(role_id or str(uuid.uuid4()), given, exists=bool(role_id), cas=_cas(request))
     await write(agent.servers, command, request.caller)
-    return await _role_shown(request, agent, await row_of(request, agent, Roles, command.id))
+    with after_write():
+        return await _role_shown(request, agent, await row_of(request, agent, Roles, command.id))
 
 
 async def delete_role(request: Request, agent: Agent) -> Response:
@@ -632,7 +634,9 @@ async def set_token(request: Request, agent: Agent) -> Response:
         ttl_ms=ttl_ms,
         cas=_cas(request),
     )
-    return await token_shown(request, agent, await write(agent.servers, command, request.caller), secret or HIDDEN)
+    row = await write(agent.servers, command, request.caller)
+    with after_write():
+        return await token_shown(request, agent, row, secret or HIDDEN)
 
 
 def _check_chosen_ids(accessor: str, secret: str) -> None:

@@ -8,7 +8,7 @@ from rostra.agent.api.acl import Json, decode_body, deleted, routes, row_of, row
 from rostra.agent.context import Agent
 from rostra.agent.definitions import types
 from rostra.agent.definitions.schema import fields
-from rostra.agent.http.errors import HttpError, write
+from rostra.agent.http.errors import HttpError, after_write, write
 from rostra.agent.http.parameters import read_body
 from rostra.agent.http.permissions import anybody, at_servers
 from rostra.agent.http.routing import Request, Response, json_response
@@ -126,7 +126,8 @@ async def set_method(request: Request, agent: Agent) -> Response:
     except BadRequest as e:
         raise HttpError(500, e.message) from None
     await write(agent.servers, SetMethod(name, given), request.caller)
-    return await _show_method(request, agent, name)
+    with after_write():
+        return await _show_method(request, agent, name)
 
 
 async def delete_method(request: Request, agent: Agent) -> Response:
@@ -190,7 +191,8 @@ async def set_binding(request: Request, agent: Agent) -> Response:
     given |= {"method": body["auth_method"], "variables": dict(body["bind_vars"] or {})}
     command = SetBinding(wanted.lower() or str(uuid.uuid4()), given, exists=bool(wanted))
     await write(agent.servers, command, request.caller)
-    return await _show_binding(request, agent, command.id)
+    with after_write():
+        return await _show_binding(request, agent, command.id)
 
 
 async def delete_binding(request: Request, agent: Agent) -> Response:

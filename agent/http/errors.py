@@ -7,13 +7,15 @@ tells whether it is safe to retry.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from rostra.agent.cluster.interface import Result, Servers
 from rostra.agent.http.routing import Response, text_response
 from rostra.runtime.log import get
 from rostra.server.state.protocols import Command
 from rostra.wire.caller import Caller
-from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError
+from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError, Timeout
 from rostra.wire.rpc import Lost
 
 log = get("http")
@@ -93,6 +95,15 @@ async def write(servers: Servers, command: Command[Result], caller: Caller) -> R
         return await servers.write(command, caller=caller)
     except BadRequest as e:
         raise as_write_error(e) from None
+
+
+@contextmanager
+def after_write() -> Iterator[None]:
+    """Wrap the reads that follow a successful write, so that their failure is not reported as `not-done`."""
+    try:
+        yield
+    except NoLeader as e:
+        raise Timeout(f"The change was applied, but reading it back failed: {e.message}") from None
 
 
 def as_write_error(error: Exception) -> Exception:
