@@ -40,6 +40,7 @@ from rostra.agent.cluster.server_order import go_to_replicas, in_order
 from rostra.agent.cluster.server_process import ServerProcess
 from rostra.agent.cluster.token_watches import TokenWatches
 from rostra.agent.cluster.tokens import Tokens
+from rostra.agent.cluster.wan_join import ConfiguredLinks
 from rostra.agent.config import Config
 from rostra.agent.config.tls import GRPC, HTTPS, Listener
 from rostra.agent.context import Agent, CurrentConfig
@@ -172,6 +173,8 @@ class RunningAgent:
         reload.parts.append(handlers.follow)
         if is_server and not config.dev:
             self._tasks.supervise("tell the core where to join", self._feed_join_addresses)
+        if is_server:
+            self._tasks.supervise("link with other datacenters", self._configured_links(agent).run)
         if self._auto_encrypt is not None and max(config.https_port, config.grpc_tls_port) >= 0:
             self._tasks.supervise("auto_encrypt", partial(self._auto_encrypt.keep, link, agent.results))
         self._tasks.supervise("reload at SIGHUP", partial(reload.at_each, self._hang_up))
@@ -182,6 +185,14 @@ class RunningAgent:
         log.info("agent is running", node=config.node_name, http=http_url, dns=dns_port, server=is_server)
 
     # -- the parts ------------------------------------------------------------------------------------------------
+
+    def _configured_links(self, agent: Agent) -> ConfiguredLinks:
+        discovery = Discovery(self._tasks, self.config.retry_interval_wan_s)
+        return ConfiguredLinks(self._link, agent.results, agent.tokens, lambda: self.config, discovery, self._give_up)
+
+    def _give_up(self) -> None:
+        self.status = 1
+        self._request_stop()
 
     def _build_link(self, node_id: str) -> ServerLink:
         config = self.config
@@ -497,8 +508,7 @@ class RunningAgent:
             self._joining_since = now
         elif now - self._joining_since >= config.retry_max * config.retry_interval_s:
             log.err("cannot join any server; giving up", attempts=config.retry_max, change="-retry-max")
-            self.status = 1
-            self._request_stop()
+            self._give_up()
 
     async def _join_now(self) -> None:
         """Contact the `-join` addresses once. If none responds, raise NoLeader with each address's error."""

@@ -66,6 +66,7 @@ GROUPS = {
         "join": "Join an agent to a cluster by address",
         "leave": "Remove this node from the cluster and stop its agent",
         "force-leave": "Mark a failed node as left",
+        "link": "Link this datacenter with others",
         "operator": "Manage Raft peers, autopilot and the cluster CA",
         "snapshot": "Save, restore and inspect snapshots of the cluster's state",
         "recover": "Recover a cluster after losing servers",

@@ -600,13 +600,14 @@ class Server:
                 self._agents.close_all_displaced(self.node.store.tables.members.rows)
 
     def _follow_join_tokens(self) -> None:
-        """Make the TLS listener accept the current join tokens.
+        """Make the TLS listener accept the current join tokens and link tokens.
 
         Recently expired tokens also pass the handshake, so that a node with such a token can be told that it has
         expired.
         """
-        since_ms, rows = self.node.wall_ms() - EXPIRED_JOIN_TOKEN_MS, self.node.store.tables.join_tokens.rows.values()
-        cas = "".join(row.ca_pem for row in rows if row.expires_ms > since_ms)
+        since_ms, tables = self.node.wall_ms() - EXPIRED_JOIN_TOKEN_MS, self.node.store.tables
+        cas = "".join(row.ca_pem for row in tables.join_tokens.rows.values() if row.expires_ms > since_ms)
+        cas += "".join(row.ca_pem for row in tables.link_tokens.rows.values() if row.expires_ms > since_ms)
         is_following, self._pending_cas = self._pending_cas is not None, cas
         if not is_following and not self._tasks.stopped:
             self._tasks.start("let nodes knock", self._load_join_token_cas())

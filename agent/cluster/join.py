@@ -226,7 +226,7 @@ async def discover(
     async def ask(address: str) -> list[ServerHint]:
         try:
             host, at = parse_address(address, port)
-            hosts = await _resolve(host, timeout_s)
+            hosts = await resolve_host(host, timeout_s)
         except (OSError, RostraError) as e:
             answers: list[list[ServerHint] | Exception] = [e]
         else:
@@ -277,7 +277,7 @@ def _each_once(named: Sequence[ServerHint], proved: Mapping[tuple[str, int], str
     return servers
 
 
-async def _resolve(host: str, timeout_s: float) -> list[str]:
+async def resolve_host(host: str, timeout_s: float) -> list[str]:
     """Resolve a host name to its addresses. An IP address is returned as it is. Raises OSError."""
     with contextlib.suppress(ValueError):
         return [str(ipaddress.ip_address(host))]

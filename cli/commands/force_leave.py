@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rostra.cli.api import path
-from rostra.cli.command import Call, Command, Flag, unsupported
+from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, failing
 
 
@@ -11,7 +11,8 @@ def _force_leave(call: Call) -> None:
     if len(call.args) != 1:
         raise Failed("A single node name must be specified to force-leave")
     with failing("Error force leaving"):
-        call.client.put(path("agent", "force-leave", call.args[0]), query={"prune": "1"} if call["prune"] else None)
+        query = {flag: "1" for flag in ("prune", "wan") if call[flag]}
+        call.client.put(path("agent", "force-leave", call.args[0]), query=query or None)
 
 
 COMMANDS = {
@@ -21,7 +22,7 @@ COMMANDS = {
         _force_leave,
         (
             Flag("prune", "Also remove the node from the member list.", "switch"),
-            *unsupported("wan", "there is no WAN pool; remove a whole datacenter with `rostra link remove`", "switch"),
+            Flag("wan", "NODE is NAME.DATACENTER, a server of this datacenter. See also `link remove`.", "switch"),
         ),
         http_flags="agent",
         text="A live node is refused. If the node comes back later, it becomes a member again.",

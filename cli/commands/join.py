@@ -14,7 +14,9 @@ def _join(call: Call) -> int:
     joined = 0
     for address in call.args:
         try:
-            call.client.put(path("agent", "join", address), query={"wan": "1"} if call["wan"] else None)
+            reply = call.client.put(path("agent", "join", address), query={"wan": "1"} if call["wan"] else None)
+            for warning in reply.warnings:
+                note(warning)
             joined += 1
         except Failed as e:
             note(f"Error joining address '{address}': {e}")
@@ -50,7 +52,7 @@ COMMANDS = {
         "join [options] ADDRESS…",
         "Join a running agent to a cluster through the addresses of other nodes",
         _join,
-        (Flag("wan", "Join another datacenter.", "switch"),),
+        (Flag("wan", "Link with the datacenter of the servers at these addresses. See `rostra link`.", "switch"),),
         http_flags="agent",
         text="The agent remembers the addresses until it restarts. To keep them, set retry_join in its configuration.",
         example="rostra join 10.0.0.11 10.0.0.12",

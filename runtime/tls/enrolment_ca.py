@@ -35,6 +35,8 @@ CA_USES = ("digital_signature", "key_cert_sign", "crl_sign")
 
 _HKDF_INFO = b"rostra enrolment CA v1"
 _JOIN_INFO = b"rostra join token v1"
+_LINK_INFO = b"rostra link token v1"
+LINK_TOKEN_ID = "link-"  # noqa: S105
 #: The name of a join token's CA is this prefix and the token's ID.
 JOIN_NAME = "Rostra join token "
 # Every holder of the secret can issue these certificates for itself, so dates protect nothing. A machine whose clock is
@@ -60,6 +62,15 @@ def join_authority(secret: bytes) -> Authority:
     The CA cannot issue intermediates, so the issuer of a node's certificate always identifies the token.
     """
     return _authority(secret, _JOIN_INFO, JOIN_NAME + "{:.16}", path_length=0)
+
+
+def link_token_authority(secret: bytes) -> Authority:
+    """Derive a CA from a link token's secret.
+
+    It is named like the CA of a join token, so that a listener never takes its certificates for those of nodes. Its ID
+    begins with `LINK_TOKEN_ID`, which the ID of a join token cannot.
+    """
+    return _authority(secret, _LINK_INFO, JOIN_NAME + LINK_TOKEN_ID + "{:.16}", path_length=0)
 
 
 def _authority(secret: bytes, info: bytes, title: str, *, path_length: int) -> Authority:

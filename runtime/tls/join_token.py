@@ -43,6 +43,8 @@ def parse_join_token(text: str) -> JoinToken:
     """Parse a join token. Raises BadRequest, whose message never quotes the secret `text`."""
     text = "".join(text.split())  # a terminal may have broken the line
     body = text.removeprefix(PREFIX)
+    if text.startswith("rostra-link"):
+        raise BadRequest("this is a link token, which links datacenters; use `rostra join-token create` for a node")
     if body == text or len(text) > CHARS_MAX:
         raise BadRequest(f"not a join token: join tokens begin with {PREFIX} and come from `rostra join-token create`")
     try:

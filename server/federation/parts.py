@@ -8,6 +8,9 @@ from pathlib import Path
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.server.federation.connections import LinkConnections
 from rostra.server.federation.inbound import Inbound
+from rostra.server.federation.introductions import Introductions
+from rostra.server.federation.link_request import PROTOCOL as LINK_JOIN_PROTOCOL
+from rostra.server.federation.linking import Linking
 from rostra.server.federation.metrics import Sample
 from rostra.server.federation.outbound import Outbound
 from rostra.server.federation.router import Router
@@ -55,6 +58,10 @@ class Federation:
         self.outbound, self.inbound = Outbound(node, self.router, spawn), Inbound(node)
         self.connections.verbs["dc"] = self.inbound.handle
         self.metrics += [self.outbound.samples, self.inbound.samples]
+        self.linking = Linking(node, settings, identity, self.connections, spawn)
+        self.table |= self.linking.table
+        self.protocols[LINK_JOIN_PROTOCOL] = self.linking.listener.serve
+        self.tasks["introductions"] = Introductions(node, self.connections, has_acls=settings.acl_enabled).run
 
     def attach(self, dispatcher: Dispatcher) -> None:
         """Connect forwarding to the dispatcher of this server's requests. Call this before the listeners start."""

@@ -42,7 +42,7 @@ from rostra.runtime.tls.contexts import (
     peer_node,
     peer_public_key,
 )
-from rostra.runtime.tls.enrolment_ca import OF_PREVIOUS_CA
+from rostra.runtime.tls.enrolment_ca import LINK_TOKEN_ID, OF_PREVIOUS_CA
 from rostra.server.node.forwarding import Spawn
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.agent_sessions import Agents
@@ -387,6 +387,8 @@ class Endpoint:
             return
         if peer.ca_key and not is_trusted(self._node.store.tables, peer.ca_key):
             raise Denied(f"{OF_PREVIOUS_CA}: without `encrypt` it needs a join token")
+        if peer.join_token.startswith(LINK_TOKEN_ID):
+            raise Denied("a link token can only be used to establish a link")
         if protocol != "knock" and bool(peer.join_token) != (protocol == "join"):
             raise Denied("a join token can only be used to join")
         if protocol not in self._protocols:

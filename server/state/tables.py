@@ -22,6 +22,7 @@ from rostra.server.state.intention import IntentionResource
 from rostra.server.state.join_token import JoinTokenResource
 from rostra.server.state.kv import KVResource
 from rostra.server.state.link import LinkResource
+from rostra.server.state.link_admission import LinkAdmissionResource
 from rostra.server.state.link_identity import LinkIdentityResource
 from rostra.server.state.local_override import LocalOverrideResource
 from rostra.server.state.lock import LockResource
@@ -63,6 +64,7 @@ class Tables(
     RecoveryKeyResource,
     LinkResource,
     LinkIdentityResource,
+    LinkAdmissionResource,
     PrimaryResource,
     ReplicationResource,
     LocalOverrideResource,

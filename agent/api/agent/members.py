@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from typing import Any
 
+from rostra.agent.cluster.wan_join import join_wan
 from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.parameters import parameters
@@ -120,14 +122,28 @@ def member_json(row: MemberRow, agent: Agent) -> Json:
 
 
 async def join(request: Request, agent: Agent) -> Response:
-    """Joins the cluster of the agent at this address."""
+    """Joins the cluster of the agent at this address. With `?wan`, links with the datacenter of that server.
+
+    Beyond Consul: `?wan` also needs `operator:write` and `acl:write`, and the other datacenter may have to accept.
+    """
     address = request.params["address"]
     if request.query.get("wan"):
-        raise HttpError(500, f"Failed to join {address}: there is one datacenter, and no other to join")
+        return await _join_wan(request, agent, address)
     try:
         await agent.join(address)
     except (BadRequest, Conflict, NoLeader) as e:
         raise HttpError(500, f"Failed to join {address}: {e.message}") from None
+    return Response()
+
+
+async def _join_wan(request: Request, agent: Agent, address: str) -> Response:
+    if not (agent.config.server or agent.config.dev):
+        raise HttpError(500, "Must be a server to join WAN cluster")
+    best, *_ = await join_wan(agent.servers, agent.config, agent.tokens, address, request.caller)
+    if best["outcome"] not in ("linked", "waiting", "own"):
+        raise HttpError(500, f"Failed to join {address}: {best['reason']}")
+    if best["outcome"] == "waiting":
+        return Response(headers={"X-Rostra-Warnings": json.dumps([f"The link is waiting: {best['reason']}"])})
     return Response()
 
 
@@ -140,9 +156,13 @@ async def leave(request: Request, agent: Agent) -> Response:
 async def force_leave(request: Request, agent: Agent) -> Response:
     """Marks a failed node as left. `?prune` also removes it from the member list.
 
-    Beyond Consul: a live node cannot be forced to leave.
+    With `?wan`, the name is `NODE.DATACENTER`.
+
+    Beyond Consul: a live node cannot be forced to leave. Each datacenter removes only its own servers.
     """
     name = request.params["node"]
+    if request.query.has("wan"):
+        name = _own_server(name, agent.datacenter)
     try:
         if not name:
             raise NotFound("no member has an empty name")
@@ -152,11 +172,30 @@ async def force_leave(request: Request, agent: Agent) -> Response:
     return Response()
 
 
+def _own_server(wan_name: str, own: str) -> str:
+    """Return the node name in `NODE.DATACENTER`. Raises HttpError unless the datacenter is this one."""
+    name, _, datacenter = wan_name.rpartition(".")
+    if not name:
+        raise HttpError(500, f"agent: No node found with name '{wan_name}': with -wan, give NODE.DATACENTER")
+    if datacenter != own:
+        raise HttpError(
+            500,
+            f"only {datacenter} can remove its servers: run `rostra force-leave {name}` there. To remove the whole"
+            f" datacenter, run `rostra link remove {datacenter}` here",
+        )
+    return name
+
+
 ROUTES = (
     Route("GET", "/v1/agent/members", members, row_by_row, query=parameters("filter wan segment"), datacenter=False),
     Route("PUT", "/v1/agent/join/{address}", join, agent_write, query=parameters("wan"), datacenter=False),
     Route("PUT", "/v1/agent/leave", leave, agent_write, query=parameters(), datacenter=False),
     Route(
-        "PUT", "/v1/agent/force-leave/{node}", force_leave, operator_write, query=parameters("prune"), datacenter=False
+        "PUT",
+        "/v1/agent/force-leave/{node}",
+        force_leave,
+        operator_write,
+        query=parameters("prune wan"),
+        datacenter=False,
     ),
 )

@@ -1,0 +1,125 @@
+"""`/v1/link`: makes, shows and removes the links to other datacenters. Consul has no equivalent."""
+
+from __future__ import annotations
+
+from rostra.agent.cluster.interface import Key, Row
+from rostra.agent.cluster.wan_join import ATTEMPT_S, rpc_address
+from rostra.agent.context import Agent
+from rostra.agent.definitions import types
+from rostra.agent.definitions.schema import fields
+from rostra.agent.http.parameters import parameters, read_body, read_parameters
+from rostra.agent.http.permissions import at_servers, operator_read
+from rostra.agent.http.reads import answer
+from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.agent.views.api_json import Shape
+from rostra.mesh.fields import Table
+from rostra.runtime.wall_clock import show_time
+from rostra.server.state.link import LinkRow, Links
+from rostra.server.state.rows import read_row
+from rostra.wire.address import host_port
+from rostra.wire.caller import Caller
+from rostra.wire.durations import MILLISECOND
+from rostra.wire.errors import BadRequest, Conflict
+from rostra.wire.methods import Method, Reply, RequestOf
+from rostra.wire.methods import Request as Arguments
+from rostra.wire.methods.links import LINK_ACCEPT, LINK_ESTABLISH, LINK_REMOVE, LINK_TOKEN_CREATE, LinkTokenRequest
+
+TTL_MS = 3_600_000
+_NEW_TOKEN = Table(fields(types.TEXT, "name"), fields(types.DURATION, "ttl"), fields(types.TEXTS, "addresses"))
+_GIVEN_TOKEN = Table(fields(types.TEXT, "token"))
+
+
+async def links(request: Request, agent: Agent) -> Response:
+    """Lists the links to other datacenters, in every state."""
+    return await answer(request, agent, Links(), _LINKS.all)
+
+
+async def link(request: Request, agent: Agent) -> Response:
+    """Returns the link to one datacenter."""
+    name = request.require("name", "Missing datacenter name")
+    view = _LINKS.view(name, keep=lambda key, row: key == name, join=b"".join)
+    return await answer(request, agent, Links(), view, missing_is_404=True)
+
+
+async def create_token(request: Request, agent: Agent) -> Response:
+    """Creates a one-time link token for the datacenter `Name`. Its secret is shown only in this response.
+
+    `TTL` defaults to one hour. `Addresses` replace the servers' own, for example with that of a load balancer. Needs
+    `operator:write` and `acl:write`, as do establishing, accepting and removing a link.
+    """
+    body = read_body(request, _NEW_TOKEN)
+    if not body["name"]:
+        raise BadRequest("Name is required: it is the datacenter that will use the token")
+    addresses = [rpc_address(address, agent.config) for address in body["addresses"] or ()]
+    ttl_ms = (body["ttl"] or 0) // MILLISECOND or TTL_MS
+    asked = LinkTokenRequest(name=body["name"], ttl_ms=ttl_ms, addresses=addresses)
+    made = await _call(agent, LINK_TOKEN_CREATE, asked, request.caller)
+    return json_response({"Token": made["token"], "ExpirationTime": show_time(made["expires_ms"] / 1000)})
+
+
+async def establish(request: Request, agent: Agent) -> Response:
+    """Establishes a link with the datacenter that created `Token`, and returns its `Name`. It is safe to retry."""
+    token = read_body(request, _GIVEN_TOKEN)["token"]
+    made = await _call(agent, LINK_ESTABLISH, {"token": token}, request.caller)
+    return json_response({"Name": made["datacenter"]})
+
+
+async def accept(request: Request, agent: Agent) -> Response:
+    """Accepts a link that is waiting."""
+    await _call(agent, LINK_ACCEPT, {"name": request.require("name", "Missing datacenter name")}, request.caller)
+    return json_response(True)
+
+
+async def remove(request: Request, agent: Agent) -> Response:
+    """Removes a link, even if the other datacenter is unreachable. The link to the followed primary needs `?force`."""
+    name = request.require("name", "Missing datacenter name")
+    force = request.query.has("force") and request.query.get("force") not in ("false", "0")
+    await _call(agent, LINK_REMOVE, {"name": name, "force": force}, request.caller)
+    return json_response(True)
+
+
+async def _call(
+    agent: Agent, method: Method[Arguments, Reply], arguments: RequestOf[Arguments], caller: Caller
+) -> Reply:
+    """Call a method once. Raises Conflict if the server is too old to know it."""
+    try:
+        return await agent.servers.call(method, arguments, caller=caller, timeout_s=ATTEMPT_S, once=True)
+    except BadRequest as e:
+        if e.message.startswith("unknown act"):
+            raise Conflict("links need feature level 5: upgrade all servers of this datacenter") from None
+        raise
+
+
+def _json(key: Key, fields: Row) -> dict[str, object]:
+    row = read_row(LinkRow, fields)
+    servers = [
+        {"Name": name, "Address": host_port(host, port), "Version": version}
+        for name, host, port, version in row.servers
+    ]
+    return {
+        "Name": row.name,
+        "State": row.state,
+        "Reason": row.reason,
+        "Since": show_time(row.since_ms / 1000),
+        "ClusterID": row.cluster_id,
+        "Grants": row.grants,
+        "Servers": servers,
+        "FeatureLevel": row.level,
+        "RoundTripMs": row.rtt_us / 1000,
+        "Primary": row.primary,
+        "Epoch": row.epoch,
+        "CreateIndex": row.create_index,
+        "ModifyIndex": row.modify_index,
+    }
+
+
+_LINKS = Shape(_json)
+
+ROUTES = (
+    Route("GET", "/v1/links", links, operator_read, query=read_parameters(), datacenter=False),
+    Route("GET", "/v1/link/{name}", link, operator_read, query=read_parameters(), datacenter=False),
+    Route("POST", "/v1/link/token", create_token, at_servers, query=parameters(), datacenter=False),
+    Route("POST", "/v1/link/establish", establish, at_servers, query=parameters(), datacenter=False),
+    Route("PUT", "/v1/link/accept/{name}", accept, at_servers, query=parameters(), datacenter=False),
+    Route("DELETE", "/v1/link/{name}", remove, at_servers, query=parameters("force"), datacenter=False),
+)

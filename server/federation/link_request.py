@@ -1,0 +1,227 @@
+"""The protocol `link-join`, with which one site asks another for a link. It only exchanges the two site cards.
+
+    asking server                                      asked server
+    TLS with a link token's certificate, or with a node certificate that the shared `encrypt` vouches for
+    hello: proof of `encrypt`                    →
+                                                 ←     hello: cluster ID, datacenter, proof of `encrypt`
+    card, is it automatic, replication token     →
+                                                 ←     state, card
+
+The asking server learns whom it has reached before it sends anything else. So it can refuse a duplicate name before
+either site writes, and shows the replication token only to its primary. A connection serves one request.
+
+A certificate alone does not prove `encrypt`: a client that joined the other site with a join token has one too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import ssl
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
+from typing import NamedTuple
+
+from rostra.runtime.log import RateLimited, get
+from rostra.runtime.tls.contexts import explain, peer_key_hash
+from rostra.runtime.tls.enrolment_ca import LINK_TOKEN_ID
+from rostra.runtime.tls.secret import SECRETS_MAX, Secret
+from rostra.server.federation.site_card import CARD_BYTES_MAX
+from rostra.server.members.enrolment import EnrolmentLimiter
+from rostra.server.node.forwarding import Spawn
+from rostra.server.rpc.arguments import Peer, text_in
+from rostra.wire.address import host_port
+from rostra.wire.connection import FrameConnection
+from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError, from_wire
+from rostra.wire.frames import pack, unpack_first
+from rostra.wire.rpc import check_hello, hello
+
+log = get("link")
+
+PROTOCOL = "link-join"
+#: The version of this handshake. A later release that changes it must still serve the earlier ones.
+VERSION = 1
+DIAL_S, REQUEST_S = 4.0, 10.0
+REQUESTS_AT_ONCE_MAX = 16
+REASON_CHARS_MAX = 400
+ENCRYPT_DIFFERS = "the two datacenters do not have the same `encrypt`: use a link token (`rostra link create`)"
+_NOT_RPC = "this is not the RPC port of a Rostra server (ports.server, 8300 by default)"
+_NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
+
+
+class LinkRequest(NamedTuple):
+    """What an asking site sends. `card` is not validated yet."""
+
+    card: object
+    is_automatic: bool = False
+    replication_token: str = ""
+
+
+class LinkReply(NamedTuple):
+    """The state of the link at the asked site, or `REMOVED`, and that site's card."""
+
+    state: str
+    card: object
+
+
+class Untrusted(NoLeader):
+    """A server responded, but one side did not accept the other's certificate."""
+
+
+class Greeter:
+    """Builds this server's hellos, and checks the proofs of `encrypt` in those of others.
+
+    A proof is bound to the keys of both ends of the TLS connection, so it is useless on any other.
+    """
+
+    def __init__(self, about: Callable[[], dict[str, object]], key_hash: str, secrets: Sequence[Secret]) -> None:
+        self._about, self._key_hash, self._secrets = about, key_hash, secrets
+
+    def hello(self, protocol: str, peer_key: str, *, proves_secret: bool) -> bytes:
+        proofs = self._proofs(self._key_hash, peer_key) if proves_secret else []
+        return hello(protocol, handshake=VERSION, proofs=proofs, **self._about())
+
+    def shares_secret(self, greeting: dict[str, object], peer_key: str) -> bool:
+        given, expected = greeting.get("proofs"), self._proofs(peer_key, self._key_hash)
+        proofs = given[:SECRETS_MAX] if isinstance(given, list | tuple) and peer_key != self._key_hash else ()
+        return any(isinstance(one, bytes) and hmac.compare_digest(one, own) for one in proofs for own in expected)
+
+    def _proofs(self, sender_key: str, receiver_key: str) -> list[bytes]:
+        message = f"rostra link proof v1 {sender_key} {receiver_key}".encode()
+        return [hmac.digest(secret.value, message, "sha256") for secret in self._secrets]
+
+
+class AskedServer:
+    """A connection to a server that has said which cluster it belongs to."""
+
+    def __init__(self, connection: FrameConnection, greeting: dict[str, object], shares_secret: bool) -> None:
+        self._connection, self._version = connection, greeting.get("handshake")
+        self.cluster_id, self.datacenter = text_in(greeting, "cluster", 64), text_in(greeting, "datacenter", 128)
+        self.shares_secret = shares_secret
+
+    async def request(self, request: LinkRequest) -> LinkReply:
+        """Ask for the link. Raises the other site's error, or NoLeader if it does not respond."""
+        _check_version(self._version, self.datacenter)
+        response = self._connection.first_frame()
+        self._connection.send(pack(list(request)))
+        try:
+            async with asyncio.timeout(REQUEST_S):
+                is_done, first, second = unpack_first(await response)
+        except (OSError, TimeoutError) as e:
+            raise NoLeader(f"{self.datacenter} did not respond ({explain(e)}): try again") from None
+        except (TypeError, ValueError):
+            raise Conflict(f"{self.datacenter} sent a response that this version cannot read") from None
+        if not is_done:
+            raise from_wire(str(first), f"{self.datacenter} refused the link: {_printable(second)}")
+        return LinkReply(str(first), second)
+
+
+@asynccontextmanager
+async def reach(
+    host: str, port: int, context: ssl.SSLContext, greeter: Greeter, keys: Sequence[str] = ()
+) -> AsyncIterator[AskedServer]:
+    """Connect to a server of another site. If `keys` are given, the hash of its key must begin with one of them.
+
+    Raises Untrusted, Conflict if the server refuses the protocol, and NoLeader if it is unreachable.
+    """
+    connection, where = FrameConnection(frame_bytes_max=CARD_BYTES_MAX), host_port(host, port)
+    first = connection.first_frame()
+    try:
+        try:
+            async with asyncio.timeout(DIAL_S):
+                shown = peer_key_hash(await connection.dial(host, port, context))
+                if keys and not shown.startswith(tuple(keys)):
+                    raise NoLeader(f"{where} is not one of the servers that the link token names")
+                connection.send(greeter.hello(PROTOCOL, shown, proves_secret=not keys))
+                payload = await first
+        except (OSError, TimeoutError, ValueError, OverflowError) as e:
+            if isinstance(e, ssl.SSLError) and e.reason in _NOT_TLS:
+                raise NoLeader(f"{where}: {_NOT_RPC}") from None
+            is_closed = isinstance(e, ConnectionError) and not isinstance(e, ConnectionRefusedError)
+            if is_closed or isinstance(e, ssl.SSLError):
+                raise Untrusted(f"the TLS handshake with {where} failed") from None
+            raise NoLeader(f"cannot reach {where}: {explain(e)}") from None
+        greeting = _read_greeting(payload, where)
+        yield AskedServer(connection, greeting, greeter.shares_secret(greeting, shown))
+    finally:
+        connection.abort("done")
+
+
+def _read_greeting(payload: bytes, where: str) -> dict[str, object]:
+    try:
+        greeting = check_hello(payload)
+        if not (text_in(greeting, "datacenter", 128) + text_in(greeting, "cluster", 64)).isprintable():
+            raise BadRequest("its datacenter or cluster has an invalid name")
+        return greeting
+    except (RostraError, TypeError, ValueError) as e:
+        reason = _printable(e)
+    if reason.startswith(("unknown protocol", "the peer belongs to cluster")):
+        reason = "it runs a version of Rostra without links: upgrade all servers of that datacenter"
+    elif reason.startswith("the first frame"):
+        reason = _NOT_RPC
+    raise Conflict(f"{where}: {reason}")
+
+
+class HandshakeListener:
+    """Serves `link-join`. `admit` decides about an authenticated request, and raises RostraError to refuse."""
+
+    def __init__(
+        self,
+        greeter: Greeter,
+        admit: Callable[[Peer, LinkRequest], Awaitable[LinkReply]],
+        spawn: Spawn,
+    ) -> None:
+        self._greeter, self._admit, self._spawn = greeter, admit, spawn
+        self._pace, self._refusals = EnrolmentLimiter(), RateLimited(log, 60.0)
+        self._open = 0
+
+    async def serve(self, connection: FrameConnection, peer: Peer, greeting: dict[str, object]) -> None:
+        """Take over a connection whose hello names `link-join`. Raises RostraError to refuse it."""
+        if peer.local or (peer.join_token and not peer.join_token.startswith(LINK_TOKEN_ID)):
+            raise Denied("a join token can only be used to join")
+        if self._open >= REQUESTS_AT_ONCE_MAX or not self._pace.allow(peer.address, time.monotonic()):
+            raise Conflict("too many requests for links: try again in a moment")
+        self._open += 1
+        request = connection.first_frame()
+        connection.raise_bound(CARD_BYTES_MAX)
+        connection.send(self._greeter.hello("ok", peer.key_hash, proves_secret=not peer.join_token))
+        self._spawn(self._respond(connection, peer, greeting, request))
+
+    async def _respond(
+        self, connection: FrameConnection, peer: Peer, greeting: dict[str, object], request: Awaitable[bytes]
+    ) -> None:
+        try:
+            async with asyncio.timeout(REQUEST_S):
+                payload = await request
+                _check_version(greeting.get("handshake"), "the asking datacenter")
+                if not peer.join_token and not self._greeter.shares_secret(greeting, peer.key_hash):
+                    raise Denied(ENCRYPT_DIFFERS)
+                connection.send(pack([True, *await self._admit(peer, _read_request(payload))]))
+        except RostraError as e:
+            self._refusals.warn("refused a request for a link", key=peer.address, peer=peer.address, reason=e.message)
+            connection.send(pack([False, e.code, e.message]))
+        except (OSError, TimeoutError):
+            pass  # the asking server may have only wanted to know whose address this is
+        finally:
+            self._open -= 1
+            connection.close()
+
+
+def _read_request(payload: bytes) -> LinkRequest:
+    try:
+        card, is_automatic, token, *_ = unpack_first(payload)
+        if isinstance(token, str) and isinstance(is_automatic, bool):
+            return LinkRequest(card, is_automatic, token)
+    except (TypeError, ValueError):
+        pass
+    raise BadRequest("the request for a link is malformed")
+
+
+def _check_version(version: object, who: str) -> None:
+    if version != VERSION:
+        raise Conflict(f"{who} uses a newer protocol for links than version {VERSION}: upgrade the older datacenter")
+
+
+def _printable(text: object) -> str:
+    return "".join(c if c.isprintable() else "?" for c in str(text)[:REASON_CHARS_MAX])

@@ -1,0 +1,360 @@
+"""Makes and removes links: the RPC methods of `wire/methods/links.py`, and the decision about another site's request.
+
+A site that asks for a link thereby accepts it. The asked site accepts at once if the asker has a link token, if it has
+no ACLs, or if the asker shows a token with `acl:write`. Otherwise the link waits for `rostra link accept`, because
+every node knows `encrypt`, and a linked site may read the hashes of all global tokens.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import secrets
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from rostra.acl.authorizer import Authorizer
+from rostra.runtime.log import get
+from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.link_token import (
+    ADDRESSES_MAX,
+    KEYS_MAX,
+    SECRET_BYTES,
+    LinkToken,
+    parse_link_token,
+    token_ca,
+    token_context,
+)
+from rostra.runtime.tls.secret import parse_secrets
+from rostra.runtime.wall_clock import show_time
+from rostra.server.federation.connections import LinkConnections
+from rostra.server.federation.link_request import (
+    ENCRYPT_DIFFERS,
+    AskedServer,
+    Greeter,
+    HandshakeListener,
+    LinkReply,
+    LinkRequest,
+    Untrusted,
+    reach,
+)
+from rostra.server.federation.site_card import level_problem, link_fields
+from rostra.server.node.forwarding import Spawn
+from rostra.server.node.server_node import ServerNode
+from rostra.server.rpc.arguments import Peer
+from rostra.server.rpc.method import Arguments, by_node_key, handle, method_table, text_in
+from rostra.server.settings import ServerSettings
+from rostra.server.state.cluster_ca import is_trusted
+from rostra.server.state.link import ACCEPTED, ACTIVE, TERMINATED, WAITING, SetLink
+from rostra.server.state.link_admission import (
+    BY_TOKEN,
+    BY_WAN,
+    REMOVED,
+    AcceptLink,
+    AdmitLink,
+    RemoveLink,
+    SetLinkToken,
+    UseLinkToken,
+    is_removed,
+)
+from rostra.server.state.tables import Tables
+from rostra.wire.bounds import DATACENTER_CHARS_MAX
+from rostra.wire.caller import Caller
+from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError
+from rostra.wire.methods import Done
+from rostra.wire.methods.links import (
+    LINK_ACCEPT,
+    LINK_ESTABLISH,
+    LINK_ESTABLISH_CONFIGURED,
+    LINK_JOIN,
+    LINK_JOIN_CONFIGURED,
+    LINK_REMOVE,
+    LINK_TOKEN_CREATE,
+    GivenLinkToken,
+    LinkAttempt,
+    LinkName,
+    LinkRemoval,
+    LinkTokenRequest,
+    NewLinkToken,
+    WanAddress,
+)
+
+log = get("link")
+
+#: Pauses before further attempts with a link token, which a server may not have loaded into its TLS context yet.
+AGAIN_AFTER_S = (0.2, 0.8)
+_DATACENTER = re.compile(rf"[a-z0-9_-]{{1,{DATACENTER_CHARS_MAX}}}")
+_HOST = re.compile(r"[A-Za-z0-9_.:-]{1,253}")
+
+
+def _may_link(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+    """Require operator:write and acl:write: a linked site may replicate the ACLs."""
+    return can.operator_write() and can.acl_write()
+
+
+class Linking:
+    """The handlers that make and remove links, and `listener`, which serves the requests of other sites."""
+
+    def __init__(
+        self,
+        node: ServerNode,
+        settings: ServerSettings,
+        identity: NodeIdentity,
+        connections: LinkConnections,
+        spawn: Spawn,
+    ) -> None:
+        self._node, self._settings, self._identity, self._connections = node, settings, identity, connections
+        self._greeter = Greeter(self._about, identity.key_hash, parse_secrets(settings.secrets))
+        self.listener = HandshakeListener(self._greeter, self._admit, spawn)
+        self.table = method_table(
+            handle(LINK_TOKEN_CREATE, self.create_token, _may_link),
+            handle(LINK_ESTABLISH, self.establish, _may_link),
+            handle(LINK_JOIN, self.join, _may_link),
+            handle(LINK_ACCEPT, self.accept, _may_link),
+            handle(LINK_REMOVE, self.remove, _may_link),
+            handle(LINK_ESTABLISH_CONFIGURED, self.establish_configured, by_node_key),
+            handle(LINK_JOIN_CONFIGURED, self.join_configured, by_node_key),
+        )
+
+    def _about(self) -> dict[str, object]:
+        node = self._node
+        return {"name": node.name, "cluster": node.cluster_id, "datacenter": node.datacenter}
+
+    async def _ready(self) -> Tables:
+        """Return the current state. Raises NoLeader, or Conflict if the cluster's feature level has no links."""
+        node = self._node
+        await node.barrier("default")
+        if node.tables.cluster.get("") is None:
+            raise NoLeader
+        if node.tables.level < SetLink.since:
+            raise node.level.too_early(f"a link of {node.datacenter}", SetLink.since)
+        return node.tables
+
+    # -- link tokens ------------------------------------------------------------------------------------------------
+
+    async def create_token(self, peer: Peer, args: LinkTokenRequest, caller: Caller | None) -> NewLinkToken:
+        node, name = self._node, text_in(args, "name", 1024)
+        if not _DATACENTER.fullmatch(name):
+            raise BadRequest(f"invalid datacenter name: use only a-z, 0-9, - and _, {DATACENTER_CHARS_MAX} at most")
+        if len(args["addresses"]) > ADDRESSES_MAX:
+            raise BadRequest(f"a link token has at most {ADDRESSES_MAX} addresses")
+        addresses = [_address(host, port) for host, port in args["addresses"]]
+        tables = await self._ready()
+        card = await self._connections.card()
+        addresses = addresses or [server[1:3] for server in card["servers"]]
+        servers = [row for row in tables.members.rows.values() if row.role == "server" and row.status != "left"]
+        keys = tuple(dict.fromkeys([self._identity.key_hash, *(row.key_hash for row in servers if row.key_hash)]))
+        secret, expires_ms = secrets.token_bytes(SECRET_BYTES), node.wall_ms() + int(args["ttl_ms"])
+        token_id, ca_pem = await asyncio.to_thread(token_ca, secret)
+        await node.own_write(SetLinkToken(name, token_id, ca_pem, expires_ms))
+        places = tuple(addresses[:ADDRESSES_MAX])
+        token = LinkToken(secret, node.datacenter, node.cluster_id, name, expires_ms, places, keys[:KEYS_MAX])
+        return {"token": token.encode(), "expires_ms": expires_ms}
+
+    async def establish(self, peer: Peer, args: GivenLinkToken, caller: Caller | None) -> LinkAttempt:
+        return await self._establish(args["token"], is_automatic=False)
+
+    async def establish_configured(self, peer: Peer, args: GivenLinkToken, caller: Caller | None) -> LinkAttempt:
+        _check_own_agent(peer)
+        return await self._establish(args["token"], is_automatic=True)
+
+    async def _establish(self, text: str, *, is_automatic: bool) -> LinkAttempt:
+        """Use a link token. Raises BadRequest if it can never work here, and other errors if it may work later."""
+        node, token = self._node, parse_link_token(str(text))
+        name, again = token.issuer, f"run `rostra link create {node.datacenter}` in {token.issuer}"
+        if token.cluster_id == node.cluster_id:
+            raise BadRequest(f"this cluster created the link token: use it in {token.invited}")
+        if token.invited != node.datacenter:
+            raise BadRequest(f"the link token is for datacenter {token.invited}, not for {node.datacenter}: {again}")
+        token_id, _ = await asyncio.to_thread(token_ca, token.secret)
+        tables = await self._ready()
+        row, origin = tables.links.get(name), tables.link_origins.get(name)
+        is_used = origin is not None and origin.token_id == token_id
+        is_linked = row is not None and row.cluster_id == token.cluster_id and row.state in ACCEPTED
+        is_expired = token.expires_ms <= node.wall_ms()
+        if row is not None and is_linked and (is_used or (is_automatic and (row.state == ACTIVE or is_expired))):
+            return LinkAttempt(outcome="linked", datacenter=name, reason="")
+        if is_used:
+            reason = f"the link token was already used, and its link was removed: {again}"
+            if is_automatic:
+                return LinkAttempt(outcome="removed", datacenter=name, reason=reason)
+            raise BadRequest(reason)
+        if is_expired:
+            raise BadRequest(f"the link token expired at {show_time(token.expires_ms / 1000)}: {again}")
+        self._check_name(name, token.cluster_id)
+        fields = await self._present(token)
+        await admit_link(node, AdmitLink(name, fields, BY_TOKEN, is_accepted=True, token_id=token_id))
+        return LinkAttempt(outcome="linked", datacenter=name, reason="")
+
+    async def _present(self, token: LinkToken) -> Mapping[str, object]:
+        """Show the token to one of the issuer's servers, and return the fields of the link to the issuer."""
+        try:
+            context = await asyncio.to_thread(token_context, token, self._identity)
+        except OSError as e:
+            raise Conflict(f"cannot prepare the certificate for the link token: {e}") from None
+        request = LinkRequest(await self._connections.card())
+        errors: dict[tuple[str, int], RostraError] = {}
+        addresses: Sequence[tuple[str, int]] = token.addresses
+        for pause_s in (0.0, *AGAIN_AFTER_S):
+            await asyncio.sleep(pause_s if addresses else 0.0)
+            for address in addresses:
+                try:
+                    async with reach(*address, context, self._greeter, token.keys) as server:
+                        reply = await server.request(request)
+                    return self._asked_fields(reply, token.issuer, token.cluster_id, address)
+                except NoLeader as e:
+                    errors[address] = e
+                except Denied as e:  # not the caller's ACL token
+                    raise BadRequest(e.message) from None
+            addresses = [address for address, error in errors.items() if isinstance(error, Untrusted)]
+        if addresses:
+            raise Conflict(
+                f"{token.issuer} does not know the link token: it was replaced by a newer one, or its link was removed;"
+                f" run `rostra link create {token.invited}` there again"
+            )
+        reasons = "; ".join(error.message for error in errors.values())
+        raise NoLeader(f"no server of {token.issuer} took the link token: {reasons}")
+
+    # -- the shared secret ------------------------------------------------------------------------------------------
+
+    async def join(self, peer: Peer, args: WanAddress, caller: Caller | None) -> LinkAttempt:
+        return await self._join(args, is_automatic=False)
+
+    async def join_configured(self, peer: Peer, args: WanAddress, caller: Caller | None) -> LinkAttempt:
+        _check_own_agent(peer)
+        return await self._join(args, is_automatic=True)
+
+    async def _join(self, args: WanAddress, *, is_automatic: bool) -> LinkAttempt:
+        address, server = _address(args["host"], args["port"]), None
+        try:
+            async with reach(*address, self._identity.client_context(), self._greeter) as server:
+                return await self._ask(server, address, str(args["replication_token"]), is_automatic)
+        except Untrusted as e:
+            reason = (
+                f"{e.message}: it needs the same `encrypt` as this datacenter, and a cluster that admits nodes only by"
+                " join token needs a link token (`rostra link create`)"
+            )
+            return LinkAttempt(outcome="unreachable", datacenter="", reason=reason)
+        except RostraError as e:
+            if server is None and isinstance(e, NoLeader):
+                return LinkAttempt(outcome="unreachable", datacenter="", reason=e.message)
+            return LinkAttempt(outcome="refused", datacenter=server.datacenter if server else "", reason=e.message)
+
+    async def _ask(self, server: AskedServer, address: tuple[str, int], token: str, is_automatic: bool) -> LinkAttempt:
+        node, name = self._node, server.datacenter
+        if not server.cluster_id or not node.cluster_id:
+            raise NoLeader(f"{name if node.cluster_id else node.datacenter} has not formed its cluster yet")
+        if server.cluster_id == node.cluster_id:
+            return LinkAttempt(outcome="own", datacenter=name, reason="")
+        if not server.shares_secret:
+            raise Denied(ENCRYPT_DIFFERS)
+        removed = LinkAttempt(outcome="removed", datacenter=name, reason="to link again, run `rostra join -wan`")
+        if is_removed(await self._ready(), name, server.cluster_id) and is_automatic:
+            return removed
+        self._check_name(name, server.cluster_id)
+        token = token if name == self._settings.primary_datacenter else ""
+        reply = await server.request(LinkRequest(await self._connections.card(), is_automatic, token))
+        if reply.state == REMOVED:
+            row = node.tables.links.get(name)
+            if row is not None and row.cluster_id == server.cluster_id and row.state in ACCEPTED:
+                ended = {"state": TERMINATED, "reason": f"{name} removed the link"}
+                await node.own_write(SetLink(name, ended, exists=True, cas=row.modify_index))
+            return removed
+        fields = self._asked_fields(reply, name, server.cluster_id, address)
+        hint = f"run `rostra link accept {node.datacenter}` in {name}"
+        if reply.state == WAITING:
+            fields = {**fields, "reason": f"{name} has not accepted the link yet: {hint}"}
+        command = AdmitLink(name, fields, BY_WAN, is_accepted=True, is_automatic=is_automatic)
+        if await admit_link(node, command) == REMOVED:
+            return removed
+        if reply.state == WAITING:
+            return LinkAttempt(outcome="waiting", datacenter=name, reason=hint)
+        return LinkAttempt(outcome="linked", datacenter=name, reason="")
+
+    def _check_name(self, name: str, cluster_id: str) -> None:
+        """Raise Conflict if this site would refuse the link, before the other site records it."""
+        AdmitLink(name, {"cluster_id": cluster_id}, BY_WAN, is_accepted=True).plan(self._node.tables)
+
+    def _fields(self, card: Any) -> tuple[str, dict[str, object]]:
+        """Return the name and the fields of the link to the site with this card. Raises BadRequest or Conflict."""
+        fields = link_fields(card)
+        if problem := level_problem(card["datacenter"], card["level"], self._node.tables.level):
+            raise Conflict(problem)
+        return card["datacenter"], fields
+
+    def _asked_fields(self, reply: LinkReply, name: str, cluster: str, address: tuple[str, int]) -> dict[str, object]:
+        """Return the fields of the link to a site that was reached at `address`. Raises Conflict for a wrong card."""
+        try:
+            its_name, fields = self._fields(reply.card)
+        except BadRequest as e:
+            raise Conflict(f"cannot link with {name}: {e.message}") from None
+        if (its_name, fields["cluster_id"]) != (name, cluster):
+            raise Conflict(f"the server at {address[0]} is not of the cluster {cluster} of {name}")
+        return {**fields, "addresses": (address,)}
+
+    # -- requests of other sites ------------------------------------------------------------------------------------
+
+    async def _admit(self, peer: Peer, request: LinkRequest) -> LinkReply:
+        """Decide about a site that has proved a link token or `encrypt`."""
+        node = self._node
+        tables, (name, fields) = await self._ready(), self._fields(request.card)
+        if peer.join_token:
+            command = UseLinkToken(peer.join_token, name, fields)
+            is_new = not command.check(tables, str(fields["cluster_id"]), node.wall_ms()).used_by
+            card = await self._connections.card()
+            if is_new:
+                await node.own_write(command)
+                log.info("added a link", datacenter=name, by=BY_TOKEN, peer=peer.address)
+            return LinkReply(ACTIVE, card)
+        # Without a foreign CA the peer is a node of this cluster, which may have disabled enrolment by `encrypt`.
+        if not peer.ca_key or is_trusted(tables, peer.ca_key):
+            raise NoLeader("the asking server has no certificate of its own cluster yet")
+        is_accepted = not self._settings.acl_enabled or self._may_replicate(request.replication_token)
+        card = await self._connections.card()
+        state = await admit_link(node, AdmitLink(name, fields, BY_WAN, is_accepted, request.is_automatic))
+        return LinkReply(state, None if state == REMOVED else card)
+
+    def _may_replicate(self, token: str) -> bool:
+        try:
+            return bool(token) and self._node.can(Caller(token)).acl_write()
+        except Denied:
+            return False
+
+    # -- operators --------------------------------------------------------------------------------------------------
+
+    async def accept(self, peer: Peer, args: LinkName, caller: Caller | None) -> Done:
+        await self._ready()
+        await self._node.own_write(AcceptLink(text_in(args, "name", DATACENTER_CHARS_MAX)))
+        return ()
+
+    async def remove(self, peer: Peer, args: LinkRemoval, caller: Caller | None) -> Done:
+        name = text_in(args, "name", DATACENTER_CHARS_MAX)
+        await self._ready()
+        await self._node.own_write(RemoveLink(name, bool(args["force"])))
+        log.info("removed a link", datacenter=name)
+        return ()
+
+
+async def admit_link(node: ServerNode, command: AdmitLink) -> str:
+    """Apply `command` unless it changes nothing, so that retries do not fill the Raft log. Return its result."""
+    state, row = command.plan(node.tables)
+    if row is None:
+        return state
+    state = await node.own_write(command)
+    if state == WAITING:
+        hint = f"to accept it, run `rostra link accept {row.name}`"
+        log.warn("a link is waiting", datacenter=row.name, cluster=row.cluster_id, hint=hint)
+    elif state != REMOVED and not row.create_index:
+        log.info("added a link", datacenter=row.name, by=command.introducer or command.made_by)
+    return state
+
+
+def _check_own_agent(peer: Peer) -> None:
+    if not peer.local:
+        raise Denied("Permission denied: only the agent of this server links by its configuration")
+
+
+def _address(host: object, port: object) -> tuple[str, int]:
+    if not (isinstance(host, str) and _HOST.fullmatch(host) and type(port) is int and 0 < port < 65536):
+        raise BadRequest("an address must be HOST or HOST:PORT")
+    return host, port

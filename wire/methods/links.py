@@ -1,0 +1,64 @@
+"""RPC methods that make and remove links to other datacenters."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Literal, TypedDict
+
+from rostra.wire.methods import Done, Method
+
+
+class LinkTokenRequest(TypedDict):
+    name: str  # the datacenter that may use the token
+    ttl_ms: int
+    addresses: Sequence[tuple[str, int]]  # where that datacenter reaches this one; empty: at the servers' own addresses
+
+
+class NewLinkToken(TypedDict):
+    token: str
+    expires_ms: int
+
+
+class GivenLinkToken(TypedDict):
+    token: str
+
+
+class WanAddress(TypedDict):
+    host: str
+    port: int  # the RPC port
+    replication_token: str
+
+
+class LinkAttempt(TypedDict):
+    """The result of asking a server of another datacenter for a link.
+
+    - "linked": both sites have accepted the link.
+    - "waiting": an operator of the other site has to accept it.
+    - "own": the address is a server of this cluster.
+    - "removed": an operator of one site has removed the link, so it is not made again automatically.
+    - "refused": the server responded, but there is no link. `reason` says why.
+    - "unreachable": no server responded.
+    """
+
+    outcome: Literal["linked", "waiting", "own", "removed", "refused", "unreachable"]
+    datacenter: str  # "" if it is not known
+    reason: str
+
+
+class LinkName(TypedDict):
+    name: str
+
+
+class LinkRemoval(TypedDict):
+    name: str
+    force: bool  # also if it is the link to the primary that this site follows
+
+
+LINK_TOKEN_CREATE = Method[LinkTokenRequest, NewLinkToken]("link.token")
+LINK_ESTABLISH = Method[GivenLinkToken, LinkAttempt]("link.establish")
+LINK_JOIN = Method[WanAddress, LinkAttempt]("link.join")
+LINK_ACCEPT = Method[LinkName, Done]("link.accept")
+LINK_REMOVE = Method[LinkRemoval, Done]("link.remove")
+#: For `link_token` and `retry_join_wan`. Only the agent on the server's host may call these, and it needs no ACL token.
+LINK_ESTABLISH_CONFIGURED = Method[GivenLinkToken, LinkAttempt]("link.establish-configured")
+LINK_JOIN_CONFIGURED = Method[WanAddress, LinkAttempt]("link.join-configured")
