@@ -273,6 +273,11 @@ class RpcClient:
     def open(self) -> bool:
         return self._connection.open
 
+    @property
+    def silent_s(self) -> float:
+        """Seconds since the server last sent something."""
+        return self._loop.time() - self._connection.heard_at
+
     def call(self, verb: str, *arguments: object) -> asyncio.Future[Any]:
         """Send a request, and return a future of its response.
 

@@ -22,7 +22,7 @@ import hashlib
 import time
 import weakref
 from bisect import bisect_left, insort
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import AsyncIterator, Callable, Hashable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
@@ -370,11 +370,14 @@ class Live(RowSet[R]):
 
     # -- the watch ------------------------------------------------------------------------------------------------
 
+    def _deltas(self) -> AsyncIterator[Delta[R]]:
+        return self._results.servers.watch(self._query, token=self._token)
+
     async def _follow(self) -> None:
         self._building, pause_s, was_refused = None, 0.2, False
         while True:
             try:
-                async for delta in self._results.servers.watch(self._query, token=self._token):
+                async for delta in self._deltas():
                     pause_s = 0.2
                     version = self.version
                     was_refused |= self.is_ready and self.refusal is not None
@@ -545,6 +548,9 @@ class _Read:
 
 
 class Results:
+    #: True if a read is so costly that blocking queries rely on their watch alone, as long as it is current.
+    is_remote = False
+
     def __init__(self, servers: Servers, *, bytes_max: int = BYTES_MAX, idle_s: float = 600.0) -> None:
         self.servers = servers
         self.bytes_max = bytes_max
@@ -710,11 +716,14 @@ class Results:
         if found is None:
             if len(self._lives) >= LIVES_MAX:
                 self._end_one()
-            found = self._lives[key] = Live(self, query, token)
+            found = self._lives[key] = self._new_live(query, token)
             if self._janitor is None:
                 self._janitor = self.tasks.supervise("watch janitor", self._sweep)
         found.touch()
         return found
+
+    def _new_live(self, query: Query[R], token: str) -> Live[R]:
+        return Live(self, query, token)
 
     def live_if_ready(self, query: Query[R], *, token: str = "") -> Live[R] | None:
         """Return the shared watch of `query` if it exists and is current. Never starts one."""

@@ -15,6 +15,7 @@ from functools import partial
 
 from rostra.agent.cluster.cache import Live, Results
 from rostra.agent.cluster.interface import Barrier, Mode, R, ReadAnswer, Servers
+from rostra.agent.cluster.remote_results import RemoteResults
 from rostra.agent.cluster.server_link import ServerLink
 from rostra.agent.cluster.server_requests import ServerRequests
 from rostra.server.state.link import ACTIVE, LinkRow, Links, by_round_trip
@@ -111,10 +112,11 @@ class Datacenters:
     def known_site(self, name: str) -> Site | None:
         """Return the datacenter `name`, or None if this agent knows no link to it."""
         site = self._sites.get(name)
-        if site is None and name in self._names and self._link is not None:
+        if site is None and name in self._names and self._link is not None and self._results is not None:
             servers = RemoteServers(self._link, name, lambda: name in self._names and self._links[name].state == ACTIVE)
             self._link.remote[name] = servers
-            site = self._sites[name] = Site(name, self._links[name].cluster_id, servers, Results(servers))
+            results = RemoteResults(name, servers, self._results, servers.connected_by)
+            site = self._sites[name] = Site(name, self._links[name].cluster_id, servers, results)
         return site
 
     async def site(self, name: str) -> Site:

@@ -37,11 +37,15 @@ class ReadAnswer(Generic[R]):
 
 @dataclass(frozen=True, slots=True)
 class Barrier:
-    """A server's reply to a read barrier: the index that a following read must reflect, and the leader status."""
+    """A server's reply to a read barrier: the index that a following read must reflect, and the leader status.
+
+    `age_s` is set if the read returned the last known result of an unreachable datacenter.
+    """
 
     index: int
     known_leader: bool
     last_contact_ms: int
+    age_s: float | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,10 +13,11 @@ import math
 import random
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from rostra.agent.cluster.cache import Entry, Live, Moment, Rendered, Rendering, RowSet
+from rostra.agent.cluster.cache import Entry, Live, Moment, Rendered, Rendering, Results, RowSet
 from rostra.agent.cluster.interface import Barrier, Mode
 from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError
@@ -29,7 +30,7 @@ from rostra.server.state.ca import Roots
 from rostra.server.state.protocols import Query
 from rostra.server.state.transaction import UnfilteredQuery
 from rostra.wire.durations import SECOND, parse_duration
-from rostra.wire.errors import BadRequest
+from rostra.wire.errors import BadRequest, RostraError
 
 #: Larger bodies would crowd others out of the fast path's cache, and their cost is in writing them anyway.
 FAST_BODY_BYTES_MAX = 256 << 10
@@ -145,6 +146,8 @@ async def answer(
         view = adapt(view)
     join, view = view.join, apart(view) if near else view
     cached = always_cached or (cacheable and options.cached)
+    if cached and agent.results.is_remote and "max-age" not in request.headers.get("Cache-Control", "").lower():
+        options = replace(options, mode="stale")  # so that a miss gets the last known result of an unreachable site
     hit: bool | None = None
     age_s = 0.0
     fast_path: FastRead | None = None
@@ -162,7 +165,7 @@ async def answer(
             hit = False if cached else None
             entry, barrier = await agent.results.fetch_with_barrier(query, mode=options.mode, token=request.token)
             source = entry
-            if hit is None:
+            if hit is None and entry.valid:
                 fast_path = FastRead(entry, options.mode)
         ready = source.rendered(view)
         rendered, index = (ready, source.index) if ready is not None else await source.render(view)
@@ -263,7 +266,11 @@ async def _block(
     deadline = loop.time() + options.wait_s + jitter_s
     baseline: Rendered | None = None  # the view at index `seen`, once known
     live = results.live_if_ready(query, token=request.token)
-    if live is None or live.index > seen:
+    # Each read of another datacenter crosses the link, so a client that already follows the result only uses the watch.
+    trusts_watch = results.is_remote and options.mode != "consistent" and seen > 1
+    if trusts_watch and live is None:
+        live = await _current_watch(results, query, request.token, options.wait_s)
+    if live is None or (live.index > seen and not trusts_watch):
         entry, barrier = await results.fetch_with_barrier(query, mode=options.mode, token=request.token)
         if entry.index > seen:
             source = _shared(entry, live)
@@ -285,9 +292,19 @@ async def _block(
             continue
         if not await live.wait_change(version, deadline - loop.time()):
             break
+    if trusts_watch and live.is_current:
+        return live, *await live.render(view), results.last_barrier
     entry, barrier = await results.fetch_with_barrier(query, mode=options.mode, token=request.token)
     source = _shared(entry, live)
     return source, *await source.render(view), barrier
+
+
+async def _current_watch(results: Results, query: Query[object], token: str, wait_s: float) -> Live[object] | None:
+    """Start the watch of `query` if needed, and return it once it is current. Return None if it is not."""
+    live = results.live(query, token=token)
+    with suppress(RostraError):  # the read that follows reports the error, if it persists
+        await live.ready(wait_s)
+    return live if live.is_current else None
 
 
 def _shared(entry: Entry[object], live: Live[object] | None) -> RowSet[object]:

@@ -14,8 +14,13 @@ from rostra.wire.rpc import CHUNK_BYTES, CREDIT_CHUNKS, ByteStream, RpcClient, S
 #: The limit on open requests and streams of one connection. The client never exceeds it, so a site that does is
 #: disconnected.
 OPEN_MAX = 8192
-#: The chunks of one stream that may wait to be consumed. Flow control allows about half as many.
+#: The chunks of one byte stream that may wait to be consumed. Flow control allows about half as many.
 QUEUED_CHUNKS_MAX = 2 * CREDIT_CHUNKS + 2
+#: A watch sends each update whole, whatever its credit. So the rows that wait to be consumed are limited in bytes, over
+#: all streams of the connection. A chunk counts as at least `_CHUNK_BYTES_MIN`.
+QUEUED_ROW_BYTES_MAX, _CHUNK_BYTES_MIN = 64 << 20, 1 << 10
+#: The frames that may still arrive for a stream after it was cancelled.
+STRAYS_OF_A_STREAM = 1024
 ERROR_CHARS_MAX = 4096
 
 
@@ -25,6 +30,9 @@ class LinkClient(RpcClient):
     def __init__(self, connection: FrameConnection, hello: Mapping[str, object]) -> None:
         super().__init__(connection, hello, request_bytes_max=PEER_FRAME_BYTES_MAX)
         self._strays_left = 0  # frames that may still arrive for cancelled streams
+        #: The sizes of each row stream's chunks, which may still be queued, and their sum. See `_count_rows`.
+        self._row_sizes: dict[int, list[int]] = {}
+        self._row_bytes = 0
 
     def call_for(self, outcome: Outcome, verb: str, *arguments: object) -> None:
         if len(self._calls) + len(self.streams) >= OPEN_MAX:
@@ -40,13 +48,15 @@ class LinkClient(RpcClient):
 
     def notify(self, request_id: int, verb: str, *arguments: object) -> None:
         if verb == "cancel":
-            self._strays_left = min(self._strays_left + 2 * QUEUED_CHUNKS_MAX, OPEN_MAX * QUEUED_CHUNKS_MAX)
+            self._strays_left = min(self._strays_left + STRAYS_OF_A_STREAM, OPEN_MAX * QUEUED_CHUNKS_MAX)
         super().notify(request_id, verb, *arguments)
 
     def decode(self, payload: bytes) -> Any:
         try:
             message = unpack_response(payload)
             self._check(message)
+            if message[1] == "rows" and message[0] in self.streams:
+                self._count_rows(message[0], max(_CHUNK_BYTES_MIN, len(payload)))
         except ValueError as e:
             self._connection.abort(f"malformed response: {e}")
             raise
@@ -82,8 +92,19 @@ class LinkClient(RpcClient):
                 raise ValueError("it belongs to no open request")
         elif not is_expected:
             raise ValueError(f"a frame of the kind {kind} does not fit its request")
-        elif stream is not None and stream.queued >= QUEUED_CHUNKS_MAX:
+        elif is_bytes and stream is not None and stream.queued >= QUEUED_CHUNKS_MAX:
             raise ValueError("more chunks than flow control allows")
+
+    def _count_rows(self, request_id: int, size_bytes: int) -> None:
+        """Count a chunk as queued, and raise ValueError if too much is. Consumed chunks are subtracted lazily."""
+        if self._row_bytes > QUEUED_ROW_BYTES_MAX:
+            queued = ((at, stream.queued) for at, stream in self.streams.items() if at in self._row_sizes)
+            self._row_sizes = {at: self._row_sizes[at][-count:] for at, count in queued if count}
+            self._row_bytes = sum(map(sum, self._row_sizes.values()))
+            if self._row_bytes > QUEUED_ROW_BYTES_MAX * 3 // 4:
+                raise ValueError("more chunks than flow control allows")
+        self._row_sizes.setdefault(request_id, []).append(size_bytes)
+        self._row_bytes += size_bytes
 
 
 def _too_many() -> TooLarge:

@@ -8,11 +8,17 @@ from pathlib import Path
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.server.federation.connections import LinkConnections
 from rostra.server.federation.inbound import Inbound
+from rostra.server.federation.inbound_reads import InboundReads
 from rostra.server.federation.introductions import Introductions
+from rostra.server.federation.last_known import LastKnown
 from rostra.server.federation.link_request import PROTOCOL as LINK_JOIN_PROTOCOL
 from rostra.server.federation.linking import Linking
 from rostra.server.federation.metrics import Sample
+from rostra.server.federation.mirror import MirrorContext
 from rostra.server.federation.outbound import Outbound
+from rostra.server.federation.outbound_reads import OutboundReads
+from rostra.server.federation.outbound_watches import OutboundWatches
+from rostra.server.federation.remote_query import RemoteQueries
 from rostra.server.federation.router import Router
 from rostra.server.node.authorizers import TokenAuthorizers
 from rostra.server.node.forwarding import Spawn
@@ -62,7 +68,29 @@ class Federation:
         self.table |= self.linking.table
         self.protocols[LINK_JOIN_PROTOCOL] = self.linking.listener.serve
         self.tasks["introductions"] = Introductions(node, self.connections, has_acls=settings.acl_enabled).run
+        self._add_reads(node, settings, peers, authorizers if settings.acl_enabled else None, spawn, directory)
 
     def attach(self, dispatcher: Dispatcher) -> None:
         """Connect forwarding to the dispatcher of this server's requests. Call this before the listeners start."""
         dispatcher.forward, self.inbound.dispatcher = self.outbound.handle, dispatcher
+
+    def _add_reads(
+        self,
+        node: ServerNode,
+        settings: ServerSettings,
+        peers: Peers,
+        authorizers: TokenAuthorizers | None,
+        spawn: Spawn,
+        directory: Path | None,
+    ) -> None:
+        queries = RemoteQueries(self.router, authorizers)
+        self.last_known = LastKnown(node, directory)
+        reads = OutboundReads(node, self.router, queries, self.last_known, peers.clients, spawn)
+        context = MirrorContext(node, self.router, queries, self.last_known, reads.recall, spawn)
+        self.watches = OutboundWatches(context, self.connections.changed)
+        inbound = InboundReads(node, spawn, mesh_enabled=settings.mesh_enabled)
+        self.outbound.verbs |= {"read": reads.serve, "watch": self.watches.serve}
+        self.inbound.verbs |= {"read": inbound.read, "watch": inbound.watch}
+        # Tasks stop in reverse order, so the mirrors hand over their results before the last write to the disk.
+        self.tasks |= {"last known results": self.last_known.run, "remote watches": self.watches.run}
+        self.metrics.append(self.watches.samples)

@@ -126,6 +126,7 @@ class Answer:
     once: bool
     is_shared: bool
     edition: Hashable
+    hides: bool = False  # another datacenter has already filtered the rows, and hid some
 
 
 class Answers:
@@ -245,7 +246,7 @@ class Answers:
             # Keep the first slice small: a long response holds its memory while it waits for a slot.
             if place % _MARKS_AT_ONCE == SLICE_ROWS:
                 yield 0, b""
-        flags, hides = FULL | (RESUMED if answer.offer is not None else 0), 0
+        flags, hides = FULL | (RESUMED if answer.offer is not None else 0), HIDES if answer.hides else 0
         visible, known = answer.visible, self._packed.get
         part: list[bytes] = []
         looked_at = packed_bytes = 0

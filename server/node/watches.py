@@ -388,11 +388,7 @@ class SharedWatch:
     def _delta(
         self, changed: list[tuple[object, object]], removed: list[object], index: int, *, done: bool = True
     ) -> Iterator[bytes]:
-        hashes = hashes_of(self.watch_keys)
-        parts: list[tuple[object, object]] = [(part, ()) for part in _slices(changed)]
-        parts += [((), [key for key, _ in part]) for part in _slices([(key, ()) for key in removed])]
-        for i, (rows, gone) in enumerate(parts, 1):
-            yield pack_rows(DONE if done and i == len(parts) else 0, index, hashes, rows, gone)
+        return delta_chunks(changed, removed, index, hashes_of(self.watch_keys), done=done)
 
     def _send_some(self) -> None:
         change = self._sending
@@ -449,6 +445,21 @@ class SharedWatch:
                 self._send(stream, self._delta(changed, removed, index, done=at + SLICE_ROWS >= len(keys)))
                 await self._hub.turns.wait_turn()
         subscriber.missed = None
+
+
+def delta_chunks(
+    changed: list[tuple[object, object]],
+    removed: list[object],
+    index: int,
+    hashes: tuple[int, ...],
+    *,
+    done: bool = True,
+) -> Iterator[bytes]:
+    """Encode changed rows and removed keys as chunks. Without `done`, the update continues in later chunks."""
+    parts: list[tuple[object, object]] = [(part, ()) for part in _slices(changed)]
+    parts += [((), [key for key, _ in part]) for part in _slices([(key, ()) for key in removed])]
+    for i, (rows, gone) in enumerate(parts, 1):
+        yield pack_rows(DONE if done and i == len(parts) else 0, index, hashes, rows, gone)
 
 
 def _slices(rows: list[tuple[Any, object]]) -> Iterable[list[tuple[object, object]]]:

@@ -1,0 +1,229 @@
+"""The results of another datacenter, with the interface of the local cache (`cache.py`) but apart from it.
+
+The other site reports no invalidations. Instead, each read asks it whether the copy here is still current, which takes
+one round trip with or without a copy (`wire/remote_reads.py`). Indexes are the other site's.
+
+While the site is unreachable, default and consistent reads fail. Stale reads and watches get the last known result from
+this site's servers, with its age: see `Barrier.age_s` and `Live.age_s`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from rostra.agent.cluster.cache import Entry, Live, Results
+from rostra.agent.cluster.interface import Barrier, Delta, Key, Mode, R, ReadAnswer, Servers
+from rostra.runtime.tasks import backoff
+from rostra.server.state.protocols import Query
+from rostra.server.state.rows import WireRow
+from rostra.wire.caller import Caller
+from rostra.wire.codec import encode_value
+from rostra.wire.errors import NO_PATH, NoLeader, Timeout
+from rostra.wire.remote_reads import MISSING, STATUS, UNCHANGED, Status, read_status
+from rostra.wire.resume import Held
+from rostra.wire.rounds import Rounds
+from rostra.wire.rpc import DONE, END, FULL, HIDES, Lost, RpcClient, Stream
+
+#: The size limit of the cache of one datacenter.
+BYTES_MAX = 32 << 20
+#: How long a read waits for a connection to a server of this site.
+CONNECT_S = 7.0
+#: The time limit of a read. The server enforces shorter ones, and explains them.
+READ_S = 40.0
+
+
+class RemoteEntry(Entry[R]):
+    """The result of a remote read. It is never `valid`, because only the other site can tell if it is still current."""
+
+    def __init__(self, answer: ReadAnswer[R], validator: bytes) -> None:
+        super().__init__(answer)
+        self.valid = False
+        self.validator = validator
+
+
+class RemoteResults(Results):
+    """The reads and watches of `datacenter`.
+
+    `local` is this site's cache. `connected_by(deadline)` returns the connection to a server of this site.
+    """
+
+    is_remote = True
+
+    def __init__(
+        self, datacenter: str, servers: Servers, local: Results, connected_by: Callable[[float], Awaitable[RpcClient]]
+    ) -> None:
+        super().__init__(servers, bytes_max=BYTES_MAX, idle_s=local.idle_s)
+        self.datacenter, self.local, self.connected_by = datacenter, local, connected_by
+        self._rounds: Rounds[tuple[Entry[Any], Barrier]] = Rounds(partial(self.tasks.start, "remote read"))
+
+    async def fetch_with_barrier(
+        self, query: Query[R], *, mode: Mode = "default", token: str = ""
+    ) -> tuple[Entry[R], Barrier]:
+        key = (query, self._token_key(token))
+        return await self._rounds.join((key, mode), partial(self._revalidate, key, mode, token))
+
+    async def _revalidate(self, key: tuple[Query[R], bytes], mode: Mode, token: str) -> tuple[Entry[R], Barrier]:
+        deadline, permissions_version = time.monotonic() + CONNECT_S, self.local.permissions_version
+        while True:
+            client = await self.connected_by(deadline)
+            held = self._entries.get(key)
+            validator = held.validator if isinstance(held, RemoteEntry) else b""
+            request = *encode_value(key[0]), Caller(token).packed(), mode, validator
+            stream = client.stream("dc", self.datacenter, "read", *request)
+            try:
+                async with asyncio.timeout(READ_S):
+                    entry, status = await self._receive(stream, held)
+                break
+            except (Timeout, TimeoutError):
+                raise NoLeader(f"datacenter {self.datacenter} did not respond to a read in time") from None
+            except Lost:
+                if time.monotonic() >= deadline:
+                    raise
+            finally:
+                stream.close()
+        entry.permissions_version = max(entry.permissions_version, permissions_version)
+        self._store(key, entry)
+        self.last_barrier = Barrier(entry.index, status.known_leader, status.last_contact_ms)
+        age_s = None if status.age_ms is None else status.age_ms / 1000
+        return entry, Barrier(entry.index, status.known_leader, status.last_contact_ms, age_s)
+
+    async def _receive(self, stream: Stream, held: Entry[R] | None) -> tuple[Entry[R], Status]:
+        head = await stream.next()
+        status = read_status(head, self.datacenter)
+        if head.flags & UNCHANGED and held is not None:
+            self.hits += 1
+            return held, status
+        self.misses += 1
+        rows: list[tuple[Key, WireRow[R]]] = []
+        while (chunk := await stream.next()) is not None:
+            rows += chunk.rows
+            if chunk.flags & END:
+                answer = ReadAnswer(chunk.index, (), rows, bool(chunk.flags & HIDES))
+                return RemoteEntry(answer, status.validator), status
+        raise Lost
+
+    def _new_live(self, query: Query[R], token: str) -> Live[R]:
+        return RemoteLive(self, query, token)
+
+    async def cached(self, query: Query[R], *, token: str = "", has_acls: bool) -> Live[R] | None:
+        """Like `Results.cached`, but it crosses the link only after permissions have changed at this site.
+
+        A change at the other site takes effect when it arrives through the watch.
+        """
+        is_checked = has_acls and await self.check_permissions()
+        live = self.live(query, token=token)
+        if not live.is_ready or live.error is not None:
+            return None
+        if is_checked and not live.is_confirmed:
+            with suppress(NoLeader):
+                if not live.confirm(await self.fetch(query, mode="stale", token=token)):
+                    return None
+        return live
+
+    async def check_permissions(self) -> bool:
+        """Learn of the tokens that were changed, deleted or blocked at this site."""
+        return await self.local.check_permissions()
+
+    async def close(self) -> None:
+        await self._rounds.close()
+        await super().close()
+
+
+class RemoteLive(Live[R]):
+    """A watch of another datacenter. While that is unreachable, it keeps its rows and is not current.
+
+    Callbacks are also called when the datacenter becomes unreachable or reachable. If there is no last known result,
+    `error` says why, until the first result arrives.
+    """
+
+    def __init__(self, results: RemoteResults, query: Query[R], token: str) -> None:
+        super().__init__(results, query, token)
+        self._remote = results
+        self._permissions_version = results.local.permissions_version
+        self._outdated_at: float | None = self._loop.time()  # when the rows were last current; None while they are
+        self._is_unreachable = False  # as the callbacks were last told
+        self._seen = 0  # the highest index so far: a server that is behind responds when it has caught up
+
+    @property
+    def is_current(self) -> bool:
+        return self.is_ready and self.error is None and self._outdated_at is None
+
+    @property
+    def is_confirmed(self) -> bool:
+        return self._permissions_version == self._remote.local.permissions_version
+
+    @property
+    def age_s(self) -> float:
+        return 0.0 if self._outdated_at is None else self._loop.time() - self._outdated_at
+
+    async def _deltas(self) -> AsyncIterator[Delta[R]]:
+        request = "dc", self._remote.datacenter, "watch", *encode_value(self._query), Caller(self._token).packed()
+        held, delays = Held(), backoff(0.05, 2.0)
+        while True:
+            offer = await held.offer()
+            try:
+                client = await self._remote.connected_by(time.monotonic() + CONNECT_S)
+            except NoLeader:
+                continue
+            stream = client.stream(*request, self._seen, offer)
+            try:
+                async for delta in self._receive(stream, held):
+                    yield delta
+            except NoLeader as e:
+                if e.message == NO_PATH and not self.is_ready:
+                    raise
+            except Timeout:
+                self._seen = 0  # the other site's history differs; `epoch` reports it if the index goes back
+            finally:
+                stream.close()
+                was_current = self._outdated_at is None
+                if was_current:
+                    self._outdated_at = self._loop.time()
+            if was_current:
+                delays = backoff(0.05, 2.0)
+            await asyncio.sleep(random.uniform(0.0, 0.01) if was_current else next(delays))  # noqa: S311 - jitter
+
+    async def _receive(self, stream: Stream, held: Held) -> AsyncIterator[Delta[R]]:
+        outdated_at, has_result = None, False
+        while (came := await stream.next()) is not None:
+            if came.flags & STATUS:
+                status = read_status(came, self._remote.datacenter)
+                if came.flags & MISSING:
+                    self._miss(status.problem)
+                    continue
+                outdated_at = None if status.age_ms is None else self._loop.time() - status.age_ms / 1000
+                if has_result:
+                    self._outdated_at = outdated_at
+                    self._report(outdated_at is not None)
+            elif (chunk := held.take(came)) is not None:
+                self._seen = max(self._seen, chunk.index)
+                is_done = bool(chunk.flags & DONE)
+                if is_done:
+                    self._outdated_at, has_result = outdated_at, True
+                rows, removed, flags = list(chunk.rows), list(chunk.removed), chunk.flags
+                yield Delta(self._seen, bool(flags & FULL), is_done, (), rows, removed, bool(flags & HIDES))
+                if is_done:
+                    self._report(outdated_at is not None)
+
+    def _miss(self, problem: str) -> None:
+        """Note that the datacenter is unreachable, and that the servers have no rows as recent as these."""
+        if self.is_ready:
+            self._report(True)
+        else:
+            self.error = NoLeader(problem)
+            self._ready_or_error.set()
+            self._schedule_wake()
+            self._tell()
+
+    def _report(self, is_unreachable: bool) -> None:
+        """Tell the callbacks if the datacenter has become unreachable or reachable."""
+        self._remote.last_barrier = Barrier(self.index, not is_unreachable, int(self.age_s * 1000))
+        if is_unreachable != self._is_unreachable:
+            self._is_unreachable, self.changed_keys = is_unreachable, []
+            self._tell()

@@ -1,0 +1,135 @@
+"""Serves the reads and watches of other datacenters (`wire/remote_reads.py`), authorized by their ACL tokens.
+
+A read runs its barrier here, so it takes the other site one round trip. A watch is an ordinary subscription to this
+server's shared watches.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections import deque
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from hashlib import blake2b
+from typing import Any
+from weakref import WeakSet
+
+from rostra.acl.authorizer import Authorizer
+from rostra.server.federation.remote_query import decode_query, serve_stream
+from rostra.server.node.forwarding import Spawn
+from rostra.server.node.server_node import ServerNode
+from rostra.server.node.watch_queue import Offer
+from rostra.server.node.watches import bytes_of
+from rostra.server.rpc.arguments import index_in
+from rostra.server.rpc.dispatch import SMALL_ANSWER_ROWS
+from rostra.server.state.acl import PERMISSIONS_KEY
+from rostra.server.state.protocols import Query
+from rostra.server.state.transaction import watch_key_index
+from rostra.wire.caller import Caller, read_caller
+from rostra.wire.codec import encode_value
+from rostra.wire.errors import MESH_DISABLED, BadRequest, Denied, NoLeader, RostraError, TooLarge
+from rostra.wire.frames import pack
+from rostra.wire.remote_reads import MODES, UNCHANGED, VALIDATOR_BYTES, Status
+from rostra.wire.rpc import CHUNK_BYTES, DONE, END, FULL, HIDES, Served, ServedStream, pack_rows
+
+#: The limit on the watches and reads that one datacenter has open at one server.
+STREAMS_MAX = 6144
+#: No read or watch starts while this much is waiting to be sent on its connection.
+QUEUED_BYTES_MAX = 16 << 20
+#: The first credit of a stream while the link is quiet. With the usual one, every 800 rows would take a round trip.
+WINDOW_CHUNKS, _QUIET_BYTES = 64, 1 << 20
+_WIDENED_MAX, _WIDENED_WITHIN_S = 4, 0.1
+
+
+class InboundReads:
+    """The verbs "read" and "watch" of `Inbound`."""
+
+    def __init__(self, node: ServerNode, spawn: Spawn, *, mesh_enabled: bool) -> None:
+        self._node, self._spawn, self._mesh_enabled = node, spawn, mesh_enabled
+        self._connections: dict[str, WeakSet[Served]] = {}
+        self._widened_at = deque([-math.inf] * _WIDENED_MAX, maxlen=_WIDENED_MAX)
+        #: Validators are valid only in this process. An equal index elsewhere could belong to another history, as after
+        #: a recovery, or to another default ACL policy.
+        self._salt = os.urandom(16)
+
+    def read(self, served: Served, request_id: int, sender: str, arguments: Sequence[Any]) -> None:
+        kind, args, packed, mode, validator, *_ = arguments
+        query, caller = self._admit(served, sender, kind, args), read_caller(packed)
+        if mode not in MODES:
+            raise BadRequest(f"unknown consistency mode {str(mode)[:64]!r}")
+        self._node.counts["reads"] += 1
+        stream = served.open_stream(request_id)
+        self._spawn(serve_stream(stream, partial(self._read, stream, query, caller, mode, validator)))
+
+    def watch(self, served: Served, request_id: int, sender: str, arguments: Sequence[Any]) -> None:
+        kind, args, packed, seen, marks, *_ = arguments
+        query, caller, min_index = self._admit(served, sender, kind, args), read_caller(packed), index_in(seen)
+        offer = self._node.watches.answers.offered(marks, f"link {sender}")
+        self._node.counts["watches_opened"] += 1
+        stream = served.open_stream(request_id)
+        self._spawn(serve_stream(stream, partial(self._watch, stream, query, caller, min_index, offer)))
+
+    def _admit(self, served: Served, sender: str, kind: str, args: dict[str, object]) -> Query[object]:
+        own = self._node.datacenter
+        query = decode_query(served, own, kind, args)
+        if not self._mesh_enabled and kind.startswith("ca."):
+            raise RostraError(MESH_DISABLED)
+        connections = self._connections.setdefault(sender, WeakSet())
+        connections.add(served)
+        if sum(len(one.streams) for one in connections) >= STREAMS_MAX:
+            raise TooLarge(f"a server of {own} serves at most {STREAMS_MAX} watches and reads of {sender} at a time")
+        if served.connection.queued_bytes > QUEUED_BYTES_MAX:
+            raise NoLeader(f"the link from {own} to {sender} is congested; retry later")
+        return query
+
+    async def _read(
+        self, stream: ServedStream, query: Query[object], caller: Caller, mode: str, validator: object
+    ) -> None:
+        node = self._node
+        await node.barrier(mode)
+        await node.watches.until_fully_applied()
+        can = node.check_query(query, caller)
+        evaluation = node.store.evaluate(query, can)
+        edition = evaluation.index, watch_key_index(node.tables, PERMISSIONS_KEY), *encode_value(query), caller.token
+        status = Status(blake2b(pack(edition), digest_size=VALIDATOR_BYTES, key=self._salt).digest(), *node.contact())
+        if validator == status.validator:
+            stream.send(status.packed(UNCHANGED | END, evaluation.index), end=True)
+            return
+        stream.send(status.packed(0, evaluation.index))
+        if len(evaluation.keys) <= SMALL_ANSWER_ROWS:
+            rows = evaluation.step(SMALL_ANSWER_ROWS)
+            if sum(bytes_of(row) for _, row in rows) <= CHUNK_BYTES:
+                flags = FULL | DONE | END | (HIDES if evaluation.hides else 0)
+                stream.send(pack_rows(flags, evaluation.index, (), rows, ()), end=True)
+                return
+        # These rows may be newer than the validator. That is safe: it then never matches again.
+        self._widen(stream)
+        node.watches.subscribe(query, stream, can, once=True)
+
+    async def _watch(
+        self, stream: ServedStream, query: Query[object], caller: Caller, min_index: int, offer: Offer | None
+    ) -> None:
+        await self._node.at_least(min_index)
+        await self._node.barrier("stale")  # refuses until the Raft log has started
+        can = await self._authorize(query, caller)
+        self._widen(stream)
+        self._node.watches.subscribe(query, stream, can, caller=caller, offer=offer)
+
+    async def _authorize(self, query: Query[object], caller: Caller) -> Authorizer:
+        node = self._node
+        await node.watches.until_fully_applied()
+        with suppress(Denied):
+            return node.check_query(query, caller)
+        with suppress(NoLeader):  # this server may be behind, and the token new
+            await node.barrier("default")
+        await node.watches.until_fully_applied()
+        return node.check_query(query, caller)
+
+    def _widen(self, stream: ServedStream) -> None:
+        """Raise the stream's first credit, unless much is queued or a few other streams got that just now."""
+        now, widened = self._node.clock(), self._widened_at
+        if stream.served.connection.queued_bytes < _QUIET_BYTES and now - widened[0] > _WIDENED_WITHIN_S:
+            widened.append(now)
+            stream.credit = WINDOW_CHUNKS

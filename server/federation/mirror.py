@@ -1,0 +1,389 @@
+"""A mirror: one server's copy of a watch of another datacenter, which it serves to any number of subscribers.
+
+The mirror subscribes *upstream*: to the other site, or to the mirror of the neighbour that this site has chosen to hold
+its watches. Both look the same, and resume as an agent's watch does (`wire/resume.py`). While there is no upstream,
+agents stay subscribed and are told the age of their rows.
+
+An update is passed on once it is complete and valid. Anything else that changes the rows, such as a reconnect, ends the
+subscribers' streams, and they resume with the differences. So does a subscriber that falls behind.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+
+from rostra.runtime.tasks import backoff
+from rostra.server.federation.last_known import LastKnown
+from rostra.server.federation.remote_query import RemoteQueries, RemoteQuery, RemoteResult, as_error
+from rostra.server.federation.remote_rows import RESULT_BYTES_MAX, RowChecker
+from rostra.server.federation.router import Router
+from rostra.server.node.forwarding import Spawn
+from rostra.server.node.server_node import ServerNode
+from rostra.server.node.watch_queue import Answer, Offer
+from rostra.server.node.watches import LAG_CHUNKS, SLICE_SUBSCRIBERS, delta_chunks
+from rostra.wire.caller import Caller
+from rostra.wire.errors import Denied, NoLeader, RostraError, Timeout, TooLarge
+from rostra.wire.remote_reads import MISSING, PROBLEM_CHARS_MAX, STATUS, Status, read_status
+from rostra.wire.resume import Held
+from rostra.wire.rpc import DONE, FULL, HIDES, RESUMED, Chunk, Lost, RpcClient, ServedStream, Stream
+from rostra.wire.scheduler import get_scheduler
+
+#: The limit on the size of all mirrors of one link at one server.
+BYTES_MAX = 128 << 20
+#: How long a mirror waits for each chunk of a result. It is above the other site's wait for `min_index`.
+SILENT_S = 10.0
+#: How long a subscriber waits for a current mirror to reach the index that the subscriber has already seen.
+CATCH_UP_S = 3.0
+#: How long a mirror outlives its last subscriber, who may be resuming.
+LINGER_S = 5.0
+#: How often a current result is dated again, and how often the other servers are asked for a missing one.
+CONFIRM_MS, RECALL_S = 60_000, 2.0
+#: The limit on the chunks that wait for the end of a subscriber's initial result.
+BACKLOG_CHUNKS = 1024
+_RESUME = "the watch was interrupted: retry the request"
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class MirrorContext:
+    """What all mirrors of a server share. `recall` returns the site's last known result."""
+
+    node: ServerNode
+    router: Router
+    queries: RemoteQueries
+    last_known: LastKnown
+    recall: Callable[[RemoteQuery], Awaitable[RemoteResult | None]]
+    spawn: Spawn
+    size_bytes: Counter[str] = field(default_factory=Counter)  # of all mirrors, by datacenter
+
+
+@dataclass(slots=True, eq=False)
+class Subscriber:
+    """An agent's or a neighbour's subscription. `caller` has its own token, which may be a local one."""
+
+    stream: ServedStream
+    caller: Caller
+    was_known: bool
+    min_index: int
+    offer: Offer | None
+    is_neighbour: bool
+    since: float  # when it began to wait for a current mirror
+    answering: asyncio.Task[object] | None = None  # sends the initial result
+    backlog: list[bytes] | None = None  # set meanwhile
+    is_started: bool = False
+    is_told_missing: bool = False
+
+
+class Mirror:
+    """The rows of one `RemoteQuery`, and its subscribers. Its owner calls `review` regularly."""
+
+    def __init__(self, context: MirrorContext, asked: RemoteQuery) -> None:
+        self._context, self._node, self.asked = context, context.node, asked
+        self.subscribers: dict[Subscriber, None] = {}
+        self.is_closed = False
+        #: The upstream connection, while the mirror uses it or waits to retry it.
+        self.client: RpcClient | None = None
+        self._result: RemoteResult | None = None
+        self._is_current = False
+        self._problem = ""  # why there is no upstream; empty until an attempt has failed
+        self._held, self._seen = Held(), 0
+        self._sizes: dict[object, int] = {}  # of the rows in `_held`
+        self._counted_bytes = 0
+        self._copy: dict[object, object] | None = None  # of the rows, shared by initial results
+        self._edition = object()
+        self._neighbours = 0
+        self._task: asyncio.Task[object] | None = None
+        self._left_at = self._started_at = self._node.clock()
+
+    # -- subscribers ------------------------------------------------------------------------------------------
+
+    def subscribe(self, subscriber: Subscriber) -> None:
+        self.subscribers[subscriber] = None
+        self._neighbours += subscriber.is_neighbour
+        subscriber.stream.on_cancel = lambda: self._unsubscribe(subscriber)
+        # A neighbour's subscription is never handed off again, so mirrors cannot subscribe to each other in a cycle.
+        if self._task is None or (subscriber.is_neighbour and self.client is not self._route()):
+            self._restart()
+        self._start(subscriber)
+
+    def _unsubscribe(self, subscriber: Subscriber, error: RostraError | None = None) -> None:
+        if subscriber not in self.subscribers:
+            return
+        del self.subscribers[subscriber]
+        self._neighbours -= subscriber.is_neighbour
+        self._left_at = self._node.clock()
+        if subscriber.answering is not None:
+            subscriber.answering.cancel()
+        if error is not None:
+            subscriber.stream.fail(error)
+
+    def check_token(self, subscriber: Subscriber) -> bool:
+        """End a subscription if its token was blocked or deleted at this site. Return True if it continues."""
+        queries, result = self._context.queries, self._result
+        was_known = subscriber.was_known or (not self._is_current and result is not None and result.was_known)
+        try:
+            queries.check(subscriber.caller, was_known)
+        except Denied as e:
+            self._unsubscribe(subscriber, e)
+            return False
+        if not subscriber.was_known and queries.knows(subscriber.caller):  # it has been replicated meanwhile
+            subscriber.was_known = True
+            if result is not None and self.asked.caller.token:
+                result.was_known = True
+        return True
+
+    def _start(self, subscriber: Subscriber) -> None:
+        """Send the initial result if there is a suitable one. Otherwise the subscriber goes on waiting."""
+        result, stream = self._result, subscriber.stream
+        if not self._is_current and (not self._problem or subscriber.is_neighbour):
+            return
+        if subscriber.is_started or subscriber not in self.subscribers or not self.check_token(subscriber):
+            return
+        if result is None or result.index < subscriber.min_index:
+            if not self._is_current and not subscriber.is_told_missing:
+                subscriber.is_told_missing = True
+                stream.send(Status(known_leader=False, problem=self._problem).packed(MISSING))
+            return
+        if self._copy is None:
+            self._copy = result.rows.copy()
+        result.was_known |= subscriber.was_known and bool(self.asked.caller.token)
+        offer, subscriber.offer, subscriber.is_started, subscriber.backlog = subscriber.offer, None, True, []
+        is_shared = len(self.subscribers) > 1
+        answer = Answer(self._copy, result.index, (), None, offer, False, is_shared, self._edition, result.hides)
+        stream.send(self._status())
+        subscriber.answering = self._context.spawn(self._answer(subscriber, answer))
+
+    async def _answer(self, subscriber: Subscriber, answer: Answer) -> None:
+        await self._node.watches.answers.send(subscriber.stream, answer)
+        backlog, subscriber.backlog, subscriber.answering = subscriber.backlog or [], None, None
+        self._copy = None
+        for chunk in backlog:
+            subscriber.stream.send(chunk)
+
+    def _status(self) -> bytes:
+        assert self._result is not None
+        status = Status() if self._is_current else self._result.last_known(self._node.wall_ms(), self._problem)
+        return status.packed(0, self._result.index)
+
+    async def _publish(self, chunks: list[bytes]) -> None:
+        """Send chunks to the subscribers that have the previous rows, and start those that can start now."""
+        subscribers = [(one, one.is_started) for one in self.subscribers]
+        try:
+            while subscribers:
+                for _ in range(min(SLICE_SUBSCRIBERS, len(subscribers))):
+                    self._deliver(*subscribers.pop(), chunks)
+                if subscribers:
+                    await get_scheduler().wait_turn()
+        finally:
+            for subscriber, was_started in subscribers:  # cancelled by a restart; none may miss an update
+                self._deliver(subscriber, was_started, chunks)
+
+    def _deliver(self, subscriber: Subscriber, was_started: bool, chunks: list[bytes]) -> None:
+        backlog = subscriber.backlog
+        if not was_started:
+            self._start(subscriber)
+        elif len(backlog or ()) > BACKLOG_CHUNKS or subscriber.stream.credit <= -LAG_CHUNKS:
+            self._unsubscribe(subscriber, NoLeader(_RESUME))
+        elif backlog is not None:
+            backlog += chunks
+        else:
+            for chunk in chunks:
+                subscriber.stream.send(chunk)
+
+    # -- the owner --------------------------------------------------------------------------------------------
+
+    def review(self) -> None:
+        """Close the mirror if it is unused. Otherwise move it to the chosen upstream, and enforce its time limits."""
+        now, result = self._node.clock(), self._result
+        if not self.subscribers and now - self._left_at > LINGER_S:
+            self.close(NoLeader(_RESUME))
+            return
+        if self.client is not self._route() or (not result and not self.client and now - self._started_at > RECALL_S):
+            self._restart()
+        if result is None or not self._is_current:
+            return
+        if self._node.wall_ms() - result.confirmed_ms > CONFIRM_MS:
+            self._confirm(result)
+        for subscriber in [one for one in self.subscribers if not one.is_started and now - one.since > CATCH_UP_S]:
+            behind = f"the watch is at index {result.index}, {subscriber.min_index} was asked for"
+            self._unsubscribe(subscriber, Timeout(behind))
+
+    def close(self, error: RostraError) -> None:
+        """End the mirror, and the streams of its subscribers with `error`."""
+        self.is_closed = True
+        if self._task is not None and self._task is not asyncio.current_task():
+            self._task.cancel()
+        for subscriber in list(self.subscribers):
+            self._unsubscribe(subscriber, error)
+        if isinstance(error, Denied):
+            self._context.last_known.forget(self.asked)
+        elif self._is_current and self._result is not None:
+            self._confirm(self._result, is_final=True)
+        self._count(0)
+
+    def _confirm(self, result: RemoteResult, *, is_final: bool = False, ago_s: float = 0.0) -> None:
+        result.confirmed_ms = max(result.confirmed_ms, self._node.wall_ms() - int(ago_s * 1000))
+        self._context.last_known.put(self.asked, result, is_final=is_final)
+
+    def _count(self, size_bytes: int) -> None:
+        """Set this mirror's share of the link's memory. Raises TooLarge if it grows beyond the limit."""
+        datacenter, of_links, growth = self.asked.datacenter, self._context.size_bytes, size_bytes - self._counted_bytes
+        if growth > 0 and of_links[datacenter] + growth > BYTES_MAX:
+            raise TooLarge(f"the watches of datacenter {datacenter} hold {BYTES_MAX >> 20} MiB, which is the limit")
+        of_links[datacenter] += growth
+        self._counted_bytes = size_bytes
+
+    # -- upstream ---------------------------------------------------------------------------------------------
+
+    def _route(self) -> RpcClient | None:
+        return self._context.router.route_now(self.asked.datacenter, may_hand_off=not self._neighbours, shared=True)
+
+    def _restart(self) -> None:
+        previous, self.client, self._started_at = self._task, self._route(), self._node.clock()
+        if previous is not None:
+            previous.cancel()
+        self._task = self._context.spawn(self._run())
+
+    async def _run(self) -> None:
+        try:
+            await self._follow()
+        except Exception as e:
+            self.close(as_error(e))
+
+    async def _follow(self) -> None:
+        """Keep a subscription upstream. Return when there is no route; `review` then starts again."""
+        router, delays = self._context.router, backoff(0.05, 5.0)
+        last, problem = self.client, ""
+        while (client := self._route()) is not None:
+            self.client = last = client
+            offer = await self._held.offer()
+            stream = self.asked.send(client, "watch", self._seen, offer)
+            began = self._node.clock()
+            try:
+                await self._receive(stream)
+            except Timeout as e:  # it does not catch up; its history may differ, as after a recovery
+                self._seen, problem = 0, e.message
+            except TimeoutError:
+                problem = f"datacenter {self.asked.datacenter} did not respond to a watch in time"
+            except Lost:
+                problem = router.unreachable(router.link(self.asked.datacenter)).message
+            except NoLeader as e:
+                problem = e.message
+            finally:
+                stream.close()
+            if self._is_current and self._node.clock() - began > 1.0 and self._route() is not None:
+                delays = backoff(0.05, 5.0)  # such as a change of permissions: try once before anyone is told
+                continue
+            await self._lose(problem, client.silent_s)
+            if self._route() is not None:
+                await asyncio.sleep(next(delays))
+        self.client = None
+        await self._lose(router.unreachable(router.link(self.asked.datacenter)).message, last.silent_s if last else 0)
+
+    async def _lose(self, problem: str, ago_s: float) -> None:
+        """Serve the last known rows from now on. The upstream was last heard `ago_s` seconds ago."""
+        was_current, self._is_current = self._is_current, False
+        if self._result is None:
+            self._result = await self._context.recall(self.asked)
+            if self._result is not None:
+                self._count(max(self._counted_bytes, self._result.size_bytes))
+                self._seen = max(self._seen, self._result.index)
+        elif was_current:
+            self._confirm(self._result, is_final=True, ago_s=ago_s)
+        self._problem = problem[:PROBLEM_CHARS_MAX] or _RESUME
+        try:
+            await self._publish([self._status()] if was_current else [])
+        finally:
+            for neighbour in [one for one in self.subscribers if one.is_neighbour]:  # it may have another route
+                self._unsubscribe(neighbour, NoLeader(self._problem))
+
+    async def _receive(self, stream: Stream) -> None:
+        """Apply the results and updates of one subscription, until it raises."""
+        checker, has_result = RowChecker(self.asked.datacenter, self.asked.query), False
+        update: _Update | None = None
+        while True:
+            async with asyncio.timeout(None if has_result and update is None else SILENT_S):
+                checker.check_head(chunk := await stream.next())
+            if chunk.flags & STATUS:
+                status = read_status(chunk, self.asked.datacenter)
+                if status.age_ms is not None or chunk.flags & MISSING:  # the neighbour has lost its upstream
+                    await self._lose(status.problem, (status.age_ms or 0) / 1000)
+                    raise NoLeader(self._problem)
+                continue
+            if bool(chunk.flags & FULL) != (update is None and not has_result):
+                raise checker.malformed("a watch has exactly one initial result, at its start")
+            sizes = await checker.sizes(chunk, is_first=update is None)
+            update = update or _Update()
+            self._count(checker.size_bytes + (self._result.size_bytes if self._result is not None else 0))
+            try:
+                self._take(chunk, sizes, update)
+            except (LookupError, TypeError):
+                raise checker.malformed("it removes a row that was not offered") from None
+            if chunk.flags & DONE:
+                self._seen = max(self._seen, chunk.index)
+                await (self._change(update, checker) if has_result else self._replace(update, chunk, checker))
+                has_result, update = True, None
+            await get_scheduler().wait_turn()
+
+    def _take(self, chunk: Chunk, sizes: dict[object, int], update: _Update) -> None:
+        if chunk.flags & FULL and not chunk.flags & RESUMED:
+            self._sizes.clear()
+        update.sizes |= sizes
+        if (taken := self._held.take(chunk)) is not None:
+            update.growth_bytes += sum(size - self._sizes.get(key, 0) for key, size in update.sizes.items())
+            self._sizes |= update.sizes
+            update.sizes.clear()
+            update.rows.update(taken.rows)
+            update.removed += taken.removed
+
+    async def _replace(self, update: _Update, last: Chunk, checker: RowChecker) -> None:
+        """Adopt the initial result of a subscription."""
+        old, hides, was_current = self._result, bool(last.flags & HIDES), self._is_current
+        self._sizes = {key: self._sizes[key] for key in update.rows}
+        was_known = self.asked.is_known or (old is not None and old.was_known)
+        result = RemoteResult(update.rows, self._seen, hides, sum(self._sizes.values()), 0, was_known)
+        self._result, self._is_current, self._problem = result, True, ""
+        self._changed(result, checker)
+        for subscriber in list(self.subscribers):
+            subscriber.since = self._node.clock()
+            if old is None or not subscriber.is_started:
+                continue
+            if result.index < old.index:  # Timeout makes the subscriber forget the index that it has seen
+                self._unsubscribe(subscriber, Timeout(f"the index of {self.asked.datacenter} has gone back"))
+        if old is not None and (old.index, old.hides, old.rows) != (result.index, hides, result.rows):
+            for subscriber in [one for one in self.subscribers if one.is_started]:
+                self._unsubscribe(subscriber, NoLeader(_RESUME))
+        await self._publish([] if was_current else [self._status()])
+
+    async def _change(self, update: _Update, checker: RowChecker) -> None:
+        """Apply and publish an update."""
+        result = self._result
+        assert result is not None
+        removed = [key for key in dict.fromkeys(update.removed) if key not in update.rows]
+        for key in removed:
+            result.rows.pop(key, None)
+            update.growth_bytes -= self._sizes.pop(key, 0)
+        result.rows.update(update.rows)
+        result.index, result.validator = self._seen, b""
+        result.size_bytes = max(0, result.size_bytes + update.growth_bytes)
+        self._changed(result, checker)
+        await self._publish(list(delta_chunks(list(update.rows.items()), removed, result.index, ())))
+
+    def _changed(self, result: RemoteResult, checker: RowChecker) -> None:
+        self._copy, self._edition = None, object()
+        if result.size_bytes > RESULT_BYTES_MAX:
+            raise checker.too_large()
+        self._count(result.size_bytes)
+        self._confirm(result)
+
+
+@dataclass(slots=True)
+class _Update:
+    """An initial result or an update, while its chunks arrive."""
+
+    rows: dict[object, object] = field(default_factory=dict)
+    removed: list[object] = field(default_factory=list)
+    sizes: dict[object, int] = field(default_factory=dict)  # of the rows that `Held` has not passed on yet
+    growth_bytes: int = 0
