@@ -66,8 +66,10 @@ def check_hello(payload: bytes) -> dict[str, object]:
     if not isinstance(message, dict) or not isinstance(message.get("rostra"), int):
         raise BadRequest("the first frame is not a Rostra hello")
     if "error" in message:
-        code, text = message["error"]
-        raise from_wire(str(code), str(text))
+        match message["error"]:
+            case (str(code), str(text)):
+                raise from_wire(code, text)
+        raise BadRequest("the first frame has a malformed error")
     if message["rostra"] != PROTOCOL_VERSION:
         raise BadRequest(
             f"the peer speaks RPC version {message['rostra']}, this program {PROTOCOL_VERSION}; upgrade the older one"

@@ -148,15 +148,17 @@ class LinkConnections:
     async def _keep_links(self) -> None:
         try:
             while True:
-                self._follow_rows()
-                self._follow_servers()
-                await _wait(self._state_changed, CHECK_S if self._links else None)
+                raft, has_rows = self._node.raft, bool(self._node.tables.links.rows)
+                members = {member.id for member in raft.members} if raft is not None else set()
+                is_member = self._node.node_id in members  # a removed server no longer speaks for this site
+                self._follow_rows(self._node.tables.links.rows if is_member and self._site.has_ca else {})
+                self._follow_servers(members)
+                await _wait(self._state_changed, CHECK_S if has_rows else None)
         finally:
             for link in self._links.values():
                 link.close()
 
-    def _follow_rows(self) -> None:
-        rows = self._node.tables.links.rows if self._site.has_ca else {}
+    def _follow_rows(self, rows: dict[str, LinkRow]) -> None:
         for name, link in list(self._links.items()):
             row = rows.get(name)
             if row is not None and row.state in ACCEPTED and row.create_index == link.row.create_index:
@@ -172,11 +174,9 @@ class LinkConnections:
                 self._statuses[name] = LinkStatus(self._node, link)
                 link.refresh()
 
-    def _follow_servers(self) -> None:
+    def _follow_servers(self, members: set[str]) -> None:
         """Keep one dialer for each link, and one task for each other server's view of it."""
-        raft = self._node.raft
-        members = {member.id for member in raft.members} if raft is not None else set()
-        servers = {"", *members} - {self._node.node_id} if self._node.node_id in members else set()
+        servers = {"", *members} - {self._node.node_id}
         wanted = {(link, server_id) for link in self._links.values() for server_id in servers}
         for key in self._tasks.keys() - wanted:
             self._tasks.pop(key).cancel()
@@ -280,6 +280,7 @@ class LinkConnections:
 
 
 def _ping(served: Served, request_id: int, arguments: Sequence[Any]) -> None:
+    served.count_question()
     served.reply(request_id, ())
 
 

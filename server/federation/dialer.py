@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 from rostra.runtime.tasks import backoff
 from rostra.server.federation.channel import Channel
@@ -23,6 +24,10 @@ RETRY_S, RETRY_MAX_S = 0.05, 2.0
 ONE_WAY_RETRY_S = 30.0
 #: A connection that lasted this long resets the backoff.
 STEADY_S = 5.0
+#: Other servers are tried if the connected one has no leader at two checks that are this far apart.
+LEADERLESS_S = 1.5
+
+_Pair = tuple[Channel, Channel]
 
 
 class Dialer:
@@ -65,12 +70,9 @@ class Dialer:
         targets = announced[:1] + others + announced[1:]
         return sorted(targets, key=lambda target: target != self._worked)
 
-    async def _round(self) -> tuple[Channel, Channel] | None:
+    async def _round(self) -> _Pair | None:
         """Try each address once, and return the pair of connections to the first server that accepts."""
-        link = self._link
-        if not self._targets():
-            link.failed(f"no address of {link.name} is known")
-        problem = ""
+        link, problem = self._link, ""
         for target in self._targets():
             row = link.row
             try:
@@ -83,11 +85,13 @@ class Dialer:
                 problem = problem or e.message
             if target == self._worked:
                 self._worked = None
-            link.failed(problem)
+            if not link.problem:
+                link.failed(problem)
+        link.failed(problem or f"no address of {link.name} is known")
         return None
 
-    async def _pair(self, target: tuple[str, int]) -> tuple[Channel, Channel]:
-        forward = await self._handshakes.dial(self._link, *target, reverse=False)
+    async def _pair(self, target: tuple[str, int], *, needs_leader: bool = False) -> _Pair:
+        forward = await self._handshakes.dial(self._link, *target, reverse=False, needs_leader=needs_leader)
         try:
             reverse = await self._handshakes.dial(self._link, *target, reverse=True)
         except BaseException:
@@ -96,10 +100,28 @@ class Dialer:
         self._worked = target
         return forward, reverse
 
-    async def _hold(self, pair: tuple[Channel, Channel]) -> None:
-        """Wait until one of the connections is lost, and then close the other."""
+    async def _hold(self, pair: _Pair) -> None:
+        """Wait until one of the connections is lost, and then close the other.
+
+        A server that has no leader may be cut off from its own site, so move to another one if that has a leader.
+        """
+        was_current = True
         while not any(channel.reason for channel in pair):
-            await self._link.channel_ended.wait()
-        reason = pair[0].reason or pair[1].reason
-        for channel in pair:
-            channel.close(reason)
+            if not was_current and not pair[0].is_current and (better := await self._with_leader()):
+                _close(pair, "moved to a server that has a leader")
+                pair, was_current = better, True
+            elif not any(channel.reason for channel in pair):
+                was_current = pair[0].is_current or not pair[0].card
+                await self._link.channel_ended.wait(LEADERLESS_S)
+        _close(pair, pair[0].reason or pair[1].reason)
+
+    async def _with_leader(self) -> _Pair | None:
+        for target in self._targets()[1:]:
+            with suppress(NoLeader):
+                return await self._pair(target, needs_leader=True)
+        return None
+
+
+def _close(pair: _Pair, reason: str) -> None:
+    for channel in pair:
+        channel.close(reason)

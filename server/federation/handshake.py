@@ -49,6 +49,7 @@ _REFUSALS = {
     "other-cluster": "the server at {address} belongs to another cluster than {there}",
     "not-ready": "the server at {address} is not ready",
 }
+_UNKNOWN_REFUSAL = "the server at {address} has refused the connection: see its process log"
 
 #: Opens a TLS connection: (connection, the other datacenter, host, port, context, server name).
 Connect = Callable[[FrameConnection, str, str, int, ssl.SSLContext, str], Awaitable[object]]
@@ -90,8 +91,8 @@ class LinkHandshakes:
 
     # -- dialling -----------------------------------------------------------------------------------------------
 
-    async def dial(self, link: LiveLink, host: str, port: int, *, reverse: bool) -> Channel:
-        """Open a connection. Raises Refused, or NoLeader if the address is unreachable."""
+    async def dial(self, link: LiveLink, host: str, port: int, *, reverse: bool, needs_leader: bool = False) -> Channel:
+        """Open a connection. Raises Refused, or NoLeader if the server is unreachable or lacks a needed leader."""
         row, address = link.row, host_port(host, port)
         connection = FrameConnection(frame_bytes_max=HELLO_BYTES_MAX)
         first = connection.first_frame()
@@ -103,6 +104,8 @@ class LinkHandshakes:
                 connection.send(self._hello("link", to=row.cluster_id, reverse=reverse))
                 answer = _hello_in(await first, address)
             self._check_answer(row, answer, address)
+            if needs_leader and answer.get("has_leader") is not True:
+                raise NoLeader(f"the server at {address} has no leader")
             if not connection.open or link.is_closed or link.row.ca_pems != row.ca_pems:
                 raise ConnectionError("the connection was closed right after the handshake")
         except (OSError, ValueError) as e:
@@ -122,7 +125,7 @@ class LinkHandshakes:
         if problem := self._level_problem(row.name, answer):
             raise Refused(problem)
         if refusal is not None:
-            text = _REFUSALS.get(str(refusal), "{there} has refused the connection: see the log of {address}")
+            text = _REFUSALS.get(refusal if type(refusal) is str else "", _UNKNOWN_REFUSAL)
             raise Refused(
                 text.format(here=self._node.datacenter, there=row.name, address=address),
                 is_final=refusal in ("unknown", "duplicate"),
@@ -164,7 +167,7 @@ class LinkHandshakes:
         elif connection.open:
             is_client = message.get("reverse") is True
             peer = _identified(peer, row.name, message)
-            connection.send(self._hello("ok"))
+            connection.send(self._hello("ok", has_leader=link.has_leader))
             link.add(Channel(link, connection, peer, message, is_client=is_client, has_dialled=False))
 
     async def _refuse_unknown(self, connection: FrameConnection, peer: Peer, message: dict[str, object]) -> None:
@@ -192,7 +195,7 @@ class LinkHandshakes:
 def _hello_in(payload: bytes, address: str) -> dict[str, object]:
     try:
         return check_hello(payload)
-    except (RostraError, TypeError, ValueError) as e:
+    except RostraError as e:
         raise Refused(f"the server at {address} did not accept the hello: {str(e)[:200]!r}") from None
 
 

@@ -13,6 +13,8 @@ log = get("link")
 FAILING_AFTER_S = 5.0
 #: The reason of a link that stays failing is updated at most this often. So is the round trip time.
 REASON_EVERY_S, RTT_EVERY_S = 10.0, 30.0
+#: The same for a link that is being made, for which an operator is waiting.
+FIRST_REASON_EVERY_S = 0.5
 #: The round trip time is updated if it changes by both this share and this many microseconds.
 RTT_SHARE, RTT_STEP_US = 0.25, 5000
 #: A link may cause this many writes at once, and then one per interval, whatever the other site announces.
@@ -69,7 +71,8 @@ class LinkStatus:
         problems = (link.problem, *(view["problem"] for view in link.views.values()))
         reason = next(filter(None, problems), "")
         if row.state in (ESTABLISHING, FAILING):
-            return {"reason": reason} if reason and now - self._reason_at >= REASON_EVERY_S else {}
+            every_s = REASON_EVERY_S if row.state == FAILING else FIRST_REASON_EVERY_S
+            return {"reason": reason} if reason and now - self._reason_at >= every_s else {}
         if link.down_since is not None and now - link.down_since >= FAILING_AFTER_S:
             return {"state": FAILING, "reason": reason or f"no server has a connection to {row.name}"}
         return {}

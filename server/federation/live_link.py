@@ -27,6 +27,8 @@ log = get("link")
 ACCEPTED_MAX = 2 * MEMBERS_MAX + 2
 #: The limit on a link's open requests and streams at one server, over all connections. Further ones are refused.
 OPEN_OF_A_LINK_MAX = 2 * OPEN_MAX
+#: A server that has not heard from its leader for this long tells the other site that it has none.
+CONTACT_MS_MAX = 2000
 
 
 class Signal:
@@ -91,8 +93,16 @@ class LiveLink:
 
     @property
     def client(self) -> RpcClient | None:
-        """The client of the oldest ready connection, so that it stays the same for as long as possible."""
-        return next((one.client for one in self.channels if one.client is not None and one.card), None)
+        """The client of the oldest ready connection, preferably to a server that has a leader."""
+        ready = (one for one in self.channels if one.client is not None and one.card)
+        best = min(ready, key=lambda one: not one.is_current, default=None)
+        return best.client if best is not None else None
+
+    @property
+    def has_leader(self) -> bool:
+        """True if this server is in contact with the leader of its own site."""
+        is_known, contact_ms = self._node.contact()
+        return is_known and contact_ms < CONTACT_MS_MAX
 
     @property
     def rtt_s(self) -> float | None:
@@ -206,7 +216,7 @@ class LiveLink:
     # -- what its channels call ---------------------------------------------------------------------------------
 
     def own_card(self) -> tuple[bytes, bool]:
-        return self._hooks.own_card(self.name), self._node.leader_id is not None
+        return self._hooks.own_card(self.name), self.has_leader
 
     def check_card(self, packed: bytes) -> None:
         if problem := level_problem(self.name, self._decode(packed)[1]["level"], self._node.tables.level):
@@ -228,6 +238,7 @@ class LiveLink:
         return Internal(f"{verb}: unexpected error in {self._node.datacenter}")
 
     def channel_changed(self) -> None:
+        self.problem = ""
         self.refresh()
 
     def channel_lost(self, channel: Channel, reason: str) -> None:
