@@ -6,6 +6,7 @@ import ipaddress
 from collections.abc import Iterable
 
 OUTSIDE = "its address is not in serf_lan_allowed_cidrs"
+OUTSIDE_WAN = "its address is not in serf_wan_allowed_cidrs"
 
 
 class Networks:

@@ -165,7 +165,8 @@ class Server:
             self._release()
             raise
         self._make_parts()
-        self._endpoint.listen_tcp(listener, self._identity.server_context, self._peers.has_server, s.node_networks)
+        context, has_server = self._identity.server_context, self._peers.has_server
+        self._endpoint.listen_tcp(listener, context, has_server, s.node_networks, s.wan_networks)
         path = socket_path(directory)
         self._endpoint.listen_unix(path)
         self._socket_path = path

@@ -19,7 +19,7 @@ _length = struct.Struct(">I").unpack_from
 #: The limits on the containers and items of one request. Requests below the byte size are not counted.
 CONTAINERS_MAX, ITEMS_MAX, _COUNTED_BYTES = 20_000, 20_000, 16 << 10
 #: The same limits for a response of another site. Above the byte size, it is checked for completeness first.
-RESPONSE_CONTAINERS_MAX, RESPONSE_ITEMS_MAX, _CHECKED_BYTES = 50_000, 250_000, 1 << 10
+RESPONSE_CONTAINERS_MAX, RESPONSE_ITEMS_MAX, _CHECKED_BYTES = 50_000, 130_000, 1 << 10
 #: The frame size limit of RPC requests.
 RPC_FRAME_BYTES_MAX = 1 << 20
 #: The limit of a request that a server forwards, including the fields that it adds.
@@ -151,17 +151,31 @@ def unpack_response(payload: bytes) -> Any:
 
     Raises only ValueError.
     """
+    if not is_complete(payload):
+        raise ValueError("not a msgpack message")
     try:
-        if len(payload) > _CHECKED_BYTES:
-            # The decoder allocates an array by its announced length, so first check that all items are really there.
-            unpacker = msgpack.Unpacker(max_buffer_size=len(payload))
-            unpacker.feed(payload)
-            unpacker.skip()
         if len(payload) <= _COUNTED_BYTES:
             return unpack_request(payload)
         return _unpack_counting(payload, RESPONSE_CONTAINERS_MAX, RESPONSE_ITEMS_MAX)
     except Exception as e:
         raise ValueError(f"not a msgpack message within the limits: {type(e).__name__}") from None
+
+
+def is_complete(payload: bytes) -> bool:
+    """Return whether it is cheap to find out what is wrong with a message: it is short, or has all its items.
+
+    The decoder allocates each array by its announced length. So 16 KiB of nested arrays that announce items which are
+    not there would block the event loop for 80 ms.
+    """
+    if len(payload) <= _CHECKED_BYTES:
+        return True
+    try:
+        unpacker = msgpack.Unpacker(max_buffer_size=len(payload))
+        unpacker.feed(payload)
+        unpacker.skip()
+    except Exception:  # the library raises a dozen types for bad input
+        return False
+    return True
 
 
 def _unpack_counting(payload: bytes, containers_max: int, items_max: int) -> Any:
@@ -188,6 +202,8 @@ def _unpack_counting(payload: bytes, containers_max: int, items_max: int) -> Any
 
 def unpack_first(payload: bytes) -> Any:
     """Decode an untrusted peer's message within the limits of `unpack_request`. Raises only ValueError."""
+    if not is_complete(payload):
+        raise ValueError("not a msgpack message")
     try:
         return unpack_request(payload)
     except Exception as e:

@@ -72,6 +72,7 @@ def server_settings(config: Config) -> dict[str, object]:
         "mesh_enabled": config.mesh_enabled,
         "allow_auto_encrypt": config.allow_auto_encrypt,
         "node_networks": list(config.node_networks),
+        "wan_networks": list(config.wan_networks),
         "first_autopilot": _first_autopilot(config),
         "first_entries": config.first_entries.reveal(),
         "log_level": config.log_level,

@@ -110,8 +110,6 @@ IGNORED: tuple[Ignored, ...] = (
         "a datacenter that follows a primary always replicates its global tokens"),
     unsupported("primary_gateways connect.enable_mesh_gateway_wan_federation -primary-gateway",
         "links do not go through mesh gateways: use `retry_join_wan` or `link_token`; one reachable side is enough"),
-    unsupported("serf_wan_allowed_cidrs -serf-wan-allowed-cidrs",
-        "links are authenticated by certificates, and not restricted by address: use a firewall"),
     harmless(
         "primary_gateways_interval reconnect_timeout_wan serf_wan gossip_wan.*"
         " federation_state_anti_entropy_sync_interval peering.* -serf-wan-bind",

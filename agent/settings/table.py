@@ -200,6 +200,8 @@ class Config:
         "Address to bind -serf-lan-port to. Default: -bind.")
     node_networks: tuple[str, ...] = setting((), ONE_OR_MORE, "serf_lan_allowed_cidrs", "serf-lan-allowed-cidrs",
         "Networks (CIDR) from which other nodes may connect to the join port and the server port. Repeatable.")
+    wan_networks: tuple[str, ...] = setting((), ONE_OR_MORE, "serf_wan_allowed_cidrs", "serf-wan-allowed-cidrs",
+        "Networks (CIDR) from which servers of other datacenters may connect to the server port. Repeatable.")
     sidecar_min_port: int = setting(21000, PORT, "ports.sidecar_min_port", "",
         "Lowest port that is assigned to sidecars.")
     sidecar_max_port: int = setting(21255, PORT, "ports.sidecar_max_port", "",

@@ -24,7 +24,7 @@ from rostra.server.rpc.arguments import Peer
 from rostra.wire.bounds import INSTANCE_BYTES_MAX
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import Internal, RostraError
-from rostra.wire.frames import PEER_FRAME_BYTES_MAX, pack, unpack_first
+from rostra.wire.frames import PEER_FRAME_BYTES_MAX, is_complete, pack, unpack_first
 from rostra.wire.rpc import CHUNK_BYTES, Served
 from rostra.wire.scheduler import LINKS, get_scheduler
 
@@ -137,12 +137,14 @@ class Channel:
             self.beat()
 
     def _on_frame(self, payload: bytes) -> None:
-        if payload[1:2] == b"\x00":
+        if payload[1:2] == b"\x00" and payload[0] >> 4 == 9:  # a short array that starts with the ID 0
             self._on_control(payload)
-        elif self.card:
-            self._end.on_frame(payload)
-        else:
+        elif not self.card:
             self.close("malformed start: a frame arrived before the site card")
+        elif self.client is None and not is_complete(payload):
+            self.close("malformed request")
+        else:
+            self._end.on_frame(payload)
 
     def _serve(self, served: Served, request_id: int, verb: str, arguments: Sequence[Any]) -> None:
         if served.open_requests > OPEN_MAX:

@@ -30,7 +30,7 @@ from typing import Protocol
 
 from rostra.runtime.accept import accept
 from rostra.runtime.log import RateLimited, get
-from rostra.runtime.networks import OUTSIDE, Networks
+from rostra.runtime.networks import OUTSIDE, OUTSIDE_WAN, Networks
 from rostra.runtime.tls.contexts import (
     HANDSHAKE_S,
     ClosedWithoutData,
@@ -90,7 +90,7 @@ class LinkListener(Protocol):
 
     @property
     def is_in_use(self) -> bool:
-        """True if this site has or had a link, so that servers of other sites may connect from any network."""
+        """True if this site has or had a link, so that servers of other sites may try to connect."""
 
     def select(self, client_hello: bytes) -> tuple[ssl.SSLContext, Serve] | None:
         """Return the TLS context and the handler of a link's connection, or None for any other ClientHello."""
@@ -136,7 +136,7 @@ class Endpoint:
         }
         self._site_protocols = site_protocols or {}  # for nodes of other clusters; each handler authorizes its peer
         self._links = links
-        self._networks = Networks()
+        self._networks = self._wan_networks = Networks()
         self._rejects = RateLimited(log, 10.0)
         #: Counters of connections that were rejected during the handshake, and dropped later for misbehaviour.
         self.rejected = self.dropped = 0
@@ -156,24 +156,25 @@ class Endpoint:
         context: Callable[[], ssl.SSLContext],
         has_server: Callable[[str], bool],
         networks: Sequence[str] = (),
+        wan_networks: Sequence[str] = (),
     ) -> None:
         """Accept TLS connections from addresses in `networks` (CIDRs; empty allows all).
 
         `has_server(address)` tells whether an address is another server's. Servers have their own queue for TLS
         handshakes, so that a flood of connecting agents cannot keep them from forming a quorum.
 
-        `networks` restricts the nodes of this cluster. Once links are in use, other addresses may connect too, but only
-        for links. They have a third queue.
+        `networks` restricts the nodes of this cluster. `wan_networks` restricts the servers of other sites, which have
+        a third queue if they are outside `networks`. If it is empty, any address may try once links are in use.
         """
         listener.setblocking(False)
         self._sockets.append(listener)
         servers, others, outsiders = Handshakes(context), Handshakes(context), Handshakes(context)
-        self._networks = Networks(networks)
+        self._networks, self._wan_networks = Networks(networks), Networks(wan_networks)
 
         async def serve(accepted: socket.socket, address: str) -> None:
             if address in self._networks:
                 await self._tls(accepted, address, servers if has_server(address) else others)
-            elif self._links is not None and self._links.is_in_use:
+            elif address in self._wan_networks and (wan_networks or (self._links and self._links.is_in_use)):
                 await self._tls(accepted, address, outsiders)
             else:
                 raise PermissionError(OUTSIDE)
@@ -264,6 +265,8 @@ class Endpoint:
         def select(client_hello: bytes) -> ssl.SSLContext | None:
             nonlocal serve_link
             context, serve_link = (self._links and self._links.select(client_hello)) or (None, None)
+            if serve_link is not None and address not in self._wan_networks:
+                raise PermissionError(OUTSIDE_WAN)
             return context
 
         try:
@@ -369,6 +372,8 @@ class Endpoint:
         is_of_a_site = protocol in self._site_protocols
         if not is_of_a_site and not peer.local and peer.address not in self._networks:
             raise Denied(OUTSIDE)
+        if is_of_a_site and not peer.local and peer.address not in self._wan_networks:
+            raise Denied(OUTSIDE_WAN)
         peer.level, peer.version = level_in(message), version_in(message)
         cluster = text_in(message, "cluster", 64)
         ours = self._node.cluster_id

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from rostra.runtime.tls.link_ca import create_link_ca, issue_link_certificate, link_context, server_name
-from rostra.server.federation import live_link
+from rostra.server.federation import link_client, live_link
 from rostra.server.federation.channel import CONTROL_FRAMES_MAX, RESPONSE_BYTES_MAX
 from rostra.server.federation.link_client import OPEN_MAX, QUEUED_CHUNKS_MAX
 from rostra.server.federation.site_card import link_fields
@@ -148,6 +148,7 @@ async def test_misbehaving_client_is_disconnected(mock: MockSite) -> None:
     connections(mock.server).verbs["hold"] = lambda served, request_id, arguments: None
     cases: list[tuple[str, list[bytes]]] = [
         ("malformed request", [b"\xc1\xc1"]),
+        ("malformed request", [b"\xdc\x3e\x00" * 5400]),
         ("frame of", [bytes(2 << 20)]),
         ("malformed credit", [pack((1, "credit", 5))]),
         ("malformed heartbeat", [pack((0, "beat", "x"))]),
@@ -167,7 +168,8 @@ async def test_misbehaving_client_is_disconnected(mock: MockSite) -> None:
     await mock.is_dropped(connection, "before the site card")
 
 
-async def test_misbehaving_server_is_disconnected(mock: MockSite) -> None:
+async def test_misbehaving_server_is_disconnected(mock: MockSite, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(link_client, "QUEUED_ROW_BYTES_MAX", 100 << 10)
     chunk = pack((1, "rows", 0, 1, (), (), ()))
     cases: list[tuple[str, str, list[bytes]]] = [
         ("call", "not a msgpack message", [b"\xc1\xc1"]),
@@ -181,7 +183,8 @@ async def test_misbehaving_server_is_disconnected(mock: MockSite) -> None:
         ("call", "frame of", [bytes(RESPONSE_BYTES_MAX + 1)]),
         ("stream", "invalid fields", [pack((1, "rows", "x"))]),
         ("stream", "does not fit", [pack((1, "bytes", b"x"))]),
-        ("stream", "flow control", [chunk] * (QUEUED_CHUNKS_MAX + 1)),
+        ("stream", "malformed response", [chunk] * 200),  # without credit
+        ("byte_stream", "flow control", [pack((1, "bytes", b"x"))] * (QUEUED_CHUNKS_MAX + 1)),
         ("byte_stream", "invalid fields", [pack((1, "credit", "x"))]),
     ]
     for how, reason, frames in cases:

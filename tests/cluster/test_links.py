@@ -76,14 +76,18 @@ async def test_steady_link_writes_nothing_and_silent_cut_is_noticed(tmp_path: Pa
         connections(there).card_keys["note"] = lambda datacenter: f"for {datacenter}"
         await beats_pass(here, "dc2", 12)
         assert seen == [("dc2", "for dc1")]
-        assert sites.row("dc1", "dc2") == before and before.rtt_us >= 18_000
+        assert sites.row("dc1", "dc2") == before
+        assert before.rtt_us >= 18_000
         metrics = {name: value for name, value, _, _ in here.metrics()["federation"]}
-        assert metrics["link.up"] == 1 and metrics["link.bytes_sent"] and metrics["link.rtt"] >= 0.018
+        assert metrics["link.up"] == 1
+        assert metrics["link.bytes_sent"]
+        assert metrics["link.rtt"] >= 0.018
 
         sites.cut("dc1", "dc2", silently=True)
         await eventually(lambda: sites.row("dc1", "dc2").state == FAILING)
         assert "dc2" in sites.row("dc1", "dc2").reason or "timed out" in sites.row("dc1", "dc2").reason
-        assert connections(here).client("dc2") is None and connections(here).rtt_s("dc2") is None
+        assert connections(here).client("dc2") is None
+        assert connections(here).rtt_s("dc2") is None
         sites.heal("dc1", "dc2")
         await sites.connected("dc1", "dc2")
 
@@ -175,7 +179,8 @@ async def test_two_primaries_keep_only_the_control_connection(tmp_path: Path, fa
             await only(sites, name).node.own_write(SetPrimary(name, name, 1))
         await eventually(lambda: sites.row("dc1", "dc2").state == sites.row("dc2", "dc1").state == CONFLICT)
         own = connections(only(sites, "dc1"))
-        assert own.client("dc2") is None and await own.control("dc2").call("ping") == ()
+        assert own.client("dc2") is None
+        assert await own.control("dc2").call("ping") == ()
         await only(sites, "dc2").node.own_write(SetPrimary("dc1", "dc1", 1))
         await eventually(lambda: own.client("dc2") and sites.row("dc1", "dc2").primary == "dc1")
 
@@ -188,6 +193,14 @@ async def test_node_networks_do_not_restrict_links(tmp_path: Path) -> None:
         sites["dc1"].session(server, "c1")
         await eventually(lambda: server._endpoint.rejected)
         assert "c1" not in server.node.tables.members.rows
+
+
+async def test_wan_networks_restrict_links(tmp_path: Path) -> None:
+    async with Sites(tmp_path, TWO, {"dc1": {"wan_networks": ("192.0.2.0/24",)}}) as sites:
+        sites.block("dc1", "dc2")
+        await sites.link("dc1", "dc2", wait=False)
+        await eventually(lambda: only(sites, "dc1")._endpoint.rejected >= 2)
+        assert connections(only(sites, "dc2")).client("dc1") is None
 
 
 @pytest.mark.long
@@ -203,4 +216,5 @@ async def test_slow_network_and_large_transfers_raise_no_false_alarm(tmp_path: P
                 await asyncio.gather(*(client.call("take", bytes(1 << 20)) for _ in range(20)))
 
         await asyncio.gather(upload(), beats_pass(here, "dc2", 12))
-        assert client.open and connections(here).rtt_s("dc2") >= 0.29
+        assert client.open
+        assert connections(here).rtt_s("dc2") >= 0.29

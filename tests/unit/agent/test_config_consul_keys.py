@@ -201,6 +201,7 @@ def test_unusable_value_is_replaced_with_a_warning(text, name, applies):
         ('unix_sockets { mode = "00660" }', "unix_mode", "00660"),
         ('telemetry { statsd_address = "[::1]:8125" }', "statsd_address", "[::1]:8125"),
         ('serf_lan_allowed_cidrs = ["127.0.0.0/8"]', "node_networks", ("127.0.0.0/8",)),
+        ('serf_wan_allowed_cidrs = ["127.0.0.0/8"]', "wan_networks", ("127.0.0.0/8",)),
     ],
 )
 def test_value_of_consul_is_taken(text, name, applies):
