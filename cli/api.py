@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import math
 import os
+import re
 import socket
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -24,6 +25,9 @@ from rostra.runtime.inputs import InputError, clean_secret
 
 _DEFAULT_ADDRESS = "127.0.0.1:8500"
 _TIMEOUT_S = 70.0
+#: A member of the headers that name missing and last known datacenters: name, age and reason.
+_DATACENTER_CONDITION = re.compile(r'([^\s,="]+)=(?:(\d+);reason=)?"((?:[^"\\]|\\.)*)"')
+_ESCAPE = re.compile(r"\\(.)")
 _TOKEN_HINT = "give a token with -token or CONSUL_HTTP_TOKEN"  # noqa: S105
 #: Size limit of a response that is read into memory.
 RESPONSE_BYTES_MAX = 1 << 30
@@ -91,6 +95,9 @@ class Client:
         self.was_filtered = False
         #: Print a note about the first such response. A command that reports it in its own way turns this off.
         self.notes_filtering = True
+        #: Print notes about missing datacenters. A command that reports them in its own way turns this off.
+        self.notes_datacenters = True
+        self._noted_datacenters: set[tuple[str, str]] = set()
 
     def with_token(self, token: str) -> Client:
         """Return a client for the same agent that uses another token."""
@@ -207,6 +214,7 @@ class Client:
             sock.settimeout(within_s or self.timeout_s)
             response = connection.getresponse()
             self._notice_filtering(response)
+            self._notice_datacenters(response)
             yield sock, response
         except (OSError, HTTPException, ValueError) as e:
             raise Failed(self._unreachable(e)) from e
@@ -226,6 +234,16 @@ class Client:
                 note("Note: no token was given, so results may be filtered by ACLs; set CONSUL_HTTP_TOKEN or -token")
             else:
                 note("Note: results were filtered by ACLs; use a token with more read permissions to see all of them")
+
+    def _notice_datacenters(self, response: HTTPResponse) -> None:
+        """Print a note about each datacenter that a response lacks, or has old data of, unless the last one did too."""
+        noted, self._noted_datacenters = self._noted_datacenters, set()
+        for header in ("X-Rostra-Missing-Datacenters", "X-Rostra-Stale-Datacenters"):
+            for name, age_s, reason in _DATACENTER_CONDITION.findall(response.getheader(header) or ""):
+                self._noted_datacenters.add((header, name))
+                if self.notes_datacenters and (header, name) not in noted:
+                    state = f"is as last known {age_s} s ago" if age_s else "is missing"
+                    note(f"Warning: datacenter {name} {state}" + (": " + _ESCAPE.sub(r"\1", reason) if reason else ""))
 
     def _check_status(self, answer: HttpReply) -> HttpReply:
         if answer.status // 100 != 2:

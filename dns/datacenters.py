@@ -19,6 +19,7 @@ from rostra.dns.source import Instance, LiveRows
 #: How long an answer from several datacenters waits for one of them. It is less than the server waits for an answer.
 PATIENCE_S = 1.0
 TEXT_CHARS_MAX = 255
+SILENT, UNREACHABLE = "it does not respond", "it is unreachable"
 
 
 class SiteInstances(NamedTuple):

@@ -37,7 +37,7 @@ from rostra.dns.answer import (
     plan_service,
     plan_texts,
 )
-from rostra.dns.datacenters import Patience, SiteInstances, aged, plan_all
+from rostra.dns.datacenters import SILENT, UNREACHABLE, Patience, SiteInstances, aged, plan_all
 from rostra.dns.message import (
     BADVERS,
     CLASS_ANY,
@@ -144,6 +144,12 @@ class _Planned(NamedTuple):
 
     plan: AnswerPlan
     watched: tuple[_Watched, ...] = ()
+
+
+def _wait_briefly(watched: _Watched) -> Wait | None:
+    """Return a `Wait` for data that is loading, or None if queries have waited long enough for it."""
+    watched.patience = watched.patience or Patience(watched.view)
+    return None if watched.patience.is_ready else Wait(watched.patience)
 
 
 def _depending(plan: AnswerPlan | int, watched: Sequence[_Watched]) -> _Planned | int:
@@ -329,6 +335,8 @@ class Resolver:
         self.fast_path: dict[bytes, Draw] = {}
         self.fast_path_hits = 0
         self.dropped = 0  # datagrams that the server had to drop
+        #: If set to a dict, it receives the datacenters that answers beyond the local one are built from, by name.
+        self.consulted: dict[str, SiteInstances] | None = None
         self._source = source
         self._count = count or (lambda _name, _n: None)
         self._counts: dict[str, int] = {}
@@ -612,9 +620,13 @@ class Resolver:
             return self._plan_all(lookup, qtype, soa, links)
         key = (kind, "" if kind in (_NODES, _QUERIES) else lookup.name, source)
         watched = self._watch_or_names(key)
-        view = watched.view
+        view, problem = watched.view, source.refusal or datacenters.problem(lookup.datacenter)
         if not view.is_ready:
-            return SERVFAIL if datacenters.problem(lookup.datacenter) else Wait(view)
+            self._consult(SiteInstances(lookup.datacenter, problem=problem or SILENT, is_missing=True))
+            # Even without a link, this site's servers may have the last known data.
+            return (_wait_briefly(watched) or SERVFAIL) if problem else Wait(view)
+        instances = () if kind in (_NODES, _QUERIES) else self._instances(key, self._watched.get(key))
+        self._consult(SiteInstances(lookup.datacenter, instances, view.age_s, problem or UNREACHABLE))
         if kind is Kind.QUERY:
             query = cast(QueriesView, view).find(lookup.name, client)
             if query is not None:
@@ -625,7 +637,7 @@ class Resolver:
             node = nodes.get(lookup.name)
             plan = plan_node(node, qtype, config, soa, has_below=node is None and nodes.has_below(lookup.name))
         else:
-            plan = plan_service(lookup, qtype, self._instances(key, self._watched.get(key)), config, soa)
+            plan = plan_service(lookup, qtype, instances, config, soa)
         return _depending(aged(plan, view.age_s), [links, watched])
 
     def _plan_all(self, lookup: Lookup, qtype: int, soa: bytes, links: _Watched) -> _Planned | Wait | int:
@@ -681,20 +693,15 @@ class Resolver:
             instances = self._instances(key, self._watched.get(key))
             if key not in self._watched:  # no such service, or it has just gone
                 used.append(self._watch_or_names(key))
-            return SiteInstances(datacenter, instances, view.age_s, problem or "it is unreachable")
-        if not problem:
-            watched.patience = watched.patience or Patience(view)
-            if not watched.patience.is_ready:
-                return Wait(watched.patience)
-        return SiteInstances(datacenter, problem=problem or "it has not responded", is_missing=True)
+            return self._consult(SiteInstances(datacenter, instances, view.age_s, problem or UNREACHABLE))
+        if not problem and (wait := _wait_briefly(watched)):
+            return wait
+        return self._consult(SiteInstances(datacenter, problem=problem or SILENT, is_missing=True))
 
-    def sites_of(self, names: Sequence[str], kind: Kind, service: str) -> list[SiteInstances]:
-        """Return what is known now about a service in these datacenters, for an explanation."""
-        found = ((name, self._in_site(name, kind, service, [])) for name in names)
-        return [
-            site if isinstance(site, SiteInstances) else SiteInstances(name, (), 0.0, "it is loading", True)
-            for name, site in found
-        ]
+    def _consult(self, site: SiteInstances) -> SiteInstances:
+        if self.consulted is not None:
+            self.consulted[site.datacenter.lower()] = site
+        return site
 
     def _watch_or_names(self, key: _WatchKey) -> _Watched:
         """Watch the data for `key`, or the service names if they do not list that service. It may still be loading."""

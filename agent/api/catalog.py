@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial
 from typing import Any
@@ -21,7 +21,8 @@ from rostra.agent.definitions.fields import stored
 from rostra.agent.definitions.location import locality_of, location_fields
 from rostra.agent.definitions.proxy_limits import refuse_beyond_limits
 from rostra.agent.definitions.schema import CHECK, LOCALITY, PROXY, SERVICE, api_name, fields
-from rostra.agent.http.datacenter import DC_IGNORED, in_datacenter
+from rostra.agent.http.all_datacenters import answer_all, refuse_with_all
+from rostra.agent.http.datacenter import ALL_DATACENTERS, DC_IGNORED, in_datacenter
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.parameters import parameters, read_body, read_parameters
 from rostra.agent.http.permissions import anybody, at_servers
@@ -113,6 +114,9 @@ async def services(request: Request, agent: Agent) -> Response:
 
     `filter` selects instances by the fields of `/v1/catalog/service`.
     """
+    if request.query.get("dc") == ALL_DATACENTERS:
+        refuse_with_all(request, "filter", "node-meta", "explain")
+        return await answer_all(request, agent, ServiceNames(), _NAME.all, _merge_names)
     metas = request.query.all("node-meta")
     if request.query.get("filter"):
         return await _filtered_services(request, agent, metas)
@@ -134,6 +138,15 @@ async def services(request: Request, agent: Agent) -> Response:
         response.body = orjson.dumps({name: sorted(tags) for name, tags in sorted(found.items())})
         response.fast_path = None
     return response
+
+
+def _merge_names(bodies: Sequence[bytes]) -> bytes:
+    """Merge the services of several datacenters, each with the tags that it has in any of them."""
+    found: dict[str, set[str]] = {}
+    for body in bodies:
+        for name, tags in orjson.loads(body).items():
+            found.setdefault(name, set()).update(tags)
+    return orjson.dumps({name: sorted(tags) for name, tags in sorted(found.items())})
 
 
 async def _filtered_services(request: Request, agent: Agent, metas: list[str]) -> Response:
@@ -172,6 +185,8 @@ async def _answer_instances(
 ) -> Response:
     name, query = request.require("service", "Missing service name"), request.query
     view = _instances(tuple(query.all("tag")), tuple(query.all("node-meta")))
+    if query.get("dc") == ALL_DATACENTERS:
+        return await answer_all(request, agent, of(name), view)
     return await answer_services(request, agent, of(name), view, cacheable=True)
 
 
@@ -368,9 +383,11 @@ _OF_NAMES = read_parameters("cached explain filter node-meta ns peer")
 _OF_NODE = read_parameters("explain filter ns peer")
 ROUTES = (
     Route("GET", "/v1/catalog/nodes", nodes, at_servers, query=read_parameters("explain filter near node-meta peer")),
-    Route("GET", "/v1/catalog/services", services, at_servers, query=_OF_NAMES),
-    Route("GET", "/v1/catalog/service/{service}", service, at_servers, query=_OF_INSTANCES),
-    Route("GET", "/v1/catalog/connect/{service}", connect, at_servers, query=_OF_INSTANCES - {"tag"}),
+    Route("GET", "/v1/catalog/services", services, at_servers, query=_OF_NAMES, all_datacenters=True),
+    Route("GET", "/v1/catalog/service/{service}", service, at_servers, query=_OF_INSTANCES, all_datacenters=True),
+    Route(
+        "GET", "/v1/catalog/connect/{service}", connect, at_servers, query=_OF_INSTANCES - {"tag"}, all_datacenters=True
+    ),
     Route("GET", "/v1/catalog/node/{node}", node, at_servers, query=_OF_NODE),
     Route(
         "GET", "/v1/catalog/node-services/{node}", node_services, at_servers, query=_OF_NODE | {"merge-central-config"}

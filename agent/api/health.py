@@ -15,6 +15,8 @@ from rostra.agent.checks.check import aggregate
 from rostra.agent.cluster.cache import Rendering
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.context import Agent
+from rostra.agent.http.all_datacenters import answer_all
+from rostra.agent.http.datacenter import ALL_DATACENTERS
 from rostra.agent.http.parameters import read_parameters
 from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.reads import ReadOptions, answer, read_options
@@ -77,7 +79,10 @@ async def connect(request: Request, agent: Agent) -> Response:
 async def _answer_instances(of: Callable[[str], Query[object]], request: Request, agent: Agent) -> Response:
     name, query = request.require("service", "Missing service name"), request.query
     view = _instances(query.flag("passing"), tuple(query.all("tag")), tuple(query.all("node-meta")))
-    response = await answer_services(request, agent, of(name), view, cacheable=True)
+    if query.get("dc") == ALL_DATACENTERS:
+        response = await answer_all(request, agent, of(name), view)
+    else:
+        response = await answer_services(request, agent, of(name), view, cacheable=True)
     response.headers |= guard_header(response.body)
     return response
 
@@ -158,8 +163,10 @@ def _instances(passing: bool, tags: tuple[str, ...], metas: tuple[str, ...]) -> 
 _OF_INSTANCES = read_parameters("cached explain filter near passing tag node-meta ns peer merge-central-config")
 _OF_CHECKS = read_parameters("explain filter near node-meta ns peer")
 ROUTES = (
-    Route("GET", "/v1/health/service/{service}", service, at_servers, query=_OF_INSTANCES),
-    Route("GET", "/v1/health/connect/{service}", connect, at_servers, query=_OF_INSTANCES - {"tag"}),
+    Route("GET", "/v1/health/service/{service}", service, at_servers, query=_OF_INSTANCES, all_datacenters=True),
+    Route(
+        "GET", "/v1/health/connect/{service}", connect, at_servers, query=_OF_INSTANCES - {"tag"}, all_datacenters=True
+    ),
     Route("GET", "/v1/health/ingress/{service}", ingress, at_servers, query=_OF_INSTANCES - {"explain"}),
     Route("GET", "/v1/health/node/{node}", node, at_servers, query=read_parameters("explain filter ns peer")),
     Route("GET", "/v1/health/checks/{service}", checks, at_servers, query=_OF_CHECKS),

@@ -1,7 +1,8 @@
 """`/v1/query`: stores and executes prepared queries. `agent/views/prepared_query.py` selects the instances.
 
 Queries are executed on the agent, using the same cached instances as other reads of the service. Instances are shuffled
-unless the query or the caller asks for `near`. Failover has no effect, because there is only one datacenter.
+unless the query or the caller asks for `near`. If the query selects no instance, the agent reads the datacenters of
+its `Failover` in turn, and returns the first that has one.
 """
 
 from __future__ import annotations
@@ -10,9 +11,10 @@ import ipaddress
 import random
 import re
 import uuid
-from typing import Any
+from dataclasses import replace
+from typing import Any, NamedTuple
 
-from rostra.agent.cluster.cache import RowSet
+from rostra.agent.cluster.cache import Live, Rendering, RowSet
 from rostra.agent.cluster.interface import Barrier, Key, Row
 from rostra.agent.context import Agent
 from rostra.agent.definitions import types
@@ -30,9 +32,12 @@ from rostra.agent.http.reads import (
     read_options,
 )
 from rostra.agent.http.routing import JSON_TYPE, TEXT_TYPE, Request, Response, Route, dump_json, json_response
+from rostra.agent.http.site_read import SiteRead, condition_headers, read_site
 from rostra.agent.views.api_json import Shape, as_array, guard_header, instance_json
+from rostra.agent.views.link_problem import link_problem
 from rostra.agent.views.near import CLIENTS_NODE, OWN_NODE, apart, nearest_first, nearness, pieces_in
-from rostra.agent.views.prepared_query import check, chooser, definitions_in
+from rostra.agent.views.prepared_query import check, chooser, definitions_in, failover_order
+from rostra.agent.views.translate import translated
 from rostra.mesh.fields import Many, Table
 from rostra.runtime.flags import BOOLEANS
 from rostra.server.state.catalog import Nodes
@@ -192,37 +197,88 @@ _QUERIES = Shape(lambda key, row: _query_json(read_row(QueryRow, row)))
 # -- execution ---------------------------------------------------------------------------------------------------------
 
 
+class _Selected(NamedTuple):
+    """The instances that a query selects in one datacenter, rendered with `apart`."""
+
+    read: SiteRead
+    body: bytes
+
+
 async def execute(request: Request, agent: Agent) -> Response:
     """Runs the prepared query with this ID or name, and returns the instances that it selects."""
     options, limit, is_connect = read_options(request, agent), _limit(request), _connect(request)
     definitions, _, _ = await _rows(request, agent, QueriesToRun(), options)
     query = _find(request, definitions)
     of = ConnectInstances if query.connect or is_connect else ServiceInstances
-    found, barrier, hit = await _rows(request, agent, of(query.service), options)
+    instances = of(query.service)
+    found, barrier, hit = await _rows(request, agent, instances, options)
     chooses = chooser(query)
 
     def keep(key: Key, row: Row) -> bool:
         return chooses(row)
 
     filters = (query.only_passing, query.tags, query.ignore_check_ids, query.node_meta, query.service_meta)
-    rendered, _ = await found.render(apart(_INSTANCES.view(repr(filters), keep=keep)))
-    pieces = pieces_in(rendered.body)
+    view = _INSTANCES.view(repr(filters), keep=keep)
+    own = SiteRead(agent.datacenter, found, barrier, is_hit=hit)
+    if agent.is_remote and (age_s := found.age_s if isinstance(found, Live) else barrier.age_s):
+        own = replace(own, age_s=age_s, problem=link_problem(agent.datacenters, agent.datacenter))
+    tried = [await _select(agent, own, instances, view)]
+    if not (tried[0].body and own.is_current):
+        tried += await _fail_over(request, agent, query, instances, view, options)
+    read, selected = _best(tried)
+    pieces = pieces_in(selected)
     pieces.sort(key=lambda _: random.random())  # noqa: S311 - spreads load, guards nothing
-    near = await _near(request, agent, request.query.get("near") or query.near)
+    near = await _near(request, agent, request.query.get("near") or query.near) if read is own else ""
     order = await nearness(agent.results, near, own=agent.node_name, token=request.token) if near else None
     chosen = await nearest_first(pieces, order)
     head = {"Service": query.service if request.can.service_read(query.service) else ""}
-    tail = {"DNS": {"TTL": query.dns_ttl}, "Datacenter": agent.datacenter, "Failovers": 0, **_about(options, barrier)}
+    tail = {"DNS": {"TTL": query.dns_ttl}, "Datacenter": read.datacenter, "Failovers": len(tried) - 1}
+    tail |= _about(options, barrier)
     body = dump_json(head)[:-1] + b',"Nodes":' + as_array(chosen[: limit or None]) + b"," + dump_json(tail)[1:]
     headers = {
         "Content-Type": JSON_TYPE,
         **consistency_headers(options.mode, 1, barrier),
-        **guard_header(rendered.body),
-        **acl_filtered_header(request, found.hides),
+        **guard_header(selected),
+        **acl_filtered_header(request, read.rows is not None and read.rows.hides),
+        **condition_headers([one.read for one in tried]),
     }
     if options.cached:
         headers["X-Cache"] = "HIT" if hit else "MISS"
     return Response(200, body, headers)
+
+
+async def _fail_over(
+    request: Request, agent: Agent, query: QueryRow, instances: Query[object], view: Rendering, options: ReadOptions
+) -> list[_Selected]:
+    """Read the datacenters of the query's `Failover` in turn, until one has current instances. Return each result.
+
+    Distances are those from this node's datacenter, even if the query is another datacenter's.
+    """
+    home = agent.home
+    others = [name for name in (home.datacenter, *home.datacenters.names()) if name != agent.datacenter]
+    tried: list[_Selected] = []
+    for name in failover_order(query, others):
+        read = await read_site(home, name, instances, options, request.token)
+        tried.append(await _select(agent, read, instances, view))
+        if tried[-1].body and read.is_current:
+            break
+    return tried
+
+
+async def _select(agent: Agent, read: SiteRead, instances: Query[object], view: Rendering) -> _Selected:
+    if read.rows is None:
+        return _Selected(read, b"")
+    if agent.config.translate_wan_addrs and read.datacenter != agent.home.datacenter:
+        view = translated(instances, view)
+    rendered, _ = await read.rows.render(apart(view))
+    return _Selected(read, rendered.body)
+
+
+def _best(tried: list[_Selected]) -> _Selected:
+    """Return the first current instances, else the first last known ones, else the last datacenter that responded."""
+    if found := [one for one in tried if one.body]:
+        return min(found, key=lambda one: not one.read.is_current)
+    return [one for one in tried if one.read.rows is not None][-1]
 
 
 async def explain(request: Request, agent: Agent) -> Response:

@@ -13,9 +13,12 @@ from collections.abc import Iterable, Sequence
 
 from rostra.agent.cluster.cache import Rendering
 from rostra.agent.cluster.interface import Barrier, Key, Mode, Row
+from rostra.agent.context import Agent
 from rostra.agent.http.routing import dump_json
-from rostra.agent.views.api_json import WHOLE_KEY, Json, as_array
+from rostra.agent.views.api_json import WHOLE_KEY, Json, as_array, rfc3339
+from rostra.agent.views.link_problem import link_problem
 from rostra.agent.views.row_filters import Reason
+from rostra.dns.datacenters import UNREACHABLE, SiteInstances
 from rostra.runtime.filter import Test
 
 
@@ -53,7 +56,7 @@ def candidate(named: Json, is_in: bool, why: Iterable[Reason]) -> Json:
     return {**named, "In": is_in, "Why": [{"Rule": reason.rule, "Text": reason.text} for reason in why]}
 
 
-def with_source(candidates: bytes, mode: Mode, barrier: Barrier, age_s: float | None) -> bytes:
+def with_source(candidates: bytes, agent: Agent, mode: Mode, barrier: Barrier, age_s: float | None) -> bytes:
     """Return the `?explain` body: the encoded `candidates`, and a `Source` object that says how fresh the rows are.
 
     `age_s` is None if the rows came from a server. For rows from the agent's cache, it is the number of seconds since
@@ -68,6 +71,12 @@ def with_source(candidates: bytes, mode: Mode, barrier: Barrier, age_s: float | 
         source = _source(
             "leader" if mode == "default" else mode, False, "as current as the leader was at the time of the request"
         )
+    if agent.is_remote:
+        age_s = (barrier.age_s if age_s is None else age_s) or 0.0
+        problem = link_problem(agent.datacenters, agent.datacenter) or UNREACHABLE
+        site = about_site(agent, agent.datacenter, age_s, problem)
+        text = f"datacenter {agent.datacenter}" + ("" if age_s else f": {source['Text']}")
+        source |= {"Stale": source["Stale"] or bool(age_s), "Text": text, "Datacenters": [site]}
     return b'{"Source":%s,"Candidates":%s}' % (dump_json(source), candidates)
 
 
@@ -79,6 +88,27 @@ def about_watch(age_s: float) -> dict[str, object]:
     if age_s <= 0:
         return _source("cached", False, "this agent's cache, which the servers keep up to date")
     return _source("cached", True, f"this agent's cache from when it lost the servers, {age_s:.0f} s ago")
+
+
+def about_site(agent: Agent, name: str, age_s: float, problem: str, *, is_missing: bool = False) -> Json:
+    """Return one entry of `Source.Datacenters`: whether a datacenter's rows are current, and the state of its link."""
+    site = SiteInstances(name, (), age_s, problem, is_missing)
+    link = agent.datacenters.links().get(name)
+    return {
+        "Name": name,
+        "Data": "missing" if is_missing else "last-known" if age_s else "current",
+        "AgeSeconds": int(age_s),
+        "Link": {"State": link.state, "Since": rfc3339(link.since_ms), "Reason": link.reason} if link else None,
+        "Text": site.condition,
+    }
+
+
+def about_sites(mode: str, sites: Sequence[Json]) -> dict[str, object]:
+    """Return the `Source` object for rows from these datacenters, which `about_site` describes."""
+    is_stale = any(site["Data"] != "current" for site in sites)
+    names = ", ".join(site["Name"] for site in sites if site["Data"] != "missing")
+    text = f"datacenter{'s' if ',' in names else ''} {names}" if names else "no datacenter"
+    return _source(mode, is_stale, text) | {"Datacenters": list(sites)}
 
 
 def _source(mode: str, is_stale: bool, text: str) -> dict[str, object]:

@@ -25,6 +25,7 @@ from rostra.agent.http.explain import explained, with_source
 from rostra.agent.http.routing import JSON_TYPE, Request, Response
 from rostra.agent.views.api_json import filtered
 from rostra.agent.views.near import OF_NODES, apart, nearest_first, nearness, pieces_in
+from rostra.agent.views.translate import translated
 from rostra.runtime.filter import Fields, Test, compiled, conditions
 from rostra.server.state.ca import Roots
 from rostra.server.state.protocols import Query
@@ -138,7 +139,9 @@ async def answer(
     options = options or read_options(request, agent)
     is_explained, near = False, ""
     if options is not _PLAIN:
-        view, is_explained = _as_asked(request, view)
+        plain, (view, is_explained) = view, as_asked(request, view)
+        if agent.is_remote and agent.config.translate_wan_addrs and not is_explained:
+            view = translated(query, plain, view)
         near = request.query.get("near") if type(query) in OF_NODES else ""
         if request.query.get("peer"):  # no row is a peer's
             view = replace(view, key=(view.key, "peer"), shape=None, encode=lambda key, row: b"", keep=None)
@@ -190,7 +193,7 @@ async def answer(
         order = await nearness(agent.results, near, own=agent.near_node, token=request.token)
         body = join(await nearest_first(pieces_in(body), order))
     if is_explained:
-        body = with_source(body, options.mode, barrier, age_s if hit else None)
+        body = with_source(body, agent, options.mode, barrier, age_s if hit else None)
     return Response(200, body, out, fast_path)
 
 
@@ -231,7 +234,7 @@ def anonymous(request: Request, agent: Agent) -> dict[str, str]:
     return {"X-Rostra-Anonymous": "true"} if is_restricted else {}
 
 
-def _as_asked(request: Request, view: Rendering) -> tuple[Rendering, bool]:
+def as_asked(request: Request, view: Rendering) -> tuple[Rendering, bool]:
     """Apply `?filter` and `?explain` to the rendering `view`. Raises HttpError.
 
     Return the new rendering, and whether `?explain` was applied.

@@ -15,6 +15,7 @@ import socket
 from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
+from weakref import WeakKeyDictionary
 
 from rostra.agent.cluster.datacenters import Datacenters, Site
 from rostra.agent.cluster.interface import Key, Row
@@ -214,6 +215,10 @@ class CatalogSource:
         return _Service(live, self._place, lambda instances: self.prepare(name, instances))
 
 
+#: The services that were watched before a list of services arrived. Explanations share this limit with the DNS server.
+_unlisted: WeakKeyDictionary[Live[object], set[str]] = WeakKeyDictionary()
+
+
 class _RemoteSource(CatalogSource):
     """The catalog of a linked datacenter.
 
@@ -224,7 +229,7 @@ class _RemoteSource(CatalogSource):
     def __init__(self, site: Site, token: str, translates: bool) -> None:
         super().__init__(site.results, datacenter=site.name, token=token)
         self._place = Place(site.name, is_remote=True, is_translated=translates)
-        self._unlisted: set[str] = set()
+        self._unlisted = _unlisted.setdefault(self._names, set())
 
     @property
     def nodes(self) -> _Nodes:

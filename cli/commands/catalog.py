@@ -22,7 +22,9 @@ def _nodes(call: Call) -> None:
     query = {"near": call["near"], "filter": call["filter"], "node-meta": _meta(call)}
     if call["service"]:
         rows = _ask(call, "nodes for service", path("catalog", "service", call["service"]), query)
-        nodes = list({row["Node"]: {**row, "Meta": row.get("NodeMeta")} for row in rows}.values())
+        nodes = list(
+            {(row.get("Datacenter"), row["Node"]): {**row, "Meta": row.get("NodeMeta")} for row in rows}.values()
+        )
     else:
         nodes = _ask(call, "nodes", path("catalog", "nodes"), query)
     if call.print_if_json(nodes):

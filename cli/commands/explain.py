@@ -20,9 +20,13 @@ def _service(call: Call) -> int:
         "filter": call["filter"] or None,
     }
     with failing(f"Error explaining service {name!r}"):
+        call.client.notes_datacenters = False
         response = call.client.get(path("health", "connect" if call["connect"] else "service", name), query)
-        refused = _refused(call, name)
+        sites = response["Source"].get("Datacenters", ())
+        is_partial = any(site["Data"] != "current" for site in sites)
+        refused = [] if is_partial or call.client.datacenter == "*" else _refused(call, name)
         if not response["Candidates"] and not refused:
+            _show_source(response["Source"])
             raise Failed(_why_none(call, name))
     if not call.print_if_json(response | {"Refused": refused} if refused else response):
         _show_candidates(response)
@@ -83,15 +87,29 @@ def _name(call: Call, what: str) -> str:
     return call.args[0]
 
 
+def _show_source(source: dict[str, Any]) -> None:
+    """Print which datacenters the result is from, and warn if it is stale or lacks one."""
+    sites = source.get("Datacenters", ())
+    for site in sites:
+        if site["Data"] != "current":
+            note(f"Warning: datacenter {site['Text']}")
+        elif site["Link"]:
+            note(f"Datacenter {site['Text']}; its link has been {site['Link']['State']} since {site['Link']['Since']}")
+    if source["Stale"] and all(site["Data"] == "current" for site in sites):
+        note(f"This result may be stale: it is from {source['Text']}")
+
+
 def _show_candidates(response: dict[str, Any]) -> None:
-    if response["Source"]["Stale"]:
-        note(f"This result may be stale: it is from {response['Source']['Text']}")
+    _show_source(response["Source"])
     if not response["Candidates"]:
         return
     table = [["Node", "Service ID", "Status", "Found", "Why"]]
     for one in response["Candidates"]:
         why = "; ".join(reason["Text"] for reason in one["Why"]) or "the query has no conditions"
         table.append([one["Node"], one["ServiceID"], one["Status"], "yes" if one["In"] else "no", why])
+    if "Datacenter" in response["Candidates"][0]:
+        places = ["Datacenter", *(one["Datacenter"] for one in response["Candidates"])]
+        table = [[place, *row] for place, row in zip(places, table, strict=True)]
     say(columns(table))
 
 

@@ -14,21 +14,21 @@ from rostra.agent.api.health import named_instance
 from rostra.agent.api.ui import in_turns
 from rostra.agent.cluster.interface import Row
 from rostra.agent.context import Agent
-from rostra.agent.http.explain import about_watch, candidate
+from rostra.agent.http.explain import about_site, about_sites, about_watch, candidate
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.views.dns_source import CatalogSource, Place, dns_config, make_instance
 from rostra.agent.views.row_filters import Passing, Reason, about_check
 from rostra.dns.answer import AnswerPlan, DnsConfig, plan_query, plan_service, select_instances
+from rostra.dns.datacenters import SiteInstances
 from rostra.dns.message import encode_host, encode_query, labels_of
-from rostra.dns.name import Kind, Lookup, parse_name
+from rostra.dns.name import ALL, Kind, Lookup, parse_name
 from rostra.dns.resolver import Forward, Resolver, Wait
-from rostra.dns.source import Instance
+from rostra.dns.source import Instance, Source
 from rostra.dns.text import read_reply, type_of
 from rostra.server.state.catalog import BARE_SERVICE_NAMES
 from rostra.server.state.health import ConnectInstances, ServiceInstances
-from rostra.server.state.protocols import Query
 from rostra.wire.errors import BadRequest, NoLeader
 
 READY_S = 2.0
@@ -38,6 +38,8 @@ LINES_MAX, LINE_CHARS_MAX = 200, 255
 _MEANINGS = {
     Kind.SERVICE: "instances of the service {0.name}",
     Kind.CONNECT: "the mesh endpoints of the service {0.name}",
+    Kind.INGRESS: "the ingress gateways of the service {0.name}",
+    Kind.VIRTUAL: "the virtual IP of the service {0.name}",
     Kind.NODE: "the node {0.name}, whatever its health",
     Kind.ADDRESS: "the address encoded in the name",
     Kind.QUERY: "the results of the prepared query {0.name}",
@@ -82,12 +84,14 @@ async def in_lines(agent: Agent, name: bytes) -> list[str]:
     count = sum(one["In"] for one in found)
     head = f"{told['Rcode']}: {told['Meaning']}" + (f"; {count} in, {len(found) - count} out" if found else "")
     lines = [head, f"from {told['Source']['Text']}"]
+    lines += [site["Text"] for site in told["Source"].get("Datacenters", ())]
     if agent.config.acl_enabled:
         lines.append(f"{agent.tokens.slot_of(agent.tokens.dns)} determines what DNS may see")
     for one in found[:LINES_MAX]:
         # The text after a colon is check output or an operator's note, which clients without a token must not see.
         why = "; ".join(reason["Text"].partition(": ")[0] for reason in one["Why"])
-        lines.append(f"{'in' if one['In'] else 'out'} {one['Node']}/{one['ServiceID']}: {why}"[:LINE_CHARS_MAX])
+        name_of = "/".join(filter(None, (one.get("Datacenter"), one["Node"], one["ServiceID"])))
+        lines.append(f"{'in' if one['In'] else 'out'} {name_of}: {why}"[:LINE_CHARS_MAX])
     return lines + ([f"and {len(found) - LINES_MAX} more"] if len(found) > LINES_MAX else [])
 
 
@@ -105,21 +109,30 @@ async def _explained(agent: Agent, text: str, kind: str, token: str) -> dict[str
         raise names.refusal
     source = source_for(agent, token)
     resolver = Resolver(config, source)
+    consulted = resolver.consulted = {}
     try:
         rcode, answer = await _ask(resolver, encode_query(name, qtype))
-        lookup = parse_name(labels_of(name), qtype, config.zones, config.datacenter)
-        asked = _behind(
-            lookup, qtype, config, source, lambda query: list(agent.results.live(query, token=token).rows.values())
-        )
+        lookup = parse_name(labels_of(name), qtype, config.zones, config.datacenter.lower())
+        sites = list(consulted.values())
+        is_local = lookup.datacenter in ("", config.datacenter.lower())
+        asked = _behind(lookup, qtype, config, source if is_local else source.datacenters.source(lookup.datacenter))
+        if asked is None:
+            candidates = []
+        elif sites:
+            candidates = await _candidates_in(agent, asked, sites, is_failover=lookup.kind is Kind.QUERY)
+        else:
+            rows = _local_rows(agent, asked, source, token) if is_local else []
+            candidates = await _candidates(asked, rows, Place(config.datacenter))
+        about = [about_site(agent, s.datacenter, s.age_s, s.problem, is_missing=s.is_missing) for s in sites]
         shown = {
             "Name": text + ".",
             "Type": kind.upper(),
-            "Meaning": _MEANINGS[lookup.kind].format(lookup) + (f" with the tag {lookup.tag}" if lookup.tag else ""),
+            "Meaning": _meaning(lookup, source, is_local),
             "Rcode": rcode,
             "Answer": answer,
             "AtOnce": min(filter(None, (config.udp_answer_limit, config.a_record_limit)), default=0),
-            "Source": about_watch(source.age_s),
-            "Candidates": await _candidates(asked, config.datacenter) if asked is not None else [],
+            "Source": about_sites("cached", about) if sites else about_watch(source.age_s),
+            "Candidates": candidates,
         }
     finally:
         resolver.close()
@@ -127,13 +140,27 @@ async def _explained(agent: Agent, text: str, kind: str, token: str) -> dict[str
     return shown
 
 
+def _meaning(lookup: Lookup, source: CatalogSource, is_local: bool) -> str:
+    meaning = _MEANINGS[lookup.kind].format(lookup) + (f" with the tag {lookup.tag}" if lookup.tag else "")
+    if is_local or lookup.kind is Kind.ADDRESS:
+        return meaning
+    if lookup.datacenter == ALL:
+        return f"{meaning} in all datacenters"
+    if source.datacenters.source(lookup.datacenter) is None:
+        return f"no such name: {lookup.datacenter} is neither this datacenter nor a linked one"
+    return f"{meaning} in the datacenter {lookup.datacenter}"
+
+
 async def _ask(resolver: Resolver, packet: bytes) -> tuple[str, list[dict[str, object]]]:
     """Resolve the name. Return the rcode ("" if it would go to the recursors) and the records."""
     reply = resolver.resolve(packet, tcp=True, may_ask=False)
     while isinstance(reply, Wait):
-        if not await reply.view.ready(READY_S):
-            raise NoLeader
+        is_ready = await reply.view.ready(READY_S)
         reply = resolver.resolve(packet, tcp=True, may_ask=False)
+        if not is_ready and isinstance(reply, Wait):
+            if resolver.consulted:  # the explanation says which datacenter is missing
+                return "SERVFAIL", []
+            raise NoLeader
     if isinstance(reply, Forward):
         return "", []
     assert isinstance(reply, bytes)
@@ -141,61 +168,93 @@ async def _ask(resolver: Resolver, packet: bytes) -> tuple[str, list[dict[str, o
 
 
 class _Asked(NamedTuple):
-    """The instances that a DNS name refers to, and the functions that select them and build their records."""
+    """The service that a DNS name refers to, and the functions that select its instances and build their records."""
 
-    rows: list[Row]
+    service: str
+    is_connect: bool
     wants: str  # describes the selection criteria other than health
     choose: Callable[[Sequence[Instance]], Sequence[Instance]]
     plan: Callable[[Sequence[Instance]], AnswerPlan]
 
 
-def _behind(
-    lookup: Lookup, qtype: int, config: DnsConfig, source: CatalogSource, rows_of: Callable[[Query[object]], list[Row]]
-) -> _Asked | None:
-    """Return the instances that a DNS lookup of a service or prepared query refers to.
+def _behind(lookup: Lookup, qtype: int, config: DnsConfig, source: Source | None) -> _Asked | None:
+    """Return what a DNS lookup of a service or prepared query refers to. `source` has the prepared queries.
 
-    Return None for other kinds of lookup, and if the service or prepared query is unknown. `rows_of(query)` must return
-    the rows that the resolver has cached for a catalog query.
+    Return None for other kinds of lookup, and if the prepared query is unknown.
     """
-    name, is_connect, query = lookup.name, lookup.kind is Kind.CONNECT, None
     if lookup.kind is Kind.QUERY:
-        query = source.queries.find(lookup.name)
+        query = source.queries.find(lookup.name) if source is not None else None
         if query is None:
             return None
-        name, is_connect = query.service, query.is_connect
-    elif lookup.kind not in (Kind.SERVICE, Kind.CONNECT):
-        return None
-    if not (source.connect(name) if is_connect else source.service(name)):
-        return None
-    rows = rows_of(ConnectInstances(name) if is_connect else ServiceInstances(name))
-    if query is not None:
-        wants = "the tags and metadata that the prepared query asks for"
         return _Asked(
-            rows, wants, query.choose, lambda found: plan_query(query, lookup.zone, qtype, found, config, b"")
+            query.service,
+            query.is_connect,
+            "the tags and metadata that the prepared query asks for",
+            query.choose,
+            lambda found: plan_query(query, lookup.zone, qtype, found, config, b""),
         )
+    if lookup.kind not in (Kind.SERVICE, Kind.CONNECT):
+        return None
     return _Asked(
-        rows,
+        lookup.name,
+        lookup.kind is Kind.CONNECT,
         f"the tag {lookup.tag}",
         lambda found: select_instances(found, lookup.tag, only_passing=config.only_passing),
         lambda found: plan_service(lookup, qtype, found, config, b""),
     )
 
 
-async def _candidates(asked: _Asked, datacenter: str) -> list[dict[str, object]]:
+def _local_rows(agent: Agent, asked: _Asked, source: CatalogSource, token: str) -> list[Row]:
+    """Return the rows that the resolver has loaded for a local service."""
+    name = asked.service
+    if not (source.connect(name) if asked.is_connect else source.service(name)):
+        return []
+    query = ConnectInstances(name) if asked.is_connect else ServiceInstances(name)
+    return list(agent.results.live(query, token=token).rows.values())
+
+
+async def _candidates_in(
+    agent: Agent, asked: _Asked, sites: Sequence[SiteInstances], *, is_failover: bool
+) -> list[dict[str, object]]:
+    """Return the candidates of several datacenters. In a failover, only one datacenter's are in the answer."""
+    able = [site for site in sites if asked.choose(site.instances)]
+    chosen = min(able, key=lambda site: not site.is_current, default=None) if is_failover else None
+    beside = [instance for site in ([chosen] if chosen else sites) for instance in site.instances]
+    told: list[dict[str, object]] = []
+    for site in sites:
+        is_remote = site.datacenter.lower() != agent.datacenter.lower()
+        place = Place(site.datacenter, is_remote, is_remote and agent.config.translate_wan_addrs)
+        instead = chosen.datacenter if chosen is not None and chosen is not site else ""
+        found = await _candidates(asked, [instance.row for instance in site.instances], place, beside, instead)
+        told += [{"Datacenter": site.datacenter, **one} for one in found]
+    return told
+
+
+async def _candidates(
+    asked: _Asked, rows: list[Row], place: Place, beside: Sequence[Instance] = (), instead: str = ""
+) -> list[dict[str, object]]:
+    """Explain each row of one datacenter.
+
+    `beside` are the instances that the answer is built from, if those are not just `rows`. `instead` is the datacenter
+    that a failover has chosen in place of this one.
+    """
+
     def records(instances: Sequence[Instance]) -> set[bytes]:
         return {record.wire for record in asked.plan(instances).records}
 
     def is_chosen(row: Row) -> bool:
-        return bool(asked.choose([make_instance(row, Place(datacenter))]))
+        return bool(asked.choose([make_instance(row, place)]))
 
-    instances = [make_instance(row, Place(datacenter)) async for _, row in in_turns(dict(enumerate(asked.rows)))]
-    answered = records(instances)
+    instances = [make_instance(row, place) async for _, row in in_turns(dict(enumerate(rows)))]
+    answered = set() if instead else records(beside or instances)
     told = []
     async for _, instance in in_turns(dict(enumerate(instances))):
         row, own = instance.row, records([instance])
         is_in = not own.isdisjoint(answered)
         why = _consent(row) if is_in else _objections(row, asked.wants, is_chosen)
-        if not why:
+        if not why and instead:
+            why = [Reason("failover", f"its datacenter is unreachable, so the query uses {instead}")]
+        elif not why:
             why = [Reason("address", _OTHERS_HAVE_ADDRESSES if own else _NO_SUCH_RECORD)]
         told.append(candidate(named_instance(row), is_in, why))
     return told
