@@ -206,7 +206,7 @@ class Server:
         node.seal_secrets_with(self._token_secrets.seal)
         acls, logins = (
             Acls(node, authorizers, self._token_secrets, s.acl_management),
-            Logins(node, authorizers, self._spawn),
+            Logins(node, authorizers, self._spawn, lambda caller: self._federation.replication.writes.log_out(caller)),
         )
         self._peers = Peers(
             me=self._identity.node_id,

@@ -23,6 +23,7 @@ from rostra.acl.rules import RESOURCES, BadRule, read_rules
 from rostra.acl.templates import DESCRIPTIONS, IDENTITIES, TEMPLATES, problem, rules_of
 from rostra.agent.api.ui import LOOK_EVERY_S, read_lists
 from rostra.agent.cluster.interface import Key, Row
+from rostra.agent.cluster.replication import replication_status
 from rostra.agent.context import Agent
 from rostra.agent.definitions import types
 from rostra.agent.definitions.schema import fields
@@ -61,7 +62,9 @@ from rostra.wire.durations import MILLISECOND, SECOND, format_duration
 from rostra.wire.errors import BadRequest, Conflict, Denied, RostraError
 from rostra.wire.hcl import SyntaxProblem, parse_entries, parse_hcl
 from rostra.wire.methods.acl import ACL_EXPLAIN, ACL_SECRETS, ACL_TOKEN, ACL_WHO_CAN, Accessors, Permission
+from rostra.wire.methods.replication import REPLICATION_BEHIND
 
+_NEVER = "0001-01-01T00:00:00Z"
 _TTL_MIN_S, _TTL_MAX_S = 60, 24 * 3600
 #: Minimum length of a secret that a client chooses. Shorter ones can be guessed.
 SECRET_CHARS_MIN = 16
@@ -600,8 +603,19 @@ async def token_shown(request: Request, agent: Agent, row: Row, secret: str, **m
     headers = {}
     if secret == HIDDEN and (secrets := await _secrets(request, agent, [token.accessor])) is not None:
         secret = secrets.get(token.accessor, HIDDEN)
-        headers = {WARNING_HEADER: _ONLY_HASHED} if secret == HIDDEN else {}
+        headers = {WARNING_HEADER: await _why_hidden(agent, token)} if secret == HIDDEN else {}
     return json_response(_token_json(token, named, named, secret) | more, headers=headers)
+
+
+async def _why_hidden(agent: Agent, token: TokenRow) -> str:
+    """Explain why a cluster that seals secrets cannot show this token's."""
+    with suppress(RostraError):
+        status = None if token.is_local else await replication_status(agent.servers, Caller())
+        if status is not None and status["is_follower"]:
+            return (
+                f"Secrets are not replicated. Read this token in the primary datacenter, with ?dc={status['primary']}"
+            )
+    return _ONLY_HASHED
 
 
 async def set_token(request: Request, agent: Agent) -> Response:
@@ -741,12 +755,30 @@ async def clone_token(request: Request, agent: Agent) -> Response:
 
 
 async def delete_token(request: Request, agent: Agent) -> Response:
-    """Deletes a token. Its secret stops working immediately."""
+    """Deletes a token. Its secret stops working immediately.
+
+    Beyond Consul: a warning names the followers that do not have the deletion of a global token after a second.
+    """
     accessor = request.require("id", "Bad request: Missing token ID")
     # Earlier versions accepted any text as an AccessorID, and such tokens must stay revocable.
     if len(accessor) != 36 and await row_of(request, agent, Tokens, accessor.lower()) is None:
         raise HttpError(500, "Accessor ID is missing or an invalid UUID")
-    return deleted(await write(agent.servers, DeleteToken(accessor.lower(), cas=_cas(request)), request.caller))
+    row = await row_of(request, agent, Tokens, accessor.lower()) if agent.datacenters.links() else None
+    response = deleted(await write(agent.servers, DeleteToken(accessor.lower(), cas=_cas(request)), request.caller))
+    if row is None or read_row(TokenRow, row).is_local:
+        return response
+    return _warning(response, await _not_revoked_everywhere(request, agent))
+
+
+async def _not_revoked_everywhere(request: Request, agent: Agent) -> str:
+    """Return a warning that names the followers that are behind the primary, or "" if there are none."""
+    try:
+        behind = await agent.servers.call(REPLICATION_BEHIND, {}, caller=request.caller)
+    except RostraError as e:
+        return f"cannot tell whether all datacenters have the deletion: {e.message}"
+    if not behind:
+        return ""
+    return f"the token may still work in {', '.join(behind)}: run `rostra link block` there until replication resumes"
 
 
 async def bootstrap(request: Request, agent: Agent) -> Response:
@@ -829,11 +861,29 @@ def _template_json(name: str) -> Json:
 
 
 async def replication(request: Request, agent: Agent) -> Response:
-    """Reports that ACL replication is disabled, because there is only one datacenter."""
-    never = "0001-01-01T00:00:00Z"
-    counts = dict.fromkeys(("ReplicatedIndex", "ReplicatedRoleIndex", "ReplicatedTokenIndex"), 0)
-    shown = {"Enabled": False, "Running": False, "SourceDatacenter": "", "ReplicationType": "", **counts}
-    return json_response({**shown, "LastSuccess": never, "LastError": never, "LastErrorMessage": ""})
+    """Reports the state of replication from the primary datacenter.
+
+    Beyond Consul: `LagSeconds` is the age of the local copy. `Problem` says why replication has stopped; it names
+    policies and tokens only to a caller with `acl:read`.
+    """
+    status = await replication_status(agent.servers, request.caller)
+    is_follower = status is not None and status["is_follower"]
+    indexes = ("ReplicatedIndex", "ReplicatedRoleIndex", "ReplicatedTokenIndex")
+    shown: Json = {"Enabled": is_follower, "Running": False, "SourceDatacenter": "", "ReplicationType": ""}
+    shown |= {**dict.fromkeys(indexes, 0), "LastSuccess": _NEVER, "LastError": _NEVER, "LastErrorMessage": ""}
+    if status is not None and is_follower:
+        shown |= {
+            "Running": not status["problem"],
+            "SourceDatacenter": status["primary"],
+            "ReplicationType": "tokens",
+            **dict.fromkeys(indexes, status["index"]),
+            "LastSuccess": _time(status["success_ms"]) if status["success_ms"] else _NEVER,
+            "LastError": _time(status["error_ms"]) if status["error_ms"] else _NEVER,
+            "LastErrorMessage": status["error"],
+            "LagSeconds": round(status["lag_s"], 3),
+            "Problem": status["problem"],
+        }
+    return json_response(shown)
 
 
 async def legacy_token(request: Request, agent: Agent) -> Response:

@@ -3,23 +3,28 @@
 Its AccessorID is derived from the node name and the service ID, so an instance never has more than one such token. The
 agent stores the secret with the registration and never shows it. A re-registration keeps the existing token if it has
 the required service identities, because deleting the token would interrupt the instance's proxy.
+
+At a follower the token is local, so that it can be created while the primary is unreachable. It then has another
+AccessorID, because the primary may have a node and a service of the same names.
 """
 
 from __future__ import annotations
 
 import uuid
+from contextlib import suppress
 from dataclasses import dataclass
 
 from rostra.acl.templates import NAME
 from rostra.agent.cluster.interface import Servers
+from rostra.agent.cluster.replication import replication_status
 from rostra.agent.definitions.definition import ServiceDefinition
 from rostra.agent.registration.local import LocalAgent
 from rostra.server.state.acl import DeleteToken, SetToken, TokenRow
 from rostra.server.state.catalog import mesh_destination
 from rostra.server.state.rows import read_row
 from rostra.wire.caller import Caller
-from rostra.wire.errors import BadRequest, Denied
-from rostra.wire.methods.acl import ACL_TOKEN
+from rostra.wire.errors import BadRequest, Denied, NotFound
+from rostra.wire.methods.acl import ACL_EXPLAIN, ACL_TOKEN, Permission
 
 #: Never change it: instances would get a second token.
 _ACCESSORS = uuid.UUID("5b0c8a52-7c1e-4f0b-9d53-2e6f41a7c9d8")
@@ -53,6 +58,10 @@ class ServiceToken:
         accessor = uuid.uuid5(_ACCESSORS, f"{node}/{row.id}".lower())
         return cls(str(accessor), f"service {row.id} on node {node}", row.id, names)
 
+    @property
+    def local_accessor(self) -> str:
+        return str(uuid.uuid5(uuid.UUID(self.accessor), "local"))
+
     async def present_secret(self, local: LocalAgent, servers: Servers) -> str:
         """Return the secret with which the instance is registered, if it can be reused, or else "".
 
@@ -68,7 +77,7 @@ class ServiceToken:
             return ""
         row = read_row(TokenRow, found["token"])
         has_names = {one[1] for one in row.identities if one[0] == "service"} >= set(self.names)
-        return service.token if row.accessor == self.accessor and has_names else ""
+        return service.token if row.accessor in (self.accessor, self.local_accessor) and has_names else ""
 
     async def create(self, servers: Servers, caller: Caller) -> str:
         """Create the ACL token and return its secret. Any earlier token of this service instance is deleted. The caller
@@ -76,7 +85,20 @@ class ServiceToken:
         """
         secret = str(uuid.uuid4())
         token = {"description": self.description, "identities": tuple(("service", name, ()) for name in self.names)}
-        await servers.write(DeleteToken(self.accessor), caller=caller)
-        await servers.write(SetToken(self.accessor, token, secret=secret), caller=caller)
+        status = await replication_status(servers, caller)
+        if status is not None and status["primary"]:
+            # A follower would send the deletion of an unknown token to the primary.
+            await servers.barrier("default")
+            asked = Permission(resource="acl", name="", verb="read", accessor=self.local_accessor)
+            with suppress(NotFound):  # the token does not exist
+                await servers.call(ACL_EXPLAIN, asked, caller=caller)
+                await servers.write(DeleteToken(self.local_accessor), caller=caller)
+        if status is not None and status["is_follower"]:
+            await servers.write(
+                SetToken(self.local_accessor, {**token, "is_local": True}, secret=secret), caller=caller
+            )
+        else:
+            await servers.write(DeleteToken(self.accessor), caller=caller)
+            await servers.write(SetToken(self.accessor, token, secret=secret), caller=caller)
         await servers.barrier("default")
         return secret

@@ -20,7 +20,7 @@ from rostra.server.state.link import CONFLICT, REQUESTS, LinkRow
 from rostra.wire.caller import read_caller
 from rostra.wire.codec import Unknown
 from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError
-from rostra.wire.methods import acl, backup, ca, members, mesh, raft, sessions, status
+from rostra.wire.methods import acl, backup, ca, members, mesh, raft, replication, sessions, status
 from rostra.wire.rpc import Served
 
 log = get("link")
@@ -133,6 +133,8 @@ METHODS: dict[str, bool] = {
     acl.ACL_CHECK_METHOD: True,
     acl.ACL_LOGIN: False,
     acl.ACL_LOGOUT: False,
+    replication.REPLICATION_STATUS: True,
+    replication.REPLICATION_BEHIND: True,
     ca.CA_STATUS: True,
     ca.CA_CONFIGURE: False,
     ca.CA_ROTATE: False,

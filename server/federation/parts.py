@@ -19,6 +19,8 @@ from rostra.server.federation.outbound import Outbound
 from rostra.server.federation.outbound_reads import OutboundReads
 from rostra.server.federation.outbound_watches import OutboundWatches
 from rostra.server.federation.remote_query import RemoteQueries
+from rostra.server.federation.replication.parts import Replication
+from rostra.server.federation.replication.protocol import VERB as REPLICATE
 from rostra.server.federation.router import Router
 from rostra.server.node.authorizers import TokenAuthorizers
 from rostra.server.node.forwarding import Spawn
@@ -69,6 +71,21 @@ class Federation:
         self.protocols[LINK_JOIN_PROTOCOL] = self.linking.listener.serve
         self.tasks["introductions"] = Introductions(node, self.connections, has_acls=settings.acl_enabled).run
         self._add_reads(node, settings, peers, authorizers if settings.acl_enabled else None, spawn, directory)
+        self.replication = Replication(
+            node,
+            settings,
+            router=self.router,
+            outbound=self.outbound,
+            control=self.connections.control,
+            peers=peers,
+            spawn=spawn,
+        )
+        self.inbound.verbs[REPLICATE] = self.replication.source.serve
+        self.outbound.verbs[REPLICATE] = self.replication.relay
+        self.connections.verbs[REPLICATE] = self.replication.serve_link
+        self.table |= self.replication.table
+        self.tasks["replication"] = self.replication.follower.run
+        self.metrics.append(self.replication.samples)
 
     def attach(self, dispatcher: Dispatcher) -> None:
         """Connect forwarding to the dispatcher of this server's requests. Call this before the listeners start."""

@@ -16,7 +16,7 @@ import re
 import secrets
 import time
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import urlencode
@@ -42,6 +42,7 @@ from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import Arguments, acl_write, anyone, handle, method_table
 from rostra.server.state.acl import ANONYMOUS, LINKS_MAX, DeleteTokens, Identity, SetToken, begun
 from rostra.server.state.auth_method import BindingRow, MethodRow, token_name
+from rostra.server.state.primary_owned import is_own_token
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, RostraError
 from rostra.wire.methods import Done, NoArguments
@@ -79,16 +80,21 @@ SELECTED = Fields(value=ByName(Kind.TEXT), list=ByName(Kind.TEXTS))
 
 
 class Logins:
-    """Handlers for login and logout. `wall()` returns seconds since 1970."""
+    """Handlers for login and logout. `wall()` returns seconds since 1970.
+
+    At a follower, `log_out_at_primary` deletes the caller's global token.
+    """
 
     def __init__(
         self,
         node: ServerNode,
         authorizers: TokenAuthorizers,
         spawn: Callable[..., asyncio.Task[None]],
+        log_out_at_primary: Callable[[Caller], Awaitable[None]],
         wall: Callable[[], float] = time.time,
     ) -> None:
         self._node, self._authorizers, self._wall = node, authorizers, wall
+        self._log_out_at_primary = log_out_at_primary
         self._providers = Providers()
         self._threads = ThreadPoolExecutor(THREADS, "login")
         #: By auth method: its pending logins, and a semaphore that keeps one provider from taking all threads.
@@ -129,6 +135,9 @@ class Logins:
             raise Denied("ACL not found")
         if not row.method:
             raise Denied("Permission denied: only a token created by a login can log out")
+        if not is_own_token(self._node.tables, row):
+            await self._log_out_at_primary(caller or Caller())
+            return ()
         self._leaving.add(row.accessor)
         await self._left.join()
         return ()
@@ -195,7 +204,10 @@ class Logins:
     def _seal(self) -> Fernet:
         from cryptography.fernet import Fernet
 
-        key = bytes.fromhex(begun(self._node.store.tables).key)
+        store = self._node.store
+        key = bytes.fromhex(begun(store.tables).key)
+        if store.tables.primary.rows:  # followers know the hash key, so add a secret that never leaves this site
+            key += (store.secret("cluster-ca") or "").encode()
         return Fernet(base64.urlsafe_b64encode(hmac.digest(key, b"state of a login", "sha256")))
 
     # -- what both have -------------------------------------------------------------------------------------------
@@ -206,6 +218,11 @@ class Logins:
             raise Denied("ACL not found: there is no such auth method")
         if found.type != type_:
             raise BadRequest(f"auth method {found.name} is of type {found.type}, not {type_}")
+        if found.locality == "global" and (primary := self._node.followed):
+            raise BadRequest(
+                f"auth method {found.name} creates global tokens, which only the primary datacenter can do:"
+                f" log in at {primary}, or set the method's TokenLocality to local"
+            )
         return found
 
     async def _claims(self, method: MethodRow, ask: Callable[..., T], *args: object) -> T:

@@ -107,6 +107,16 @@ class Table(Generic[K, R]):
             self.changed(key, old, None)
         return old
 
+    def observe(self, observer: Callable[[K, R | None, R | None], None]) -> None:
+        """Call `observer(key, old, new)` after every later `put` and `remove`, including those of a rollback."""
+        derive = self.changed or _nothing
+
+        def changed(key: K, old: R | None, new: R | None) -> None:
+            derive(key, old, new)
+            observer(key, old, new)
+
+        self.changed = changed
+
     def of_users(self) -> dict[K, R]:
         """Return the rows that a backup includes: all except those that `stays` marks as describing the cluster
         itself.

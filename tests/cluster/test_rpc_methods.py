@@ -14,6 +14,7 @@ from tests.support.acl_cluster import AclCluster
 #: Nodes of other versions call these. Add new names, but never rename or remove one.
 WIRE_NAMES = """
     link.view
+    replication.behind replication.catch-up replication.confirmed replication.status
     acl.check-method acl.explain acl.login acl.logout acl.oidc-callback acl.oidc-url acl.rights acl.seals-secrets
     acl.secrets acl.token acl.who-can audit.read autopilot.health ca.bundles ca.configure ca.import ca.request
     ca.rotate ca.status cluster-ca.rotate cluster-ca.status cluster-ca.trust-secret connect.sign connect.sign-agent

@@ -1,0 +1,274 @@
+"""The leader's duty at a follower: it keeps one stream to the primary open, and proposes each batch to the Raft log.
+
+It also records the site's primary from the setting `primary_datacenter`, once. A site without that setting and without
+a primary only waits here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import uuid
+from contextlib import suppress
+
+from rostra.runtime.log import RateLimited, get
+from rostra.server.federation.replication.loss import summary, would_lose
+from rostra.server.federation.replication.plan import Plan, plan
+from rostra.server.federation.replication.protocol import (
+    HEARTBEAT_S,
+    REPORT,
+    VERB,
+    Buckets,
+    Changes,
+    Stopped,
+    chunks,
+    copy_rows,
+)
+from rostra.server.federation.replication.receiver import Batch, Receiver
+from rostra.server.federation.replication.validation import printable
+from rostra.server.federation.router import Router
+from rostra.server.node.forwarding import Spawn
+from rostra.server.node.server_node import ServerNode
+from rostra.server.settings import ServerSettings
+from rostra.server.state.acl import ANONYMOUS
+from rostra.server.state.link import ACCEPTED
+from rostra.server.state.primary import PrimaryRow, SetPrimary, followed
+from rostra.server.state.replication import ApplyReplicated, ClaimStream, StageReplicated, is_claimed
+from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError
+from rostra.wire.methods.replication import ReplicationStatus
+from rostra.wire.rpc import ByteStream
+
+log = get("replication")
+
+#: How often a server of a follower checks whether it has become the leader.
+LEADER_CHECK_S = 0.1
+#: The pause before the next stream doubles from the first value: up to the second after an error, and up to the third
+#: while replication is stopped.
+RETRY_S, RETRY_MAX_S, STOPPED_RETRY_MAX_S = 0.05, 2.0, 30.0
+#: The lag is 0 while the primary has confirmed the local copy within this time.
+CURRENT_S = 2.5 * HEARTBEAT_S
+#: How often an idle stream records in the Raft log that it is current, so that the lag survives a restart.
+RECORD_EVERY_MS = 60_000
+#: The minimum time between two batches, which limits the Raft entries that a primary can cause.
+BATCH_EVERY_S = 0.001
+
+
+class Follower:
+    """Replicates from the primary while this server leads a follower. Set `changed` if links or the primary change."""
+
+    def __init__(self, node: ServerNode, settings: ServerSettings, router: Router, spawn: Spawn) -> None:
+        self._node, self._settings, self._router, self._spawn = node, settings, router, spawn
+        self.changed = asyncio.Event()
+        self._stream_id = ""  # "" if the next stream needs a new claim
+        self._is_running = False
+        self._problem = self._error = self._public_error = ""
+        self._error_ms = self._index = 0
+        self._since = node.clock()  # when this process began to follow
+        self._confirmed_at = -math.inf  # when the newest stored batch arrived
+        self._pause_s = RETRY_S
+        self._request = self._satisfied = 0  # see `catch_up`
+        self._progress, self._report_due = asyncio.Event(), asyncio.Event()
+        self._warned_of = ""
+        self._errors = RateLimited(log, 60.0)
+
+    def status(self, *, has_details: bool = True) -> ReplicationStatus:
+        """Return the state of replication, which only the leader knows. The details can name policies and tokens."""
+        error = self._error if has_details else self._public_error
+        node, row = self._node, self._node.tables.replication.get("")
+        primary, now_ms = node.tables.primary.get(""), node.wall_ms()
+        age_s = node.clock() - self._confirmed_at
+        if row is not None and row.at_ms:
+            age_s = min(age_s, max(0, now_ms - row.at_ms) / 1000)
+        has_succeeded = math.isfinite(age_s)
+        lag_s = age_s if has_succeeded else node.clock() - self._since
+        return {
+            "primary": primary.datacenter if primary is not None else self._settings.primary_datacenter,
+            "is_follower": bool(node.followed),
+            "is_running": self._is_running,
+            "index": self._index if self._is_running else row.primary_index if row is not None else 0,
+            "success_ms": now_ms - int(age_s * 1000) if has_succeeded else 0,
+            "error_ms": self._error_ms,
+            "error": error,
+            "lag_s": 0.0 if not node.followed or (self._is_running and lag_s < CURRENT_S) else lag_s,
+            "problem": error if self._problem and node.followed else "",
+        }
+
+    async def catch_up(self, wait_s: float) -> bool:
+        """Wait until this site has every write that the primary had acknowledged. Return False after `wait_s`."""
+        self._request = request = self._request + 1
+        self._report_due.set()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(wait_s):
+                while self._satisfied < request and not self._problem:
+                    await self._progress.wait()
+        return self._satisfied >= request
+
+    async def run(self) -> None:
+        node = self._node
+        while True:
+            self.changed.clear()
+            self._warn_of_setting()
+            pause_s: float | None = None
+            if node.followed or self._is_unrecorded_primary():
+                pause_s = await self._attempt() if node.is_leader else LEADER_CHECK_S
+            else:
+                self._problem = ""
+            with suppress(TimeoutError):
+                async with asyncio.timeout(pause_s):
+                    await self.changed.wait()
+            if pause_s is None:
+                self._since = node.clock()
+
+    def _is_unrecorded_primary(self) -> bool:
+        tables = self._node.tables
+        is_named = self._settings.primary_datacenter == self._node.datacenter and not tables.primary.rows
+        return is_named and any(link.state in ACCEPTED for link in tables.links.rows.values())
+
+    def _warn_of_setting(self) -> None:
+        row, setting = self._node.tables.primary.get(""), self._settings.primary_datacenter
+        if row is not None and setting not in ("", row.datacenter) and row.datacenter != self._warned_of:
+            self._warned_of = row.datacenter
+            log.warn(
+                "primary_datacenter differs from the recorded primary, and is ignored",
+                setting=setting,
+                primary=row.datacenter,
+                hint="correct the setting, or use `rostra link follow` or `rostra link promote`",
+            )
+
+    async def _attempt(self) -> float:
+        """Replicate until the stream ends, and return the pause before the next attempt."""
+        try:
+            if not self._node.tables.primary.rows:
+                await self._record_primary()
+            if primary := followed(self._node.tables):
+                await self._follow(primary)
+        except Stopped as e:
+            self._note_error(str(e), is_problem=True, public=e.public)
+        except RostraError as e:
+            self._note_error(printable(e.message), is_problem=False)
+        except Exception as e:  # another site's data must never stop this server
+            self._errors.err("unexpected error in replication", key=repr(e), exc_info=e)
+            self._note_error(f"unexpected error: {printable(repr(e))}", is_problem=True)
+        finally:
+            self._is_running = False
+        self._pause_s = min(2 * self._pause_s, STOPPED_RETRY_MAX_S if self._problem else RETRY_MAX_S)
+        return self._pause_s
+
+    def _note_error(self, text: str, *, is_problem: bool, public: str = "") -> None:
+        self._public_error = public or text
+        if is_problem and text != self._problem:
+            self._errors.warn("replication has stopped", key=text, primary=self._node.followed, problem=text)
+        elif self._is_running:
+            self._errors.info("replication was interrupted; retrying", primary=self._node.followed, reason=text)
+        self._error, self._error_ms, self._problem = text, self._node.wall_ms(), text if is_problem else ""
+        self._wake_waiters()
+
+    async def _record_primary(self) -> None:
+        node, name = self._node, self._settings.primary_datacenter
+        if node.level.in_force < SetPrimary.since:
+            raise NoLeader(node.level.too_early("primary_datacenter", SetPrimary.since).message)
+        row = PrimaryRow(name, node.store.cluster_id, 1) if name == node.datacenter else PrimaryRow(name)
+        await node.own_write(SetPrimary(*row, if_unset=True), hold_s=2)
+
+    async def _follow(self, primary: str) -> None:
+        node = self._node
+        link = node.tables.links.get(primary)
+        if link is None or link.state not in ACCEPTED:
+            raise Stopped(f"there is no accepted link to the primary datacenter {primary}: see `rostra link list`")
+        client = await self._router.route(primary)
+        await node.barrier("default")
+        if not self._stream_id or not is_claimed(node.tables, self._stream_id):
+            self._stream_id = str(uuid.uuid4())
+            await node.own_write(ClaimStream(self._stream_id, primary), hold_s=2)
+        tables, own = node.tables, await Buckets.of(copy_rows(node.tables))
+        stream = client.byte_stream("dc", primary, VERB, own.digests(), False)
+        receiver = Receiver(primary, stream, lambda: node.tables)
+        reporting = self._spawn(self._report(stream))
+        try:
+            batch = await self._first_batch(receiver, own)
+            del own
+            while node.is_leader and node.tables is tables and is_claimed(tables, self._stream_id):
+                await self._store(receiver.primary, batch)
+                await asyncio.sleep(BATCH_EVERY_S)
+                batch = await receiver.next_batch()
+        finally:
+            reporting.cancel()
+            stream.close()
+
+    async def _first_batch(self, receiver: Receiver, own: Buckets) -> Batch:
+        """Return the differences from the primary. Raises Stopped if this site may not adopt them."""
+        name = receiver.primary.datacenter
+        try:
+            batch = await receiver.first_batch(own)
+        except (BadRequest, Conflict, Denied) as e:
+            raise Stopped(f"{name} refuses replication: {printable(e.message)}") from None
+        tables, theirs = self._node.tables, receiver.primary
+        recorded = tables.primary.rows[""]
+        if recorded.federation_id not in ("", theirs.federation_id):
+            raise Stopped(
+                f"{name} has the data of another federation than the one that this datacenter has followed;"
+                f" to replace this datacenter's copy, run `rostra link follow {name} -force`"
+            )
+        if theirs.epoch < recorded.epoch:
+            raise Stopped(
+                f"{name} is at epoch {theirs.epoch}, but this datacenter has followed epoch {recorded.epoch}:"
+                " follow the current primary with `rostra link follow`"
+            )
+        if not recorded.federation_id and (lost := await would_lose(tables, batch.changes)):
+            raise Stopped(
+                f"following {name} would delete or overwrite this datacenter's own {summary(lost)};"
+                f" create them in {name} if you need them, then run `rostra link follow {name} -force`",
+                f"following {name} would delete this datacenter's own data: see `rostra link follow {name}`",
+            )
+        return batch
+
+    async def _store(self, primary: PrimaryRow, batch: Batch) -> None:
+        node, arrived_at = self._node, self._node.clock()
+        self._check_acls(primary.datacenter, batch.changes)
+        steps, row = await plan(node.tables, batch.changes), node.tables.replication.rows[""]
+        is_recorded = row.primary == primary and row.primary_index and abs(node.wall_ms() - row.at_ms) < RECORD_EVERY_MS
+        if not steps.is_empty or not is_recorded:
+            stream_id, self._stream_id = self._stream_id, ""  # after an error, a command may still be in flight
+            await self._propose(stream_id, primary, steps, batch.primary_index)
+            self._stream_id = stream_id
+        if not self._is_running:
+            log.info("replicating from the primary datacenter", primary=primary.datacenter, rows=sum(map(len, steps)))
+        self._is_running, self._problem, self._pause_s = True, "", RETRY_S
+        self._index, self._confirmed_at = batch.primary_index, arrived_at
+        self._satisfied = max(self._satisfied, min(batch.request, self._request))
+        self._report_due.set()
+        self._wake_waiters()
+
+    def _check_acls(self, primary: str, changes: Changes) -> None:
+        if self._settings.acl_enabled and changes.get(("tokens", ANONYMOUS), True) is None:
+            raise Stopped(f"ACLs are enabled here, but not in the primary datacenter {primary}: enable them there")
+
+    async def _propose(self, stream_id: str, primary: PrimaryRow, steps: Plan, index: int) -> None:
+        async def apply(changes: bytes, *, staged: int = 0, index: int = 0) -> None:
+            await self._node.own_write(
+                ApplyReplicated(stream_id, primary.federation_id, primary.epoch, changes, staged, index)
+            )
+
+        for chunk in chunks(steps.first):
+            await apply(chunk)
+        held, staged = b"", 0
+        for chunk in chunks(steps.together):
+            if held:
+                await self._node.own_write(StageReplicated(stream_id, staged, held))
+                staged += 1
+            held = chunk
+        await apply(held, staged=staged, index=0 if steps.last else index)
+        for chunk in chunks(steps.last):
+            await apply(chunk)
+        if steps.last:
+            await apply(b"", index=index)
+
+    async def _report(self, stream: ByteStream) -> None:
+        """Tell the primary the newest request of `catch_up` and the stored index, whenever one of them changes."""
+        while await stream.send(REPORT.pack(self._request, self._index if self._is_running else 0)):
+            await self._report_due.wait()
+            self._report_due.clear()
+
+    def _wake_waiters(self) -> None:
+        self._progress.set()
+        self._progress.clear()

@@ -1,0 +1,111 @@
+"""The messages of a replication stream, and the digests with which two sites find their differences.
+
+The follower opens a byte stream with `("dc", primary, "replicate", digests, is_preview)`. A row's key assigns it to a
+*bucket*, and `digests` has a hash of each of the follower's buckets. The primary then sends msgpack arrays:
+
+    ["hello", federation ID, epoch, feature level, differing]   once; `differing` has one byte per bucket
+    ["rows", changes]                                           part of a batch, as `pack_change` encodes it
+    ["end", index, request]                                     the end of a batch, which may be empty
+
+The first batch has all rows of the differing buckets, so the follower deletes its other rows in them. Later batches
+have only the changed rows. An empty batch is sent every HEARTBEAT_S.
+
+The follower uploads reports: (request, stored index). It raises `request` to ask for a batch that includes every write
+that the primary has acknowledged so far. "end" repeats the highest request that the batch satisfies.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Mapping
+from hashlib import blake2b
+from itertools import chain
+from typing import Any
+from zlib import crc32
+
+from rostra.server.leader.slices import in_slices
+from rostra.server.state.replication import REPLICATED, Change, is_replicated, pack_change, table_of
+from rostra.server.state.tables import Tables
+from rostra.server.state.transaction import Key
+
+VERB = "replicate"
+HEARTBEAT_S = 1.0
+#: The follower gives up a stream on which nothing arrives for this long.
+SILENCE_S = 10.0
+DIGEST_BYTES, BUCKETS_MAX = 8, 4096
+#: The size at which a "rows" message or a command is full. A larger row is sent alone.
+CHUNK_ROWS, CHUNK_BYTES = 100, 64 << 10
+#: The limits of one row, and of one batch or of all replicated rows together.
+ROW_BYTES_MAX, ROWS_MAX, BATCH_BYTES_MAX = (1 << 20) + (64 << 10), 1_000_000, 256 << 20
+REPORT = struct.Struct(">QQ")
+
+#: Rows by the name of their table and their key.
+Rows = Mapping[str, Mapping[Key, Any]]
+#: Changed rows by (table, key). None is a deletion.
+Changes = dict[tuple[str, Key], Any]
+
+
+class Stopped(Exception):
+    """Replication cannot continue until an operator acts. The text says why.
+
+    `public` is the text for callers without `acl:read`, if the full one names policies or tokens.
+    """
+
+    def __init__(self, text: str, public: str = "") -> None:
+        super().__init__(text)
+        self.public = public or text
+
+
+def copy_rows(tables: Tables) -> dict[str, dict[Key, Any]]:
+    """Return a shallow copy of the replicated tables, including the rows that stay at this site."""
+    return {name: table_of(tables, name).rows.copy() for name in REPLICATED}
+
+
+class Buckets:
+    """A site's replicated rows, divided into buckets by key."""
+
+    def __init__(self, count: int) -> None:
+        self.rows: list[list[Change]] = [[] for _ in range(count)]
+        self._digests = [0] * count
+
+    @classmethod
+    async def of(cls, rows: Rows, count: int = 0) -> Buckets:
+        """Divide and hash the rows, without blocking the event loop. By default, a bucket has about eight rows."""
+        buckets = cls(count or min(BUCKETS_MAX, 1 + sum(map(len, rows.values())) // 8))
+        for name, table in rows.items():
+            async for part in in_slices(table.items()):
+                for key, row in part:
+                    if is_replicated(name, key, row):
+                        buckets._add(name, key, row)
+        return buckets
+
+    def _add(self, name: str, key: Key, row: object) -> None:
+        at = crc32(pack_change(name, key, None)) % len(self.rows)
+        self.rows[at].append((name, key, row))
+        self._digests[at] ^= int.from_bytes(blake2b(pack_change(name, key, row), digest_size=DIGEST_BYTES).digest())
+
+    def digests(self) -> bytes:
+        return struct.pack(f">{len(self._digests)}Q", *self._digests)
+
+    def differing(self, digests: bytes) -> bytes:
+        """Return one byte per bucket, which is 1 if the other site's digest differs."""
+        others = struct.unpack(f">{len(self._digests)}Q", digests)
+        return bytes(own != other for own, other in zip(self._digests, others))
+
+    def rows_in(self, differing: bytes) -> Iterable[Change]:
+        return chain.from_iterable(rows for rows, differs in zip(self.rows, differing) if differs)
+
+
+def chunks(changes: Iterable[Change]) -> Iterable[bytes]:
+    """Encode changes in chunks of at most CHUNK_ROWS rows and, unless a single row is larger, CHUNK_BYTES."""
+    packed: list[bytes] = []
+    size = 0
+    for change in changes:
+        data = pack_change(*change)
+        if packed and (len(packed) >= CHUNK_ROWS or size + len(data) > CHUNK_BYTES):
+            yield b"".join(packed)
+            packed, size = [], 0
+        packed.append(data)
+        size += len(data)
+    if packed:
+        yield b"".join(packed)

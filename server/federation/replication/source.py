@@ -1,0 +1,195 @@
+"""Serves replication streams to the followers of this site. Any server of the primary can serve one.
+
+A stream begins with a read barrier, and repeats it at each heartbeat. So a follower never gets a state older than one
+that it already has, and a server that has lost its leader stops serving instead of claiming to be current.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from rostra.runtime.log import get
+from rostra.server.federation.replication.feed import Feed, Feeds
+from rostra.server.federation.replication.protocol import (
+    BUCKETS_MAX,
+    DIGEST_BYTES,
+    HEARTBEAT_S,
+    REPORT,
+    Buckets,
+    chunks,
+)
+from rostra.server.node.forwarding import Spawn
+from rostra.server.node.server_node import ServerNode
+from rostra.server.rpc.outcomes import settle
+from rostra.server.state.link import ACCEPTED, CONFLICT, REPLICATION
+from rostra.server.state.primary import PrimaryRow, SetPrimary
+from rostra.server.state.replication import Change
+from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError
+from rostra.wire.frames import pack
+from rostra.wire.rpc import Served, ServedBytes
+
+log = get("replication")
+
+#: The limit on one site's streams at one server. A further stream ends the oldest, such as a previous leader's.
+STREAMS_MAX = 2
+#: The minimum time between the starts of one site's streams, and between two batches of a stream.
+START_EVERY_S, BATCH_EVERY_S = 0.25, 0.002
+
+
+@dataclass(slots=True, eq=False)
+class _Stream:
+    """One follower's stream."""
+
+    follower: str
+    bytes: ServedBytes
+    is_preview: bool
+    feed: Feed | None = None
+    request: int = 0  # the follower's newest request for a current batch
+    stored: int = 0  # the index that the follower has reported as stored
+
+
+class Source:
+    """The primary's end of replication streams."""
+
+    def __init__(self, node: ServerNode, spawn: Spawn) -> None:
+        self._node, self._spawn = node, spawn
+        self._feeds: Feeds | None = None
+        self._streams: dict[_Stream, asyncio.Task[object]] = {}  # oldest first
+        self._started: dict[str, float] = {}  # by follower
+        self._reported = asyncio.Event()
+
+    def serve(self, served: Served, request_id: int, follower: str, arguments: Sequence[Any]) -> None:
+        """Start a stream to the datacenter `follower`. Raises if that site may not follow this one."""
+        digests, is_preview, *_ = arguments
+        if (
+            type(digests) is not bytes
+            or len(digests) % DIGEST_BYTES
+            or not 0 < len(digests) <= BUCKETS_MAX * DIGEST_BYTES
+        ):
+            raise BadRequest(f"replication needs the digests of 1 to {BUCKETS_MAX} buckets")
+        self._check(follower, is_preview is True)
+        for old in [one for one in self._streams if one.follower == follower][: 1 - STREAMS_MAX]:
+            old.bytes.fail(NoLeader("a newer replication stream has replaced this one"))
+            self._streams.pop(old).cancel()
+        stream = _Stream(follower, served.open_bytes(request_id), is_preview is True)
+        task = self._spawn(settle(stream.bytes.end, stream.bytes.fail, lambda: self._run(stream, digests)))
+        self._streams[stream], stream.bytes.on_cancel = task, task.cancel
+        task.add_done_callback(lambda _: self._streams.pop(stream, None))
+
+    def wake(self) -> None:
+        """Make every stream check that it may continue, and send a batch."""
+        for stream in self._streams:
+            if stream.feed is not None:
+                stream.feed.wake.set()
+
+    async def followers_at(self, index: int, wait_s: float) -> list[str]:
+        """Return the followers that this server serves and that have stored `index`, after waiting for the others."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(wait_s):
+                await self._node.at_least(index)
+                self.wake()
+                while any(one.stored < index and not one.is_preview for one in self._streams):
+                    await self._reported.wait()
+        return sorted({one.follower for one in self._streams if one.stored >= index})
+
+    def _check(self, follower: str, is_preview: bool) -> None:
+        node = self._node
+        link = node.tables.links.get(follower)
+        if link is None or link.state not in ACCEPTED or REPLICATION not in link.grants:
+            raise Denied(f"datacenter {node.datacenter} has not granted `{REPLICATION}` to {follower}")
+        if node.followed:
+            raise Conflict(
+                f"{node.datacenter} is not a primary, it follows {node.followed}:"
+                f" run `rostra link follow {node.followed}` in {follower}"
+            )
+        if link.state == CONFLICT and not is_preview:
+            raise NoLeader(f"datacenter {node.datacenter} refuses requests from {follower}: {link.reason}")
+
+    async def _run(self, stream: _Stream, digests: bytes) -> None:
+        node = self._node
+        await asyncio.sleep(max(0.0, self._started.get(stream.follower, -math.inf) + START_EVERY_S - node.clock()))
+        self._started[stream.follower] = node.clock()
+        await node.barrier("default")
+        self._check(stream.follower, stream.is_preview)
+        primary = await self._be_primary(stream)
+        if self._feeds is None or self._feeds.tables is not node.tables:
+            self._feeds = Feeds(node.tables)
+        feeds = self._feeds
+        feed = stream.feed = Feed(feeds.tables)
+        reading = self._spawn(self._read_reports(stream, feed))
+        try:
+            feeds.open.add(feed)
+            await self._send_differences(stream, feed, primary, digests)
+            if not stream.is_preview:
+                await self._send_changes(stream, feed, primary)
+        finally:
+            feeds.open.discard(feed)
+            reading.cancel()
+
+    async def _be_primary(self, stream: _Stream) -> PrimaryRow:
+        """Return this site's record as a primary. An independent site becomes one when it is first followed."""
+        node = self._node
+        first = PrimaryRow(node.datacenter, node.store.cluster_id, 1)
+        if not node.tables.primary.rows and not stream.is_preview:
+            await node.own_write(SetPrimary(*first, if_unset=True))
+            await node.barrier("default")
+            self._check(stream.follower, False)
+            log.info("this datacenter is now a primary", follower=stream.follower)
+        return node.tables.primary.get("") or first
+
+    async def _send_differences(self, stream: _Stream, feed: Feed, primary: PrimaryRow, digests: bytes) -> None:
+        rows, index = feed.everything(), self._node.store.index
+        buckets = await Buckets.of(rows, len(digests) // DIGEST_BYTES)
+        differing = buckets.differing(digests)
+        await stream.bytes.send_bytes(
+            pack(("hello", primary.federation_id, primary.epoch, feed.tables.level, differing))
+        )
+        await _send_batch(stream.bytes, buckets.rows_in(differing), index, 0)
+
+    async def _send_changes(self, stream: _Stream, feed: Feed, primary: PrimaryRow) -> None:
+        node = self._node
+        satisfied, barrier_at = 0, node.clock() + HEARTBEAT_S
+        while not stream.bytes.cancelled:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(barrier_at - node.clock()):
+                    await feed.wake.wait()
+            feed.wake.clear()
+            if stream.request != satisfied or node.clock() >= barrier_at - BATCH_EVERY_S:
+                satisfied, barrier_at = stream.request, node.clock() + HEARTBEAT_S
+                await node.barrier("default")
+            self._check(stream.follower, False)
+            if node.tables is not feed.tables or node.tables.primary.get("") != primary:
+                raise NoLeader(f"the state of {node.datacenter} was replaced")
+            changes = ((name, key, row) for (name, key), row in feed.take().items())
+            await _send_batch(stream.bytes, changes, node.store.index, satisfied)
+            await asyncio.sleep(BATCH_EVERY_S)
+
+    async def _read_reports(self, stream: _Stream, feed: Feed) -> None:
+        with suppress(RostraError):  # the stream has ended
+            while (data := await stream.bytes.taken.next()) is not None:
+                if len(data) < REPORT.size:
+                    stream.bytes.fail(BadRequest("a replication report is too short"))
+                    return
+                request, stream.stored = REPORT.unpack_from(data)
+                if request != stream.request:
+                    stream.request = request
+                    feed.wake.set()
+                self._reported.set()
+                self._reported.clear()
+                await asyncio.sleep(BATCH_EVERY_S)
+
+
+async def _send_batch(stream: ServedBytes, changes: Iterable[Change], index: int, request: int) -> None:
+    """Send a batch. Its last rows and its end go together, so that a small batch is one frame."""
+    last = b""
+    for chunk in chunks(changes):
+        if last:
+            await stream.send_bytes(last)
+            await asyncio.sleep(0)
+        last = pack(("rows", chunk))
+    await stream.send_bytes(last + pack(("end", index, request)))

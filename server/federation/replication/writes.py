@@ -1,0 +1,114 @@
+"""Sends a follower's writes of what the primary owns to the primary, and waits until the local copy has them.
+
+A write keeps its client ID and sequence number, so the primary applies it once. The primary authorizes it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+
+from rostra.server.federation.outbound import Outbound
+from rostra.server.federation.router import Router
+from rostra.server.node.forwarding import Origin
+from rostra.server.node.server_node import ServerNode
+from rostra.server.state.acl import DeleteToken, SetToken
+from rostra.server.state.commands import COMMAND_VOCABULARY
+from rostra.server.state.primary import followed, has_reached_primary
+from rostra.server.state.primary_owned import OWNED_KINDS, is_for_primary
+from rostra.wire.caller import Caller
+from rostra.wire.errors import Denied, NoLeader, RostraError
+from rostra.wire.methods.acl import ACL_LOGOUT
+
+#: How long a write that the primary has applied waits for the local copy. After that it succeeds anyway.
+COPY_WAIT_S = 2.0
+#: How long a write waits to learn whether a token is local, and for a new follower's first batch.
+LOOK_UP_S = 1.0
+
+
+class PrimaryWrites:
+    """Implements `ServerNode.divert_write`. `catch_up` returns once this server has the primary's current state."""
+
+    def __init__(
+        self, node: ServerNode, router: Router, outbound: Outbound, catch_up: Callable[[], Awaitable[object]]
+    ) -> None:
+        self._node, self._router, self._outbound, self._catch_up = node, router, outbound, catch_up
+
+    def divert(
+        self, origin: Origin, kind: str, args: dict[str, object], caller: Caller, sender: str
+    ) -> Callable[[], Awaitable[object]] | None:
+        """Return a function that carries out the write, or None if this site's Raft log takes it as usual."""
+        if kind not in OWNED_KINDS:
+            return None
+        command, tables = COMMAND_VOCABULARY.decode(kind, args), self._node.tables
+        if self._is_applied_here(origin) or not (is_for_primary(command, tables) or self._is_unknown_token(command)):
+            return None
+        return partial(self._write, origin, kind, args, caller, command, sender)
+
+    async def log_out(self, caller: Caller) -> None:
+        """Delete the caller's global token, which a login at the primary has created."""
+        await self._outbound.call(await self._primary(), ACL_LOGOUT, {}, caller)
+        await self._wait_for_copy(COPY_WAIT_S)
+
+    def _is_applied_here(self, origin: Origin) -> bool:
+        """Return True for the retry of a write that this site has applied, such as the deletion of a local token."""
+        client = self._node.store.clients.rows.get(origin[0])
+        return client is not None and origin[1] in client.results
+
+    def _is_unknown_token(self, command: object) -> bool:
+        """Return True if the command changes a token that this server does not have, perhaps because it is behind."""
+        if not (isinstance(command, DeleteToken) or (isinstance(command, SetToken) and command.exists)):
+            return False
+        return command.accessor not in self._node.tables.tokens.rows
+
+    async def _write(
+        self, origin: Origin, kind: str, args: dict[str, object], caller: Caller, command: object, sender: str
+    ) -> object:
+        node = self._node
+        if self._is_unknown_token(command):
+            await node.barrier("default")
+            is_primarys = self._is_unknown_token(command) and has_reached_primary(node.tables)
+            if self._is_applied_here(origin) or not (is_primarys or is_for_primary(command, node.tables)):
+                actor = sender or node.name
+                return await node.write(origin, kind, args, actor=actor, source=caller.address, caller=caller)
+        primary = await self._primary()
+        try:
+            value = await self._outbound.write(primary, origin, kind, args, caller)
+        except NoLeader as e:
+            raise NoLeader(
+                f"only the primary datacenter {primary} can make this change, and nothing was done: {e.message}."
+                " In an emergency, `rostra link block` blocks a token or denies a connection in this datacenter"
+            ) from None
+        except Denied as e:
+            if caller.token and not (await self._router.caller_for(caller)).token:
+                raise Denied(
+                    f"{e.message} (the primary {primary} makes this change, and ignores local tokens)"
+                ) from None
+            raise
+        await self._wait_for_copy(COPY_WAIT_S)
+        return value
+
+    async def _primary(self) -> str:
+        """Return the primary that takes this site's writes. Raises NoLeader."""
+        node = self._node
+        if not has_reached_primary(node.tables):
+            await self._wait_for_copy(LOOK_UP_S)
+        if not has_reached_primary(node.tables):
+            raise NoLeader(
+                f"only the primary datacenter {node.followed} can make this change, and nothing was done:"
+                " replication from it has not begun; see /v1/acl/replication"
+            )
+        primary = followed(node.tables)
+        link = node.tables.links.get(primary)
+        if link is not None and link.primary == node.datacenter and link.epoch >= node.tables.primary.rows[""].epoch:
+            raise NoLeader(
+                f"{primary} and {node.datacenter} follow each other: run `rostra link promote` in one of them"
+            )
+        return primary
+
+    async def _wait_for_copy(self, wait_s: float) -> None:
+        with suppress(RostraError, TimeoutError):
+            async with asyncio.timeout(wait_s):
+                await self._catch_up()

@@ -1,0 +1,231 @@
+"""Following a primary datacenter, with real servers and links in one process."""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rostra.agent.registration.service_token import ServiceToken
+from rostra.server.federation.replication import receiver
+from rostra.server.run import Server
+from rostra.server.state.acl import DeleteToken, DeleteTokens, SetPolicy, SetToken
+from rostra.server.state.config_entry import ChangeEntries
+from rostra.server.state.link import REQUESTS, SetLink
+from rostra.server.state.primary import PrimaryRow, SetPrimary
+from rostra.server.state.rows import ConfigEntryRow
+from rostra.wire.caller import Caller
+from rostra.wire.codec import encode_value
+from rostra.wire.errors import Conflict, NoLeader
+from tests.support.acl_cluster import MANAGEMENT_TOKEN, manage
+from tests.support.followers import Following
+from tests.support.waiting import eventually
+from tests.unit.agent.conftest import Api
+
+MANAGER = {"X-Consul-Token": MANAGEMENT_TOKEN}
+WEB = {"Kind": "service-defaults", "Name": "web", "Protocol": "http"}
+
+
+async def may_write(api: Api, secret: str, key: str = "a") -> bool:
+    return (await api.call("PUT", f"/v1/kv/{key}", b"1", {"X-Consul-Token": secret})).status == 200
+
+
+async def new_token(api: Api, rules: str = 'key_prefix "" { policy = "write" }', **fields: Any) -> dict[str, Any]:
+    given = {"Name": f"p{uuid.uuid4().hex}", "Rules": rules, "Datacenters": fields.pop("Datacenters", [])}
+    policy = await manage(api, "PUT", "acl/policy", given)
+    return await manage(api, "PUT", "acl/token", {"Policies": [{"ID": policy["ID"]}], **fields})
+
+
+async def add_tokens(server: Server, count: int) -> None:
+    await eventually(lambda: server.node.tables.accessors)
+    writes = [server.node.own_write(SetToken(str(uuid.uuid4()), {}, secret=str(uuid.uuid4()))) for _ in range(count)]
+    await asyncio.gather(*writes)
+
+
+async def test_follower_uses_and_changes_what_the_primary_owns(tmp_path: Path) -> None:
+    first_entries = {"dc2": {"first_entries": '[{"Kind": "service-defaults", "Name": "early"}]'}}
+    async with Following(tmp_path, {"dc1": 1, "dc2": 1}, first_entries) as sites, sites.api("dc2") as dc2:
+        primary, follower = await sites["dc1"].leading(), await sites["dc2"].leading()
+        await sites.problem("dc2", "no accepted link")
+        await eventually(lambda: follower.node.tables.acl.rows)
+        assert "Run `rostra acl bootstrap` in dc1" in (await dc2.call("PUT", "/v1/acl/bootstrap")).text
+        assert not follower.node.tables.accessors
+        assert not follower.node.tables.entries.rows
+        assert not primary.node.tables.primary.rows  # a single site writes nothing
+
+        await sites.follow("dc2")
+        assert follower.node.tables.primary.rows[""] == PrimaryRow("dc1", primary.node.cluster_id, 1)
+        token, elsewhere = await new_token(dc2), await new_token(dc2, Datacenters=["dc1"])
+        local = await new_token(dc2, Local=True)
+        assert [await may_write(dc2, one["SecretID"]) for one in (token, elsewhere, local)] == [True, False, True]
+        assert token["AccessorID"] in primary.node.tables.tokens.rows
+        assert local["AccessorID"] not in primary.node.tables.tokens.rows
+
+        sources = [{"Name": "a", "Permissions": [{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]}]
+        for entry in (WEB, {"Kind": "service-intentions", "Name": "web", "Sources": sources}):
+            await manage(dc2, "PUT", "config", entry)
+            index = (await manage(dc2, "GET", f"config/{entry['Kind']}/web"))["ModifyIndex"]
+            changed = entry | {"Meta": {"a": "b"}}
+            assert await manage(dc2, "PUT", f"config?cas={index}", changed) is True
+            assert await manage(dc2, "PUT", f"config?cas={index}", entry) is False
+            assert (await manage(dc2, "GET", f"config/{entry['Kind']}/web"))["Meta"] == {"a": "b"}
+        await manage(dc2, "DELETE", "config/service-intentions/web")
+        assert await manage(dc2, "GET", "connect/intentions") == []
+
+        reply = await dc2.call("DELETE", f"/v1/acl/token/{token['AccessorID']}", None, MANAGER)
+        assert (reply.status, await may_write(dc2, token["SecretID"])) == (200, False)
+        shown = (await dc2.call("GET", "/v1/acl/replication")).json
+        assert (shown["Running"], shown["SourceDatacenter"], shown["LagSeconds"]) == (True, "dc1", 0)
+        assert shown["ReplicatedTokenIndex"] >= token["ModifyIndex"]
+        assert shown["Problem"] == ""
+
+        with pytest.raises(NoLeader, match="only the primary"):
+            await follower.node.own_write(SetPolicy("id", {"name": "direct"}), hold_s=0)
+        with pytest.raises(Conflict, match="global tokens"):
+            await follower.node.own_write(DeleteTokens((elsewhere["AccessorID"],)))
+        await sites.converged("dc2")
+
+
+async def test_retried_writes_are_applied_once(tmp_path: Path) -> None:
+    async with Following(tmp_path, {"dc1": 1, "dc2": 1}) as sites:
+        await sites.follow("dc2")
+        node, caller = (await sites["dc2"].leading()).node, Caller(MANAGEMENT_TOKEN)
+        create = encode_value(SetToken("global", {}, secret="a secret"))
+        results = [await node.divert_write(("client", 1, 1), *create, caller, "")() for _ in range(2)]
+        assert results[0] == results[1]
+        assert "global" in node.tables.tokens.rows
+
+        await node.own_write(SetToken("local", {"is_local": True}, secret="another secret"))
+        delete = encode_value(DeleteToken("local"))
+        assert await node.write(("client", 2, 1), *delete, caller=caller) is True
+        assert node.divert_write(("client", 2, 1), *delete, caller, "") is None  # although the token is unknown now
+
+
+async def test_follower_that_is_cut_off_keeps_working_and_catches_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Following(tmp_path, {"dc1": 1, "dc2": 1}) as sites, sites.api("dc1") as dc1:
+        await add_tokens(await sites["dc1"].leading(), 400)
+        await sites.follow("dc2")
+        token = await new_token(dc1)
+        await sites.converged("dc2")
+        await eventually(lambda: sites.row("dc1", "dc2").primary == "dc1" and dc1.agent.datacenters.links())
+        sites.cut("dc1", "dc2")
+        reply = await dc1.call("DELETE", f"/v1/acl/token/{token['AccessorID']}", None, MANAGER)
+        assert "may still work in dc2" in reply.headers["X-Rostra-Warning"]
+
+        await sites["dc2"].stop("s1")
+        await sites["dc2"].start("s1")
+        async with sites.api("dc2") as dc2:
+            await eventually(lambda: may_write(dc2, token["SecretID"]))
+            refused = await dc2.call("PUT", "/v1/acl/policy", {"Name": "new"}, MANAGER)
+            assert "primary datacenter dc1" in refused.text
+            assert "rostra link block" in refused.text
+            assert refused.headers["X-Rostra-Outcome"] == "not-done"
+            assert (await sites.status("dc2"))["lag_s"] > 0
+            wanted = ServiceToken(str(uuid.uuid4()), "web", "web", ("web",))
+            secrets = [await wanted.create(dc2.agent.servers, Caller(MANAGEMENT_TOKEN)) for _ in range(2)]
+            replies = [await dc2.call("GET", "/v1/acl/token/self", None, {"X-Consul-Token": one}) for one in secrets]
+            assert (replies[0].status, replies[1].json["Local"]) == (403, True)
+
+            received: list[object] = []
+            validated = receiver.validated
+            monkeypatch.setattr(
+                receiver, "validated", lambda *given: received.extend(found := validated(*given)) or found
+            )
+            sites.heal("dc1", "dc2")
+            await sites.converged("dc2")
+            assert not await may_write(dc2, token["SecretID"])
+            assert len(received) < 40  # the other rows of one bucket
+
+
+async def test_site_with_its_own_data_does_not_follow_silently(tmp_path: Path) -> None:
+    independent = {"primary_datacenter": ""}
+    async with Following(tmp_path, {"dc1": 1, "dc2": 1}, {"dc1": independent, "dc2": independent}) as sites:
+        await (await sites["dc2"].leading()).node.own_write(ChangeEntries((WEB,)))
+        await sites["dc2"].stop("s1")
+        follower = await sites["dc2"].start("s1", primary_datacenter="dc1")
+        await sites.link("dc1", "dc2")
+
+        problem = await sites.problem("dc2", "rostra link follow dc1 -force")
+        assert "entry service-defaults/web" in problem
+        assert follower.node.tables.entries.rows
+        async with sites.api("dc2") as dc2:
+            shown = (await dc2.call("GET", "/v1/acl/replication")).json
+        assert not shown["Running"]
+        assert "own data" in shown["Problem"]
+        assert "web" not in shown["Problem"]
+
+        preview = await follower._federation.replication.preview("dc1")
+        assert "entry service-defaults/web" in preview.lost
+        await follower.node.own_write(SetPrimary(*preview.primary))
+        await sites.converged("dc2")
+        assert not follower.node.tables.entries.rows
+
+
+async def test_tokens_of_every_primary_work_after_a_promotion(tmp_path: Path) -> None:
+    async with Following(tmp_path, {"dc1": 1, "dc2": 1, "dc3": 1}) as sites, sites.api("dc2") as dc2:
+        await sites.follow("dc2")
+        old, local = await new_token(dc2), await new_token(dc2, Local=True)
+        promoted = (await sites["dc2"].leading()).node
+        primary = PrimaryRow("dc2", promoted.tables.primary.rows[""].federation_id, 2)
+        await promoted.own_write(SetPrimary(*primary))
+        new = await new_token(dc2)
+        assert (await dc2.call("PUT", "/v1/acl/bootstrap")).status == 403
+
+        await (await sites["dc3"].leading()).node.own_write(SetPrimary("dc2"))
+        await sites.follow("dc3", "dc2")
+        async with sites.api("dc3") as dc3:
+            assert [await may_write(dc3, one["SecretID"]) for one in (old, new, local)] == [True, True, False]
+        assert await may_write(dc2, local["SecretID"])
+
+
+async def test_stream_stops_without_the_grant_and_at_an_unknown_field(tmp_path: Path) -> None:
+    async with Following(tmp_path, {"dc1": 1, "dc2": 1}) as sites:
+        await sites.follow("dc2")
+        primary, follower = (await sites["dc1"].leading()).node, (await sites["dc2"].leading()).node
+        key = ("service-defaults", "web")
+        primary.tables.entries.put(key, ConfigEntryRow(WEB | {"FutureField": True}))
+        await primary.own_write(SetPolicy("later", {"name": "later"}))
+        await sites.problem("dc2", "FutureField")
+        assert "later" not in follower.tables.policies.rows
+
+        primary.tables.entries.remove(key)
+        await sites.converged("dc2")
+        await primary.own_write(SetLink("dc2", {"grants": (REQUESTS,)}))
+        await sites.problem("dc2", "has not granted `replication`")
+
+
+async def test_follower_converges_after_the_primary_is_restored(tmp_path: Path) -> None:
+    async with Following(tmp_path, {"dc1": 1, "dc2": 1}) as sites, sites.api("dc1") as dc1:
+        await sites.follow("dc2")
+        kept = await new_token(dc1)
+        saved = await dc1.call("GET", "/v1/snapshot", None, MANAGER)
+        await manage(dc1, "DELETE", f"acl/token/{kept['AccessorID']}")
+        lost = await new_token(dc1)
+        await sites.converged("dc2")
+
+        assert (await dc1.call("PUT", "/v1/snapshot", saved.body, MANAGER)).status == 200
+
+        await sites.converged("dc2")
+        tokens = (await sites["dc2"].leading()).node.tables.tokens.rows
+        assert kept["AccessorID"] in tokens
+        assert lost["AccessorID"] not in tokens
+
+
+async def test_leader_without_a_connection_replicates_through_a_neighbour(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Following(tmp_path, {"dc1": 1, "dc2": 3}) as sites:
+        leader = await sites["dc2"].leading()
+        monkeypatch.setattr(leader._federation.connections, "client", lambda datacenter: None)
+        await sites.follow("dc2")
+        async with sites.api("dc2", sites["dc2"].followers()[0]) as dc2:
+            assert await may_write(dc2, (await new_token(dc2))["SecretID"])
+
+        await sites["dc2"].stop(leader.node.name)
+        await add_tokens(await sites["dc1"].leading(), 3)
+        await sites.converged("dc2")

@@ -1,0 +1,34 @@
+"""RPC methods for replication from the primary datacenter."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TypedDict
+
+from rostra.wire.methods import Method, NoArguments
+
+
+class ReplicationStatus(TypedDict):
+    """The state of replication at one site. Times are in milliseconds since 1970, and 0 means never."""
+
+    primary: str  # "" at an independent site
+    is_follower: bool
+    is_running: bool
+    index: int  # the primary's index that this site has
+    success_ms: int
+    error_ms: int
+    error: str
+    lag_s: float
+    problem: str  # why replication has stopped until an operator acts, or ""
+
+
+#: Return the state of replication, from the leader. `problem` and `error` have details only with `acl:read`.
+REPLICATION_STATUS = Method[NoArguments, ReplicationStatus]("replication.status")
+#: Wait briefly until the leader has every write that the primary has acknowledged, and return whether it has.
+REPLICATION_CATCH_UP = Method[NoArguments, bool]("replication.catch-up")
+#: Wait briefly until all followers have the primary's current state, and return those that do not.
+REPLICATION_BEHIND = Method[NoArguments, Sequence[str]]("replication.behind")
+
+AtIndex = TypedDict("AtIndex", {"index": int})
+#: Between servers: return the followers that the called server serves, and that have stored this index.
+REPLICATION_CONFIRMED = Method[AtIndex, Sequence[str]]("replication.confirmed")
