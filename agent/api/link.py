@@ -116,10 +116,10 @@ def _json(key: Key, fields: Row) -> dict[str, object]:
 _LINKS = Shape(_json)
 
 ROUTES = (
-    Route("GET", "/v1/links", links, operator_read, query=read_parameters(), datacenter=False),
-    Route("GET", "/v1/link/{name}", link, operator_read, query=read_parameters(), datacenter=False),
-    Route("POST", "/v1/link/token", create_token, at_servers, query=parameters(), datacenter=False),
-    Route("POST", "/v1/link/establish", establish, at_servers, query=parameters(), datacenter=False),
-    Route("PUT", "/v1/link/accept/{name}", accept, at_servers, query=parameters(), datacenter=False),
-    Route("DELETE", "/v1/link/{name}", remove, at_servers, query=parameters("force"), datacenter=False),
+    Route("GET", "/v1/links", links, operator_read, query=read_parameters()),
+    Route("GET", "/v1/link/{name}", link, operator_read, query=read_parameters()),
+    Route("POST", "/v1/link/token", create_token, at_servers, query=parameters(), forwards=False),
+    Route("POST", "/v1/link/establish", establish, at_servers, query=parameters(), forwards=False),
+    Route("PUT", "/v1/link/accept/{name}", accept, at_servers, query=parameters(), forwards=False),
+    Route("DELETE", "/v1/link/{name}", remove, at_servers, query=parameters("force"), forwards=False),
 )

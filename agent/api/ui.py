@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, Callable, Mapping
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from rostra.agent.cluster.cache import Live, RowSet
@@ -168,11 +169,13 @@ async def read_lists(request: Request, agent: Agent, *queries: Query[object], wa
     options, results = read_options(request, agent), agent.results
     now = asyncio.get_running_loop().time
     until = now() + options.wait_s
+    read = partial(results.fetch_with_barrier, mode=options.mode, token=request.token)
     while True:
-        asked = [results.fetch_with_barrier(query, mode=options.mode, token=request.token) for query in queries]
-        found = await asyncio.gather(*asked)
-        # Cap the index at the oldest barrier: a change between two reads appears in only one of them.
-        index = min(max(entry.index for entry, _ in found), *(barrier.index for _, barrier in found))
+        found = await asyncio.gather(*map(read, queries))
+        index = max(entry.index for entry, _ in found)
+        if not results.is_remote:
+            # Cap the index at the oldest barrier: a change between two reads appears in only one of them.
+            index = min(index, *(barrier.index for _, barrier in found))
         left_s = until - now()
         if index > options.index or left_s <= 0:
             break
@@ -186,7 +189,10 @@ async def read_lists(request: Request, agent: Agent, *queries: Query[object], wa
         for live in lives:
             await live.ready(until - now())
         versions = {live: live.version for live in lives}
-    headers = {"Content-Type": JSON_TYPE} | consistency_headers(options.mode, index, found[0][1])
+    if results.is_remote and len(queries) > 1:
+        found = await asyncio.gather(*map(read, queries))  # a link has no barriers: these reads all reflect `index`
+    oldest = max((barrier for _, barrier in found), key=lambda barrier: barrier.age_s or 0.0)
+    headers = {"Content-Type": JSON_TYPE} | consistency_headers(options.mode, index, oldest)
     if request.query.get("peer"):  # there are no peers, so the result is empty
         return Lists([RowSet() for _ in found], headers)
     return Lists(

@@ -62,7 +62,11 @@ def with_source(candidates: bytes, agent: Agent, mode: Mode, barrier: Barrier, a
     `age_s` is None if the rows came from a server. For rows from the agent's cache, it is the number of seconds since
     the agent lost its connection to the servers, or 0 if the agent is connected.
     """
-    if age_s is not None:
+    if barrier.age_s is not None:
+        source = _source(
+            "stale", True, f"the last known result of an unreachable datacenter, {barrier.age_s:.0f} s old"
+        )
+    elif age_s is not None:
         source = about_watch(age_s)
     elif mode == "stale":
         heard = f"heard from the leader {barrier.last_contact_ms} ms ago" if barrier.known_leader else "knows no leader"

@@ -163,7 +163,7 @@ async def answer(
         has_acls = cached and not always_cached and agent.config.acl_enabled
         live = await agent.results.cached(query, token=request.token, has_acls=has_acls) if cached else None
         if live is not None and live.age_s <= oldest_s:
-            hit, age_s, source, barrier = True, live.age_s, live, agent.results.last_barrier
+            hit, age_s, source, barrier = True, live.age_s, live, barrier_of(live, agent.results)
         else:
             hit = False if cached else None
             entry, barrier = await agent.results.fetch_with_barrier(query, mode=options.mode, token=request.token)
@@ -180,7 +180,7 @@ async def answer(
     if hit is not None:
         out["X-Cache"] = "HIT" if hit else "MISS"
         if hit:
-            out["Age"] = str(int(age_s))
+            out.setdefault("Age", str(int(age_s)))
     if near or is_explained or len(rendered.body) > FAST_BODY_BYTES_MAX:
         fast_path = None
     if missing_is_404 and not rendered.count and not is_explained:
@@ -211,7 +211,23 @@ def consistency_headers(mode: Mode, index: int, barrier: Barrier) -> dict[str, s
         "X-Consul-Query-Backend": "blocking-query",
         "X-Consul-KnownLeader": "true" if barrier.known_leader else "false",
         "X-Consul-LastContact": str(barrier.last_contact_ms),
+        **age_headers(barrier),
     }
+
+
+def age_headers(barrier: Barrier) -> dict[str, str]:
+    """Return the headers that mark the last known result of an unreachable datacenter, or none for any other result."""
+    if barrier.age_s is None:
+        return {}
+    contact_ms = str(max(barrier.last_contact_ms, math.ceil(barrier.age_s * 1000)))
+    return {"Age": str(int(barrier.age_s)), "X-Consul-KnownLeader": "false", "X-Consul-LastContact": contact_ms}
+
+
+def barrier_of(live: Live[object], results: Results) -> Barrier:
+    """Return the leader status and age to report for a response that is built from a watch."""
+    if results.is_remote and not live.is_current:
+        return Barrier(live.index, False, int(live.age_s * 1000), live.age_s)
+    return results.last_barrier
 
 
 def acl_filtered_header(request: Request, hides: bool) -> dict[str, str]:
@@ -287,7 +303,7 @@ async def _block(
         if live.index > seen or live.epoch != epoch:
             rendered, index = await live.render(view)
             if live.epoch != epoch or (index > seen and (baseline is None or rendered.body != baseline.body)):
-                return live, rendered, index, results.last_barrier
+                return live, rendered, index, barrier_of(live, results)
         elif live.index == seen and baseline is None:
             rendered, index = await live.render(view)
             if index == seen:

@@ -25,7 +25,7 @@ from rostra.agent.definitions.types import ENTERPRISE
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.parameters import parameters, read_body, read_parameters
 from rostra.agent.http.permissions import at_servers, check_permissions
-from rostra.agent.http.reads import answer, read_options
+from rostra.agent.http.reads import age_headers, answer, read_options
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
 from rostra.agent.views.api_json import INTENTION_FIELDS, Shape, as_array, as_object, intention_json, root_json
 from rostra.mesh.entries import INTENTIONS, decode
@@ -323,9 +323,11 @@ async def check(request: Request, agent: Agent) -> Response:
     if source_type != "consul":
         raise HttpError(500, f'unsupported SourceType: "{source_type}"')
     options = read_options(request, agent)
-    entry = await agent.results.fetch(IntentionsFor(destination, source), mode=options.mode, token=request.token)
+    query = IntentionsFor(destination, source)
+    entry, barrier = await agent.results.fetch_with_barrier(query, mode=options.mode, token=request.token)
     rows = [read_row(IntentionRow, row) for row in entry.rows.values()]
-    return json_response({"Allowed": decide(source, destination, rows, await agent.intentions_default_allow()).allowed})
+    decision = decide(source, destination, rows, await agent.intentions_default_allow())
+    return json_response({"Allowed": decision.allowed}, headers=age_headers(barrier))
 
 
 def _pair(request: Request) -> tuple[str, str]:

@@ -20,7 +20,7 @@ from rostra.agent.definitions.schema import api_name, fields
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.parameters import parameters, read_body
 from rostra.agent.http.permissions import at_servers, operator_read, operator_write
-from rostra.agent.http.reads import read_options
+from rostra.agent.http.reads import age_headers, read_options
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.mesh.fields import Table
 from rostra.runtime.wall_clock import show_time
@@ -305,7 +305,7 @@ def _status(row: ServerHealth) -> str:
 async def configuration(request: Request, agent: Agent) -> Response:
     """Returns the autopilot configuration."""
     options = read_options(request, agent)
-    entry = await agent.results.fetch(Autopilot(), mode=options.mode, token=request.token)
+    entry, barrier = await agent.results.fetch_with_barrier(Autopilot(), mode=options.mode, token=request.token)
     row = read_row(AutopilotRow, entry.rows[""])
     return json_response(
         {
@@ -318,7 +318,8 @@ async def configuration(request: Request, agent: Agent) -> Response:
             **_WITHOUT_USE,
             "CreateIndex": row.create_index,
             "ModifyIndex": row.modify_index,
-        }
+        },
+        headers=age_headers(barrier),
     )
 
 
