@@ -158,7 +158,7 @@ class LastKnown:
 
     async def _drop_removed_links(self) -> None:
         self._has_new_links = False
-        if self._files is not None and not await asyncio.to_thread(self._files.is_empty):
+        if self._files is not None and not self._files.is_empty():
             # While the Raft log is replayed, a link may be missing only because its entry has not been applied yet.
             try:
                 await self._node.barrier("default")

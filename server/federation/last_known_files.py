@@ -2,8 +2,8 @@
 
     file := MAGIC, SHA-256 of the rest, msgpack header, msgpack lists of (key, row) pairs
 
-The files are a cache. They are not synced, and one that is damaged or has another format counts as missing. All methods
-block, so call them in a thread.
+The files are a cache. They are not synced, and one that is damaged or has another format counts as missing. Call all
+methods but `is_empty` in a thread, because they block.
 """
 
 from __future__ import annotations

@@ -293,6 +293,9 @@ class Mirror:
         elif was_current:
             self._confirm(self._result, is_final=True, ago_s=ago_s)
         self._problem = problem[:PROBLEM_CHARS_MAX] or _RESUME
+        if was_current:  # the other site may have accepted a token that was deleted here
+            for subscriber in [one for one in self.subscribers if one.caller.token and not one.was_known]:
+                self.check_token(subscriber)
         try:
             await self._publish([self._status()] if was_current else [])
         finally:
