@@ -287,8 +287,8 @@ async def _block(
     live = results.live_if_ready(query, token=request.token)
     # Each read of another datacenter crosses the link, so a client that already follows the result only uses the watch.
     trusts_watch = results.is_remote and options.mode != "consistent" and seen > 1
-    if trusts_watch and live is None:
-        live = await _current_watch(results, query, request.token, options.wait_s)
+    if trusts_watch:
+        live = await _current_watch(agent, query, request.token, options.wait_s)
     if live is None or (live.index > seen and not trusts_watch):
         entry, barrier = await results.fetch_with_barrier(query, mode=options.mode, token=request.token)
         if entry.index > seen:
@@ -318,12 +318,12 @@ async def _block(
     return source, *await source.render(view), barrier
 
 
-async def _current_watch(results: Results, query: Query[object], token: str, wait_s: float) -> Live[object] | None:
-    """Start the watch of `query` if needed, and return it once it is current. Return None if it is not."""
-    live = results.live(query, token=token)
+async def _current_watch(agent: Agent, query: Query[object], token: str, wait_s: float) -> Live[object] | None:
+    """Start the watch of `query` if needed. Return it if it becomes current and the token may still use it."""
     with suppress(RostraError):  # the read that follows reports the error, if it persists
-        await live.ready(wait_s)
-    return live if live.is_current else None
+        await agent.results.live(query, token=token).ready(wait_s)
+    live = await agent.results.cached(query, token=token, has_acls=agent.config.acl_enabled)
+    return live if live is not None and live.is_current else None
 
 
 def _shared(entry: Entry[object], live: Live[object] | None) -> RowSet[object]:

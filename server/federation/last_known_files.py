@@ -1,4 +1,4 @@
-"""The files of last known results: `last-known/<hash of the link>/<hash of the query and the token>`.
+"""The files of last known results: `server/last-known/<hash of the link>/<hash of the query and the token>`.
 
     file := MAGIC, SHA-256 of the rest, msgpack header, msgpack lists of (key, row) pairs
 
@@ -23,7 +23,7 @@ import msgpack
 from rostra.server.federation.remote_query import LinkId, RemoteResult
 from rostra.server.federation.remote_rows import RESULT_BYTES_MAX
 
-DIRECTORY = "last-known"
+DIRECTORY = "server/last-known"
 #: The last byte is the version of the format.
 MAGIC = b"rostra last known\n\x01"
 #: The limits per link. The files that were written longest ago are deleted first.

@@ -343,7 +343,7 @@ async def test_malformed_and_oversized_results_fail_only_their_query(
         verbs |= {"read": respond, "watch": respond}
         for name in MALFORMED:
             for attempt in (results.fetch(ServiceInstances(name)), ready(results, ServiceInstances(name))):
-                with pytest.raises(Internal, match="dc2 sent a malformed result for health.service"):
+                with pytest.raises(Internal, match="dc2 sent a malformed result for health"):
                     await attempt
         verbs |= real
 

@@ -61,10 +61,15 @@ async def test_malformed_row_is_refused(row: object) -> None:
         await check(row)
 
 
+@pytest.fixture(autouse=True)
+def _server_directory(tmp_path: Path) -> None:
+    (tmp_path / "server").mkdir()
+
+
 def test_damaged_file_counts_as_missing(tmp_path: Path) -> None:
     files, result = ResultFiles(tmp_path), RemoteResult({("n", str(n)): NODE for n in range(250)}, 7, True, 9, 5, True)
     files.write(LINK, "key", result)
-    (path,) = tmp_path.glob("*/*/*")
+    (path,) = tmp_path.glob("server/last-known/*/*")
     assert astuple(files.read(LINK, "key")) == astuple(result)
     assert path.stat().st_mode & 0o777 == 0o600
     assert files.read(("dc2", "another cluster"), "key") is None
@@ -80,4 +85,4 @@ def test_oldest_files_are_deleted_at_the_limit(tmp_path: Path, monkeypatch: pyte
     monkeypatch.setattr(last_known_files, "FILES_MAX", 2)
     for key in "abc":
         ResultFiles(tmp_path).write(LINK, key, RemoteResult({}, 1, False, 0, 0, False))  # as after restarts
-    assert sorted(path.name for path in tmp_path.glob("*/*/*")) == ["b", "c"]
+    assert sorted(path.name for path in tmp_path.glob("server/last-known/*/*")) == ["b", "c"]
