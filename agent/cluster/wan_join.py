@@ -63,12 +63,12 @@ async def join_wan(
 
     async def ask(host: str, port: int) -> LinkAttempt:
         request = WanAddress(host=host, port=port, replication_token=tokens.replication)
-        method = LINK_JOIN if caller else LINK_JOIN_CONFIGURED
+        method = LINK_JOIN_CONFIGURED if caller is None else LINK_JOIN
         try:
             return await servers.call(method, request, caller=caller or ANONYMOUS, timeout_s=ATTEMPT_S)
-        except Denied:
-            raise
         except RostraError as e:
+            if caller is not None and isinstance(e, Denied):
+                raise
             return LinkAttempt(outcome="refused", datacenter="", reason=e.message)
 
     try:

@@ -55,7 +55,7 @@ class LinkOriginRow(NamedTuple):
     made_by: str
     token_id: str = ""  # of the other site's token, if this site established the link
     introducer: str = ""
-    removed_ms: int = 0
+    removed_index: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,7 +166,8 @@ class AdmitLink(ServerCommand):
                 raise Conflict(
                     f"another cluster is already linked as {name}; if it is gone, run `rostra link remove {name}` first"
                 )
-            if not self.token_id:
+            origin = tables.link_origins.get(name)
+            if not self.token_id or (origin is not None and origin.token_id == self.token_id):
                 return old.state, _with_addresses(old, new)
         if self.is_accepted:
             return ESTABLISHING, new._replace(state=ESTABLISHING)
@@ -216,8 +217,8 @@ class RemoveLink(ServerCommand):
         _forget_token(tx, self.name)
         if row.cluster_id:
             origin = origins.get(self.name) or LinkOriginRow(self.name, row.cluster_id, BY_TOKEN)
-            tx.put(origins, self.name, origin._replace(cluster_id=row.cluster_id, removed_ms=tx.at_ms))
-        removed = sorted((one.removed_ms, one.name) for one in origins.rows.values() if one.removed_ms)
+            tx.put(origins, self.name, origin._replace(cluster_id=row.cluster_id, removed_index=tx.index))
+        removed = sorted((one.removed_index, one.name) for one in origins.rows.values() if one.removed_index)
         for _, name in removed[:-REMOVED_MAX]:
             tx.delete(origins, name)
 
@@ -227,7 +228,7 @@ def is_removed(tables: Tables, name: str, cluster_id: str) -> bool:
     row, origin = tables.links.get(name), tables.link_origins.get(name)
     if row is not None and row.cluster_id == cluster_id:
         return row.state == TERMINATED
-    return origin is not None and origin.removed_ms > 0 and origin.cluster_id == cluster_id
+    return origin is not None and origin.removed_index > 0 and origin.cluster_id == cluster_id
 
 
 def _existing(tables: Tables, name: str) -> LinkRow:
