@@ -50,6 +50,7 @@ from rostra.server.state.link_admission import (
     BY_TOKEN,
     BY_WAN,
     REMOVED,
+    TTL_MAX_MS,
     AcceptLink,
     AdmitLink,
     RemoveLink,
@@ -83,6 +84,8 @@ log = get("link")
 
 #: Pauses before further attempts with a link token, which a server may not have loaded into its TLS context yet.
 AGAIN_AFTER_S = (0.2, 0.8)
+#: How long a new token waits for the other servers to record their WAN addresses, if this server has one.
+WAN_ADDRESSES_S = 1.0
 _DATACENTER = re.compile(rf"[a-z0-9_-]{{1,{DATACENTER_CHARS_MAX}}}")
 _HOST = re.compile(r"[A-Za-z0-9_.:-]{1,253}")
 
@@ -139,17 +142,28 @@ class Linking:
         if len(args["addresses"]) > ADDRESSES_MAX:
             raise BadRequest(f"a link token has at most {ADDRESSES_MAX} addresses")
         addresses = [_address(host, port) for host, port in args["addresses"]]
-        tables = await self._ready()
-        card = await self._connections.card()
-        addresses = addresses or [server[1:3] for server in card["servers"]]
-        servers = [row for row in tables.members.rows.values() if row.role == "server" and row.status != "left"]
-        keys = tuple(dict.fromkeys([self._identity.key_hash, *(row.key_hash for row in servers if row.key_hash)]))
+        await self._ready()
+        await self._connections.card()  # creates the link CA, after which each server records its WAN address
+        addresses = addresses or await self._own_addresses()
+        keys = tuple(server.key_hash for server in (node.raft.members if node.raft is not None else ()))
+        if not 0 < args["ttl_ms"] <= TTL_MAX_MS:
+            raise BadRequest("the TTL of a link token must be positive, and 30 days at most")
         secret, expires_ms = secrets.token_bytes(SECRET_BYTES), node.wall_ms() + int(args["ttl_ms"])
         token_id, ca_pem = await asyncio.to_thread(token_ca, secret)
-        await node.own_write(SetLinkToken(name, token_id, ca_pem, expires_ms))
+        reason = f"its link token is valid until {show_time(expires_ms / 1000)}: run `rostra link establish` in {name}"
+        await node.own_write(SetLinkToken(name, token_id, ca_pem, expires_ms, reason))
         places = tuple(addresses[:ADDRESSES_MAX])
         token = LinkToken(secret, node.datacenter, node.cluster_id, name, expires_ms, places, keys[:KEYS_MAX])
         return {"token": token.encode(), "expires_ms": expires_ms}
+
+    async def _own_addresses(self) -> list[tuple[str, int]]:
+        """Return the WAN addresses of this site's servers, beginning with this one's."""
+        node, deadline = self._node, self._node.clock() + WAN_ADDRESSES_S
+        while True:
+            servers, recorded = (await self._connections.card())["servers"], node.tables.wan_addresses.rows
+            if node.name not in recorded or len(recorded) >= len(servers) or node.clock() >= deadline:
+                return [server[1:3] for server in sorted(servers, key=lambda server: server[0] != node.name)]
+            await asyncio.sleep(WAN_ADDRESSES_S / 10)
 
     async def establish(self, peer: Peer, args: GivenLinkToken, caller: Caller | None) -> LinkAttempt:
         return await self._establish(args["token"], is_automatic=False)

@@ -68,6 +68,7 @@ class SetLinkToken(ServerCommand):
     id: str
     ca_pem: str
     expires_ms: int
+    reason: str = ""  # of the pending link
 
     def apply(self, tx: Tx) -> None:
         old = tx.tables.links.get(self.name)
@@ -75,8 +76,7 @@ class SetLinkToken(ServerCommand):
             raise Conflict(f"a link to {self.name} exists; to replace it, run `rostra link remove {self.name}` first")
         if not 0 < self.expires_ms - tx.at_ms <= TTL_MAX_MS:
             raise BadRequest("a link token is valid for 30 days at most")
-        reason = f"a link token was created: run `rostra link establish` with it in {self.name}"
-        _replace(tx, LinkRow(self.name, PENDING, reason=reason))
+        _replace(tx, LinkRow(self.name, PENDING, reason=self.reason))
         tx.put(tx.tables.link_tokens, self.name, LinkTokenRow(self.name, self.id, self.ca_pem, self.expires_ms))
         tx.effect("join-tokens-changed")
 

@@ -15,6 +15,7 @@ from tests.support.acl_cluster import AclCluster
 WIRE_NAMES = """
     link.view
     replication.behind replication.catch-up replication.confirmed replication.status
+    link.accept link.establish link.establish-configured link.join link.join-configured link.remove link.token
     acl.check-method acl.explain acl.login acl.logout acl.oidc-callback acl.oidc-url acl.rights acl.seals-secrets
     acl.secrets acl.token acl.who-can audit.read autopilot.health ca.bundles ca.configure ca.import ca.request
     ca.rotate ca.status cluster-ca.rotate cluster-ca.status cluster-ca.trust-secret connect.sign connect.sign-agent

@@ -17,7 +17,7 @@ from tests.unit.agent.api.connect.test_intentions import ROOT
 
 #: What stands for the placeholders of paths, and what some routes need besides.
 PLACES = {"key": "a", "state": "any", "service": "web", "node": "s1", "session": 36 * "1", "intention": 36 * "1"}
-PLACES |= {"entry": "service-defaults", "gateway": "g", "query": 36 * "1"}
+PLACES |= {"entry": "service-defaults", "gateway": "g", "query": 36 * "1", "name": "dc2"}
 EXPLAINED = {"Candidates", "Explanation"}
 NEEDED = {"/v1/connect/intentions/match": "by=source&name=a", "/v1/connect/intentions/exact": "source=a&destination=b"}
 NEEDED |= {"/v1/internal/ui/service-topology/{service}": "kind="}
