@@ -7,6 +7,7 @@ from typing import Any
 
 from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag
+from rostra.cli.commands import link_primary
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import columns, joined, note, say
 from rostra.runtime.inputs import STDIN, read_secret
@@ -201,4 +202,5 @@ COMMANDS = {
         f" retry_join_wan and link_token do not make the link again. {_PERMISSIONS}",
         example="rostra link remove dc2",
     ),
+    **link_primary.COMMANDS,
 }

@@ -20,7 +20,7 @@ from rostra.server.state.link import CONFLICT, REQUESTS, LinkRow
 from rostra.wire.caller import read_caller
 from rostra.wire.codec import Unknown
 from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError
-from rostra.wire.methods import acl, backup, ca, members, mesh, raft, replication, sessions, status
+from rostra.wire.methods import acl, backup, ca, members, mesh, primary, raft, replication, sessions, status
 from rostra.wire.rpc import Served
 
 log = get("link")
@@ -105,6 +105,8 @@ QUERIES = frozenset(
 )
 #: The RPC methods that may cross a link, each with whether it is safe to repeat.
 METHODS: dict[str, bool] = {
+    primary.PRIMARY_HAND_OVER: False,
+    primary.PRIMARY_POSITION: True,
     status.STATUS_LEADER: True,
     status.STATUS_PEERS: True,
     status.SITE_DEFAULTS: True,

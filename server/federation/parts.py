@@ -7,6 +7,7 @@ from pathlib import Path
 
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.server.federation.connections import LinkConnections
+from rostra.server.federation.following import Follows
 from rostra.server.federation.inbound import Inbound
 from rostra.server.federation.inbound_reads import InboundReads
 from rostra.server.federation.introductions import Introductions
@@ -18,10 +19,13 @@ from rostra.server.federation.mirror import MirrorContext
 from rostra.server.federation.outbound import Outbound
 from rostra.server.federation.outbound_reads import OutboundReads
 from rostra.server.federation.outbound_watches import OutboundWatches
+from rostra.server.federation.overrides import Overrides
+from rostra.server.federation.promotion import Promotions
 from rostra.server.federation.remote_query import RemoteQueries
 from rostra.server.federation.replication.parts import Replication
 from rostra.server.federation.replication.protocol import VERB as REPLICATE
 from rostra.server.federation.router import Router
+from rostra.server.federation.succession import Succession
 from rostra.server.node.authorizers import TokenAuthorizers
 from rostra.server.node.forwarding import Spawn
 from rostra.server.node.server_node import ServerNode
@@ -86,10 +90,22 @@ class Federation:
         self.table |= self.replication.table
         self.tasks["replication"] = self.replication.follower.run
         self.metrics.append(self.replication.samples)
+        self._add_failover(node, peers, authorizers if settings.acl_enabled else None)
 
     def attach(self, dispatcher: Dispatcher) -> None:
         """Connect forwarding to the dispatcher of this server's requests. Call this before the listeners start."""
         dispatcher.forward, self.inbound.dispatcher = self.outbound.handle, dispatcher
+
+    def _add_failover(self, node: ServerNode, peers: Peers, authorizers: TokenAuthorizers | None) -> None:
+        connections, replication = self.connections, self.replication
+        overrides = Overrides(node, connections)
+        succession = Succession(node, connections, has_acls=authorizers is not None)
+        promotions = Promotions(node, connections, self.router, self.outbound, replication.follower, authorizers)
+        self.table |= (
+            overrides.table | promotions.table | Follows(node, connections, replication, succession, peers).table
+        )
+        self.tasks |= {"obsolete blocks": overrides.drop_obsolete_blocks, "succession": succession.run}
+        self.metrics.append(overrides.samples)
 
     def _add_reads(
         self,

@@ -38,6 +38,7 @@ from rostra.server.state.entry import FORMAT as ENTRY_FORMAT
 from rostra.server.state.entry import UnknownEntry, pack_entry
 from rostra.server.state.primary import followed
 from rostra.server.state.primary_owned import OWNED_KINDS, check_not_for_primary
+from rostra.server.state.promotion import check_not_handing_over
 from rostra.server.state.protocols import Command, Query, Result_co
 from rostra.server.state.required_level import NEEDS
 from rostra.server.state.snapshot import Dump, Loader, dump
@@ -404,6 +405,8 @@ class ServerNode:
                 command.check_secrets_stay_private(self)
         if kind in OWNED_KINDS and (primary := self.followed):
             check_not_for_primary(command, store.tables, primary, self.wall_ms())
+        elif kind in OWNED_KINDS:
+            check_not_handing_over(store.tables, self.wall_ms())
         if kind in NEEDS:
             self.level.check(kind, args)
         if (before_log := getattr(command, "before_log", None)) is not None:

@@ -20,7 +20,8 @@ from rostra.wire.errors import BadRequest, Conflict, NotFound
 WATCH_KEY = "table:overrides"
 #: The limit on blocked tokens, and the limit on local denies.
 OVERRIDES_MAX = 256
-SERVICE_CHARS_MAX = 256
+#: With this limit on a name, all overrides fit into the site card that reports them to the primary.
+SERVICE_BYTES_MAX = 256
 
 #: The kinds of override, which are the first part of a key in `LocalOverrides`.
 TOKEN, INTENTION = "token", "intention"
@@ -173,8 +174,8 @@ class LocalOverrides(PublicQuery):
 
 def name_problem(name: str) -> str:
     """Return why `name` cannot be the source or destination of a local deny, or ""."""
-    if not 0 < len(name) <= SERVICE_CHARS_MAX or not name.isprintable():
-        return f"must have 1 to {SERVICE_CHARS_MAX} printable characters"
+    if not name.isprintable() or not 0 < len(name.encode()) <= SERVICE_BYTES_MAX:
+        return f"must be printable text of 1 to {SERVICE_BYTES_MAX} bytes"
     if ANY in name and name != ANY:
         return "must be a whole service name or '*'"
     return ""

@@ -29,6 +29,7 @@ from rostra.server.state.lock import LockResource
 from rostra.server.state.operator import OperatorResource
 from rostra.server.state.prepared_query import QueryResource
 from rostra.server.state.primary import PrimaryResource
+from rostra.server.state.promotion import PromotionResource
 from rostra.server.state.recovery_key import RecoveryKeyResource
 from rostra.server.state.replication import ReplicationResource
 from rostra.server.state.restore import ReplacementResource
@@ -68,5 +69,6 @@ class Tables(
     PrimaryResource,
     ReplicationResource,
     LocalOverrideResource,
+    PromotionResource,
 ):
     """All replicated tables and their derived data."""

@@ -21,6 +21,7 @@ from rostra.server.state.local_override import (
 )
 from rostra.server.state.rows import read_row
 from rostra.wire.errors import BadRequest
+from rostra.wire.methods.primary import OVERRIDES_OFFERED
 
 
 def _show(key: Key, row: Row) -> dict[str, object]:
@@ -43,6 +44,12 @@ async def list_overrides(request: Request, agent: Agent) -> Response:
     Beyond Consul: Consul has no local overrides.
     """
     return await answer(request, agent, LocalOverrides(), _OVERRIDES.all)
+
+
+async def list_offered(request: Request, agent: Agent) -> Response:
+    """Lists the overrides that followers have reported to this primary, each with its `Datacenter`."""
+    offered = await agent.servers.call(OVERRIDES_OFFERED, {}, caller=request.caller)
+    return json_response([{"Datacenter": one[0]} | _named(tuple(one[1:])) for one in offered])
 
 
 async def block_token(request: Request, agent: Agent) -> Response:
@@ -77,6 +84,7 @@ def _pair(request: Request) -> tuple[str, str]:
 _PATH, _PAIR = "/v1/operator/overrides", parameters("source destination")
 ROUTES = not_forwarded(
     Route("GET", _PATH, list_overrides, at_servers, query=read_parameters()),
+    Route("GET", _PATH + "/offered", list_offered, at_servers, query=parameters()),
     Route("PUT", _PATH + "/token/{accessor}", block_token, at_servers, query=parameters()),
     Route("DELETE", _PATH + "/token/{accessor}", unblock_token, at_servers, query=parameters()),
     Route("PUT", _PATH + "/intention", add_deny, at_servers, query=_PAIR),

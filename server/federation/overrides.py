@@ -1,0 +1,138 @@
+"""Reports a follower's local overrides to its primary, and ends the blocks of tokens that have been deleted.
+
+The report is a key of the site card. The primary only shows it: an operator decides what becomes global.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from rostra.acl.authorizer import Authorizer
+from rostra.runtime.log import RateLimited, get
+from rostra.server.federation.connections import LinkConnections
+from rostra.server.federation.metrics import Sample
+from rostra.server.node.server_node import Effects, ServerNode
+from rostra.server.rpc.arguments import Peer
+from rostra.server.rpc.method import checked_by_handler, handle, method_table
+from rostra.server.state.link import ACCEPTED
+from rostra.server.state.local_override import (
+    INTENTION,
+    OVERRIDES_MAX,
+    TOKEN,
+    DropObsoleteBlocks,
+    name_problem,
+    obsolete_blocks,
+)
+from rostra.server.state.primary import followed
+from rostra.wire.caller import Caller
+from rostra.wire.errors import RostraError
+from rostra.wire.methods import NoArguments
+from rostra.wire.methods.primary import OVERRIDES_OFFERED
+
+log = get("link")
+
+CARD_KEY = "overrides"
+#: While a block is obsolete, each server checks this often whether it has become the leader and must drop it.
+RETRY_S = 1.0
+_ACCESSOR = re.compile(r"[A-Za-z0-9-]{1,64}")
+
+#: (TOKEN, accessor) or (INTENTION, source, destination).
+Offer = tuple[str, ...]
+
+
+def offers_in(value: Any) -> tuple[Offer, ...]:
+    """Validate the overrides in another site's card. Raises ValueError."""
+    if not isinstance(value, tuple | list) or len(value) > 2 * OVERRIDES_MAX:
+        raise ValueError(f"the overrides are not a list of at most {2 * OVERRIDES_MAX}")
+    for one in value:
+        match one:
+            case [kind, str(accessor)] if kind == TOKEN and _ACCESSOR.fullmatch(accessor):
+                pass
+            case [kind, str(source), str(destination)] if kind == INTENTION:
+                if problem := name_problem(source) or name_problem(destination):
+                    raise ValueError(f"a service of a local deny {problem}")
+            case _:
+                raise ValueError("an override is neither a token nor a pair of services")
+    return tuple(map(tuple, value))
+
+
+class Overrides:
+    """The local overrides of this site, and those that its followers offer."""
+
+    def __init__(self, node: ServerNode, connections: LinkConnections) -> None:
+        self._node = node
+        self._offers: dict[str, tuple[Offer, ...]] = {}  # by datacenter, from its latest card
+        self._is_due = asyncio.Event()
+        self._logged = RateLimited(log, 60.0)
+        self.table = method_table(handle(OVERRIDES_OFFERED, self._list_offered, checked_by_handler))
+        connections.card_keys[CARD_KEY] = self._own
+        connections.on_card(self._card_arrived)
+        node.subscribe(self._on_effects)
+
+    def samples(self) -> Iterator[Sample]:
+        tables = self._node.tables
+        count = len(tables.blocks.rows) + len(tables.denies.rows)
+        if count or tables.links.rows:
+            yield Sample("link.local_overrides", count, self._node.datacenter)
+        for datacenter, offers in self._of_followers().items():
+            yield Sample("link.local_overrides", len(offers), datacenter)
+
+    async def drop_obsolete_blocks(self) -> None:
+        """Remove each block once its token is deleted, by replication or at this site."""
+        node = self._node
+        while True:
+            self._is_due.clear()
+            if not obsolete_blocks(node.tables):
+                await self._is_due.wait()
+                continue
+            try:
+                if node.is_leader:
+                    await node.own_write(DropObsoleteBlocks(), hold_s=2)
+                    continue
+            except RostraError as e:
+                log.debug("cannot drop the blocks of deleted tokens yet; retrying", reason=e.message)
+            await asyncio.sleep(RETRY_S)
+
+    def _on_effects(self, effects: Effects) -> None:
+        if self._node.tables.blocks.rows and any(
+            one[0] in ("rights-changed", "adopted", "replaced") for one in effects
+        ):
+            self._is_due.set()
+
+    def _own(self, datacenter: str) -> list[Offer]:
+        tables = self._node.tables
+        if datacenter != followed(tables):
+            return []
+        tokens = filter(None, map(tables.tokens.get, tables.blocks.order or ()))
+        blocks = [(TOKEN, token.accessor) for token in tokens if not token.is_local]
+        return [*blocks, *((INTENTION, *pair) for pair in tables.denies.order or ())]
+
+    def _card_arrived(self, datacenter: str, card: dict[str, Any]) -> None:
+        links = self._node.tables.links.rows
+        before = self._offers.get(datacenter, ())
+        self._offers = {name: offers for name, offers in self._offers.items() if name in links and name != datacenter}
+        if card["primary"] != self._node.datacenter:
+            return
+        offers = self._offers[datacenter] = offers_in(card.get(CARD_KEY, ()))
+        if self._node.is_leader and set(offers) - set(before):
+            event = "a follower has local overrides; `rostra link overrides` shows how to make them global"
+            self._logged.warn(event, key=datacenter, datacenter=datacenter, count=len(offers))
+
+    def _of_followers(self) -> dict[str, tuple[Offer, ...]]:
+        links = self._node.tables.links
+        return {
+            name: offers
+            for name, offers in sorted(self._offers.items())
+            if (link := links.get(name)) is not None and link.state in ACCEPTED
+        }
+
+    async def _list_offered(self, peer: Peer, args: NoArguments, caller: Caller | None) -> Sequence[Sequence[str]]:
+        can = self._node.can(caller)
+        return [(name, *one) for name, offers in self._of_followers().items() for one in offers if _visible(can, one)]
+
+
+def _visible(can: Authorizer, offer: Offer) -> bool:
+    return can.acl_read() if offer[0] == TOKEN else can.intention_read(offer[2])

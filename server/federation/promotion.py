@@ -1,0 +1,206 @@
+"""`rostra link promote`: makes a follower the primary, by a handover if its primary is reachable, or else by force."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+
+from rostra.acl.authorizer import Authorizer
+from rostra.runtime.log import get
+from rostra.runtime.wall_clock import show_time
+from rostra.server.federation.connections import LinkConnections
+from rostra.server.federation.outbound import Outbound
+from rostra.server.federation.replication.follower import Follower
+from rostra.server.federation.replication.protocol import Buckets, copy_rows
+from rostra.server.federation.replication.writes import COPY_WAIT_S
+from rostra.server.federation.router import Router
+from rostra.server.node.authorizers import TokenAuthorizers
+from rostra.server.node.server_node import ServerNode
+from rostra.server.rpc.arguments import Peer, index_in
+from rostra.server.rpc.method import Arguments, handle, method_table, text_in
+from rostra.server.state.link import REPLICATION
+from rostra.server.state.primary import PrimaryRow
+from rostra.server.state.promotion import ChangePrimary, HandOver
+from rostra.server.state.tables import Tables
+from rostra.wire.caller import ANONYMOUS, Caller
+from rostra.wire.errors import Conflict, Denied, RostraError, Timeout
+from rostra.wire.methods import NoArguments
+from rostra.wire.methods.primary import (
+    PRIMARY_HAND_OVER,
+    PRIMARY_POSITION,
+    PRIMARY_PROMOTE,
+    HandoverRequest,
+    Position,
+    PromoteRequest,
+    Promotion,
+)
+from rostra.wire.methods.replication import REPLICATION_CATCH_UP, REPLICATION_STATUS, ReplicationStatus
+
+log = get("link")
+
+#: How long a follower tries to catch up for a handover, and how long its primary suspends writes after each request.
+CATCH_UP_S, SUSPEND_S = 8.0, 5.0
+#: How long a promotion waits for another follower's position, and for the card of a primary that has stepped down.
+ASK_S = 3.0
+POLL_S = 0.02
+
+
+def may_change_primary(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+    """Require operator:write and acl:write, because the primary decides all permissions."""
+    return can.operator_write() and can.acl_write()
+
+
+class Promotions:
+    """Both ends of a promotion. `authorizers` is None without ACLs."""
+
+    def __init__(
+        self,
+        node: ServerNode,
+        connections: LinkConnections,
+        router: Router,
+        outbound: Outbound,
+        follower: Follower,
+        authorizers: TokenAuthorizers | None,
+    ) -> None:
+        self._node, self._connections, self._router, self._outbound = node, connections, router, outbound
+        self._follower, self._authorizers = follower, authorizers
+        self.table = method_table(
+            handle(PRIMARY_PROMOTE, self._promote, may_change_primary),
+            handle(PRIMARY_HAND_OVER, self._hand_over, may_change_primary),
+            handle(PRIMARY_POSITION, self._position, may_change_primary),
+        )
+
+    # -- at the follower ----------------------------------------------------------------------------------------
+
+    async def _promote(self, peer: Peer, args: PromoteRequest, caller: Caller | None) -> Promotion:
+        node, caller = self._node, caller or ANONYMOUS
+        await node.barrier("default")
+        previous, own = node.followed, node.tables.primary.get("")
+        if not previous:
+            raise Conflict(f"{node.datacenter} follows no other datacenter, so it is already its own primary")
+        reply: Promotion = {"done": False, "handed_over": False, "previous": previous, "epoch": 0, "warnings": ()}
+        if own is None or not own.federation_id:
+            new = PrimaryRow(node.datacenter, node.store.cluster_id, 1)
+            reply["warnings"] = [f"{node.datacenter} has never replicated from {previous}, so it has none of its data"]
+        else:
+            self._check_global(caller)
+            new = PrimaryRow(node.datacenter, own.federation_id, own.epoch + 1)
+            if problem := await self._request_handover(own, caller):
+                reply["warnings"] = [problem, await self._age(previous), *await self._newer_followers(own, caller)]
+            else:
+                reply["handed_over"] = True
+        if not reply["handed_over"] and args["force"] is not True:
+            return reply
+        if not await node.own_write(ChangePrimary(tuple(own or ()), *new)):
+            raise Conflict("the primary changed during the promotion; see `rostra link status`, and try again")
+        log.warn(
+            "this datacenter is now the primary", previous=previous, epoch=new.epoch, handed_over=reply["handed_over"]
+        )
+        reply["done"], reply["epoch"] = True, new.epoch
+        return reply
+
+    def _check_global(self, caller: Caller) -> None:
+        """Refuse a local token: it has no permissions at other sites, and must not gain control over them."""
+        if self._authorizers is not None and self._authorizers.token(caller).is_local:
+            raise Denied("Permission denied: a promotion affects all datacenters, so it needs a global token")
+
+    async def _request_handover(self, own: PrimaryRow, caller: Caller) -> str:
+        """Have the primary step down. Return "" if it has, or else why not. Raises Denied if it refuses the caller."""
+        node, primary = self._node, own.datacenter
+        deadline = node.clock() + CATCH_UP_S
+        try:
+            while True:
+                await self._router.route(primary)
+                if await self._catch_up():
+                    index = (await self._status())["index"]
+                    asked: HandoverRequest = {"federation_id": own.federation_id, "epoch": own.epoch, "index": index}
+                    if await self._outbound.call(primary, PRIMARY_HAND_OVER, asked, caller) is True:
+                        break
+                if node.clock() >= deadline:
+                    reason = (await self._status())["error"] or "it is too slow"
+                    return f"replication from {primary} did not catch up within {CATCH_UP_S:g} s: {reason}"
+                await asyncio.sleep(POLL_S)
+        except Denied as e:
+            raise Denied(
+                f"{primary} refuses to hand over: {e.message}. To promote without its consent, first run"
+                f" `rostra link remove -force {primary}`"
+            ) from None
+        except Timeout:
+            return f"{primary} did not respond; if it has stepped down, the promotion completes by itself"
+        except RostraError as e:
+            return f"{primary} cannot hand over: {e.message}"
+        # As long as the previous primary's card has its old claim, a promotion would look like a conflict.
+        deadline = node.clock() + ASK_S
+        while node.clock() < deadline and (self._connections.received_card(primary) or {}).get("primary") == primary:
+            await asyncio.sleep(POLL_S)
+        return ""
+
+    async def _catch_up(self) -> bool:
+        """Return True once the leader has stored every write that the primary had acknowledged."""
+        here = partial(self._follower.catch_up, COPY_WAIT_S)
+        return await self._node.forwarder.call(REPLICATION_CATCH_UP, {}, None, here, timeout_s=COPY_WAIT_S + 1)
+
+    async def _status(self) -> ReplicationStatus:
+        return await self._node.forwarder.call(REPLICATION_STATUS, {}, None, self._follower.status, timeout_s=ASK_S)
+
+    async def _age(self, primary: str) -> str:
+        status = await self._status()
+        if not status["index"]:
+            return f"the first replication from {primary} has not finished, so this copy of its data is incomplete"
+        confirmed = show_time(status["success_ms"] / 1000)
+        age_s = max(0, self._node.wall_ms() - status["success_ms"]) // 1000
+        return (
+            f"the copy of {primary}'s data is {age_s} s old (last confirmed at {confirmed});"
+            f" later changes in {primary} will be lost, including revocations"
+        )
+
+    async def _newer_followers(self, own: PrimaryRow, caller: Caller) -> list[str]:
+        """Return a warning for each other member of the federation that has newer data, or could not be asked."""
+
+        async def compare(name: str) -> str:
+            with suppress(RostraError, TimeoutError, LookupError, TypeError):
+                async with asyncio.timeout(ASK_S):
+                    other = await self._outbound.call(name, PRIMARY_POSITION, {}, caller)
+                if index_in(other["epoch"]) > own.epoch:
+                    return f"{name} already recognizes a newer primary; see `rostra link status {name}`"
+                is_ahead = other["primary"] == own.datacenter and index_in(other["index"]) > here["index"]
+                if is_ahead and other["digest"] != here["digest"]:
+                    return f"{name} has newer data (index {other['index']}, here {here['index']})"
+                return ""
+            return f"{name} could not be asked whether it has newer data"
+
+        links = self._node.tables.links.rows.values()
+        members = [one.name for one in links if one.federation_id == own.federation_id and one.name != own.datacenter]
+        if not members:
+            return []
+        here = await self._own_position()
+        return list(filter(None, await asyncio.gather(*map(compare, members))))
+
+    async def _own_position(self) -> Position:
+        await self._node.barrier("default")
+        tables = self._node.tables
+        own, row = tables.primary.get("") or PrimaryRow(""), tables.replication.get("")
+        index = row.primary_index if row is not None and row.primary == own else 0
+        digest = (await Buckets.of(copy_rows(tables), 1)).digests()
+        return {"primary": own.datacenter, "epoch": own.epoch, "index": index, "digest": digest}
+
+    # -- at other sites -----------------------------------------------------------------------------------------
+
+    async def _hand_over(self, peer: Peer, args: HandoverRequest, caller: Caller | None) -> bool:
+        node = self._node
+        link = node.tables.links.get(peer.link)
+        if link is None or REPLICATION not in link.grants:
+            raise Denied(
+                f"only a follower of {node.datacenter} can ask it to hand over: use `rostra link promote` there"
+            )
+        self._check_global(caller or ANONYMOUS)
+        claim = text_in(args, "federation_id", 64), index_in(args["epoch"])
+        until_ms = node.wall_ms() + int(SUSPEND_S * 1000)
+        is_done = await node.own_write(HandOver(link.name, *claim, index_in(args["index"]), until_ms))
+        if is_done:
+            log.warn("handed the primary role over; this datacenter now follows", primary=link.name, epoch=claim[1] + 1)
+        return is_done
+
+    async def _position(self, peer: Peer, args: NoArguments, caller: Caller | None) -> Position:
+        return await self._own_position()

@@ -1,0 +1,152 @@
+"""Moves a follower to the site that has succeeded its primary, without an operator.
+
+Any linked site can announce a federation ID and a high epoch, so an announcement alone must not decide who owns this
+site's ACLs. A primary's card therefore has *proofs*: hashes of its claim and its link CA, keyed with the ACL hash keys
+that it has. Those keys reach a site only through replication, so only a member of the federation can make a proof, and
+no other site can reuse one. A federation without ACLs has no such key, and any linked site may write there anyway.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from hashlib import blake2b
+from itertools import islice
+from typing import Any
+
+from rostra.runtime.log import RateLimited, get
+from rostra.server.federation.connections import LinkConnections
+from rostra.server.node.server_node import Effects, ServerNode
+from rostra.server.state.link import ACCEPTED, GRANTS, LINKS_MAX, LinkRow
+from rostra.server.state.primary import PrimaryRow, has_reached_primary
+from rostra.server.state.promotion import ChangePrimary
+from rostra.server.state.tables import Tables
+from rostra.wire.errors import RostraError
+from rostra.wire.frames import pack
+
+log = get("link")
+
+CARD_KEY = "primary_proofs"
+#: A follower checks the cards this often, besides after each new card: it may have become the leader or reconnected.
+CHECK_S = 1.0
+
+Card = Mapping[str, Any]
+
+
+def claim_in(card: Card) -> PrimaryRow:
+    """Return the primary that a validated card announces."""
+    return PrimaryRow(card["primary"], card["federation_id"], card["epoch"])
+
+
+def proofs(keys: Iterable[str], claim: PrimaryRow, cluster_id: str, ca_pem: str) -> list[bytes]:
+    """Return a proof for each hash key that the cluster with this ID and link CA holds it, and makes this claim."""
+    message = pack((*claim, cluster_id, ca_pem))
+    return [
+        blake2b(message, key=blake2b(key.encode()).digest(), person=b"rostra-primary", digest_size=32).digest()
+        for key in islice(keys, LINKS_MAX + 1)
+    ]
+
+
+def is_proven(tables: Tables, link: LinkRow, card: Card, *, has_acls: bool) -> bool:
+    """Return True if the card's site has shown that it belongs to this follower's federation."""
+    if link.state not in ACCEPTED or not set(GRANTS) <= set(link.grants) or not link.ca_pems:
+        return False
+    if not tables.hash_keys.rows:
+        return not has_acls
+    given = card.get(CARD_KEY)
+    if not isinstance(given, tuple | list):
+        return False
+    expected = proofs(tables.hash_keys.rows, claim_in(card), link.cluster_id, link.ca_pems[0])
+    return any(
+        type(one) is bytes and hmac.compare_digest(one, own) for one in given[: LINKS_MAX + 1] for own in expected
+    )
+
+
+def successor(
+    site: str, own: PrimaryRow, cards: Mapping[str, Card], is_trusted: Callable[[str], bool]
+) -> PrimaryRow | None:
+    """Return the primary that the follower `site` must recognize instead of `own`, or None.
+
+    `cards` are those of the connected sites. The result names `site` itself if its primary has handed over to it.
+    """
+    claims = {
+        name: claim for name, card in cards.items() if (claim := claim_in(card)).federation_id == own.federation_id
+    }
+    advice = claims.get(own.datacenter, own)  # whom the current primary recognizes
+    if advice.datacenter == site and advice.epoch > own.epoch:
+        return advice
+    candidates = [
+        claim
+        for name, claim in sorted(claims.items())
+        if claim.datacenter == name != own.datacenter
+        and (claim.epoch > own.epoch or advice.datacenter == name)
+        and is_trusted(name)
+    ]
+    return max(candidates, key=lambda claim: claim.epoch, default=None)
+
+
+class Succession:
+    """Proves this site's claim if it is a primary, and follows the claims of others if it is a follower."""
+
+    def __init__(self, node: ServerNode, connections: LinkConnections, *, has_acls: bool) -> None:
+        self._node, self._connections, self._has_acls = node, connections, has_acls
+        self._is_due = asyncio.Event()
+        self._logged = RateLimited(log, 300.0)
+        connections.card_keys[CARD_KEY] = self._own_proofs
+        connections.on_card(lambda datacenter, card: self._is_due.set())
+        node.subscribe(self._on_effects)
+
+    def next_after(self, own: PrimaryRow) -> PrimaryRow | None:
+        """Return the primary that this site would switch to if it followed `own`, or None."""
+        connections = self._connections
+        cards = {
+            name: card
+            for name in self._node.tables.links.rows
+            if connections.rtt_s(name) is not None and (card := connections.received_card(name)) is not None
+        }
+        return successor(self._node.datacenter, own, cards, lambda name: self._is_trusted(name, cards[name]))
+
+    async def run(self) -> None:
+        node = self._node
+        while True:
+            self._is_due.clear()
+            is_follower = bool(node.tables.primary.rows) and has_reached_primary(node.tables)
+            if is_follower and node.is_leader:
+                with suppress(RostraError):  # the next check repeats it
+                    await self._switch(node.tables.primary.rows[""])
+            with suppress(TimeoutError):
+                async with asyncio.timeout(CHECK_S if is_follower else None):
+                    await self._is_due.wait()
+
+    async def _switch(self, own: PrimaryRow) -> None:
+        new = self.next_after(own)
+        if new is not None and await self._node.own_write(ChangePrimary(tuple(own), *new), hold_s=2):
+            log.warn(
+                "the primary datacenter has changed", primary=new.datacenter, previous=own.datacenter, epoch=new.epoch
+            )
+
+    def _is_trusted(self, name: str, card: Card) -> bool:
+        tables = self._node.tables
+        if is_proven(tables, tables.links.rows[name], card, has_acls=self._has_acls):
+            return True
+        self._logged.warn(
+            "ignoring a datacenter that claims to be the new primary but cannot prove that it was a follower",
+            key=name,
+            datacenter=name,
+            hint=f"if you promoted it, run `rostra link follow {name}` here",
+        )
+        return False
+
+    def _on_effects(self, effects: Effects) -> None:
+        if self._node.tables.primary.rows and any(one[0] in ("primary-changed", "adopted") for one in effects):
+            self._is_due.set()
+
+    def _own_proofs(self, datacenter: str) -> list[bytes]:
+        tables = self._node.tables
+        own = tables.primary.get("")
+        if own is None or own.datacenter != self._node.datacenter:
+            return []
+        keys = dict.fromkeys([*(row.key for row in tables.acl.rows.values()), *sorted(tables.hash_keys.rows)])
+        return proofs(keys, own, self._node.store.cluster_id, tables.link_ca.rows[""].lineage[0])
