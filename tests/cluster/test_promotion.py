@@ -1,0 +1,203 @@
+"""Local overrides, promotion and conflicts between primaries, with real servers and links in one process."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import uuid
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rostra.server.federation import router
+from rostra.server.federation.succession import CARD_KEY
+from rostra.server.state.acl import MANAGEMENT
+from rostra.server.state.link import ACTIVE, CONFLICT
+from rostra.server.state.primary import SetPrimary
+from tests.support.acl_cluster import MANAGEMENT_TOKEN, manage
+from tests.support.followers import Following
+from tests.support.sites import connections
+from tests.support.waiting import eventually
+from tests.unit.agent.conftest import Api
+
+MANAGER = {"X-Consul-Token": MANAGEMENT_TOKEN}
+PROMOTE, FOLLOW = "operator/primary/promote", "operator/primary/follow"
+
+
+@pytest.fixture(autouse=True)
+def no_wait_for_a_cut_link(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(router, "RECONNECT_S", 0.1)
+
+
+def primary_of(sites: Following, datacenter: str) -> tuple[str, int]:
+    row = sites[datacenter].leader().node.tables.primary.rows[""]
+    return row.datacenter, row.epoch
+
+
+async def new_manager(api: Api, **fields: Any) -> dict[str, Any]:
+    return await manage(api, "PUT", "acl/token", {"Policies": [{"ID": MANAGEMENT}], **fields})
+
+
+async def in_state(sites: Following, a: str, b: str, state: str) -> None:
+    await eventually(lambda: sites.row(a, b).state == sites.row(b, a).state == state, what=f"the link is {state}")
+
+
+async def test_overrides_apply_while_cut_off_and_are_offered_to_the_primary(tmp_path: Path) -> None:
+    async with Following(tmp_path, {"dc1": 1, "dc2": 1}) as sites, sites.api("dc1") as dc1, sites.api("dc2") as dc2:
+        await sites.follow("dc2")
+        token = await new_manager(dc2)
+        await manage(dc2, "POST", "connect/intentions", {"SourceName": "*", "DestinationName": "db", "Action": "allow"})
+        blocked, check = {"X-Consul-Token": token["SecretID"]}, "connect/intentions/check?source=web&destination=db"
+        block = f"operator/overrides/token/{token['AccessorID']}"
+        index = (await dc2.call("GET", "/v1/kv/a", None, blocked)).headers["X-Consul-Index"]
+        waiting = asyncio.create_task(dc2.call("GET", f"/v1/kv/a?index={index}", None, blocked))
+        assert await manage(dc2, "GET", check) == {"Allowed": True}
+        sites.cut("dc1", "dc2")
+
+        assert (await dc2.call("PUT", f"/v1/{block}", None, blocked)).status == 400
+        assert await manage(dc2, "PUT", block) is True
+        assert await manage(dc2, "PUT", "operator/overrides/intention?source=web&destination=*") is True
+
+        for reply in (await dc2.call("GET", "/v1/kv/a", None, blocked), await waiting):
+            assert (reply.status, "is blocked in dc2" in reply.text) == (403, True)
+        assert await manage(dc2, "GET", check) == {"Allowed": False}
+        explained = await manage(dc2, "GET", "connect/intentions/explain?source=web&destination=db")
+        assert (explained["Allowed"], explained["Change"]) == (False, "rostra link unblock web '*'")
+
+        sites.heal("dc1", "dc2")
+        assert await eventually(lambda: manage(dc1, "GET", "operator/overrides/offered")) == [
+            {"Datacenter": "dc2", "Kind": "token", "AccessorID": token["AccessorID"]},
+            {"Datacenter": "dc2", "Kind": "intention", "SourceName": "web", "DestinationName": "*"},
+        ]
+        assert (await dc1.call("GET", "/v1/operator/overrides/offered")).json == []
+        assert await manage(dc1, "GET", check) == {"Allowed": True}
+        assert (await dc1.call("GET", "/v1/kv/a", None, blocked)).status == 404
+        assert "is blocked in dc2" in (await dc2.call("GET", "/v1/kv/a?dc=dc1", None, blocked)).text
+
+        await manage(dc1, "DELETE", f"acl/token/{token['AccessorID']}")
+        await eventually(lambda: not sites["dc2"].leader().node.tables.blocks.rows, what="the block ends")
+        assert [one["Kind"] for one in await manage(dc2, "GET", "operator/overrides")] == ["intention"]
+
+
+async def test_handover_under_writes_loses_nothing_and_moves_the_other_follower(tmp_path: Path) -> None:
+    async with Following(tmp_path, {"dc1": 1, "dc2": 1, "dc3": 1}) as sites, sites.api("dc1") as dc1:
+        await asyncio.gather(sites.follow("dc2"), sites.follow("dc3"))
+        await sites.link("dc2", "dc3")
+        sites.delay_s = 0.01
+        acknowledged: set[str] = set()
+
+        async def write() -> None:
+            for name in map("p{}".format, itertools.count()):
+                if (await dc1.call("PUT", "/v1/acl/policy", {"Name": name}, MANAGER)).status == 200:
+                    acknowledged.add(name)
+
+        writing = asyncio.create_task(write())
+        try:
+            await eventually(lambda: acknowledged)
+            async with sites.api("dc2") as dc2:
+                result = await manage(dc2, "POST", PROMOTE)
+            count = len(acknowledged)
+            await eventually(lambda: len(acknowledged) > count + 1, what="writes reach the new primary")
+        finally:
+            writing.cancel()
+
+        assert result == {"Done": True, "HandedOver": True, "Previous": "dc1", "Epoch": 2, "Warnings": []}
+        assert acknowledged <= sites["dc2"].leader().node.tables.policy_ids.keys()
+        await eventually(lambda: [primary_of(sites, name) for name in ("dc1", "dc3")] == [("dc2", 2)] * 2)
+        await asyncio.gather(sites.converged("dc1", "dc2"), sites.converged("dc3", "dc2"))
+        assert sites.row("dc1", "dc2").state == sites.row("dc2", "dc1").state == ACTIVE
+
+
+async def test_forced_promotion_warns_and_the_previous_primary_follows_after_a_conflict(tmp_path: Path) -> None:
+    async with Following(tmp_path, {"dc1": 1, "dc2": 1, "dc3": 1}) as sites, sites.api("dc1") as dc1:
+        await asyncio.gather(sites.follow("dc2"), sites.follow("dc3"))
+        await sites.link("dc2", "dc3")
+        sites.cut("dc1", "dc2")
+        await manage(dc1, "PUT", "acl/policy", {"Name": "late"})
+        await sites.converged("dc3")
+        sites.cut("dc1", "dc3")
+
+        async with sites.api("dc2") as dc2:
+            local = {"X-Consul-Token": (await new_manager(dc2, Local=True))["SecretID"]}
+            assert "needs a global token" in (await dc2.call("POST", f"/v1/{PROMOTE}", {"Force": True}, local)).text
+            assert (await dc2.call("POST", f"/v1/{PROMOTE}", {"Force": True})).status == 403
+            refused = await manage(dc2, "POST", PROMOTE)
+            assert (refused["Done"], primary_of(sites, "dc2")) == (False, ("dc1", 1))
+            cannot, age, newer = refused["Warnings"]
+            assert "dc1 cannot hand over" in cannot
+            assert "s old" in age
+            assert "dc3 has newer data" in newer
+
+            assert (await manage(dc2, "POST", PROMOTE, {"Force": True}))["Epoch"] == 2
+            await manage(dc2, "PUT", "acl/policy", {"Name": "new"})
+            await sites.converged("dc3", "dc2")
+            assert (await dc2.call("POST", f"/v1/{PROMOTE}", None, MANAGER)).status == 409
+
+        sites.heal("dc1", "dc2")
+        sites.heal("dc1", "dc3")
+        await asyncio.gather(in_state(sites, "dc1", "dc2", CONFLICT), in_state(sites, "dc1", "dc3", CONFLICT))
+        assert sites.row("dc1", "dc2").reason == sites.row("dc2", "dc1").reason
+        assert "run `rostra link follow dc2` in dc1" in sites.row("dc1", "dc2").reason
+        assert "two primaries" in (await dc1.call("GET", "/v1/kv/a?dc=dc2", None, MANAGER)).text
+        async with sites.api("dc3") as dc3:
+            back = await dc3.call("POST", f"/v1/{FOLLOW}", {"Datacenter": "dc1", "Force": True}, MANAGER)
+            assert (back.status, "dc2 has succeeded dc1" in back.text) == (409, True)
+
+        shown = await manage(dc1, "POST", FOLLOW, {"Datacenter": "dc2"})
+        assert (shown["Done"], shown["Lost"], primary_of(sites, "dc1")) == (False, ["policy late"], ("dc1", 1))
+        assert (await manage(dc1, "POST", FOLLOW, {"Datacenter": "dc2", "Force": True}))["Done"] is True
+        await sites.converged("dc1", "dc2")
+        await asyncio.gather(in_state(sites, "dc1", "dc2", ACTIVE), in_state(sites, "dc1", "dc3", ACTIVE))
+
+
+async def test_site_that_only_claims_the_federation_does_not_take_over(tmp_path: Path) -> None:
+    own = {"dc9": {"primary_datacenter": "", "acl_management": str(uuid.uuid4())}}
+    async with Following(tmp_path, {"dc1": 1, "dc2": 1, "dc9": 1}, own) as sites:
+        await sites.follow("dc2")
+        await sites.link("dc2", "dc9")
+        follower, claimant = await sites["dc2"].leading(), await sites["dc9"].leading()
+        followed = follower.node.tables.primary.rows[""]
+        await eventually(lambda: claimant.node.tables.acl.rows)
+
+        await claimant.node.own_write(SetPrimary("dc9", followed.federation_id, 7))
+        await eventually(lambda: sites.row("dc2", "dc9").epoch == 7)
+
+        assert connections(follower).received_card("dc9")[CARD_KEY]
+        assert follower._federation.succession.next_after(followed) is None
+        assert follower.node.tables.primary.rows[""] == followed
+
+
+async def test_independent_sites_do_not_conflict_and_one_can_follow_the_other(tmp_path: Path) -> None:
+    independent = {name: {"primary_datacenter": ""} for name in ("dc1", "dc2")}
+    async with Following(tmp_path, {"dc1": 1, "dc2": 1}, independent) as sites, sites.api("dc2") as dc2:
+        await sites.link("dc1", "dc2")
+        await in_state(sites, "dc1", "dc2", ACTIVE)
+        await eventually(lambda: all(sites[name].leader().node.tables.accessors for name in independent))
+        await manage(dc2, "PUT", "acl/policy", {"Name": "own"})
+        for name, status in (("dc2", 400), ("dc7", 404), ("", 400)):
+            assert (await dc2.call("POST", f"/v1/{FOLLOW}", {"Datacenter": name}, MANAGER)).status == status
+
+        shown = await manage(dc2, "POST", FOLLOW, {"Datacenter": "dc1"})
+        assert (shown["Done"], "policy own" in shown["Lost"]) == (False, True)
+        assert not sites["dc2"].leader().node.tables.primary.rows
+
+        await manage(dc2, "POST", FOLLOW, {"Datacenter": "dc1", "Force": True})
+        await sites.converged("dc2")
+
+
+async def test_sites_that_each_name_themselves_conflict_until_one_follows(tmp_path: Path) -> None:
+    settings = {"dc1": {"acl_enabled": False}, "dc2": {"acl_enabled": False, "primary_datacenter": "dc2"}}
+    async with Following(tmp_path, {"dc1": 1, "dc2": 3}, settings) as sites:
+        sites.block("dc2", "dc1")
+        await sites.link("dc1", "dc2")
+        await in_state(sites, "dc1", "dc2", CONFLICT)
+        assert "dc1 and dc2 both act as the primary" in sites.row("dc2", "dc1").reason
+        unconnected = next(one for one in sites["dc2"].servers.values() if not connections(one).control("dc1"))
+        await eventually(lambda: connections(unconnected).in_conflict("dc1"))
+
+        async with sites.api("dc2", unconnected) as dc2:
+            assert await manage(dc2, "POST", FOLLOW, {"Datacenter": "dc1"}) == {"Done": True, "Epoch": 1, "Lost": []}
+
+        await in_state(sites, "dc1", "dc2", ACTIVE)
+        await eventually(lambda: primary_of(sites, "dc2") == ("dc1", 1))
