@@ -190,9 +190,8 @@ class Dispatcher:
         if divert is not None and (work := divert(origin, kind, args, caller, peer.link)) is not None:
             self._spawn(settle(*_answers(served, request_id), work))
             return
-        actor = f"{peer.name}.{peer.link}" if peer.link else peer.name
         source = peer.address if not caller.address else f"{caller.address} via {peer.address or peer.name}"
-        AgentWrite(self._node, origin, kind, args, actor, source, caller).answer(served, request_id)
+        AgentWrite(self._node, origin, kind, args, peer.name, source, caller).answer(served, request_id)
 
     def _once_at(
         self,
