@@ -90,7 +90,8 @@ class Acls:
         state = tables.acl.get("")
         if state is None:
             await node.own_write(BeginAcls(secrets.token_hex(32)), hold_s=2)
-            log.info("ACL system initialized", next="" if self._management or node.followed else "rostra acl bootstrap")
+            hint = "" if self._management else "rostra acl bootstrap"
+            log.info("ACL system initialized", next=f"use the tokens of {node.followed}" if node.followed else hint)
             state = tables.acl.rows[""]
         if self._management and not node.followed and node.hash_of(self._management) not in tables.accessors:
             await self._token_secrets.settle()  # the key comes first, so that this secret is sealed, too

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 import uuid
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,7 @@ from rostra.agent.registration.service_token import ServiceToken
 from rostra.server.federation.replication import receiver
 from rostra.server.run import Server
 from rostra.server.state.acl import DeleteToken, DeleteTokens, SetPolicy, SetToken
+from rostra.server.state.auth_method import MethodRow
 from rostra.server.state.config_entry import ChangeEntries
 from rostra.server.state.link import REQUESTS, SetLink
 from rostra.server.state.primary import PrimaryRow, SetPrimary
@@ -145,9 +147,12 @@ async def test_follower_that_is_cut_off_keeps_working_and_catches_up(
 async def test_site_with_its_own_data_does_not_follow_silently(tmp_path: Path) -> None:
     independent = {"primary_datacenter": ""}
     async with Following(tmp_path, {"dc1": 1, "dc2": 1}, {"dc1": independent, "dc2": independent}) as sites:
+        await eventually(lambda: sites["dc2"].servers["s1"].node.tables.accessors)
         await (await sites["dc2"].leading()).node.own_write(ChangeEntries((WEB,)))
         await sites["dc2"].stop("s1")
         follower = await sites["dc2"].start("s1", primary_datacenter="dc1")
+        await sites.problem("dc2", "no accepted link")
+        await follower.node.own_write(SetPolicy("own", {"name": "own"}))  # without a link, it stays independent
         await sites.link("dc1", "dc2")
 
         problem = await sites.problem("dc2", "rostra link follow dc1 -force")
@@ -228,4 +233,38 @@ async def test_leader_without_a_connection_replicates_through_a_neighbour(
 
         await sites["dc2"].stop(leader.node.name)
         await add_tokens(await sites["dc1"].leading(), 3)
+        await sites.converged("dc2")
+
+
+async def test_global_login_token_logs_out_at_the_primary_and_expires_without_it(tmp_path: Path) -> None:
+    async with Following(tmp_path, {"dc1": 1, "dc2": 1}) as sites, sites.api("dc2") as dc2:
+        await sites.follow("dc2")
+        primary, follower = (await sites["dc1"].leading()).node, (await sites["dc2"].leading()).node
+        for node in (primary, follower):
+            node.tables.methods.put("sso", MethodRow("sso", "jwt", locality="global"))
+        await primary.own_write(SetToken("login", {"method": "sso"}, secret="of a login"))
+        await primary.own_write(SetToken("expiring", {}, secret="short-lived", ttl_ms=60_000))
+        await sites.converged("dc2")
+
+        refused = await dc2.call("POST", "/v1/acl/login", {"AuthMethod": "sso", "BearerToken": "a.b.c"})
+        assert "log in at dc1" in refused.text
+        assert (await dc2.call("POST", "/v1/acl/logout", None, {"X-Consul-Token": "of a login"})).status == 200
+        assert ["login" in node.tables.tokens.rows for node in (primary, follower)] == [False, False]
+
+        sites.cut("dc1", "dc2")
+        follower._wall = lambda: time.time() + 61
+        await eventually(lambda: "expiring" not in follower.tables.tokens.rows)
+
+
+async def test_large_transaction_reaches_the_followers_watches(tmp_path: Path) -> None:
+    async with Following(tmp_path, {"dc1": 1, "dc2": 1}) as sites, sites.api("dc2") as dc2:
+        await sites.follow("dc2")
+        index = (await dc2.call("GET", "/v1/connect/intentions", None, MANAGER)).headers["X-Consul-Index"]
+        blocked = asyncio.ensure_future(dc2.call("GET", f"/v1/connect/intentions?index={index}", None, MANAGER))
+        sources = [{"Name": f"s{number}", "Action": "allow", "OpenConnections": "10s"} for number in range(250)]
+        entry = {"Kind": "service-intentions", "Name": "web", "Sources": sources}
+
+        await (await sites["dc1"].leading()).node.own_write(ChangeEntries((WEB, entry)))
+
+        assert len((await blocked).json) == 250
         await sites.converged("dc2")

@@ -9,7 +9,9 @@ from __future__ import annotations
 import asyncio
 import math
 import uuid
+from collections.abc import Callable
 from contextlib import suppress
+from typing import NamedTuple
 
 from rostra.runtime.log import RateLimited, get
 from rostra.server.federation.replication.loss import summary, would_lose
@@ -36,7 +38,7 @@ from rostra.server.state.primary import PrimaryRow, SetPrimary, followed
 from rostra.server.state.replication import ApplyReplicated, ClaimStream, StageReplicated, is_claimed
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError
 from rostra.wire.methods.replication import ReplicationStatus
-from rostra.wire.rpc import ByteStream
+from rostra.wire.rpc import ByteStream, Lost
 
 log = get("replication")
 
@@ -53,13 +55,19 @@ RECORD_EVERY_MS = 60_000
 BATCH_EVERY_S = 0.001
 
 
+class _OpenStream(NamedTuple):
+    stream: ByteStream
+    is_valid: Callable[[], bool]  # False after a restore, or a change of the leader or the primary
+
+
 class Follower:
-    """Replicates from the primary while this server leads a follower. Set `changed` if links or the primary change."""
+    """Replicates from the primary while this server leads a follower."""
 
     def __init__(self, node: ServerNode, settings: ServerSettings, router: Router, spawn: Spawn) -> None:
         self._node, self._settings, self._router, self._spawn = node, settings, router, spawn
-        self.changed = asyncio.Event()
+        self._changed = asyncio.Event()
         self._stream_id = ""  # "" if the next stream needs a new claim
+        self._open: _OpenStream | None = None
         self._is_running = False
         self._problem = self._error = self._public_error = ""
         self._error_ms = self._index = 0
@@ -103,10 +111,16 @@ class Follower:
                     await self._progress.wait()
         return self._satisfied >= request
 
+    def state_changed(self) -> None:
+        """React to a change of the links or the primary, or to a restore."""
+        self._changed.set()
+        if self._open is not None and not self._open.is_valid():
+            self._open.stream.close()
+
     async def run(self) -> None:
         node = self._node
         while True:
-            self.changed.clear()
+            self._changed.clear()
             self._warn_of_setting()
             pause_s: float | None = None
             if node.followed or self._is_unrecorded_primary():
@@ -115,7 +129,7 @@ class Follower:
                 self._problem = ""
             with suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
-                    await self.changed.wait()
+                    await self._changed.wait()
             if pause_s is None:
                 self._since = node.clock()
 
@@ -183,15 +197,26 @@ class Follower:
         tables, own = node.tables, await Buckets.of(copy_rows(node.tables))
         stream = client.byte_stream("dc", primary, VERB, own.digests(), False)
         receiver = Receiver(primary, stream, lambda: node.tables)
-        reporting = self._spawn(self._report(stream))
+        stream_id = self._stream_id
+
+        def is_valid() -> bool:
+            return node.is_leader and node.tables is tables and is_claimed(tables, stream_id)
+
+        self._open, reporting = _OpenStream(stream, is_valid), self._spawn(self._report(stream))
         try:
             batch = await self._first_batch(receiver, own)
             del own
-            while node.is_leader and node.tables is tables and is_claimed(tables, self._stream_id):
+            while is_valid():
                 await self._store(receiver.primary, batch)
                 await asyncio.sleep(BATCH_EVERY_S)
                 batch = await receiver.next_batch()
+        except Lost:
+            raise NoLeader(f"the connection to {primary} was lost") from None
+        except RostraError:
+            if is_valid():
+                raise
         finally:
+            self._open = None
             reporting.cancel()
             stream.close()
 

@@ -135,7 +135,7 @@ class Replication:
         for effect in effects:
             if effect[0] in _EFFECTS:
                 self._divert_if_following()
-                self.follower.changed.set()
+                self.follower.state_changed()
                 self.source.wake()
                 return
 
