@@ -161,3 +161,45 @@ tests:
           - {labels: '{alertname="RostraProxySilent",node="a"}', value: 1}
           - {labels: '{alertname="RostraLedgerIncomplete",node="a"}', value: 1}
           - {labels: '{alertname="RostraTelemetryLost",node="a"}', value: 1}
+
+  # a link is down only if no server has a connection; a waiting or conflicting link has its own alert
+  - interval: 1m
+    input_series:
+      - {series: 'consul_link_up{dc="dc1",node="s1",datacenter="fine"}', values: 1x20}
+      - {series: 'consul_link_up{dc="dc1",node="s2",datacenter="fine"}', values: 0x20}
+      - {series: 'consul_link_up{dc="dc1",node="s1",datacenter="brief"}', values: 1x18 0x1}
+      - {series: 'consul_link_up{dc="dc1",node="s1",datacenter="down"}', values: 0x20}
+      - {series: 'consul_link_waiting{dc="dc1",node="s1",datacenter="down"}', values: 0x20}
+      - {series: 'consul_link_conflict{dc="dc1",node="s1",datacenter="down"}', values: 0x20}
+      - {series: 'consul_link_up{dc="dc1",node="s1",datacenter="new"}', values: 0x20}
+      - {series: 'consul_link_waiting{dc="dc1",node="s1",datacenter="new"}', values: 1x20}
+      - {series: 'consul_link_conflict{dc="dc1",node="s1",datacenter="new"}', values: 0x20}
+      - {series: 'consul_link_up{dc="dc1",node="s1",datacenter="rival"}', values: 0x20}
+      - {series: 'consul_link_waiting{dc="dc1",node="s1",datacenter="rival"}', values: 0x20}
+      - {series: 'consul_link_conflict{dc="dc1",node="s1",datacenter="rival"}', values: 1x20}
+    promql_expr_test:
+      - expr: count by (alertname, datacenter) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="RostraLinkDown",datacenter="down"}', value: 1}
+          - {labels: '{alertname="RostraLinkWaiting",datacenter="new"}', value: 1}
+          - {labels: '{alertname="RostraTwoPrimaries",datacenter="rival"}', value: 1}
+
+  # stopped replication does not also alert as lag; local overrides alert after an hour
+  - interval: 1m
+    input_series:
+      - {series: 'consul_replication_lag_seconds{dc="fine"}', values: 2x70}
+      - {series: 'consul_replication_stopped{dc="fine"}', values: 0x70}
+      - {series: 'consul_link_local_overrides{dc="fine"}', values: 0x40 1x30}
+      - {series: 'consul_replication_lag_seconds{dc="slow"}', values: 0+60x70}
+      - {series: 'consul_replication_stopped{dc="slow"}', values: 0x70}
+      - {series: 'consul_link_local_overrides{dc="slow"}', values: 2x70}
+      - {series: 'consul_replication_lag_seconds{dc="stopped"}', values: 0+60x70}
+      - {series: 'consul_replication_stopped{dc="stopped"}', values: 1x70}
+    promql_expr_test:
+      - expr: count by (alertname, dc) (ALERTS{alertstate="firing"})
+        eval_time: 70m
+        exp_samples:
+          - {labels: '{alertname="RostraReplicationBehind",dc="slow"}', value: 1}
+          - {labels: '{alertname="RostraLocalOverrides",dc="slow"}', value: 1}
+          - {labels: '{alertname="RostraReplicationStopped",dc="stopped"}', value: 1}

@@ -33,6 +33,8 @@ from tests.support.traffic import App, At, ask, caller, needs_envoy, serve, writ
 MONITORING = REPO / "deploy/monitoring"
 ROLE = REPO / "deploy/ansible/roles/rostra_monitoring"
 ROOT = str(uuid.uuid4())
+#: The dashboard and the alerts for links need a second site, so test_operate_links.py checks their metrics.
+BOARDS = sorted(path for path in MONITORING.glob("*.json") if path.stem != "links")
 
 pytestmark = [
     pytest.mark.slow,
@@ -223,7 +225,7 @@ def test_agents_and_services_with_metrics_metadata_are_discovered(watched: Watch
     assert targets["web"]["scrapeUrl"] == f"http://{watched.agent.host}:9102/numbers"
 
 
-@pytest.mark.parametrize("board", sorted(MONITORING.glob("*.json")), ids=lambda path: path.stem)
+@pytest.mark.parametrize("board", BOARDS, ids=lambda path: path.stem)
 def test_every_panel_shows_something(watched: Watched, board: Path) -> None:
     panels = json.loads(board.read_text())["panels"]
     for status in ("pass", "fail", "pass") if "consul_check_" in board.read_text() else ():
@@ -239,7 +241,7 @@ def test_every_panel_shows_something(watched: Watched, board: Path) -> None:
 def test_every_alert_uses_metrics_that_agents_export(watched: Watched) -> None:
     def evaluated() -> list[dict[str, Any]]:
         groups = watched.prometheus.get("/api/v1/rules").json()["data"]["groups"]
-        rules = [rule for group in groups for rule in group["rules"]]
+        rules = [rule for group in groups if group["name"] != "rostra-links" for rule in group["rules"]]
         return rules if all(rule["health"] == "ok" for rule in rules) else []
 
     rules = eventually("all rules are evaluated", evaluated, 30)
