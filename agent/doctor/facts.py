@@ -92,6 +92,36 @@ class ServerStatus(NamedTuple):
     near: tuple[tuple[str, str], ...] | None = None  # limits that it is close to, as (problem, fix)
 
 
+class LinkStatus(NamedTuple):
+    """A link to another datacenter. `state` is one of those in `server/state/link.py`."""
+
+    name: str
+    state: str
+    reason: str = ""
+    since_ms: int = 0
+    level: int = 0  # the other site's feature level
+
+
+class Replication(NamedTuple):
+    is_running: bool
+    lag_s: float = 0.0
+    problem: str = ""
+
+
+class SiteStatus(NamedTuple):
+    """This datacenter's links, and its primary, which is "" at an independent site."""
+
+    datacenter: str
+    level: int
+    primary: str = ""
+    links: tuple[LinkStatus, ...] = ()
+    #: The sites that follow the same primary; None unless this site is a follower and the primary has responded.
+    followers: tuple[str, ...] | None = None
+    replication: Replication | None = None  # None unless this site is a follower
+    blocked_tokens: int = 0
+    local_denies: int = 0
+
+
 class AgentStatus(NamedTuple):
     """The state that this host's agent reports over HTTP. `error` says why it does not respond, or is ""."""
 
@@ -117,6 +147,9 @@ class AgentStatus(NamedTuple):
     #: The agent's `consul_api`, and the responses that depended on it: (count, route, User-Agent, row of the table).
     consul_api: str = ""
     api_differences: tuple[tuple[int, str, str, str], ...] = ()
+    #: None if the agent or its servers do not support links, or for the reason in `site_skipped`.
+    site: SiteStatus | None = None
+    site_skipped: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,8 +15,20 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from rostra.agent.config import Config
 from rostra.agent.definitions.values import ANY_ADDRESS
-from rostra.agent.doctor.facts import AgentStatus, Certificate, Facts, File, Listener, Port, ServerStatus, User
+from rostra.agent.doctor import links
+from rostra.agent.doctor.facts import (
+    AgentStatus,
+    Certificate,
+    Facts,
+    File,
+    Listener,
+    Port,
+    ServerStatus,
+    SiteStatus,
+    User,
+)
 from rostra.agent.run import FDS_NEEDED
 from rostra.runtime.consul_version import CURRENT, LEGACY
 from rostra.wire.address import host_port
@@ -622,6 +634,28 @@ _STOPPERS = (
 )
 _NO_ANSWER = ("agent", "agent-answers", *_STOPPERS)
 
+# -- other datacenters -------------------------------------------------------------------------------------------------
+
+
+def _of_site(problems: Callable[[SiteStatus, Config], links.Found]) -> Callable[[Facts], Verdict]:
+    """Turn a function of `links.py` into a test, which applies only to a site that has links or a primary."""
+
+    def judge(facts: Facts) -> Verdict:
+        if facts.api is None or facts.api.error or facts.config is None:
+            return _no_api(facts)
+        if facts.api.site_skipped:
+            return NotRun(facts.api.site_skipped)
+        if facts.api.site is None or not links.is_federated(facts.api.site, facts.config):
+            return _not_applicable("this datacenter has no links")
+        return [Problem(*found) for found in problems(facts.api.site, facts.config)]
+
+    return judge
+
+
+def _site_notes(notes: Callable[[SiteStatus], Iterable[str]]) -> Callable[[Facts], Sequence[str]]:
+    return lambda facts: list(notes(facts.api.site)) if facts.api and facts.api.site else []
+
+
 TESTS = (
     Test(
         "configuration",
@@ -869,6 +903,38 @@ TESTS = (
         "the tokens may register this node and its services",
         "give the agent a token with the node's identity, and each service a token with its service identity",
         _agent_permissions,
+    ),
+    Test(
+        "links",
+        "the links to other datacenters are active",
+        "`rostra link status NAME` shows the reason",
+        _of_site(links.link_problems),
+        notes=_site_notes(links.link_notes),
+    ),
+    Test(
+        "primary",
+        "`primary_datacenter` names the cluster's primary, and that datacenter is linked",
+        "correct `primary_datacenter`, or link with the primary",
+        _of_site(links.primary_problems),
+    ),
+    Test(
+        "link-levels",
+        "this site supports the primary's feature level",
+        "upgrade the servers of this site; replication stops at the first change that they do not know",
+        _of_site(links.level_problems),
+        notes=_site_notes(links.level_notes),
+    ),
+    Test(
+        "replication",
+        "this site replicates the primary, and is at most 60 s behind",
+        "follow the message; until then, take permissions away with `rostra link block`",
+        _of_site(links.replication_problems),
+    ),
+    Test(
+        "local-overrides",
+        "no token is blocked and no connection is denied at this site only",
+        "list them with `rostra link overrides`, make the changes at the primary, then run `rostra link unblock`",
+        _of_site(links.override_problems),
     ),
     Test(
         "dns",

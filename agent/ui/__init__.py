@@ -6,6 +6,7 @@
 - static/views/: the screens and their components.
 - static/api.js and session.js: requests and live updates; login and permissions.
 - static/address.js and consul.js: URLs.
+- static/sites.js: the datacenter switch.
 - static/parts.js, table.js, graph.js, chart.js and editor.js: shared components.
 - static/catalog.js, traffic.js, decisions.js and refused.js: data that several screens share.
 - static/vendor/: third-party libraries, written by deploy/packages/vendor.py.

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
@@ -23,7 +24,7 @@ from rostra.runtime.client_settings import address_from
 if TYPE_CHECKING:
     from rostra.agent.cluster.tokens import Tokens
     from rostra.agent.config import Config
-    from rostra.agent.doctor.facts import AgentStatus
+    from rostra.agent.doctor.facts import AgentStatus, SiteStatus
     from rostra.agent.doctor.findings import Finding
 
 CONFIG_DIR = "/etc/rostra.d"
@@ -131,12 +132,13 @@ def _ask_agent(config: Config, flags: Mapping[str, Any]) -> tuple[AgentStatus | 
     # While the agent is down, any program may listen on its port, so send tokens only to its Unix socket.
     if not client.address.startswith("unix://"):
         why = f"tokens are sent only to the agent's Unix socket, and the agent was reached at {client.address}"
-        return _with_proxies(api._replace(tokens_skipped=why), client), peers
+        return _with_proxies(_with_site(api._replace(tokens_skipped=why), client), client), peers
     tokens = _tokens(config)
     if config.acl_enabled:
         api = _with_permissions(api, config, client, tokens)
     if flags["token"] or flags["token-file"]:
-        return _with_proxies(api, client), peers
+        return _with_proxies(_with_site(api, client), client), peers
+    api = _with_site(api, client.with_token(tokens.agent), *([client] if client.secret else []))
     found = _with_proxies(api, client.with_token(tokens.agent))
     return _with_proxies(api, client) if found.proxies_skipped and client.secret else found, peers
 
@@ -215,6 +217,43 @@ def _with_permissions(api: AgentStatus, config: Config, client: Client, tokens: 
             answers = asked  # the servers do not know this service's token, so it is allowed nothing
         lacks += [f"{one['Resource']}:write on {one['Segment']}" for one in answers if not one.get("Allow")]
     return api._replace(token_is_known=True, lacks=tuple(lacks))
+
+
+def _with_site(api: AgentStatus, *clients: Client) -> AgentStatus:
+    """Add the links of this datacenter to `api`, from the first of the clients whose token may read them."""
+    skipped = "the cluster has no leader"
+    for client in clients if api.leader else ():
+        try:
+            return api._replace(site=_site_status(client))
+        except Failed as e:
+            if isinstance(e, ApiError) and e.code == 404:
+                return api  # an older agent or server
+            skipped = f"the links could not be read: {e}"
+    with suppress(Failed):  # this list needs no token
+        if api.leader and len(clients[0].get(path("catalog", "datacenters"))) == 1:
+            return api
+    return api._replace(site_skipped=skipped)
+
+
+def _site_status(client: Client) -> SiteStatus:
+    from rostra.agent.doctor.facts import LinkStatus, Replication, SiteStatus
+
+    found = client.get(path("internal", "link-diagnosis"))
+    replication = None
+    if found["Primary"] not in ("", found["Datacenter"]):
+        status = client.get(path("acl", "replication"))
+        replication = Replication(status["Running"], status.get("LagSeconds") or 0.0, status.get("Problem", ""))
+    fields = ("Name", "State", "Reason", "SinceMs", "FeatureLevel")
+    return SiteStatus(
+        found["Datacenter"],
+        found["FeatureLevel"],
+        found["Primary"],
+        tuple(LinkStatus(*(one[field] for field in fields)) for one in found["Links"]),
+        None if found["Followers"] is None else tuple(found["Followers"]),
+        replication,
+        found["BlockedTokens"],
+        found["LocalDenies"],
+    )
 
 
 def _with_proxies(api: AgentStatus, client: Client) -> AgentStatus:

@@ -1,9 +1,9 @@
 """The whole product on one machine: `make demo`.
 
-Three servers, two client agents, two services over mutual TLS, an intention that cuts them off, and a leader killed
-without loss. Each address 127.0.10.x plays a host. Every command is shown with what it truly answered, every step is
-checked, and the first that fails is named (exit 1). `KEEP=1` leaves everything running until Ctrl-C. No process stays,
-whatever happens: this one adopts all its descendants and ends them. It needs Linux and `dig`.
+Three servers, two client agents, two services over mutual TLS, an intention that cuts them off, a leader killed
+without loss, and a second datacenter. Each address 127.0.10.x plays a host. Every command is shown with what it truly
+answered, every step is checked, and the first that fails is named (exit 1). `KEEP=1` leaves everything running until
+Ctrl-C. No process stays, whatever happens: this one adopts all its descendants and ends them. It needs Linux and `dig`.
 
 Steps 12 to 15 need Envoy and are skipped without it. With `ROSTRA_REQUIRE_ENVOY=1` a missing Envoy is a failure.
 """
@@ -28,6 +28,8 @@ from pathlib import Path
 from demo_stage import (
     CLIENTS,
     HOSTS,
+    MEMBERS,
+    REMOTE,
     ROSTRA,
     SERVERS,
     UPSTREAM,
@@ -184,6 +186,7 @@ class Demo:
         else:
             Requests(self.directory).play()
         the_mesh_is_seen()
+        self.a_second_datacenter_is_linked()
 
     def servers_elect_a_leader(self) -> None:
         step("1. Three servers elect a leader")
@@ -219,7 +222,7 @@ class Demo:
         answer((self.directory / "c1.d/web.hcl").read_text())
         for name in CLIENTS:
             self.start_agent(name, f"-config-dir={self.directory / name}.d")
-        _, took = eventually("five members alive", 20, lambda: self.alive("c2") == set(HOSTS))
+        _, took = eventually("five members alive", 20, lambda: self.alive("c2") == set(MEMBERS))
         rostra("members", at="c1")
         ok(f"both joined within {took:.1f} s")
 
@@ -341,20 +344,45 @@ class Demo:
         _, took = eventually(
             "its own copy holds every key", 20, lambda: self.check_keys(self.victim, "&stale", quiet=True)
         )
-        eventually("five members alive", 20, lambda: self.alive(self.victim) == set(HOSTS))
+        eventually("five members alive", 20, lambda: self.alive(self.victim) == set(MEMBERS))
         rostra("kv", "get", "-stale", "demo/after", at=self.victim)
         rostra("members", at=self.victim)
         ok(f"{self.victim} holds all {len(self.acknowledged)} keys, {took:.1f} s after its restart")
         self.processes.check_alive()
 
+    def a_second_datacenter_is_linked(self) -> None:
+        step("17. A second datacenter links with a one-time token, and follows the first")
+        show(f"rostra link create -http-addr={HOSTS['s1']}:8500 dc2   # prints the token for dc2.hcl")
+        token = rostra("link", "create", "dc2", at="s1", quiet=True).splitlines()[0]
+        config = self.directory / "dc2.hcl"
+        config.touch(0o600)
+        config.write_text(
+            f'datacenter = "dc2"\nprimary_datacenter = "dc1"\nlink_token = "{token}"\n'
+            'service { name = "db", port = 5432 }\n'
+        )
+        show("cat dc2.hcl")
+        answer(config.read_text().replace(token, "..."))
+        self.start_agent(REMOTE, "-server", "-bootstrap", config=config.name, joins=())
+        _, took = eventually("dc1 finds db in dc2", 30, lambda: api("c1", "/health/service/db?passing&dc=dc2"))
+        rostra("link", "list", at="s1")
+        found = dig("db.service.dc2.consul", at="c1")
+        check(found == [HOSTS[REMOTE]], f"A records of db in dc2: {found}")
+        found, _ = eventually("dc2 resolves api in dc1", 10, lambda: api(REMOTE, "/health/service/api?dc=dc1"))
+        check(len(found) == 2, f"dc2 sees {len(found)} instances of api in dc1")
+        eventually("dc2 has the intentions of dc1", 10, lambda: api(REMOTE, "/config/service-intentions/api"))
+        ok(f"linked {took:.1f} s after startup; each site finds the other's services, and dc2 has dc1's intentions")
+        self.processes.check_alive()
+
     # -- parts of the story ---------------------------------------------------------------------------------------
 
-    def start_agent(self, name: str, *flags: str) -> None:
-        joins = [f"-retry-join={address}" for address in SERVERS.values()]
+    def start_agent(
+        self, name: str, *flags: str, config: str = "cluster.hcl", joins: Sequence[str] = tuple(SERVERS.values())
+    ) -> None:
         address = HOSTS[name]
         command = [
             *("agent", *flags, f"-node={name}", f"-bind={address}", f"-client={address}"),
-            *(f"-data-dir={self.directory / name}", f"-config-file={self.directory / 'cluster.hcl'}", *joins),
+            *(f"-data-dir={self.directory / name}", f"-config-file={self.directory / config}"),
+            *(f"-retry-join={server}" for server in joins),
         ]
         self.commands[name] = command
         show(shlex.join(["rostra", *command]).replace(str(self.directory) + "/", ""))
@@ -424,6 +452,7 @@ class Demo:
             f"{rostra_} intention create -replace -deny web api",
             f"curl http://{HOSTS['c1']}:9090/call",
             f"dig @{HOSTS['c1']} -p 8600 api.service.consul SRV",
+            f"{rostra_} catalog services -datacenter=dc2",
             f"ls {self.logs}",
         ):
             answer(line)
@@ -512,7 +541,7 @@ class Stream:
 
 def check_prerequisites() -> None:
     if not sys.platform.startswith("linux"):
-        raise Failure("the demo simulates five hosts on 127.0.10.1 to .5, which needs Linux")
+        raise Failure("the demo simulates six hosts on 127.0.10.1 to .6, which needs Linux")
     if not ROSTRA.exists():
         raise Failure(f"{ROSTRA} does not exist: run `make demo`, which installs it, or set ROSTRA_BIN")
     if shutil.which("dig") is None:

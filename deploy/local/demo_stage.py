@@ -16,7 +16,10 @@ from typing import Any, TypeVar
 ROSTRA = Path(os.environ.get("ROSTRA_BIN") or Path(sys.executable).with_name("rostra"))
 SERVERS = {"s1": "127.0.10.1", "s2": "127.0.10.2", "s3": "127.0.10.3"}
 CLIENTS = {"c1": "127.0.10.4", "c2": "127.0.10.5"}
-HOSTS = {**SERVERS, **CLIENTS}
+MEMBERS = {**SERVERS, **CLIENTS}
+#: The one server of the second datacenter.
+REMOTE = "r1"
+HOSTS = {**MEMBERS, REMOTE: "127.0.10.6"}
 UPSTREAM = ("127.0.10.4", 9191)  # where web's sidecar listens for what web sends to api
 T = TypeVar("T")
 

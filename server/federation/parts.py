@@ -7,6 +7,7 @@ from pathlib import Path
 
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.server.federation.connections import LinkConnections
+from rostra.server.federation.diagnosis import diagnosis_methods
 from rostra.server.federation.following import Follows
 from rostra.server.federation.inbound import Inbound
 from rostra.server.federation.inbound_reads import InboundReads
@@ -54,7 +55,7 @@ class Federation:
         directory: Path | None,
     ) -> None:
         #: The handlers of RPC methods, by wire name.
-        self.table: dict[str, MethodHandler] = {}
+        self.table: dict[str, MethodHandler] = diagnosis_methods(node)
         #: The protocols over node TLS that nodes of other clusters may use, by the name in the hello. The endpoint only
         #: checks the peer's name and that its key is not revoked, so a handler must authorize the peer itself.
         self.protocols: dict[str, Serve] = {}

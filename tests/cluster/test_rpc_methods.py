@@ -28,6 +28,7 @@ WIRE_NAMES = """
     recovery-key.status refusals.list refusals.report seal-key.give seal-key.take server.log server.metrics
     server.telemetry servers session.held session.renew snapshot.restore snapshot.save status.leader status.peers
     traffic.figures traffic.report txn.denied txn.read status.defaults
+    link.site-state
 """
 
 

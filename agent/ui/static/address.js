@@ -7,7 +7,9 @@ export function withQuery(path, parameters = {}) {
 }
 
 export const asked = () => Object.fromEntries(new URLSearchParams(location.search));
-export const to = (view, parameters) => withQuery(`/ui/${view}`, parameters);
+/** The datacenter in the URL, or "". Choosing another one reloads the page, so no data of two sites is ever mixed. */
+export const site = asked().dc ?? "";
+export const to = (view, parameters) => withQuery(`/ui/${view}`, { ...parameters, dc: site });
 export const here = (changed) => withQuery(location.pathname, { ...asked(), ...changed });
 
 export function go(address, { replace = false } = {}) {

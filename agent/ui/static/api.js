@@ -4,10 +4,12 @@
 // was used last blocks, with three at most. Other windows ask every few seconds, and hidden tabs ask nothing.
 
 import { useEffect, useLayoutEffect, useState } from "./vendor/hooks.js";
-import { withQuery } from "./address.js";
+import { site, withQuery } from "./address.js";
 
 const BLOCKING_MAX = 3;
 const RETRY_MS = 2000;
+/** These routes go to the agent's own datacenter, whichever one is shown. */
+const LOCAL_ROUTES = /^(catalog\/datacenters|acl\/(oidc\/.*|logout|token\/self))$/;
 export const CONFLICT = "Someone else changed this after you opened it. Nothing was saved.";
 export const part = encodeURIComponent;
 
@@ -16,7 +18,7 @@ export const token = () => sessionStorage.getItem("token") ?? "";
 export const keepToken = (secret) => sessionStorage.setItem("token", secret);
 
 async function send(method, path, { body, signal, secret = token() } = {}) {
-  const response = await fetch(`/v1/${path}`, {
+  const response = await fetch(withQuery(`/v1/${path}`, { dc: !LOCAL_ROUTES.test(path) && site }), {
     method,
     signal,
     body: body instanceof Uint8Array ? body : JSON.stringify(body),
@@ -59,6 +61,15 @@ addEventListener("focus", () => allowBlocking(true));
 document.addEventListener("visibilitychange", refresh);
 allowBlocking(!document.hidden);
 
+/** After `error`, returns the agent's last known result from another datacenter with its age, or undefined. */
+async function lastKnown(path, parse, signal, error) {
+  if (!site || error.status !== 500) return;
+  const { text, headers } = await send("GET", withQuery(path, { stale: true }), { signal }).catch(() => ({}));
+  if (!headers?.has("Age")) return;
+  const message = `This result from ${site} is ${headers.get("Age")} s old.`;
+  return { headers, data: text ? parse(text) : null, error: { message } };
+}
+
 async function follow(path, { everyMs = 0, parse = JSON.parse, isDue }, signal, show) {
   let [index, shown] = [0, undefined];
   while (!signal.aborted) {
@@ -74,7 +85,9 @@ async function follow(path, { everyMs = 0, parse = JSON.parse, isDue }, signal, 
     } catch (error) {
       if (signal.aborted) return;
       if ([400, 401, 403].includes(error.status)) return show({ path, error });
-      show((last) => ({ ...(last.path === path && last), path, error }));
+      const known = await lastKnown(path, parse, signal, error);
+      if (signal.aborted) return;
+      show((last) => ({ ...(last.path === path && last), path, error, ...known }));
       [index, shown, restMs] = [0, undefined, Math.min(everyMs || RETRY_MS, 10_000)];
     } finally {
       blocking -= blocks;
@@ -135,7 +148,8 @@ function quoted(word) {
 }
 
 /** A command for a shell. `verb` is ours; the words may hold anything. */
-export const cli = (verb, ...words) => ["rostra", verb, ...words.filter(Boolean).map(quoted)].join(" ");
+export const cli = (verb, ...words) =>
+  ["rostra", verb, ...[site && `-datacenter=${site}`, ...words].filter(Boolean).map(quoted)].join(" ");
 export const piped = (input, command) => `printf %s ${quoted(input)} | ${command}`;
 
 /** For an `Action`: writes or deletes a configuration entry, if it still has the index with which it was read. */

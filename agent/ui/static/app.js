@@ -2,11 +2,12 @@
 
 import { h, render } from "./vendor/preact.js";
 import { useEffect, useErrorBoundary, useLayoutEffect, useState } from "./vendor/hooks.js";
-import { asked, to } from "./address.js";
-import { call, token } from "./api.js";
+import { asked, here, site, to } from "./address.js";
+import { token } from "./api.js";
 import { fromConsul } from "./consul.js";
 import { Heading, Problem, cut, html } from "./parts.js";
 import { askOtherTabs, identify, logOut, me, needsLogin, seesAll } from "./session.js";
+import { LocalOnly, SiteSwitch, Unreachable, findLinks, findSites, isRemote, sites } from "./sites.js";
 import * as overview from "./views/overview.js";
 import * as services from "./views/services.js";
 
@@ -27,6 +28,7 @@ const VIEWS = [
   ["acl", "ACLs", "M4 9h12v8H4zM7 9V6a3 3 0 016 0v3"],
   ["ca", "Mesh CA", "M5 7a5 5 0 1010 0A5 5 0 005 7M7 11v7l3-2 3 2v-7", "operator"],
   ["servers", "Servers", "M3 3h14v6H3zM3 11h14v6H3zM6 6h1M6 14h1", "operator"],
+  ["links", "Links", "M2 7h5v6H2zM13 7h5v6h-5zM7 10h6", "operator"],
   ["audit", "Audit", "M4 2h12v16H4zM7 6h6M7 10h6M7 14h3", "operator", "acl"],
 ];
 
@@ -44,7 +46,12 @@ const LISTS = {
 };
 const PLURALS = { service: "services", node: "nodes", intention: "intentions", key: "keys", mesh: "mesh-wide entries" };
 
-let [datacenter, linkedDatacenter, shownLast] = [];
+/** The views whose data does not cross a link. */
+const LOCAL_VIEWS = ["topology", "flows", "audit"];
+
+let [linkedDatacenter, shownLast] = [];
+
+const titleOf = (view) => VIEWS.find(([name]) => name === view)?.[1];
 
 function switchTheme() {
   const { dataset } = document.documentElement;
@@ -56,13 +63,17 @@ function switchTheme() {
 const loginAddress = () => to("login", { back: asked().back ?? location.pathname + location.search });
 
 function Menu({ view }) {
-  const shown = VIEWS.filter(([, , , ...needs]) => needs.every((what) => me.may("read", what)));
+  const shown = VIEWS.filter(([, , , ...needs]) => needs.every((what) => me.may("read", what)))
+    .filter(([name]) => name !== "links" || sites.hasLinks);
   const name = token() ? me.self?.Description || me.self?.AccessorID : "Not logged in";
   const who = me.hasAcls ? name : "ACLs are disabled";
   return html`
     <header>
       <a class="skip" href="#main">Skip to content</a>
-      <div class="brand"><img src="/ui/icon.svg" alt="" /><b>Rostra</b><span class="tag">${datacenter}</span></div>
+      <div class="brand">
+        <img src="/ui/icon.svg" alt="" /><b>Rostra</b><span class="tag">${cut(site || (sites.local ?? ""), 64)}</span>
+      </div>
+      <${SiteSwitch} view=${view} />
       <nav aria-label="Views">${shown.map(([name, title, icon]) => html`
         <a key=${name} href=${to(name)} aria-current=${name === view ? "page" : null}>
           <svg viewBox="0 0 20 20" aria-hidden="true"><path d=${icon} /></svg>${title}
@@ -92,7 +103,7 @@ function View({ name, me }) {
   useLayoutEffect(() => {
     const loading = module ? null : import(`./views/${name}.js`);
     loading?.then((module) => setLoaded({ module }), (error) => setLoaded({ error }));
-    document.title = `${VIEWS.find(([one]) => one === name)?.[1] ?? "Log in"} · Rostra`;
+    document.title = [titleOf(name) ?? "Log in", site, "Rostra"].filter(Boolean).join(" · ");
   }, []);
   if (error || defect) return html`<${Problem} error=${error ?? defect} />`;
   return module ? h(module.default, { query: asked(), me }) : html`<p class="empty" aria-busy="true">Loading…</p>`;
@@ -118,13 +129,25 @@ const NotFound = () => html`
 function viewInUrl() {
   const path = location.pathname.replace(/^\/ui\/|\/$/g, "");
   if (["login", "oidc/callback"].includes(path)) return "login";
-  return ["", "settings", datacenter].includes(path) ? "overview" : VIEWS.find(([name]) => name === path)?.[0];
+  return ["", "settings", sites.local].includes(path) ? "overview" : VIEWS.find(([name]) => name === path)?.[0];
+}
+
+function Content({ view, subject }) {
+  if (!view) return html`<${NotFound} />`;
+  if (isRemote() && LOCAL_VIEWS.includes(view)) return html`<${LocalOnly} view=${view} title=${titleOf(view)} />`;
+  return html`<${View} key=${subject} name=${view} me=${me} />`;
 }
 
 function show() {
   const consul = fromConsul(location);
   if (consul) history.replaceState(null, "", consul.address);
   linkedDatacenter = consul?.datacenter ?? linkedDatacenter;
+  if ((asked().dc ?? "") !== site) return location.reload();
+  if ((site || linkedDatacenter) && !sites.names) return;
+  const datacenter = site || sites.local;
+  if (linkedDatacenter !== datacenter && sites.names?.includes(linkedDatacenter)) {
+    return location.replace(here({ dc: linkedDatacenter }));
+  }
   // Without a token, it is not yet known whether the login form comes first.
   if (me.isUnknown && (!token() || !viewInUrl())) return;
   const view = needsLogin() ? "login" : viewInUrl();
@@ -134,8 +157,9 @@ function show() {
     <main id="main" tabindex="-1">
       ${datacenter && linkedDatacenter && linkedDatacenter !== datacenter && html`
         <p class="note warn">The link was for the datacenter ${cut(linkedDatacenter, 64)}. This is ${datacenter}.</p>`}
+      ${isRemote() && view && view !== "login" && html`<${Unreachable} view=${view} me=${me} />`}
       <${Filtered} view=${view} />
-      ${view ? html`<${View} key=${subject} name=${view} me=${me} />` : html`<${NotFound} />`}
+      <${Content} view=${view} subject=${subject} />
       <${Announcements} />
     </main>`, document.getElementById("page"));
   if (shownLast && shownLast !== subject) document.getElementById("main").focus();
@@ -153,9 +177,11 @@ addEventListener("keydown", (event) => {
 });
 document.documentElement.dataset.theme = localStorage.getItem("theme") ?? "";
 show();
-const named = call("GET", "catalog/datacenters").then((all) => (datacenter = all[0]), () => {});
+const named = findSites();
 await identify();
 if (!viewInUrl()) await named;
 show();
 if (needsLogin()) askOtherTabs();
-named.then(show);
+await named;
+show();
+if (!sites.hasLinks && !needsLogin() && me.may("read", "operator")) findLinks().then(() => sites.hasLinks && show());

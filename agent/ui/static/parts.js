@@ -79,7 +79,8 @@ export const Tabs = ({ names, chosen }) => html`
   </nav>`;
 
 export const Problem = ({ error }) => error && html`
-  <p class="note ${error.status === 403 ? "warn" : "bad"}" role="alert">${cut(error.message, 2000)}</p>`;
+  <p class="note ${error.isNotice ? "" : error.status === 403 ? "warn" : "bad"}"
+    role=${error.isNotice ? "status" : "alert"}>${cut(error.message, 2000)}</p>`;
 
 /** Loads a module when it is first shown, and renders its export `part` with the other props. */
 export function Lazy({ load, part, ...props }) {

@@ -14,6 +14,11 @@
           or -e rostra_destroy=all for the whole cluster
       run_once: true
 
+    - name: Validate the sites
+      ansible.builtin.include_role:
+        name: rostra.rostra.rostra
+        tasks_from: sites.yml
+
     - name: Find the servers that remain
       ansible.builtin.include_role:
         name: rostra.rostra.rostra

@@ -15,6 +15,13 @@
   gather_facts: false
   any_errors_fatal: true
   tasks:
+    - name: Validate the sites
+      ansible.builtin.include_role:
+        name: rostra.rostra.rostra
+        tasks_from: sites.yml
+      vars:
+        rostra_needs_one_site: true
+
     - name: Verify the snapshot, and rebuild
       ansible.builtin.include_role:
         name: rostra.rostra.rostra

@@ -5,6 +5,11 @@
   gather_facts: false
   any_errors_fatal: true
   tasks:
+    - name: Validate the sites
+      ansible.builtin.include_role:
+        name: rostra.rostra.rostra
+        tasks_from: sites.yml
+
     - name: Find the cluster
       ansible.builtin.include_role:
         name: rostra.rostra.rostra

@@ -18,7 +18,18 @@
     - name: Bootstrap or join the cluster
       ansible.builtin.include_role:
         name: rostra.rostra.rostra_server
-      when: rostra_is_prepared is defined # a check ends before, on a new host
+      when: rostra_is_prepared is defined and not rostra_follows_primary # a check ends before, on a new host
+
+    - name: Bootstrap or join the sites that follow the primary
+      ansible.builtin.include_role:
+        name: rostra.rostra.rostra_server
+      when: rostra_is_prepared is defined and rostra_follows_primary
+
+    - name: Link the sites
+      ansible.builtin.include_role:
+        name: rostra.rostra.rostra
+        tasks_from: links.yml
+      when: rostra_is_prepared is defined and rostra_datacenters | default([]) | length > 1
 
 - name: Start the client agents
   hosts: rostra_agents:!rostra_servers
@@ -61,5 +72,5 @@
         tasks_from: recovery_key.yml
       when:
         - rostra_is_prepared is defined
-        - inventory_hostname == rostra_operator_host | default(groups['rostra_servers'] | first)
+        - rostra_is_operator_host
         - rostra_recovery_key_dir | default('.') | length > 0

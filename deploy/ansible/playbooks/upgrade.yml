@@ -34,10 +34,12 @@
         name: rostra.rostra.rostra
         tasks_from: exchange.yml
 
+# The primary's leader is last: its upgrade raises the primary's feature level, which the other sites must already support.
 - name: Upgrade the leader
-  hosts: rostra_leader
+  hosts: "{{ groups['rostra_leaders_of_following_sites'] | default([]) + ['rostra_leader'] }}"
   become: true
   gather_facts: false
+  serial: 1
   any_errors_fatal: true
   tasks:
     - name: Upgrade the host # a server that is stopped in order hands the lead over

@@ -5,6 +5,7 @@ import { part, usePolled } from "../api.js";
 import {
   Loaded, code, counted, html, lines, link, nodeLink, number, serviceLink, sum, tags, text, time, toned,
 } from "../parts.js";
+import { isRemote } from "../sites.js";
 import { Table } from "../table.js";
 
 const [DAY_MS, EXPIRY_WARNING_DAYS] = [86_400_000, 14];
@@ -75,7 +76,8 @@ export const Conditions = ({ rows }) => html`
     columns=${CONDITIONS.slice(rows[0]?.Entry ? 0 : 1)} />`;
 
 function Certificates({ name }) {
-  const found = usePolled(`internal/page/gateway-certificates/${part(name)}`, 30_000);
+  const found = usePolled(!isRemote() && `internal/page/gateway-certificates/${part(name)}`, 30_000);
+  if (isRemote()) return html`<p class="note">The certificates in use are not checked for another datacenter.</p>`;
   return html`
     <${Table} title="Certificates in use" of=${found} rows=${found.data?.Certificates} columns=${CERTIFICATES}
       empty="Not checked: no instance of this gateway was found on a node with an agent." />

@@ -3,7 +3,7 @@
 import { to } from "../address.js";
 import { part, usePolled } from "../api.js";
 import { isProxyProblem, overall, useServices } from "../catalog.js";
-import { Heading, html, link, tags, toned } from "../parts.js";
+import { Heading, Problem, html, link, tags, toned } from "../parts.js";
 import { Table } from "../table.js";
 import { errorShare, errors, rate, useFlows } from "../traffic.js";
 
@@ -18,7 +18,8 @@ function Health({ name, status }) {
 export default function Gateways() {
   const services = useServices();
   const entries = KINDS.map((kind) => usePolled(`config/${kind}`, 5000));
-  const flows = new Map(useFlows({ by: "source" }).rows?.map((flow) => [flow.Source.toLowerCase(), flow]));
+  const traffic = useFlows({ by: "source" });
+  const flows = new Map(traffic.rows?.map((flow) => [flow.Source.toLowerCase(), flow]));
   const registered = (services.data ?? []).filter((one) => KINDS.includes(one.Mesh));
   const all = [...registered.map((one) => ({ ...one, Kind: one.Mesh })), ...entries.flatMap((one) => one.data ?? [])];
   const rows = [...Map.groupBy(all, (one) => one.Name.toLowerCase())].map(([key, [first, second]]) => ({
@@ -39,6 +40,7 @@ export default function Gateways() {
   ];
   return html`
     <${Heading} title="Gateways" />
+    <${Problem} error=${traffic.error?.isNotice && traffic.error} />
     <${Table} title="Gateways" of=${[services, ...entries]} rows=${rows} columns=${columns}
       empty="No gateways found." />`;
 }

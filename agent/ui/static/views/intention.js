@@ -8,8 +8,9 @@ import { entryChange, part, useAsked, usePolled } from "../api.js";
 import {
   Action, Facts, Field, Loaded, Overtaken, Problem, badge, counted, html, lines, text, time,
 } from "../parts.js";
+import { isRemote } from "../sites.js";
 import { Table } from "../table.js";
-import { Gaps } from "../traffic.js";
+import { Gaps, LOCAL_ONLY } from "../traffic.js";
 import { L7 } from "../decisions.js";
 import { Permissions, emptyPath, newPermission } from "./permissions.js";
 
@@ -84,7 +85,8 @@ function Draft({ source, destination, request = {}, allows, stored, reload, done
   const why = useAsked(written && withQuery("connect/intentions/explain", call), written);
   // Every host reads its ledger for this, so a description that is being typed is left out.
   const rules = written ? entryChange(drafted(base, source, { ...form, description: "" }).entry) : change;
-  const simulated = useAsked(rules && "connect/flows/simulate?since=14d", rules?.body);
+  const affected = useAsked(rules && !isRemote() && "connect/flows/simulate?since=14d", rules?.body);
+  const simulated = isRemote() ? { error: LOCAL_ONLY } : affected;
   const isByRequest = form.action === L7;
   const fault = error ?? lint.error;
   return html`

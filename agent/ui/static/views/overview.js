@@ -77,7 +77,7 @@ export default function Overview({ me }) {
         ...${verdict(problems, ailingNodes?.size, "with problems", "all passing", "node")} />
       ${me.may("read", "operator") && html`<${ServersTile} />`}
       <${Tile} label="Traffic, 5 minutes" href=${to("topology")}
-        value=${flows.rows && (flows.rows.length ? rate(sum(flows.rows, "Rate")) : "–")}
+        value=${flows.rows?.length ? rate(sum(flows.rows, "Rate")) : flows.rows || flows.error ? "–" : undefined}
         ...${ofTraffic(flows)} />
     </div>
     <${Refused} rows=${refused} />

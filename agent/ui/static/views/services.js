@@ -5,7 +5,7 @@ import { to } from "../address.js";
 import { part, useLive } from "../api.js";
 import { CHECKS, health, isPartial, isProxyProblem, overall, useServices, worst, worstFirst } from "../catalog.js";
 import {
-  Heading, Lazy, Tabs, Tile, badge, counted, html, lines, link, nodeLink, number, pairs, serviceLink, tags,
+  Heading, Lazy, Problem, Tabs, Tile, badge, counted, html, lines, link, nodeLink, number, pairs, serviceLink, tags,
 } from "../parts.js";
 import { Refused, useRefused } from "../refused.js";
 import { Table } from "../table.js";
@@ -46,6 +46,7 @@ function Services() {
   ];
   return html`
     <${Heading} title="Services" />
+    <${Problem} error=${counts.error?.isNotice && counts.error} />
     <${Refused} rows=${refused.data} />
     <${Table} title="Services" of=${services} rows=${services.data} columns=${columns}
       empty="No services found." />`;
@@ -81,6 +82,7 @@ function Service({ name, tab = "instances", since = "5m" }) {
         ${" "}in results for one window. To remove them now, run <code>rostra operator guard release</code>.</p>`}
     ${instances.data?.flatMap((one) => one.Checks).filter(isProxyProblem).slice(0, 5).map((check) => html`
       <p class="note warn"><b>Proxy problem on ${check.Node}:</b> ${check.Output}</p>`)}
+    <${Problem} error=${flows.error?.isNotice && chosen === "instances" && flows.error} />
     <${Refused} rows=${refused} />
     <div class="tiles">
       <${Tile} label="Passing" value=${passing} note="of ${counted(instances.data?.length ?? 0, "instance")}" />

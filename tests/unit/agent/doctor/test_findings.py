@@ -32,6 +32,8 @@ CONFIG = load(["-data-dir=/var/lib/rostra", "-bind=127.0.0.1", "-server", "-boot
 HTTP = Port("HTTP", "ports.http", "tcp", "127.0.0.1", 8500)
 RPC = Port("server", "ports.server", "tcp", "127.0.0.1", 8300)
 S1, S2, S3 = (ServerStatus(f"10.0.0.{n}:8300", f"s{n}", version="0.2.0", clock_off_s=0.01, near=()) for n in (1, 2, 3))
+#: The tests that test_links.py covers.
+OF_LINKS = ("links", "primary", "link-levels", "replication", "local-overrides")
 WELL = Facts(
     now=NOW,
     version="0.2.0",
@@ -77,7 +79,7 @@ def test_healthy_host_has_no_problem_and_absent_features_are_not_reported() -> N
     findings = examine(WELL)
     assert faults(WELL) == {}
     assert [one.name for one in findings] == [test.name for test in TESTS]
-    assert {one.name for one in findings if one.status == UNKNOWN} == {"https-certificate", "join-token"}
+    assert {one.name for one in findings if one.status == UNKNOWN} == {"https-certificate", "join-token", *OF_LINKS}
     assert not any(one.not_run.is_skipped for one in findings if one.not_run)
 
 
@@ -156,7 +158,7 @@ def test_note_says_when_to_choose_the_other_token_secrets(value: str, advice: st
 
 
 def test_every_doctor_test_can_fail() -> None:
-    assert {name for name, _, _ in CASES} | {"configuration", "consul-api"} == {test.name for test in TESTS}
+    assert {name for name, _, _ in CASES} | {"configuration", "consul-api", *OF_LINKS} == {test.name for test in TESTS}
 
 
 def test_invalid_configuration_skips_the_other_tests() -> None:

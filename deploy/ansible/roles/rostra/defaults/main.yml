@@ -9,6 +9,14 @@ rostra_version: >-
 rostra_envoy_package: ""
 
 rostra_datacenter: dc1
+# For several linked sites in one inventory: all their names. Each host's rostra_datacenter must be one of them.
+rostra_datacenters: []
+# The site that owns policies, global tokens, configuration entries and intentions. The others follow it.
+rostra_primary_datacenter: "{{ rostra_datacenters | first | default('') }}"
+# Sites whose servers accept no connections from other sites, such as behind NAT. They open their links themselves.
+rostra_outbound_only_datacenters: []
+# The IP address of this host as other sites see it, if it differs from rostra_bind_address.
+rostra_wan_address: ""
 rostra_node_name: "{{ inventory_hostname_short }}"
 rostra_bind_address: "{{ ansible_host | default(inventory_hostname) }}"
 rostra_client_address: 127.0.0.1
@@ -44,8 +52,8 @@ rostra_config_dir: /etc/rostra.d
 rostra_data_dir: /var/lib/rostra
 # The management token, on servers. Only root can read it.
 rostra_token_file: /etc/rostra/management-token
-# The server on which the plays create tokens. Choose another if this one is lost.
-rostra_operator_host: "{{ groups['rostra_servers'] | first }}"
+# The server of this host's site on which the plays create tokens. Choose another if this one is lost.
+rostra_operator_host: "{{ rostra_site_servers | first }}"
 rostra_least_free_mb: 500
 rostra_firewall: false # whether to restrict the cluster's ports to its nodes with nftables
 

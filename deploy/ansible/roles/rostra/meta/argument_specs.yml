@@ -20,6 +20,20 @@ argument_specs:
       rostra_datacenter:
         type: str
         description: Name of the datacenter.
+      rostra_datacenters:
+        type: list
+        elements: str
+        description: Names of all sites, if the inventory has several.
+      rostra_primary_datacenter:
+        type: str
+        description: The site that the others follow. By default it is the first of C(rostra_datacenters).
+      rostra_outbound_only_datacenters:
+        type: list
+        elements: str
+        description: Sites whose servers accept no connections from other sites.
+      rostra_wan_address:
+        type: str
+        description: IP address of this host as other sites see it.
       rostra_node_name:
         type: str
         description: Name of the node.

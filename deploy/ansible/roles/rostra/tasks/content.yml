@@ -1,7 +1,8 @@
 ---
 # Of the cluster, not of a host. What was written for rostra_owner and is in the variables no more, is removed.
+# A site that follows a primary replicates all of this, except the keys.
 - name: Apply the cluster-wide configuration
-  run_once: true
+  when: inventory_hostname == rostra_site_runner
   delegate_to: "{{ rostra_operator_host }}"
   vars:
     ansible_no_target_syslog: true # modules would write the values of keys there
@@ -14,11 +15,13 @@
       rostra.rostra.rostra_acl_policy:
         policies: "{{ rostra_policies }}"
         owner: "{{ rostra_owner }}"
+      when: not rostra_is_follower
 
     - name: Write the configuration entries # first: an entry that goes takes the intentions of its service along
       rostra.rostra.rostra_config_entry:
         entries: "{{ rostra_config_entries }}"
         owner: "{{ rostra_owner }}"
+      when: not rostra_is_follower
 
     - name: Write the intentions
       rostra.rostra.rostra_intention:
@@ -29,6 +32,7 @@
           + rostra_config_entries | selectattr('kind', 'defined') | selectattr('kind', 'eq', 'service-intentions') | list)
           | map('dict2items') | flatten | selectattr('key', 'in', ['Name', 'name']) | map(attribute='value') | list }}
         owner: "{{ rostra_owner }}"
+      when: not rostra_is_follower
 
     - name: Write the keys
       rostra.rostra.rostra_kv:

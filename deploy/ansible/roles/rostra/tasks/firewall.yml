@@ -8,7 +8,8 @@
         argv: [rostra, operator, raft, list-peers, "-token-file={{ rostra_token_file }}"]
       environment:
         CONSUL_HTTP_ADDR: "{{ rostra_api }}"
-      delegate_to: "{{ rostra_operator_host }}"
+      delegate_to: "{{ item }}"
+      loop: "{{ rostra_play_sites | map('extract', rostra_operators) if rostra_has_sites else [rostra_operator_host] }}"
       run_once: true
       register: rostra_peers_now
       changed_when: false

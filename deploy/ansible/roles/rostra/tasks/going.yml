@@ -9,8 +9,8 @@
 
 - name: Require a reachable remaining server
   ansible.builtin.assert:
-    that: rostra_staying | length > 0 or groups['rostra_servers'] | difference(ansible_play_hosts_all) | length == 0
+    that: rostra_staying | length > 0 or rostra_site_servers | difference(ansible_play_hosts_all) | length == 0
     quiet: true
     fail_msg: >-
-      {{ groups['rostra_servers'] | difference(ansible_play_hosts_all) | join(', ') }} would remain, but none of them is reachable.
+      {{ rostra_site_servers | difference(ansible_play_hosts_all) | join(', ') }} would remain, but none of them is reachable.
       Bring one back so that the nodes can leave the cluster, or name all hosts in rostra_destroy

@@ -7,12 +7,13 @@
   register: rostra_peers
   changed_when: false
   check_mode: false
-  run_once: true
+  when: inventory_hostname == rostra_site_runner
 
 - name: Group the servers into leader and followers
   ansible.builtin.group_by:
-    key: "{{ 'rostra_leader' if rostra_leads else 'rostra_followers' }}"
+    key: "{{ ('rostra_leaders_of_following_sites' if rostra_is_follower else 'rostra_leader') if rostra_leads else 'rostra_followers' }}"
   changed_when: false
   vars:
     rostra_leads: >-
-      {{ rostra_peers.stdout_lines | select('search', '^' ~ (rostra_node_name | regex_escape) ~ ' .* leader ') | length > 0 }}
+      {{ hostvars[rostra_site_runner].rostra_peers.stdout_lines
+      | select('search', '^' ~ (rostra_node_name | regex_escape) ~ ' .* leader ') | length > 0 }}

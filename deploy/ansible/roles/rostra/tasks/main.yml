@@ -11,3 +11,6 @@
 - name: Mark the host as prepared
   ansible.builtin.set_fact:
     rostra_is_prepared: true
+    # For playbooks, which cannot read the role's variables.
+    rostra_is_operator_host: "{{ inventory_hostname == rostra_operator_host }}"
+    rostra_follows_primary: "{{ rostra_is_follower }}"

@@ -1,4 +1,7 @@
 ---
+- name: Validate the sites
+  ansible.builtin.import_tasks: sites.yml
+
 - name: Inspect the host
   ansible.builtin.command:
     argv:

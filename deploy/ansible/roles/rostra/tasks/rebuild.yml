@@ -11,9 +11,9 @@
 
 - name: Require all servers
   ansible.builtin.assert:
-    that: groups['rostra_servers'] | difference(ansible_play_hosts) | length == 0
+    that: rostra_site_servers | difference(ansible_play_hosts) | length == 0
     quiet: true
-    fail_msg: "a server that takes no part in this run may still have the cluster's data: run the play on all of rostra_servers"
+    fail_msg: "a server that takes no part in this run may still have the cluster's data: run the play on all of {{ rostra_site_servers | join(', ') }}"
   run_once: true
 
 - name: See which servers belong to a cluster

@@ -9,7 +9,7 @@
       If they are permanently lost, add: -e rostra_lost={{ rostra_unsure | join(',') }}
   vars:
     rostra_unsure: >-
-      {{ groups['rostra_servers'] | difference(ansible_play_hosts)
+      {{ rostra_site_servers | difference(ansible_play_hosts)
       | difference([rostra_lost] | flatten | map('split', ',') | flatten) }}
 
 - name: See which units are here

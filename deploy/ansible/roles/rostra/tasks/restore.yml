@@ -53,6 +53,23 @@
     rostra_is_same: "{{ rostra_preview.stdout_lines | reject('match', 'Unchanged') | length == 0 }}"
     rostra_before: "{{ rostra_backup_dir }}/before-restore-{{ rostra_preview.end | regex_replace('[^0-9]', '') }}.snap"
   block:
+    - name: Read which datacenter it is from
+      ansible.builtin.command:
+        argv: [rostra, snapshot, inspect, "{{ rostra_file }}"]
+      register: rostra_inspected
+      changed_when: false
+      check_mode: false
+      when: rostra_has_sites
+
+    - name: Refuse a snapshot of another site
+      ansible.builtin.assert:
+        that: rostra_inspected.stdout is search('(?m)^ *Cluster .* [(]' ~ (rostra_datacenter | regex_escape) ~ '[)]$')
+        quiet: true
+        fail_msg: >-
+          {{ rostra_file }} is a snapshot of another datacenter than {{ rostra_datacenter }}. Name one of {{ rostra_datacenter }}
+          with -e rostra_snapshot, and do not share rostra_backup_dir between sites
+      when: rostra_has_sites
+
     - name: Verify it, and compare it with the current state
       ansible.builtin.command:
         argv: "{{ rostra_restoring + ['-preview', rostra_file] }}"

@@ -19,8 +19,8 @@
   vars:
     # All of the inventory, also those that this run leaves out, or that cannot be reached.
     rostra_wanted_servers: >-
-      {{ groups['rostra_servers'] | map('split', '.') | map('first') | list
-      + groups['rostra_servers'] | map('extract', hostvars) | selectattr('rostra_node_name', 'defined')
+      {{ rostra_site_servers | map('split', '.') | map('first') | list
+      + rostra_site_servers | map('extract', hostvars) | selectattr('rostra_node_name', 'defined')
       | map(attribute='rostra_node_name') | list + ansible_play_hosts | map('extract', hostvars, 'rostra_called') | list }}
     rostra_now: "{{ rostra_listed.stdout | default('{}') | from_json }}"
     rostra_unwanted: "{{ (rostra_now.Servers | default({})).values() | rejectattr('Name', 'in', rostra_wanted_servers) | list }}"

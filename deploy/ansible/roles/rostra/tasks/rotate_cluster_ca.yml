@@ -5,21 +5,20 @@
   environment:
     CONSUL_HTTP_ADDR: "{{ rostra_api }}"
   delegate_to: "{{ rostra_operator_host }}"
-  run_once: true
+  when: inventory_hostname == rostra_site_runner
   register: rostra_rotated
   changed_when: true
 
 - name: Show the result
   ansible.builtin.debug:
     msg: "{{ rostra_rotated.stdout_lines }}"
-  run_once: true
   when: rostra_rotated is not skipped
 
 - name: Rotate the mesh CA's root
   environment:
     CONSUL_HTTP_ADDR: "{{ rostra_api }}"
   delegate_to: "{{ rostra_operator_host }}"
-  run_once: true
+  when: inventory_hostname == rostra_site_runner
   block:
     - name: Read the mesh CA's status
       ansible.builtin.command:

@@ -1,6 +1,6 @@
 ---
 # The next one is in a file beside the present one, until all other servers have it. Its accessor ID follows from the
-# present one: the next run can therefore resume an interrupted one.
+# present one: the next run can therefore resume an interrupted one. All sites share the token, and the primary owns it.
 - name: Require all servers to take part
   ansible.builtin.assert:
     that: groups['rostra_servers'] | difference(ansible_play_hosts) | length == 0
@@ -14,7 +14,7 @@
     argv: [sh, -c, 'rostra acl token read -self -token-file="$0" | grep ^AccessorID', "{{ rostra_token_file }}"]
   environment:
     CONSUL_HTTP_ADDR: "{{ rostra_api }}"
-  delegate_to: "{{ rostra_operator_host }}"
+  delegate_to: "{{ rostra_primary_host }}"
   run_once: true
   register: rostra_present
   changed_when: false
@@ -28,23 +28,35 @@
     description: "{{ rostra_management_purpose }} {{ rostra_present.stdout | split | last }}"
     policies: [global-management]
     secret_file: "{{ rostra_token_file }}.next"
-  delegate_to: "{{ rostra_operator_host }}"
+  delegate_to: "{{ rostra_primary_host }}"
   run_once: true
   register: rostra_next
 
 - name: Switch to the new token
   when: not ansible_check_mode
   block:
+    - name: Wait until every site has replicated the new token
+      ansible.builtin.command:
+        argv: [sh, -c, 'rostra acl token list -token-file="$0" | grep -q "$1"', "{{ rostra_token_file }}", "{{ rostra_next.accessor_ids | first }}"]
+      environment:
+        CONSUL_HTTP_ADDR: "{{ rostra_api }}"
+      register: rostra_replicated
+      until: rostra_replicated.rc == 0
+      retries: 30
+      delay: 1
+      changed_when: false
+      when: rostra_is_follower
+
     - name: Copy the new token to the other servers
       ansible.builtin.include_tasks: hand_over.yml
       vars:
-        rostra_handed: {from: "{{ rostra_operator_host }}", file: "{{ rostra_token_file }}.next", to: "{{ inventory_hostname }}", as: "{{ rostra_token_file }}"}
-      when: inventory_hostname != rostra_operator_host
+        rostra_handed: {from: "{{ rostra_primary_host }}", file: "{{ rostra_token_file }}.next", to: "{{ inventory_hostname }}", as: "{{ rostra_token_file }}"}
+      when: inventory_hostname != rostra_primary_host
 
     - name: Activate the new token
       ansible.builtin.command:
         argv: [mv, "{{ rostra_token_file }}.next", "{{ rostra_token_file }}"]
-      delegate_to: "{{ rostra_operator_host }}"
+      delegate_to: "{{ rostra_primary_host }}"
       run_once: true
       changed_when: true
 
@@ -53,7 +65,7 @@
         argv: [rostra, acl, token, list, -format=json, "-token-file={{ rostra_token_file }}"]
       environment:
         CONSUL_HTTP_ADDR: "{{ rostra_api }}"
-      delegate_to: "{{ rostra_operator_host }}"
+      delegate_to: "{{ rostra_primary_host }}"
       run_once: true
       register: rostra_tokens
       changed_when: false
@@ -70,5 +82,5 @@
       vars:
         rostra_all: "{{ rostra_tokens.stdout | from_json }}"
         rostra_ours: "{{ rostra_all | selectattr('Description', 'match', rostra_management_purpose) | list }}"
-      delegate_to: "{{ rostra_operator_host }}"
+      delegate_to: "{{ rostra_primary_host }}"
       run_once: true

@@ -39,7 +39,7 @@
     - name: Copy it to the controller
       when: rostra_backup_fetch_to | length > 0 and rostra_saved is not skipped
       vars:
-        rostra_copies: "{{ [rostra_here, rostra_backup_fetch_to] | path_join }}"
+        rostra_copies: "{{ ([rostra_here, rostra_backup_fetch_to] + ([rostra_datacenter] if rostra_has_sites else [])) | path_join }}"
         rostra_copy: "{{ rostra_copies }}/{{ rostra_saved_in | basename }}"
       block:
         - name: Create its directory
@@ -65,6 +65,7 @@
       ansible.builtin.debug:
         msg: >-
           {{ rostra_saved.stdout_lines | first }}.
-          {{ 'A copy is in ' ~ rostra_backup_fetch_to ~ '.' if rostra_backup_fetch_to else 'No other host has it.' }}
+          {{ 'A copy is in ' ~ rostra_backup_fetch_to ~ ('/' ~ rostra_datacenter if rostra_has_sites else '') ~ '.'
+          if rostra_backup_fetch_to else 'No other host has it.' }}
           It contains every key and value of the KV store, so protect it like the servers.
       when: rostra_saved is not skipped

@@ -8,10 +8,10 @@
 
 - name: Refuse to bootstrap while a server is unreachable
   ansible.builtin.assert:
-    that: rostra_members | length > 0 or rostra_states.results | rejectattr('stat', 'defined') | length == 0
+    that: rostra_members | length > 0 or rostra_unreachable_servers | length == 0
     quiet: true
     fail_msg: >-
-      {{ rostra_states.results | rejectattr('stat', 'defined') | map(attribute='item') | join(', ') }} cannot be reached, and
+      {{ rostra_unreachable_servers | join(', ') }} cannot be reached, and
       may belong to a cluster. A new cluster is bootstrapped only if all of rostra_servers are reachable
 
 - name: Refuse to bootstrap a second cluster
@@ -25,6 +25,10 @@
 - name: Bootstrap the cluster
   ansible.builtin.include_tasks: found.yml
   when: not rostra_members and inventory_hostname == rostra_operator_host
+
+- name: Follow the primary datacenter
+  ansible.builtin.include_tasks: follow.yml
+  when: rostra_is_follower and inventory_hostname == rostra_operator_host
 
 - name: Create the management token and this host's agent token
   rostra.rostra.rostra_acl_bootstrap:

@@ -57,3 +57,25 @@ rostra_snapshot_path: "{{ [rostra_here, rostra_snapshot] | path_join }}"
 rostra_recovery_key_path: "{{ [rostra_here, rostra_recovery_key] | path_join }}"
 # Where a new recovery key stays on a server until the controller has it.
 rostra_new_recovery_key: "{{ rostra_token_file | dirname }}/new-recovery.key"
+# Sites. Without rostra_datacenters, the whole inventory is one site.
+rostra_has_sites: "{{ rostra_datacenters | length > 0 }}"
+rostra_is_follower: "{{ rostra_has_sites and rostra_datacenter != rostra_primary_datacenter }}"
+# {datacenter: its servers}
+rostra_servers_by_site: >-
+  {% set found = {} %}{% for host in groups['rostra_servers'] | default([]) %}{%
+  set _ = found.setdefault(hostvars[host].rostra_datacenter | default('dc1'), []).append(host) %}{% endfor %}{{ found }}
+rostra_site_servers: "{{ rostra_servers_by_site.get(rostra_datacenter, []) if rostra_has_sites else groups['rostra_servers'] | default([]) }}"
+rostra_primary_servers: "{{ rostra_servers_by_site.get(rostra_primary_datacenter, []) if rostra_has_sites else rostra_site_servers }}"
+# The sites of the hosts in this play.
+rostra_play_sites: "{{ ansible_play_hosts_all | map('extract', hostvars) | map(attribute='rostra_datacenter', default='dc1') | unique(true) | list }}"
+# In a play on servers, the host that runs the tasks that are needed once per site.
+rostra_site_runner: "{{ ansible_play_batch | select('in', rostra_site_servers) | first | default(inventory_hostname) }}"
+# {datacenter: its operator host}. A value that was given with -e applies only to the site of the server that it names.
+rostra_operators: >-
+  {% set found = {} %}{% for name, servers in rostra_servers_by_site.items() %}{%
+  set chosen = hostvars[servers[0]].rostra_operator_host | default('') %}{%
+  set _ = found.update({name: chosen if chosen in servers else servers[0]}) %}{% endfor %}{{ found }}
+rostra_primary_host: "{{ rostra_operators[rostra_primary_datacenter] if rostra_is_follower else rostra_operator_host }}"
+# The states of a link that both sites have agreed to.
+rostra_linked_states: [establishing, active, failing, conflict]
+rostra_link_token_file: "{{ rostra_config_dir }}/link-token.json"

@@ -83,6 +83,67 @@ groups:
           description: "This is a bug in Rostra. The command had no effect, and the state is intact."
           action: "Report it, with that hour's output of `journalctl -u rostra-server`."
 
+  # `dc` is the datacenter that reports the metric, and `datacenter` is the other end of the link.
+  - name: rostra-links
+    rules:
+      - alert: RostraLinkDown
+        expr: >-
+          max by (dc, datacenter) (consul_server_link_up) == 0
+          unless on (dc, datacenter) (consul_server_link_waiting > 0 or consul_server_link_conflict > 0)
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.dc }} cannot reach {{ $labels.datacenter }}"
+          description: "No server has a connection. Requests for {{ $labels.datacenter }} fail, except for DNS and stale reads of its last known state."
+          action: "`rostra link status {{ $labels.datacenter }}` shows the reason. Check the connection between the servers on port 8300."
+
+      - alert: RostraLinkWaiting
+        expr: max by (dc, datacenter) (consul_server_link_waiting) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.datacenter }} is waiting for {{ $labels.dc }} to accept its link"
+          description: "No requests cross the link until an operator accepts it."
+          action: "Check its servers with `rostra link status {{ $labels.datacenter }}`. Then run `rostra link accept` or `rostra link remove`."
+
+      - alert: RostraTwoPrimaries
+        expr: max by (dc, datacenter) (consul_server_link_conflict) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.dc }} and {{ $labels.datacenter }} disagree about the primary datacenter"
+          description: "They refuse each other's requests, and their ACLs and intentions can diverge."
+          action: "Choose the primary, and run `rostra link follow PRIMARY` at the other site. It first shows what that site would lose."
+
+      - alert: RostraReplicationStopped
+        expr: max by (dc) (consul_server_replication_stopped) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.dc }} has stopped replicating the primary"
+          description: "Tokens that are deleted at the primary stay valid here, and new intentions do not apply."
+          action: "`rostra doctor` on a server shows the reason. Until it is fixed, revoke access with `rostra link block`."
+
+      - alert: RostraReplicationBehind
+        expr: >-
+          max by (dc) (consul_server_replication_lag_seconds) > 60
+          unless on (dc) consul_server_replication_stopped > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.dc }} is {{ $value | humanizeDuration }} behind the primary"
+          description: "Recent changes to tokens, policies, configuration entries and intentions may not apply here."
+          action: "Check the link to the primary with `rostra link list`, and that the primary has a leader."
+
+      - alert: RostraLocalOverrides
+        expr: max by (dc) (consul_server_link_local_overrides) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.dc }} has {{ $value }} local overrides"
+          description: "These blocked tokens and local denies apply only at this site. Other sites still allow the access."
+          action: "`rostra link overrides` lists them. Make the same changes at the primary, and then run `rostra link unblock`."
+
   - name: rostra-host
     rules:
       - alert: RostraAgentUnreachable

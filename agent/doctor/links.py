@@ -1,0 +1,132 @@
+"""The problems that `rostra doctor` finds in a site's links to other datacenters. Does no IO.
+
+Each function returns (what was found, fix) pairs, or notes. An empty fix stands for the default fix of the test.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from rostra.agent.config import Config
+from rostra.agent.doctor.facts import LinkStatus, SiteStatus
+from rostra.runtime.wall_clock import show_time
+from rostra.server.state.link import ACCEPTED, ACTIVE, CONFLICT, ESTABLISHING, FAILING, PENDING, TERMINATED, WAITING
+
+#: The same threshold as the alert RostraReplicationBehind.
+LAG_MAX_S = 60.0
+
+Found = Iterator[tuple[str, str]]
+
+_CONNECT = "check that the servers of {name} run, and that one site can reach the other's server port (8300/tcp)"
+#: For each state that is a problem: its description, and the fix.
+_STATES = {
+    FAILING: ("has been failing", _CONNECT),
+    ESTABLISHING: ("has been trying to connect", _CONNECT + "; {name} may also have to accept the link"),
+    WAITING: (
+        "has been waiting to be accepted",
+        "check its servers with `rostra link status {name}`, then run `rostra link accept {name}` or"
+        " `rostra link remove {name}`",
+    ),
+    TERMINATED: (
+        "has been terminated by the other site",
+        "run `rostra link remove {name}`; to link again, run `rostra link create {name}` afterwards",
+    ),
+    CONFLICT: (
+        "has been in conflict",
+        "choose the primary, and run `rostra link follow PRIMARY` at the other site; it first shows what would be lost",
+    ),
+}
+
+
+def is_federated(site: SiteStatus, config: Config) -> bool:
+    """Return whether the link tests apply."""
+    has_other_primary = bool({site.primary, _configured_primary(config)} - {"", site.datacenter})
+    return bool(site.links or site.blocked_tokens or site.local_denies) or has_other_primary
+
+
+def link_problems(site: SiteStatus, config: Config) -> Found:
+    for link in site.links:
+        if link.state in _STATES:
+            description, fix = _STATES[link.state]
+            reason = f": {link.reason}" if link.reason else ""
+            since = show_time(link.since_ms / 1000)
+            yield f"the link to {link.name} {description} since {since}{reason}", fix.format(name=link.name)
+
+
+def link_notes(site: SiteStatus) -> Iterator[str]:
+    for link in site.links:
+        if link.state == PENDING:
+            yield f"the link token for {link.name} is unused: run `rostra link establish` with it in {link.name}"
+    for name in site.followers or ():
+        if name != site.datacenter and _link(site, name) is None:
+            yield (
+                f"{name} also follows {site.primary}, but has no link to this site, so requests between the two fail;"
+                f" to link them, run `rostra link create {name}` here and `rostra link establish` there"
+            )
+
+
+def primary_problems(site: SiteStatus, config: Config) -> Found:
+    configured = _configured_primary(config)
+    if configured and site.primary and configured != site.primary:
+        yield (
+            f"`primary_datacenter` is {configured}, but the cluster's primary is {site.primary}",
+            f'set `primary_datacenter = "{site.primary}"`, or change the primary with `rostra link '
+            + ("promote`" if configured == site.datacenter else f"follow {configured}`"),
+        )
+    elif configured not in ("", site.datacenter) and not site.primary:
+        yield (
+            f"`primary_datacenter` is {configured}, but the cluster follows no primary",
+            f"upgrade and restart all servers with this setting, or run `rostra link follow {configured}`",
+        )
+    primary = site.primary or configured
+    if primary not in ("", site.datacenter) and _link(site, primary) is None:
+        yield (
+            f"there is no link to the primary, {primary}",
+            f"run `rostra link create {site.datacenter}` in {primary}, and put the token in `link_token` of a server"
+            f" here; if {primary} is permanently lost, run `rostra link promote`",
+        )
+
+
+def replication_problems(site: SiteStatus, config: Config) -> Found:
+    if site.replication is None:
+        return
+    is_running, lag_s, problem = site.replication
+    if not is_running:
+        yield f"replication from {site.primary} has stopped: {problem or 'no reason is known'}", ""
+    elif lag_s > LAG_MAX_S:
+        yield (
+            f"this site is {lag_s:.0f} s behind {site.primary}" + (f": {problem}" if problem else ""),
+            f"check that {site.primary} has a leader, and the link with `rostra link status {site.primary}`",
+        )
+
+
+def override_problems(site: SiteStatus, config: Config) -> Found:
+    counts = {"blocked tokens": site.blocked_tokens, "local denies": site.local_denies}
+    if listed := ", ".join(f"{what}: {count}" for what, count in counts.items() if count):
+        yield f"local overrides apply only at this site ({listed})", ""
+
+
+def level_problems(site: SiteStatus, config: Config) -> Found:
+    primary = _link(site, site.primary)
+    if primary is not None and primary.level > site.level:
+        yield f"the primary, {primary.name}, has feature level {primary.level}, but this site has {site.level}", ""
+
+
+def level_notes(site: SiteStatus) -> Iterator[str]:
+    for link in site.links:
+        is_problem = link.name == site.primary and link.level > site.level
+        if link.state == ACTIVE and link.level not in (0, site.level) and not is_problem:
+            older = link.name if link.level < site.level else site.datacenter
+            yield (
+                f"{link.name} has feature level {link.level}, and this site has {site.level}:"
+                f" upgrade the servers of {older} to use newer features across the link"
+            )
+
+
+def _configured_primary(config: Config) -> str:
+    """Return `primary_datacenter`, or "" on a client agent, where the setting has no effect."""
+    return config.primary_datacenter if config.server else ""
+
+
+def _link(site: SiteStatus, name: str) -> LinkStatus | None:
+    return next((link for link in site.links if link.name == name and link.state in ACCEPTED), None)

@@ -1,0 +1,81 @@
+"""The findings of `rostra doctor` about links to other datacenters."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from rostra.agent.doctor.facts import LinkStatus, Replication, SiteStatus
+from rostra.agent.doctor.findings import FAULT, HEALTHY, Finding, examine
+from tests.unit.agent.doctor.test_findings import CONFIG, OF_LINKS, WELL, api
+
+PRIMARY = LinkStatus("dc1", "active", level=5)
+FOLLOWER = SiteStatus("dc2", 5, "dc1", (PRIMARY,), ("dc2",), Replication(True, 0.5))
+
+
+def findings(configured: str = "dc1", *, is_server: bool = True, **changes: Any) -> list[Finding]:
+    config = replace(CONFIG, datacenter="dc2", primary_datacenter=configured, server=is_server)
+    found = examine(replace(WELL, config=config, api=api(site=FOLLOWER._replace(**changes))))
+    return [one for one in found if one.name in OF_LINKS]
+
+
+def with_link(state: str, reason: str = "", level: int = 5) -> dict[str, Any]:
+    return {"links": (PRIMARY, LinkStatus("dc3", state, reason, 86_400_000, level))}
+
+
+CASES = [
+    ("links", "failing since 1970-01-02T00:00:00Z: refused", "servers of dc3 run", with_link("failing", "refused")),
+    ("links", "trying to connect", "dc3 may also have to accept", with_link("establishing")),
+    ("links", "waiting to be accepted", "rostra link accept dc3", with_link("waiting")),
+    ("links", "terminated by the other site", "rostra link remove dc3", with_link("terminated")),
+    ("links", "in conflict", "rostra link follow", with_link("conflict", "two primaries")),
+    ("primary", "is dc3, but the cluster's primary is dc1", "rostra link follow dc3", {"configured": "dc3"}),
+    ("primary", "is dc1, but the cluster's primary is dc2", 'primary_datacenter = "dc2"', {"primary": "dc2"}),
+    ("primary", "follows no primary", "restart all servers", {"primary": "", "replication": None}),
+    ("primary", "no link to the primary, dc1", "rostra link create dc2", {"links": ()}),
+    ("link-levels", "feature level 6, but this site has 5", "upgrade", {"links": (PRIMARY._replace(level=6),)}),
+    ("replication", "has stopped: too new", "rostra link block", {"replication": Replication(False, 0, "too new")}),
+    ("replication", "61 s behind dc1", "rostra link status dc1", {"replication": Replication(True, 61)}),
+    ("local-overrides", "(blocked tokens: 2)", "rostra link unblock", {"blocked_tokens": 2}),
+    ("local-overrides", "(local denies: 1)", "rostra link unblock", {"local_denies": 1}),
+]
+
+
+def test_healthy_follower_passes_all_link_tests() -> None:
+    assert [(one.name, one.status, one.found) for one in findings()] == [(name, HEALTHY, "") for name in OF_LINKS]
+
+
+@pytest.mark.parametrize(("name", "found", "fix", "changes"), CASES)
+def test_each_problem_gives_one_finding_with_a_fix(name: str, found: str, fix: str, changes: dict[str, Any]) -> None:
+    (fault,) = (one for one in findings(**changes) if one.status == FAULT)
+    assert fault.name == name
+    assert found in fault.found
+    assert fix in fault.fix
+
+
+def test_every_link_test_can_fail() -> None:
+    assert {name for name, *_ in CASES} == set(OF_LINKS)
+
+
+@pytest.mark.parametrize(
+    ("note", "changes"),
+    [
+        ("dc3 also follows dc1, but has no link to this site", {"followers": ("dc2", "dc3")}),
+        ("the link token for dc3 is unused", with_link("pending")),
+        ("upgrade the servers of dc2", with_link("active", level=6)),
+    ],
+)
+def test_notes_are_not_failures(note: str, changes: dict[str, Any]) -> None:
+    (found,) = (one for one in findings(**changes) if one.found)
+    assert (found.status, note in found.found) == (HEALTHY, True)
+
+
+def test_primary_datacenter_of_a_client_agent_is_ignored() -> None:
+    assert {one.status for one in findings("dc3", is_server=False)} == {HEALTHY}
+
+
+def test_link_tests_are_skipped_if_the_links_cannot_be_read() -> None:
+    found = examine(replace(WELL, api=api(site_skipped="denied")))
+    assert {one.name for one in found if one.not_run and one.not_run.is_skipped} == set(OF_LINKS)
