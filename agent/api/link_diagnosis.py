@@ -6,6 +6,7 @@ import asyncio
 
 from rostra.acl.authorizer import Authorizer
 from rostra.agent.cluster.datacenters import LINKS_LEVEL
+from rostra.agent.cluster.replication import replication_status
 from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.parameters import parameters
@@ -20,13 +21,14 @@ PRIMARY_TIMEOUT_S = 1.0
 
 
 async def diagnosis(request: Request, agent: Agent) -> Response:
-    """Returns this datacenter's links, primary, feature level and numbers of local overrides, for `rostra doctor`. It
-    needs `operator:read`, or `node:write` on the agent's node.
+    """Returns this datacenter's links, primary, replication, feature level and numbers of local overrides, for
+    `rostra doctor`. It needs `operator:read`, or `node:write` on the agent's node.
     """
     try:
         state = await agent.servers.call(LINK_SITE_STATE, {}, caller=request.caller)
     except BadRequest:
         raise HttpError(404, f"the servers do not support links, which need feature level {LINKS_LEVEL}") from None
+    is_follower = state["primary"] not in ("", agent.datacenter)
     links = list(agent.datacenters.links().values())
     return json_response(
         {
@@ -34,6 +36,7 @@ async def diagnosis(request: Request, agent: Agent) -> Response:
             "FeatureLevel": state["level"],
             "Primary": state["primary"],
             "Followers": await _followers(agent, state["primary"]),
+            "Replication": await _replication(request, agent) if is_follower else None,
             "BlockedTokens": state["blocked_tokens"],
             "LocalDenies": state["local_denies"],
             "Links": [
@@ -42,6 +45,19 @@ async def diagnosis(request: Request, agent: Agent) -> Response:
             ],
         }
     )
+
+
+async def _replication(request: Request, agent: Agent) -> dict[str, object] | None:
+    """Return the fields of `/v1/acl/replication` that matter here. That route responds only if ACLs are enabled."""
+    status = await replication_status(agent.servers, request.caller)
+    if status is None:
+        return None
+    return {
+        "SourceDatacenter": status["primary"],
+        "Running": not status["problem"],
+        "LagSeconds": round(status["lag_s"], 3),
+        "Problem": status["problem"],
+    }
 
 
 async def _followers(agent: Agent, primary: str) -> list[str] | None:

@@ -239,10 +239,7 @@ def _site_status(client: Client) -> SiteStatus:
     from rostra.agent.doctor.facts import LinkStatus, Replication, SiteStatus
 
     found = client.get(path("internal", "link-diagnosis"))
-    replication = None
-    if found["Primary"] not in ("", found["Datacenter"]):
-        status = client.get(path("acl", "replication"))
-        replication = Replication(status["Running"], status.get("LagSeconds") or 0.0, status.get("Problem", ""))
+    status = found["Replication"]
     fields = ("Name", "State", "Reason", "SinceMs", "FeatureLevel")
     return SiteStatus(
         found["Datacenter"],
@@ -250,7 +247,7 @@ def _site_status(client: Client) -> SiteStatus:
         found["Primary"],
         tuple(LinkStatus(*(one[field] for field in fields)) for one in found["Links"]),
         None if found["Followers"] is None else tuple(found["Followers"]),
-        replication,
+        Replication(status["Running"], status["LagSeconds"], status["Problem"]) if status else None,
         found["BlockedTokens"],
         found["LocalDenies"],
     )

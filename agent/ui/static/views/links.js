@@ -24,8 +24,10 @@ const OVERRIDES = [
 ];
 
 function Replication() {
-  const { data, error } = usePolled("acl/replication");
-  if (error || !data?.Enabled) return null;
+  // The first route needs ACLs to be enabled, and the second one is not forwarded.
+  const found = usePolled(isRemote() ? "acl/replication" : "internal/link-diagnosis");
+  const data = isRemote() ? found.data : found.data?.Replication;
+  if (found.error || !data?.SourceDatacenter) return null;
   return html`
     <div class="tiles">
       <${Tile} label="Primary" value=${data.SourceDatacenter} />

@@ -60,7 +60,9 @@
         url: http://agent/v1/acl/replication
         unix_socket: "{{ rostra_api | replace('unix://', '') }}"
       register: rostra_replication
-      until: rostra_replication.json.Running | default(false) or not rostra_replication.json.Enabled | default(true)
+      until: >-
+        rostra_replication.json is defined
+        and (rostra_replication.json.ReplicatedIndex > 0 or not rostra_replication.json.Running)
       retries: 30
       delay: 1
       failed_when: false
@@ -70,11 +72,12 @@
       ansible.builtin.assert:
         that:
           - rostra_replication.json.Running | default(false)
+          - rostra_replication.json.ReplicatedIndex > 0
           - rostra_replication.json.SourceDatacenter == rostra_primary_datacenter
         quiet: true
         fail_msg: >-
           {{ rostra_datacenter }} does not replicate {{ rostra_primary_datacenter }}.
-          {{ rostra_replication.json.Problem | default('', true) or 'It follows another primary, or none' }}.
+          {{ rostra_replication.json.Problem | default('', true) or 'It has not reached the primary, or follows another or none' }}.
           If {{ rostra_primary_datacenter }} is the right primary, run `rostra link follow {{ rostra_primary_datacenter }}` on
           {{ inventory_hostname }}. Otherwise correct rostra_primary_datacenter. Then run the play again
       when: *checks_replication
