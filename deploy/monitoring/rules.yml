@@ -83,7 +83,7 @@ groups:
           description: "This is a bug in Rostra. The command had no effect, and the state is intact."
           action: "Report it, with that hour's output of `journalctl -u rostra-server`."
 
-  # `dc` is the datacenter that reports the metric, and `datacenter` is the other end of the link.
+  # `dc` is the datacenter that reports the metric, and `datacenter` is the one that it is about.
   - name: rostra-links
     rules:
       - alert: RostraLinkDown
@@ -136,11 +136,11 @@ groups:
           action: "Check the link to the primary with `rostra link list`, and that the primary has a leader."
 
       - alert: RostraLocalOverrides
-        expr: max by (dc) (consul_link_local_overrides) > 0
+        expr: max by (datacenter) (consul_link_local_overrides) > 0
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.dc }} has {{ $value }} local overrides"
+          summary: "{{ $labels.datacenter }} has {{ $value }} local overrides"
           description: "These blocked tokens and local denies apply only at this site. Other sites still allow the access."
           action: "`rostra link overrides` lists them. Make the same changes at the primary, and then run `rostra link unblock`."
 

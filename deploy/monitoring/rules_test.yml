@@ -190,16 +190,17 @@ tests:
     input_series:
       - {series: 'consul_replication_lag_seconds{dc="fine"}', values: 2x70}
       - {series: 'consul_replication_stopped{dc="fine"}', values: 0x70}
-      - {series: 'consul_link_local_overrides{dc="fine"}', values: 0x40 1x30}
+      - {series: 'consul_link_local_overrides{dc="fine",datacenter="fine"}', values: 0x40 1x30}
       - {series: 'consul_replication_lag_seconds{dc="slow"}', values: 0+60x70}
       - {series: 'consul_replication_stopped{dc="slow"}', values: 0x70}
-      - {series: 'consul_link_local_overrides{dc="slow"}', values: 2x70}
+      - {series: 'consul_link_local_overrides{dc="slow",datacenter="slow"}', values: 2x70}
+      - {series: 'consul_link_local_overrides{dc="fine",datacenter="slow"}', values: 2x70}
       - {series: 'consul_replication_lag_seconds{dc="stopped"}', values: 0+60x70}
       - {series: 'consul_replication_stopped{dc="stopped"}', values: 1x70}
     promql_expr_test:
-      - expr: count by (alertname, dc) (ALERTS{alertstate="firing"})
+      - expr: count by (alertname, dc, datacenter) (ALERTS{alertstate="firing"})
         eval_time: 70m
         exp_samples:
           - {labels: '{alertname="RostraReplicationBehind",dc="slow"}', value: 1}
-          - {labels: '{alertname="RostraLocalOverrides",dc="slow"}', value: 1}
+          - {labels: '{alertname="RostraLocalOverrides",datacenter="slow"}', value: 1}
           - {labels: '{alertname="RostraReplicationStopped",dc="stopped"}', value: 1}

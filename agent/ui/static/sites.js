@@ -1,11 +1,11 @@
 // The datacenters that this agent can reach: the switch between them, and notes about the one that is shown.
 
-import { useEffect, useRef } from "./vendor/hooks.js";
+import { useEffect } from "./vendor/hooks.js";
 import { site, withQuery } from "./address.js";
 import { call, refresh, usePolled } from "./api.js";
-import { Field, Heading, cut, html, number } from "./parts.js";
+import { Field, Heading, cut, html } from "./parts.js";
 
-/** `local` is the agent's own datacenter. `names` are all that can be chosen, and stays undefined until they are known. */
+/** `local` is the agent's own datacenter. `names` lists all that can be chosen; it is undefined until they are known. */
 export const sites = { local: undefined, names: undefined, hasLinks: false };
 
 export const isRemote = () => Boolean(site) && site !== sites.local;
@@ -34,16 +34,13 @@ export function SiteSwitch({ view }) {
 /** Warns while the remote site does not respond. A blocking query would not notice that, so this polls. */
 export function Unreachable({ view, me }) {
   const { error } = usePolled("status/leader", 2000);
-  const since = useRef();
   const isDown = Boolean(error);
-  since.current = isDown ? (since.current ?? Date.now()) : undefined;
   useEffect(() => void (isDown && refresh()), [isDown]);
   if (!isDown) return null;
-  const seconds = Math.round((Date.now() - since.current) / 1000);
   return html`
     <p class="note bad" role="alert">
-      <b>Cannot reach the datacenter ${cut(site, 64)}</b>${seconds > 0 && ` for at least ${number(seconds)} s`}:
-      ${" "}${cut(error.message, 300)}. Any data below is its last known state.${" "}
+      <b>Cannot reach the datacenter ${cut(site, 64)}.</b> ${cut(error.message, 300).replace(/\.$/, "")}.
+      ${" "}Any data below is its last known state.${" "}
       ${me.may("read", "operator") && sites.hasLinks
         ? html`<a href=${inSite(sites.local, "links")}>Show the links of ${sites.local}</a>`
         : html`<a href=${inSite(sites.local, view)}>Return to ${sites.local}</a>`}
