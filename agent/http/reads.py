@@ -149,6 +149,7 @@ async def answer(
         view = adapt(view)
     join, view = view.join, apart(view) if near else view
     cached = always_cached or (cacheable and options.cached)
+    asked_mode = options.mode
     if cached and agent.results.is_remote and "max-age" not in request.headers.get("Cache-Control", "").lower():
         options = replace(options, mode="stale")  # so that a miss gets the last known result of an unreachable site
     hit: bool | None = None
@@ -174,7 +175,7 @@ async def answer(
         rendered, index = (ready, source.index) if ready is not None else await source.render(view)
         if source is live and not age_s:
             fast_path = FastRead(Moment(live, has_acls=has_acls), "rights" if has_acls else None)
-    out = consistency_headers(options.mode, index, barrier) | acl_filtered_header(request, source.hides)
+    out = consistency_headers(asked_mode, index, barrier) | acl_filtered_header(request, source.hides)
     if not isinstance(query, UnfilteredQuery):
         out |= anonymous(request, agent)
     if hit is not None:
