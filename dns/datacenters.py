@@ -23,7 +23,7 @@ SILENT, UNREACHABLE = "it does not respond", "it is unreachable"
 
 
 class SiteInstances(NamedTuple):
-    """What is known about a service in one datacenter.
+    """The instances of a service in one datacenter, as far as they are known.
 
     `age_s` is 0 if the instances are current. `problem` says why they are not. If `is_missing`, there is no data.
     """

@@ -61,7 +61,10 @@ def _explain(call: Call) -> None:
 def _execute(call: Call) -> None:
     with failing("Error executing prepared query"):
         query = {"near": call["near"], "limit": call["limit"]}
-        found = call.client.get(path("query", _name(call), "execute"), query)["Nodes"]
+        response = call.client.get(path("query", _name(call), "execute"), query)
+    found = response["Nodes"]
+    if found and response.get("Failovers"):
+        note(f"The query failed over: these instances are in datacenter {response['Datacenter']}")
     if call.print_if_json(found):
         return
     if not found:

@@ -11,6 +11,7 @@ import pytest
 from rostra.agent.api.agent.dns import in_lines
 from rostra.agent.config import Config
 from rostra.agent.http import all_datacenters, site_read
+from rostra.cli.api import Client
 from rostra.dns.message import encode_host
 from rostra.wire.errors import Denied
 from tests.support.store_datacenters import SINCE, StoreDatacenters, register
@@ -166,6 +167,20 @@ async def test_addresses_are_not_translated_by_default(api: Api) -> None:
     reply = await api.get("/v1/catalog/nodes?dc=dc2")
     assert reply.json[0]["Address"] == "10.2.0.1"
     assert "X-Consul-Translate-Addresses" not in reply.headers
+
+
+async def test_cli_client_prints_each_missing_datacenter_once(
+    api: Api, sites: StoreDatacenters, capsys: pytest.CaptureFixture[str]
+) -> None:
+    sites.cut("dc2")
+    sites["dc3"].refusal = Denied('no "token", dc9="x"')
+    client = Client(f"http://{api.host}:{api.port}", datacenter="*")
+    for _ in range(2):
+        assert len(await asyncio.to_thread(client.get, "/v1/catalog/service/web")) == 1
+    assert capsys.readouterr().err.splitlines() == [
+        'Warning: datacenter dc3 is missing: no "token", dc9="x"',
+        f"Warning: datacenter dc2 is missing: {DOWN}",
+    ]
 
 
 # -- failover ----------------------------------------------------------------------------------------------------------
