@@ -31,7 +31,7 @@ _MS_MAX = 1 << 48
 
 
 class Status(NamedTuple):
-    """What a server says about a result. New fields go at the end."""
+    """The validator, leader status and age of a result. New fields go at the end."""
 
     validator: bytes = b""
     known_leader: bool = True  # as the other datacenter's server reports it

@@ -48,7 +48,7 @@ _RESUME = "the watch was interrupted: retry the request"
 
 @dataclass(frozen=True, slots=True, eq=False)
 class MirrorContext:
-    """What all mirrors of a server share. `recall` returns the site's last known result."""
+    """The parts that all mirrors of a server share. `recall` returns the site's last known result."""
 
     node: ServerNode
     router: Router

@@ -24,7 +24,7 @@ from rostra.server.state.health import ServiceInstances
 from rostra.server.state.kv import DeleteTree, GetKey, ListKeys, SetKey
 from rostra.server.state.link import DeleteLink
 from rostra.server.state.local_override import BlockToken, UnblockToken
-from rostra.wire.errors import Denied, Internal, NoLeader, TooLarge
+from rostra.wire.errors import Denied, Internal, NoLeader, Timeout, TooLarge
 from rostra.wire.remote_reads import Status
 from rostra.wire.rpc import DONE, END, FULL, RESUMED, pack_rows
 from tests.support.acl_cluster import MANAGEMENT_TOKEN
@@ -176,19 +176,18 @@ async def test_blocking_queries_of_a_site_share_one_watch_and_cause_no_reads(tmp
         index = (await get(ports[0], "health/service/web?dc=dc2"))[1]["X-Consul-Index"]
         reads, opened = counts["reads"], counts["watches_opened"]
 
-        async def poll(wait: str) -> set[tuple[int, int]]:
-            path = f"health/service/web?dc=dc2&index={index}&wait={wait}"
+        async def poll(seen: str, wait: str) -> set[tuple[str, int]]:
+            path = f"health/service/web?dc=dc2&index={seen}&wait={wait}"
             replies = await asyncio.gather(*(get(port, path) for port in ports * 20))
-            return {(status, len(json.loads(body))) for status, _, body in replies}
+            return {(headers["X-Consul-Index"], len(json.loads(body))) for _, headers, body in replies}
 
-        await poll("10ms")
+        waiting = asyncio.ensure_future(poll(index, "30s"))
         await eventually(both.watches)
-        reads = counts["reads"]  # a wait this short may end before the watch has started
-        assert await poll("50ms") == {(200, 1)}  # they time out
-        waiting = asyncio.ensure_future(poll("30s"))
         await both.register("b")
-        assert await waiting == {(200, 2)}
-        assert await poll("30s") == {(200, 2)}  # their index is outdated
+        ((newer, instances),) = await waiting
+        assert instances == 2
+        assert await poll(index, "30s") == {(newer, 2)}  # their index is outdated
+        assert await poll(newer, "50ms") == {(newer, 2)}  # they time out
         assert (counts["reads"], counts["watches_opened"], both.watches()) == (reads, opened + 1, 1)
 
         # The watch moves when the server that holds it stops.
@@ -246,6 +245,22 @@ async def test_watch_resumes_with_the_differences(tmp_path: Path) -> None:
         assert (counts["watch_full_answers"], counts["watch_resumes"]) == (1, 1)
         assert counts["watch_bytes_resumed"] < counts["watch_bytes_full"] / 50
         assert live.changed_keys in ([("n", "new")], [])
+
+
+async def test_index_that_goes_back_starts_a_new_epoch(tmp_path: Path) -> None:
+    async with federated(tmp_path) as both:
+        await both.register("a")
+        live = await ready(await both.agent())
+
+        def recovered(served: Any, request_id: int, sender: str, arguments: Any) -> None:
+            if arguments[3] > 2:
+                raise Timeout("this server is at index 2")
+            served.open_stream(request_id).send(pack_rows(FULL | DONE, 2, (), (), ()))
+
+        both.far._federation.inbound.verbs["watch"] = recovered
+        both.far.node.watches.end_streams()
+        await eventually(lambda: live.index == 2)
+        assert (live.rows, live.epoch, live.is_current) == ({}, 1, True)
 
 
 async def test_discovery_results_survive_a_restart_until_the_link_is_removed(tmp_path: Path) -> None:
