@@ -13,7 +13,7 @@ from contextlib import suppress
 
 from rostra.agent.cluster.cache import Results
 from rostra.agent.cluster.discovery import Discovery
-from rostra.agent.cluster.interface import Servers
+from rostra.agent.cluster.interface import Mode, Servers
 from rostra.agent.cluster.join import TIMEOUT_S, parse_address, resolve_host
 from rostra.agent.cluster.tokens import Tokens
 from rostra.agent.settings.table import Config
@@ -37,7 +37,7 @@ CONSUL_WAN_PORT, CONSUL_RPC_PORT = 8302, 8300
 #: The timeout of one attempt, which may try each address of a link token.
 ATTEMPT_S = 45.0
 FIRST_PAUSE_S = 0.5
-ATTEMPTS_AT_ONCE = 8
+ATTEMPTS_AT_ONCE, REACHED_MAX = 8, 4096
 #: The outcomes of an attempt, from the best to the worst.
 _OUTCOMES = ("linked", "waiting", "removed", "refused", "unreachable", "own")
 
@@ -95,6 +95,7 @@ class ConfiguredLinks:
         self._servers, self._results, self._tokens, self._config = servers, results, tokens, config
         self._discovery, self._give_up = discovery, give_up
         self._attempts: dict[str, list[LinkAttempt]] = {}  # the latest ones, by address
+        self._reached: set[str] = set()  # the addresses at which a server has ever responded
         self._finished: set[str] = set()  # link tokens
         self._failures: dict[str, str] = {}  # the latest error of each other link token
         self._found: list[str] = []  # by `exec=` and `provider=`
@@ -105,38 +106,39 @@ class ConfiguredLinks:
     async def run(self) -> None:
         """Try until every link is active, and again whenever one is not. Without such settings, only wait."""
         config, began, pause_s = self._config(), time.monotonic(), FIRST_PAUSE_S
-        if config.start_join_wan:
-            await self._join(config.start_join_wan)
-            if not self._has_reached_any():
-                log.err("cannot reach any address of start_join_wan; giving up", change="-retry-join-wan keeps trying")
-                return self._give_up()
         retries = bool(config.retry_join_wan or config.join_wan_sources)
-        has_reached = False
+        patience_s = config.retry_max_wan * config.retry_interval_wan_s if retries else 0
         while True:
             self._changed.clear()
             has_tokens_left = await self._establish()
             if retries or config.start_join_wan:
                 await self._retry(config)
-            has_reached = has_reached or self._has_reached_any()
-            patience_s = config.retry_max_wan * config.retry_interval_wan_s
-            if retries and not has_reached and 0 < patience_s <= time.monotonic() - began:
-                log.err("cannot reach any address of retry_join_wan; giving up", change="-retry-max-wan")
-                return self._give_up()
+            if config.start_join_wan and self._reached.isdisjoint(config.start_join_wan):
+                await self._give_up_unless_linked("start_join_wan", "-retry-join-wan keeps trying")
+            elif not self._reached and 0 < patience_s <= time.monotonic() - began:
+                await self._give_up_unless_linked("retry_join_wan", "-retry-max-wan")
             pause_s = min(pause_s, config.retry_interval_wan_s)
             with suppress(TimeoutError):
                 async with asyncio.timeout(pause_s if retries or config.start_join_wan or has_tokens_left else None):
                     await self._changed.wait()
             pause_s = FIRST_PAUSE_S if self._changed.is_set() else 1.5 * pause_s
 
-    def _has_reached_any(self) -> bool:
-        return any(one["outcome"] != "unreachable" for attempts in self._attempts.values() for one in attempts)
+    async def _states(self, mode: Mode) -> dict[str, str] | None:
+        """Return the state of each link, or None if the server cannot tell now."""
+        try:
+            answer = await self._results.fetch(Links(), mode=mode)
+        except RostraError:
+            return None
+        return {str(name): read_row(LinkRow, row).state for name, row in answer.rows.items()}
+
+    async def _give_up_unless_linked(self, setting: str, change: str) -> None:
+        """Stop the agent, unless this site has had a link: it must be able to restart while it is cut off."""
+        if await self._states("default") == {}:
+            log.err("cannot reach another datacenter; giving up", setting=setting, change=change)
+            self._give_up()
 
     async def _retry(self, config: Config) -> None:
-        try:
-            answer = await self._results.fetch(Links(), mode="stale")
-            states = {str(name): read_row(LinkRow, row).state for name, row in answer.rows.items()}
-        except RostraError:
-            states = {}
+        states = await self._states("stale") or {}
 
         def is_settled(attempt: LinkAttempt) -> bool:
             outcome, state = attempt["outcome"], states.get(attempt["datacenter"])
@@ -158,6 +160,8 @@ class ConfiguredLinks:
                 if attempt not in self._attempts.get(address, ()):
                     _report(attempt, address)
             self._attempts[address] = attempts
+            if any(attempt["outcome"] != "unreachable" for attempt in attempts) and len(self._reached) < REACHED_MAX:
+                self._reached.add(address)
 
         await asyncio.gather(*map(join, addresses))
 

@@ -112,6 +112,8 @@ class AskedServer:
             raise NoLeader(f"{self.datacenter} did not respond ({explain(e)}): try again") from None
         except (TypeError, ValueError):
             raise Conflict(f"{self.datacenter} sent a response that this version cannot read") from None
+        if not is_done and first == NoLeader.code:
+            raise NoLeader(f"{self.datacenter} is not ready: {_printable(second)}")
         if not is_done:
             raise from_wire(str(first), f"{self.datacenter} refused the link: {_printable(second)}")
         return LinkReply(str(first), second)
@@ -198,6 +200,8 @@ class HandshakeListener:
                 if not peer.join_token and not self._greeter.shares_secret(greeting, peer.key_hash):
                     raise Denied(ENCRYPT_DIFFERS)
                 connection.send(pack([True, *await self._admit(peer, _read_request(payload))]))
+        except NoLeader as e:
+            connection.send(pack([False, e.code, e.message]))
         except RostraError as e:
             self._refusals.warn("refused a request for a link", key=peer.address, peer=peer.address, reason=e.message)
             connection.send(pack([False, e.code, e.message]))

@@ -276,6 +276,8 @@ class Linking:
             return removed
         fields = self._asked_fields(reply, name, server.cluster_id, address)
         hint = f"run `rostra link accept {node.datacenter}` in {name}"
+        if token:
+            hint += ", or set acl.tokens.replication to a token that has acl:write there; the current one has not"
         if reply.state == WAITING:
             fields = {**fields, "reason": f"{name} has not accepted the link yet: {hint}"}
         command = AdmitLink(name, fields, BY_WAN, is_accepted=True, is_automatic=is_automatic)

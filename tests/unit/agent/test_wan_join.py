@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-import asyncio
 import random
 from types import SimpleNamespace
 
@@ -102,10 +101,18 @@ async def test_retry_loop_asks_again_only_while_a_link_is_not_active():
 @pytest.mark.parametrize(
     "settings", [{"retry_join_wan": ("127.0.0.2",), "retry_max_wan": 2}, {"start_join_wan": ("127.0.0.2",)}]
 )
-async def test_agent_gives_up_if_no_address_responds(settings):
+async def test_agent_gives_up_if_no_address_responds_unless_it_has_a_link(settings):
     server = Server(**settings)
-    await asyncio.wait_for(server.links.run(), 10)
-    assert server.has_given_up
+    server.states["dc2"] = "failing"
+    server.tasks.start("links", server.links.run())
+    try:
+        await server.rounds("127.0.0.2")
+        await server.rounds("127.0.0.2")
+        assert not server.has_given_up
+        server.states.clear()
+        await eventually(lambda: server.has_given_up)
+    finally:
+        await server.tasks.stop()
 
 
 async def test_link_token_is_retried_unless_it_has_worked_or_is_invalid():
