@@ -51,7 +51,7 @@ _NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
 
 
 class LinkRequest(NamedTuple):
-    """What an asking site sends. `card` is not validated yet."""
+    """The request of an asking site. `card` is not validated yet."""
 
     card: object
     is_automatic: bool = False
