@@ -106,6 +106,7 @@ class Federation:
             overrides.table | promotions.table | Follows(node, connections, replication, succession, peers).table
         )
         self.tasks |= {"obsolete blocks": overrides.drop_obsolete_blocks, "succession": succession.run}
+        self.tasks["abandoned handovers"] = promotions.resume_writes
         self.metrics.append(overrides.samples)
 
     def _add_reads(

@@ -16,12 +16,12 @@ from rostra.server.federation.replication.protocol import Buckets, copy_rows
 from rostra.server.federation.replication.writes import COPY_WAIT_S
 from rostra.server.federation.router import Router
 from rostra.server.node.authorizers import TokenAuthorizers
-from rostra.server.node.server_node import ServerNode
+from rostra.server.node.server_node import Effects, ServerNode
 from rostra.server.rpc.arguments import Peer, index_in
 from rostra.server.rpc.method import Arguments, handle, method_table, text_in
 from rostra.server.state.link import REPLICATION
 from rostra.server.state.primary import PrimaryRow
-from rostra.server.state.promotion import ChangePrimary, HandOver
+from rostra.server.state.promotion import ChangePrimary, HandOver, ResumeWrites, SuspendWrites
 from rostra.server.state.tables import Tables
 from rostra.wire.caller import ANONYMOUS, Caller
 from rostra.wire.errors import Conflict, Denied, RostraError, Timeout
@@ -40,7 +40,7 @@ from rostra.wire.methods.replication import REPLICATION_CATCH_UP, REPLICATION_ST
 log = get("link")
 
 #: How long a follower tries to catch up for a handover, and how long its primary suspends writes after each request.
-CATCH_UP_S, SUSPEND_S = 8.0, 5.0
+CATCH_UP_S, SUSPEND_S = 8.0, 4.0
 #: How long a promotion waits for another follower's position, and for the card of a primary that has stepped down.
 ASK_S = 3.0
 POLL_S = 0.02
@@ -65,6 +65,8 @@ class Promotions:
     ) -> None:
         self._node, self._connections, self._router, self._outbound = node, connections, router, outbound
         self._follower, self._authorizers = follower, authorizers
+        self._handover_changed = asyncio.Event()
+        node.subscribe(self._on_effects)
         self.table = method_table(
             handle(PRIMARY_PROMOTE, self._promote, may_change_primary),
             handle(PRIMARY_HAND_OVER, self._hand_over, may_change_primary),
@@ -195,12 +197,34 @@ class Promotions:
                 f"only a follower of {node.datacenter} can ask it to hand over: use `rostra link promote` there"
             )
         self._check_global(caller or ANONYMOUS)
-        claim = text_in(args, "federation_id", 64), index_in(args["epoch"])
-        until_ms = node.wall_ms() + int(SUSPEND_S * 1000)
-        is_done = await node.own_write(HandOver(link.name, *claim, index_in(args["index"]), until_ms))
-        if is_done:
-            log.warn("handed the primary role over; this datacenter now follows", primary=link.name, epoch=claim[1] + 1)
-        return is_done
+        federation_id, epoch = text_in(args, "federation_id", 64), index_in(args["epoch"])
+        stored = index_in(args["index"])
+        await node.barrier("default")
+        if node.tables.primary.get("") == (link.name, federation_id, epoch + 1):
+            return True  # the reply to an earlier request was lost
+        suspension = await node.own_write(SuspendWrites(link.name, federation_id, epoch))
+        if not await node.own_write(HandOver(suspension, stored)):
+            return False
+        log.warn("handed the primary role over; this datacenter now follows", primary=link.name, epoch=epoch + 1)
+        return True
+
+    async def resume_writes(self) -> None:
+        """End a handover that the successor has not completed in time, so that this primary takes writes again."""
+        node = self._node
+        while True:
+            self._handover_changed.clear()
+            row = node.tables.handover.get("")
+            try:
+                async with asyncio.timeout(SUSPEND_S if row is not None else None):
+                    await self._handover_changed.wait()
+            except TimeoutError:
+                with suppress(RostraError):  # the next round repeats it
+                    if row is not None and node.is_leader and await node.own_write(ResumeWrites(row.index), hold_s=2):
+                        log.warn("handover abandoned; this datacenter stays the primary", successor=row.successor)
+
+    def _on_effects(self, effects: Effects) -> None:
+        if self._node.tables.handover.rows and any(one[0] in ("handover-changed", "adopted") for one in effects):
+            self._handover_changed.set()
 
     async def _position(self, peer: Peer, args: NoArguments, caller: Caller | None) -> Position:
         return await self._own_position()

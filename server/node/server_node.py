@@ -405,8 +405,10 @@ class ServerNode:
                 command.check_secrets_stay_private(self)
         if kind in OWNED_KINDS and (primary := self.followed):
             check_not_for_primary(command, store.tables, primary, self.wall_ms())
-        elif kind in OWNED_KINDS:
-            check_not_handing_over(store.tables, self.wall_ms())
+        elif kind in OWNED_KINDS and store.tables.primary.rows:
+            if not raft.is_established:  # a new leader may not have applied a handover yet
+                raise NoLeader
+            check_not_handing_over(store.tables)
         if kind in NEEDS:
             self.level.check(kind, args)
         if (before_log := getattr(command, "before_log", None)) is not None:

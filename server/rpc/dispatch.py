@@ -14,6 +14,7 @@ from typing import Any
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.runtime.log import RateLimited, get
 from rostra.server.node.forwarding import Origin, Spawn
+from rostra.server.node.handover import write_after_handover
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.watches import bytes_of, hashes_of
 from rostra.server.rpc.arguments import Peer, caller_of_peer, index_in, origin_in
@@ -22,6 +23,7 @@ from rostra.server.rpc.outcomes import AgentWrite, Proposed, settle, unforeseen
 from rostra.server.state.acl import PERMISSIONS_KEY, last_expiry_ms
 from rostra.server.state.commands import COMMAND_VOCABULARY, EDGE_VOCABULARY, QUERY_VOCABULARY
 from rostra.server.state.operator import SetAutopilot, check_remote_autopilot
+from rostra.server.state.primary_owned import OWNED_KINDS
 from rostra.server.state.protocols import Query
 from rostra.server.state.txn import Transact
 from rostra.server.state.watch_keys import watch_key_hash
@@ -186,12 +188,15 @@ class Dispatcher:
         self, served: Served, request_id: int, origin: Origin, kind: str, args: dict[str, object], caller: Caller
     ) -> None:
         """Start a write that `check_write` has passed, and send its outcome to the peer."""
-        peer, divert = served.peer, self._node.divert_write
-        if divert is not None and (work := divert(origin, kind, args, caller, peer.link)) is not None:
-            self._spawn(settle(*_answers(served, request_id), work))
-            return
+        node, peer = self._node, served.peer
         source = peer.address if not caller.address else f"{caller.address} via {peer.address or peer.name}"
-        AgentWrite(self._node, origin, kind, args, peer.name, source, caller).answer(served, request_id)
+        if kind in OWNED_KINDS and node.tables.handover.rows:
+            held = partial(write_after_handover, node, origin, kind, args, caller, peer.name, source, peer.link)
+            self._spawn(settle(*_answers(served, request_id), held))
+        elif (divert := node.divert_write) is not None and (work := divert(origin, kind, args, caller, peer.link)):
+            self._spawn(settle(*_answers(served, request_id), work))
+        else:
+            AgentWrite(node, origin, kind, args, peer.name, source, caller).answer(served, request_id)
 
     def _once_at(
         self,

@@ -1,7 +1,7 @@
 """The commands that change a site's primary: by promotion, by handover, or by following another site.
 
-A *handover* moves the primary to a follower without loss. The primary suspends the writes that it owns, and steps down
-only if the follower has stored its last change. That test is part of the command, so no write can come between the two.
+A *handover* moves the primary to a follower without loss. The primary first suspends the writes that it owns, so that
+its leader appends none behind `HandOver`. That command steps down only if the follower has stored the last change.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from rostra.wire.errors import Conflict, NoLeader
 
 
 class HandoverRow(NamedTuple):
-    """A handover that waits for `successor` to catch up. If it is abandoned, writes resume at `until_ms`."""
+    """A handover that waits for `successor` to catch up. `index` is that of its `SuspendWrites`."""
 
     successor: str
-    until_ms: int
+    index: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,33 +43,59 @@ class ChangePrimary(ServerCommand):
 
 
 @dataclass(frozen=True, slots=True)
-class HandOver(ServerCommand):
-    """Make this primary follow `successor` in the next epoch, if `index` covers every replicated change.
+class SuspendWrites(ServerCommand):
+    """Begin or prolong a handover to `successor`, if this site is the primary of this epoch."""
 
-    Otherwise, suspend such changes until `until_ms`.
-    """
-
-    kind: ClassVar[str] = "primary.hand-over"
+    kind: ClassVar[str] = "primary.suspend-writes"
     since: ClassVar[int] = 5
     successor: str
     federation_id: str
     epoch: int
-    index: int
-    until_ms: int
+
+    def apply(self, tx: Tx) -> int:
+        """Return the index of the suspension. Raises Conflict."""
+        site = tx.tables.cluster.rows[""].datacenter
+        if tx.tables.primary.get("") != (site, self.federation_id, self.epoch):
+            raise Conflict(f"{site} is not the primary of epoch {self.epoch}")
+        tx.put(tx.tables.handover, "", HandoverRow(self.successor, tx.index))
+        tx.effect("handover-changed")
+        return tx.index
+
+
+@dataclass(frozen=True, slots=True)
+class ResumeWrites(ServerCommand):
+    """Abandon the handover that began at the index `suspension`."""
+
+    kind: ClassVar[str] = "primary.resume-writes"
+    since: ClassVar[int] = 5
+    suspension: int
 
     def apply(self, tx: Tx) -> bool:
-        """Return True once this site has stepped down. Raises Conflict."""
+        """Return False if that handover has ended or was prolonged."""
+        row = tx.tables.handover.get("")
+        return row is not None and row.index == self.suspension and tx.delete(tx.tables.handover, "") is not None
+
+
+@dataclass(frozen=True, slots=True)
+class HandOver(ServerCommand):
+    """Follow the successor of the handover `suspension` in the next epoch, if `stored` covers every change.
+
+    `stored` is this site's index up to which the successor has replicated.
+    """
+
+    kind: ClassVar[str] = "primary.hand-over"
+    since: ClassVar[int] = 5
+    suspension: int
+    stored: int
+
+    def apply(self, tx: Tx) -> bool:
+        """Return True if this site has stepped down."""
         tables = tx.tables
-        own, site = tables.primary.get(""), tables.cluster.rows[""].datacenter
-        new = PrimaryRow(self.successor, self.federation_id, self.epoch + 1)
-        if own == new:
-            return True
-        if own != (site, self.federation_id, self.epoch):
-            raise Conflict(f"{site} is not the primary of epoch {self.epoch}, so it cannot hand over")
-        if self.index < last_replicated_change(tables):
-            tx.put(tables.handover, "", HandoverRow(self.successor, self.until_ms))
+        row = tables.handover.get("")
+        if row is None or row.index != self.suspension or self.stored < last_replicated_change(tables):
             return False
-        _change(tx, new)
+        own = tables.primary.rows[""]
+        _change(tx, PrimaryRow(row.successor, own.federation_id, own.epoch + 1))
         return True
 
 
@@ -79,10 +105,9 @@ def last_replicated_change(tables: Tables) -> int:
     return max(tables.replaced.rows.get("", 1), *(watch_key_index(tables, key) for key in watch_keys))
 
 
-def check_not_handing_over(tables: Tables, now_ms: int) -> None:
-    """Raise NoLeader during a handover, so that the client retries its write, which then goes to the new primary."""
-    row = tables.handover.get("")
-    if row is not None and now_ms < row.until_ms:
+def check_not_handing_over(tables: Tables) -> None:
+    """Raise NoLeader during a handover, so that the write is retried, and is certainly not done if that fails."""
+    if (row := tables.handover.get("")) is not None:
         raise NoLeader(f"this datacenter is handing the primary role over to {row.successor}; nothing was done")
 
 
@@ -91,6 +116,6 @@ def _change(tx: Tx, primary: PrimaryRow) -> None:
     put_primary(tx, primary)
 
 
-class PromotionResource(Resource, commands=(ChangePrimary, HandOver)):
+class PromotionResource(Resource, commands=(ChangePrimary, SuspendWrites, ResumeWrites, HandOver)):
     def declare(self) -> None:
         self.handover: Table[str, HandoverRow] = Table("handover", HandoverRow, key=lambda _: "", stays=True)  # one row

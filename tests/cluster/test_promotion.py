@@ -5,16 +5,20 @@ from __future__ import annotations
 import asyncio
 import itertools
 import uuid
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from rostra.server.federation import router
+from rostra.server.federation import promotion, router
 from rostra.server.federation.succession import CARD_KEY
 from rostra.server.state.acl import MANAGEMENT
 from rostra.server.state.link import ACTIVE, CONFLICT
 from rostra.server.state.primary import SetPrimary
+from rostra.wire.caller import Caller
+from rostra.wire.errors import Denied
+from rostra.wire.methods.primary import PRIMARY_HAND_OVER
 from tests.support.acl_cluster import MANAGEMENT_TOKEN, manage
 from tests.support.followers import Following
 from tests.support.sites import connections
@@ -107,6 +111,26 @@ async def test_handover_under_writes_loses_nothing_and_moves_the_other_follower(
         await eventually(lambda: [primary_of(sites, name) for name in ("dc1", "dc3")] == [("dc2", 2)] * 2)
         await asyncio.gather(sites.converged("dc1", "dc2"), sites.converged("dc3", "dc2"))
         assert sites.row("dc1", "dc2").state == sites.row("dc2", "dc1").state == ACTIVE
+
+
+async def test_primary_takes_writes_again_if_a_handover_is_abandoned(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(promotion, "SUSPEND_S", 0.2)
+    async with Following(tmp_path, {"dc1": 1, "dc2": 1}) as sites, sites.api("dc1") as dc1:
+        await sites.follow("dc2")
+        primary, follower = await sites["dc1"].leading(), await sites["dc2"].leading()
+        behind = {"federation_id": primary.node.cluster_id, "epoch": 1, "index": 1}
+        hand_over = partial(follower._federation.outbound.call, "dc1", PRIMARY_HAND_OVER, behind)
+        with pytest.raises(Denied):
+            await hand_over(Caller())
+        with pytest.raises(Denied, match="only a follower"):
+            await dc1.servers.call(PRIMARY_HAND_OVER, behind, caller=Caller(MANAGEMENT_TOKEN))
+
+        assert await hand_over(Caller(MANAGEMENT_TOKEN)) is False
+
+        await manage(dc1, "PUT", "acl/policy", {"Name": "held"})
+        assert (primary_of(sites, "dc1"), primary.node.tables.handover.rows) == (("dc1", 1), {})
 
 
 async def test_forced_promotion_warns_and_the_previous_primary_follows_after_a_conflict(tmp_path: Path) -> None:

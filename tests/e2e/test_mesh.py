@@ -137,6 +137,19 @@ def test_deny_closes_open_connection_at_once_and_allow_restores_traffic(mesh: Me
     eventually("web reaches api again", mesh.greeted, 5)
 
 
+def test_local_deny_wins_over_a_more_specific_allow_and_closes_open_connections(mesh: Mesh) -> None:
+    with mesh.connect() as connection:
+        assert connection.recv(3) == b"api"
+        mesh.agent.said("link", "block", "web", "*")
+        with contextlib.suppress(ConnectionError):
+            assert connection.recv(1) == b""
+    assert not mesh.greeted()
+    explained = mesh.agent.rostra("intention", "explain", "web", "api")
+    assert (explained.status, "web => * (local deny)" in explained.out) == (1, True)
+    mesh.agent.said("link", "unblock", "web", "*")
+    eventually("web reaches api again", mesh.greeted, 5)
+
+
 def test_unrelated_intention_keeps_connections_open(mesh: Mesh) -> None:
     with mesh.connect() as connection:
         assert connection.recv(3) == b"api"
