@@ -126,8 +126,8 @@ COMMANDS = {
         ),
         http_flags="agent",
         text="Run it in a follower, with a global token that has operator:write and acl:write. A reachable primary"
-        " hands over without loss and becomes a follower. Other followers that are linked to this datacenter switch"
-        " by themselves. Exit status: 0 promoted, 2 -force is needed, 1 error.",
+        " hands over without loss and becomes a follower. Other followers switch too, if they are linked to this"
+        " datacenter. Exit status: 0 promoted, 2 -force is needed, 1 error.",
         max_args=0,
         example="rostra link promote",
     ),

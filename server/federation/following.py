@@ -69,7 +69,7 @@ class Follows:
         if (newer := self._succession.next_after(primary)) is not None:
             raise Conflict(
                 f"{newer.datacenter} has succeeded {name} as the primary (epoch {newer.epoch}), so this datacenter"
-                f" would switch to it; to go back, run `rostra link follow {name}` in {newer.datacenter}"
+                f" must not follow {name}; to go back, run `rostra link follow {name}` in {newer.datacenter}"
             )
         more = [f"and {len(lost) - LOST_MAX} more"] if len(lost) > LOST_MAX else []
         reply: Following = {"done": force or not lost, "epoch": primary.epoch, "lost": sorted(lost[:LOST_MAX]) + more}

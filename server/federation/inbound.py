@@ -107,6 +107,7 @@ QUERIES = frozenset(
 METHODS: dict[str, bool] = {
     primary.PRIMARY_HAND_OVER: False,
     primary.PRIMARY_POSITION: True,
+    primary.PRIMARY_SWITCH: True,
     status.STATUS_LEADER: True,
     status.STATUS_PEERS: True,
     status.SITE_DEFAULTS: True,

@@ -30,6 +30,8 @@ from rostra.wire.methods.primary import (
     PRIMARY_HAND_OVER,
     PRIMARY_POSITION,
     PRIMARY_PROMOTE,
+    PRIMARY_SWITCH,
+    Claim,
     HandoverRequest,
     Position,
     PromoteRequest,
@@ -70,6 +72,7 @@ class Promotions:
         self.table = method_table(
             handle(PRIMARY_PROMOTE, self._promote, may_change_primary),
             handle(PRIMARY_HAND_OVER, self._hand_over, may_change_primary),
+            handle(PRIMARY_SWITCH, self._switch, may_change_primary),
             handle(PRIMARY_POSITION, self._position, may_change_primary),
         )
 
@@ -100,7 +103,30 @@ class Promotions:
             "this datacenter is now the primary", previous=previous, epoch=new.epoch, handed_over=reply["handed_over"]
         )
         reply["done"], reply["epoch"] = True, new.epoch
+        if not reply["handed_over"]:
+            reply["warnings"] = [*reply["warnings"], *await self._announce(new, previous, caller)]
         return reply
+
+    def _other_followers(self, federation_id: str, primary: str) -> list[str]:
+        links = self._node.tables.links.rows.values()
+        return [link.name for link in links if link.federation_id == federation_id and link.name != primary]
+
+    async def _announce(self, new: PrimaryRow, previous: str, caller: Caller) -> list[str]:
+        """Switch the other followers, which authorize the caller. Return a warning for each that has not switched."""
+
+        async def switch(name: str) -> str:
+            with suppress(RostraError, TimeoutError):
+                async with asyncio.timeout(ASK_S):
+                    claim: Claim = {"federation_id": new.federation_id, "epoch": new.epoch}
+                    if await self._outbound.call(name, PRIMARY_SWITCH, claim, caller) is True:
+                        return ""
+            return (
+                f"{name} has not switched yet; it will once it reaches {new.datacenter} but not {previous}, or when you"
+                f" run `rostra link follow {new.datacenter}` there"
+            )
+
+        names = self._other_followers(new.federation_id, previous)
+        return list(filter(None, await asyncio.gather(*map(switch, names))))
 
     def _check_global(self, caller: Caller) -> None:
         """Refuse a local token: it has no permissions at other sites, and must not gain control over them."""
@@ -172,8 +198,7 @@ class Promotions:
                 return ""
             return f"{name} could not be asked whether it has newer data"
 
-        links = self._node.tables.links.rows.values()
-        members = [one.name for one in links if one.federation_id == own.federation_id and one.name != own.datacenter]
+        members = self._other_followers(own.federation_id, own.datacenter)
         if not members:
             return []
         here = await self._own_position()
@@ -219,12 +244,30 @@ class Promotions:
                     await self._handover_changed.wait()
             except TimeoutError:
                 with suppress(RostraError):  # the next round repeats it
-                    if row is not None and node.is_leader and await node.own_write(ResumeWrites(row.index), hold_s=2):
+                    if (
+                        row is not None
+                        and node.is_leader
+                        and await node.own_write(ResumeWrites(row.suspension), hold_s=2)
+                    ):
                         log.warn("handover abandoned; this datacenter stays the primary", successor=row.successor)
 
     def _on_effects(self, effects: Effects) -> None:
         if self._node.tables.handover.rows and any(one[0] in ("handover-changed", "adopted") for one in effects):
             self._handover_changed.set()
+
+    async def _switch(self, peer: Peer, args: Claim, caller: Caller | None) -> bool:
+        node = self._node
+        if not peer.link:
+            raise Denied("only a promoted datacenter can ask for this: use `rostra link follow`")
+        self._check_global(caller or ANONYMOUS)
+        new = PrimaryRow(peer.link, text_in(args, "federation_id", 64), index_in(args["epoch"]))
+        await node.barrier("default")
+        own = node.tables.primary.get("")
+        if own is None or not node.followed or new[1:] != (own.federation_id, own.epoch + 1):
+            return own == new
+        if is_done := await node.own_write(ChangePrimary(tuple(own), *new)):
+            log.warn("the primary datacenter has changed", primary=peer.link, previous=own.datacenter, epoch=new.epoch)
+        return is_done
 
     async def _position(self, peer: Peer, args: NoArguments, caller: Caller | None) -> Position:
         return await self._own_position()

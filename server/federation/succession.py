@@ -4,6 +4,9 @@ Any linked site can announce a federation ID and a high epoch, so an announcemen
 site's ACLs. A primary's card therefore has *proofs*: hashes of its claim and its link CA, keyed with the ACL hash keys
 that it has. Those keys reach a site only through replication, so only a member of the federation can make a proof, and
 no other site can reuse one. A federation without ACLs has no such key, and any linked site may write there anyway.
+
+Even a member cannot displace a primary that still works. A follower switches by itself only if its primary has stepped
+down, or its link to the primary is down. Otherwise it takes an operator's token: see `promotion.py`.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ from typing import Any
 from rostra.runtime.log import RateLimited, get
 from rostra.server.federation.connections import LinkConnections
 from rostra.server.node.server_node import Effects, ServerNode
-from rostra.server.state.link import ACCEPTED, GRANTS, LINKS_MAX, LinkRow
+from rostra.server.state.link import ACCEPTED, ACTIVE, CONFLICT, GRANTS, LINKS_MAX, LinkRow
 from rostra.server.state.primary import PrimaryRow, has_reached_primary
 from rostra.server.state.promotion import ChangePrimary
 from rostra.server.state.tables import Tables
@@ -99,7 +102,7 @@ class Succession:
         node.subscribe(self._on_effects)
 
     def next_after(self, own: PrimaryRow) -> PrimaryRow | None:
-        """Return the primary that this site would switch to if it followed `own`, or None."""
+        """Return the primary that this site would switch to if it followed `own` and then lost it, or None."""
         connections = self._connections
         cards = {
             name: card
@@ -122,7 +125,22 @@ class Succession:
 
     async def _switch(self, own: PrimaryRow) -> None:
         new = self.next_after(own)
-        if new is not None and await self._node.own_write(ChangePrimary(tuple(own), *new), hold_s=2):
+        if new is None:
+            return
+        link, card = self._node.tables.links.get(own.datacenter), self._connections.received_card(own.datacenter)
+        if (
+            link is not None
+            and link.state in (ACTIVE, CONFLICT)
+            and (card is None or card["primary"] == own.datacenter)
+        ):
+            self._logged.warn(
+                "another datacenter was promoted, but this one stays with its primary while it can reach it",
+                key=new.datacenter,
+                promoted=new.datacenter,
+                primary=own.datacenter,
+                hint=f"run `rostra link follow {new.datacenter}` in {own.datacenter}, or here",
+            )
+        elif await self._node.own_write(ChangePrimary(tuple(own), *new), hold_s=2):
             log.warn(
                 "the primary datacenter has changed", primary=new.datacenter, previous=own.datacenter, epoch=new.epoch
             )

@@ -17,10 +17,10 @@ from rostra.wire.errors import Conflict, NoLeader
 
 
 class HandoverRow(NamedTuple):
-    """A handover that waits for `successor` to catch up. `index` is that of its `SuspendWrites`."""
+    """A handover that waits for `successor` to catch up. `suspension` is the index of its `SuspendWrites`."""
 
     successor: str
-    index: int
+    suspension: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +73,7 @@ class ResumeWrites(ServerCommand):
     def apply(self, tx: Tx) -> bool:
         """Return False if that handover has ended or was prolonged."""
         row = tx.tables.handover.get("")
-        return row is not None and row.index == self.suspension and tx.delete(tx.tables.handover, "") is not None
+        return row is not None and row.suspension == self.suspension and tx.delete(tx.tables.handover, "") is not None
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +92,7 @@ class HandOver(ServerCommand):
         """Return True if this site has stepped down."""
         tables = tx.tables
         row = tables.handover.get("")
-        if row is None or row.index != self.suspension or self.stored < last_replicated_change(tables):
+        if row is None or row.suspension != self.suspension or self.stored < last_replicated_change(tables):
             return False
         own = tables.primary.rows[""]
         _change(tx, PrimaryRow(row.successor, own.federation_id, own.epoch + 1))

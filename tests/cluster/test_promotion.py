@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from rostra.server.federation import promotion, router
+from rostra.server.federation import link_status, promotion, router
 from rostra.server.federation.succession import CARD_KEY
 from rostra.server.state.acl import MANAGEMENT
 from rostra.server.state.link import ACTIVE, CONFLICT
@@ -154,6 +154,7 @@ async def test_forced_promotion_warns_and_the_previous_primary_follows_after_a_c
             assert "dc3 has newer data" in newer
 
             assert (await manage(dc2, "POST", PROMOTE, {"Force": True}))["Epoch"] == 2
+            assert primary_of(sites, "dc3") == ("dc2", 2)
             await manage(dc2, "PUT", "acl/policy", {"Name": "new"})
             await sites.converged("dc3", "dc2")
             assert (await dc2.call("POST", f"/v1/{PROMOTE}", None, MANAGER)).status == 409
@@ -190,6 +191,26 @@ async def test_site_that_only_claims_the_federation_does_not_take_over(tmp_path:
         assert connections(follower).received_card("dc9")[CARD_KEY]
         assert follower._federation.succession.next_after(followed) is None
         assert follower.node.tables.primary.rows[""] == followed
+
+
+async def test_follower_that_missed_a_promotion_switches_only_when_it_loses_its_primary(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(link_status, "FAILING_AFTER_S", 0.1)
+    async with Following(tmp_path, {"dc1": 1, "dc2": 1, "dc3": 1}) as sites, sites.api("dc2") as dc2:
+        await asyncio.gather(sites.follow("dc2"), sites.follow("dc3"))
+        sites.cut("dc1", "dc2")
+        await manage(dc2, "POST", PROMOTE, {"Force": True})
+        await sites.link("dc2", "dc3")
+        follower = await sites["dc3"].leading()
+        succession, followed = follower._federation.succession, follower.node.tables.primary.rows[""]
+        await eventually(lambda: succession.next_after(followed), what="the proof of dc2 holds")
+        await succession._switch(followed)
+        assert primary_of(sites, "dc3") == ("dc1", 1)
+
+        sites.cut("dc1", "dc3")
+
+        await eventually(lambda: primary_of(sites, "dc3") == ("dc2", 2))
 
 
 async def test_independent_sites_do_not_conflict_and_one_can_follow_the_other(tmp_path: Path) -> None:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import json
+from contextlib import closing
 from functools import partial
 
 import pytest
 
-from tests.support.processes import Agent, Processes, eventually
+from tests.e2e.test_mesh import register
+from tests.support.processes import Agent, Cluster, EchoServer, Processes, eventually
+from tests.support.releases import VERSIONS, release
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -74,3 +77,24 @@ def test_follower_outlives_its_primary_and_the_returning_primary_follows_it(proc
     eventually("dc1 has the revocation", lambda: status_of(dc1, "acl/token/self", leaked["SecretID"]) == 403, 30)
     eventually("the link is active", lambda: link(dc1)["State"] == link(dc2)["State"] == "active", 30)
     assert status_of(dc1, "acl/token/self", web["SecretID"]) == 200
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("version", VERSIONS)
+def test_agent_of_an_earlier_release_enforces_a_local_deny(processes: Processes, version: str) -> None:
+    cluster = Cluster(processes, ["s1"], ["c1"])
+    cluster.start("s1")
+    cluster.start("c1", env=release(version, processes.directory))
+    cluster.wait_until_healthy()
+    server, old = cluster.agents["s1"], cluster.agents["c1"]
+    with closing(EchoServer(old.host, "api")) as api:
+        mesh = register(old, api)
+        mesh.intend("allow")
+        eventually("web reaches api", mesh.greeted, 30)
+
+        server.said("link", "block", "*", "*")
+
+        eventually("web is refused", lambda: not mesh.greeted())
+        assert old.api.get("/v1/connect/intentions/check?source=web&destination=api").json() == {"Allowed": False}
+        server.said("link", "unblock", "*", "*")
+        eventually("web reaches api again", mesh.greeted)

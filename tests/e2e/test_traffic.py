@@ -22,7 +22,7 @@ import aiohttp
 import pytest
 
 from rostra.agent.xds.program import features_of, find_envoy
-from tests.support.mesh_entries import all_http, entry, intentions
+from tests.support.mesh_entries import all_http, entry, intentions, permission
 from tests.support.processes import Agent, EchoServer, Processes, eventually, free_port
 from tests.support.traffic import (
     ONE_THREAD,
@@ -115,6 +115,17 @@ def test_all_services_of_a_host_share_one_unprivileged_envoy(shop: Shop) -> None
     assert (int(about["CapEff"], 16), about["NoNewPrivs"], about["Uid"] == "0") == (0, "1", False)
     assert re.search(rf"Max data size +{2048 << 20}", Path(f"/proc/{pid}/limits").read_text())
     assert "PRIVATE KEY" not in shop.agent.said("connect", "envoy", "-sidecar-for=web", "-dump")
+
+
+def test_local_deny_wins_over_an_l7_allow(shop: Shop) -> None:
+    write(shop.agent, intentions("api", web=[permission("allow", PathPrefix="/")], batch="allow"))
+    shop.agent.said("link", "block", "web", "*")
+    try:
+        eventually("web is refused", lambda: ask(shop.web).status in (403, 503))
+        assert ask(shop.batch).status == 200
+    finally:
+        shop.agent.said("link", "unblock", "web", "*")
+    reaches(shop.web, "a", "b")
 
 
 def test_envoy_log_level_changes_at_runtime(shop: Shop) -> None:

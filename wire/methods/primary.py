@@ -23,6 +23,10 @@ HandoverRequest = TypedDict("HandoverRequest", {"federation_id": str, "epoch": i
 #: Stop writes, and step down if the follower has caught up. Returns True after stepping down.
 PRIMARY_HAND_OVER = Method[HandoverRequest, bool]("primary.hand-over")
 
+#: Called at the other followers by a site that was promoted without a handover. Returns True if they now follow it.
+Claim = TypedDict("Claim", {"federation_id": str, "epoch": int})
+PRIMARY_SWITCH = Method[Claim, bool]("primary.switch")
+
 #: How far a site has replicated: the index of `primary` that it has stored, and a hash of its replicated rows.
 Position = TypedDict("Position", {"primary": str, "epoch": int, "index": int, "digest": bytes})
 PRIMARY_POSITION = Method[NoArguments, Position]("primary.position")

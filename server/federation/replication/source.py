@@ -27,7 +27,7 @@ from rostra.server.node.forwarding import Spawn
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.outcomes import settle
 from rostra.server.state.link import ACCEPTED, CONFLICT, REPLICATION
-from rostra.server.state.primary import PrimaryRow, SetPrimary
+from rostra.server.state.primary import PrimaryRow, SetPrimary, has_reached_primary
 from rostra.server.state.replication import Change
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError
 from rostra.wire.frames import pack
@@ -102,6 +102,10 @@ class Source:
         link = node.tables.links.get(follower)
         if link is None or link.state not in ACCEPTED or REPLICATION not in link.grants:
             raise Denied(f"datacenter {node.datacenter} has not granted `{REPLICATION}` to {follower}")
+        if node.followed == follower and has_reached_primary(node.tables):  # briefly, during a handover
+            raise NoLeader(
+                f"{node.datacenter} follows {follower}; if that lasts, run `rostra link promote` in one of them"
+            )
         if node.followed:
             raise Conflict(
                 f"{node.datacenter} is not a primary, it follows {node.followed}:"
