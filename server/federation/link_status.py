@@ -13,8 +13,10 @@ log = get("link")
 FAILING_AFTER_S = 5.0
 #: The reason of a link that stays failing is updated at most this often. So is the round trip time.
 REASON_EVERY_S, RTT_EVERY_S = 10.0, 30.0
-#: The same for a link that is being made, for which an operator is waiting.
+#: The interval of the reason for a link that is being made, for which an operator is waiting.
 FIRST_REASON_EVERY_S = 0.5
+#: A lower round trip time is recorded sooner, because the first sample of a connection is often too high.
+LOWER_RTT_EVERY_S = 2.0
 #: The round trip time is updated if it changes by both this share and this many microseconds.
 RTT_SHARE, RTT_STEP_US = 0.25, 5000
 #: A link may cause this many writes at once, and then one per interval, whatever the other site announces.
@@ -62,7 +64,8 @@ class LinkStatus:
             wanted |= link.fields
         rtt_us = max(1, round(rtt_s * 1e6))
         is_far = abs(rtt_us - row.rtt_us) > max(RTT_STEP_US, RTT_SHARE * row.rtt_us)
-        if not row.rtt_us or (is_far and now - self._rtt_at >= RTT_EVERY_S):
+        every_s = RTT_EVERY_S if rtt_us > row.rtt_us else LOWER_RTT_EVERY_S
+        if not row.rtt_us or (is_far and now - self._rtt_at >= every_s):
             wanted["rtt_us"] = rtt_us
         return wanted
 

@@ -271,8 +271,12 @@ class Endpoint:
 
         try:
             await handshakes.handshake(accepted, lambda: connection, select=select)
-        except BaseException:
+        except BaseException as e:
             connection.abort("no TLS")  # break the reference cycle through its callbacks
+            if serve_link is not None and isinstance(e, ssl.SSLCertVerificationError):
+                raise PermissionError("the peer has no certificate of the linked datacenter that it names") from None
+            if serve_link is not None and isinstance(e, ssl.SSLError | ConnectionError):
+                raise PermissionError("a server of another datacenter ended the TLS handshake of a link") from None
             raise
         ssl_object = connection.ssl_object
         if ssl_object is None:

@@ -1,4 +1,4 @@
-"""What another site cannot do over a link. A mock site on loopback has valid credentials and misbehaves."""
+"""Limits on what another site can do over a link. A mock site on loopback has valid credentials and misbehaves."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import BadRequest, NoLeader, TooLarge
 from rostra.wire.feature_level import LEVEL
 from rostra.wire.frames import pack
-from rostra.wire.rpc import check_hello, hello
+from rostra.wire.rpc import Served, check_hello, hello
 from tests.support.sites import Sites, connections
 from tests.support.waiting import eventually
 
@@ -183,7 +183,7 @@ async def test_misbehaving_server_is_disconnected(mock: MockSite, monkeypatch: p
         ("call", "frame of", [bytes(RESPONSE_BYTES_MAX + 1)]),
         ("stream", "invalid fields", [pack((1, "rows", "x"))]),
         ("stream", "does not fit", [pack((1, "bytes", b"x"))]),
-        ("stream", "malformed response", [chunk] * 200),  # without credit
+        ("stream", "flow control", [chunk] * 200),
         ("byte_stream", "flow control", [pack((1, "bytes", b"x"))] * (QUEUED_CHUNKS_MAX + 1)),
         ("byte_stream", "invalid fields", [pack((1, "credit", "x"))]),
     ]
@@ -195,6 +195,23 @@ async def test_misbehaving_server_is_disconnected(mock: MockSite, monkeypatch: p
             connection.send(frame)
         await mock.is_dropped(connection, reason)
         assert isinstance(request.exception() if how == "call" else request.error, NoLeader)
+
+
+async def test_request_flood_is_throttled_while_local_writes_go_on(mock: MockSite) -> None:
+    served: list[int] = []
+
+    def count(connection: Served, request_id: int, arguments: object) -> None:
+        served.append(request_id)
+        connection.reply(request_id, ())
+
+    connections(mock.server).verbs["count"] = count
+    connection, flood = await mock.connect(), 200_000
+    for n in range(flood):
+        connection.send(pack((n + 1, "count")))
+    await eventually(lambda: served)
+    for n in range(3):
+        assert await mock.server.node.own_write(SetKey(f"k{n}", b""))
+    assert len(served) < flood
 
 
 async def test_connections_and_open_requests_are_limited(mock: MockSite, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from pathlib import Path
 
 import pytest
@@ -30,6 +31,7 @@ def fast(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(channel, "SILENT_BEATS", 20)
     monkeypatch.setattr(dialer, "RETRY_MAX_S", 0.1)
     monkeypatch.setattr(dialer, "LEADERLESS_S", 0.1)
+    monkeypatch.setattr(link_status, "LOWER_RTT_EVERY_S", link_status.RTT_EVERY_S)
     monkeypatch.setattr(link_status, "FAILING_AFTER_S", 0.2)
 
 
@@ -76,7 +78,7 @@ async def test_steady_link_writes_nothing_and_silent_cut_is_noticed(tmp_path: Pa
         connections(there).card_keys["note"] = lambda datacenter: f"for {datacenter}"
         await beats_pass(here, "dc2", 12)
         assert seen == [("dc2", "for dc1")]
-        assert sites.row("dc1", "dc2") == before
+        assert sites.row("dc1", "dc2").modify_index == before.modify_index
         assert before.rtt_us >= 18_000
         metrics = {name: value for name, value, _, _ in here.metrics()["federation"]}
         assert metrics["link.up"] == 1
@@ -85,7 +87,7 @@ async def test_steady_link_writes_nothing_and_silent_cut_is_noticed(tmp_path: Pa
 
         sites.cut("dc1", "dc2", silently=True)
         await eventually(lambda: sites.row("dc1", "dc2").state == FAILING)
-        assert "dc2" in sites.row("dc1", "dc2").reason or "timed out" in sites.row("dc1", "dc2").reason
+        assert re.search("nothing was received|timed out", sites.row("dc1", "dc2").reason)
         assert connections(here).client("dc2") is None
         assert connections(here).rtt_s("dc2") is None
         sites.heal("dc1", "dc2")
@@ -97,7 +99,10 @@ async def test_link_survives_restart_at_new_addresses(tmp_path: Path, fast: None
         await sites.link("dc1", "dc2")
         await sites["dc2"].stop("s1")
         port = kept_port()
-        await sites["dc2"].start("s1", rpc_port=port, advertise_wan="wan.invalid")
+        await sites["dc2"].start("s1", rpc_port=port, advertise="127.0.0.2")
+        await eventually(lambda: sites.row("dc1", "dc2").servers == (("s1", "127.0.0.2", port, "test"),))
+        await sites["dc2"].stop("s1")
+        await sites["dc2"].start("s1", advertise_wan="wan.invalid")
         await eventually(lambda: sites.row("dc1", "dc2").servers == (("s1", "wan.invalid", port, "test"),))
 
         # The announced address is unreachable, but one from the making of the link is tried too.
