@@ -300,7 +300,7 @@ class Endpoint:
             ca_key=peer_ca_key(ssl_object),
             join_token=peer_join_token(ssl_object),
         )
-        await self._greet(connection, first, peer, self._serve)
+        await self._greet(connection, first, peer)
 
     async def _local(self, accepted: socket.socket, address: str) -> None:
         pid, uid, _ = struct.unpack("3i", accepted.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
@@ -312,7 +312,7 @@ class Endpoint:
         connection, first = self._expecting(address)
         connection.is_of_the_cluster()
         await self._loop.connect_accepted_socket(lambda: connection, accepted)
-        await self._greet(connection, first, Peer(key_hash="", address="", local=True), self._serve)
+        await self._greet(connection, first, Peer(key_hash="", address="", local=True))
 
     def _expecting(self, address: str) -> tuple[FrameConnection, asyncio.Future[bytes]]:
         """Return a new connection and a future for its first frame, which may arrive together with the handshake."""
@@ -338,12 +338,14 @@ class Endpoint:
         connection.on_lost = lost
         return connection, first
 
-    async def _greet(self, connection: FrameConnection, first: asyncio.Future[bytes], peer: Peer, serve: Serve) -> None:
+    async def _greet(
+        self, connection: FrameConnection, first: asyncio.Future[bytes], peer: Peer, serve: Serve | None = None
+    ) -> None:
         where = peer.address or "local"
         try:
             async with asyncio.timeout(HELLO_S):
                 message = check_hello(await first)
-            await serve(connection, peer, message)
+            await (serve or self._serve)(connection, peer, message)
         except RostraError as e:
             if isinstance(e, NoLeader):
                 self._rejects.info(

@@ -109,7 +109,7 @@ async def test_caller_without_permissions_is_denied_on_every_verb(tmp_path: Path
         assert (position, "Permission denied" in message, "secret" in message) == (0, True, False)
         handlers = {
             kind: handler
-            for kind, handler in server._endpoint._dispatcher._handlers.items()
+            for kind, handler in server._endpoint.dispatcher._handlers.items()
             if kind not in FILTERED_METHODS | NODE_METHODS
         }
         for kind in [kind for kind, handler in handlers.items() if handler.streams]:
@@ -140,7 +140,7 @@ async def test_every_rpc_method_is_authorized(tmp_path: Path) -> None:
         tables = server.node.store.tables
         granted = {
             kind
-            for kind, handler in server._endpoint._dispatcher._handlers.items()
+            for kind, handler in server._endpoint.dispatcher._handlers.items()
             if handler.may(Nothing(), tables, ARGUMENTS)
         }
         assert granted == OPEN_METHODS | NODE_METHODS | FILTERED_METHODS | {"session.renew"}

@@ -520,7 +520,7 @@ async def test_malformed_requests_get_errors_and_server_survives(tmp_path: Path)
         junk: list[Any] = [{}, None, 7, {"id": []}, {"names": 1}]
         no_maps: list[Any] = [None, 7, "text", []]
         requests: list[tuple[Any, ...]] = [
-            *(("act", kind, args, "") for kind in server._endpoint._dispatcher._handlers for args in junk),
+            *(("act", kind, args, "") for kind in server._endpoint.dispatcher._handlers for args in junk),
             ("act", "node.report", {"anchors": ("x",)}, ""),
             ("act", "node.report", {"anchors": ("a" * 64,) * 99}, ""),
             ("act", ["x"], {}, ""),
