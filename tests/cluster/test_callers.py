@@ -41,6 +41,7 @@ NODE_METHODS = {
         "flows.answer",
         "flows.questions",
         "heard",
+        "link.view",
         "probe.ask",
         "probe.orders",
         "probe.proof",
