@@ -48,7 +48,7 @@ _EFFECTS = frozenset(("primary-changed", "link-changed", "adopted", "replaced"))
 
 
 class Preview(NamedTuple):
-    """What following a site would mean: the record to store as this site's primary, and `would_lose`."""
+    """The result of `preview`: the record to store as this site's primary, and the list of `would_lose`."""
 
     primary: PrimaryRow
     lost: list[str]
