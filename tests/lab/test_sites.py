@@ -107,6 +107,12 @@ def test_rotation_gives_all_sites_the_new_management_token(ansible: Ansible) -> 
     _assert_federated(ansible)
 
 
+def test_scale_and_recover_leave_healthy_sites_unchanged(ansible: Ansible) -> None:
+    for words in (("scale",), ("recover", "--limit=dc2")):
+        output = _play(ansible, *words)
+        assert set(re.findall(r"changed=(\d+)", output.partition("PLAY RECAP")[2])) == {"0"}, output
+
+
 def test_upgrade_ends_with_the_primary(ansible: Ansible) -> None:
     newer = ansible.lab.directory / "rostra-9.9.9.tar.gz"
     hosts.run("tar", "-C", str(wheels_of(ansible.lab, "9.9.9")), "-chzf", str(newer), ".")
@@ -118,6 +124,9 @@ def test_upgrade_ends_with_the_primary(ansible: Ansible) -> None:
 def test_removed_agent_leaves_its_own_site(ansible: Ansible) -> None:
     _play(ansible, "destroy", "-e", "rostra_destroy=api-1")
     assert _rostra(ansible, "dc2", "members").count("alive") == 1
+    tokens = json.loads(_rostra(ansible, "dc1", "acl token list", "-format=json"))
+    of_dns = {one["Description"] for one in tokens if one["Description"].startswith("rostra-dns")}
+    assert of_dns == {"rostra-dns on s2", "rostra-dns on s3"}
 
 
 def _play(ansible: Ansible, name: str, *words: str) -> str:
@@ -135,4 +144,9 @@ def _assert_federated(ansible: Ansible) -> None:
         links = {site: json.loads(_rostra(ansible, site, "link list", "-format=json")) for site in SITES}
         return {site: {one["Name"] for one in links[site] if one["State"] == "active"} for site in SITES}
 
+    def resolved() -> set[str]:
+        query = ("dig", "+short", "@127.0.0.1", "-p", "8600", "api.service.dc2.consul")
+        return {host.said(*query).strip() for host in ansible.lab.hosts.values()}
+
     eventually("all links are active", lambda: active_links() == {site: SITES.keys() - {site} for site in SITES}, 30)
+    eventually("all hosts resolve api in dc2", lambda: resolved() == {ansible.lab.hosts["api-1"].address}, 30)

@@ -5,7 +5,7 @@ import { site, withQuery } from "./address.js";
 import { call, refresh, usePolled } from "./api.js";
 import { Field, Heading, cut, html } from "./parts.js";
 
-/** `local` is the agent's own datacenter. `names` lists all that can be chosen; it is undefined until they are known. */
+/** `local` is the agent's own datacenter. `names` lists all that can be chosen, once they are known. */
 export const sites = { local: undefined, names: undefined, hasLinks: false };
 
 export const isRemote = () => Boolean(site) && site !== sites.local;

@@ -24,6 +24,12 @@
         name: rostra.rostra.rostra
         tasks_from: rotate_agent_token.yml
 
+    - name: Rotate the DNS token
+      ansible.builtin.include_role:
+        name: rostra.rostra.rostra
+        tasks_from: rotate_dns_token.yml
+      when: rostra_datacenters | default([]) | length > 0
+
     - name: Check for the backup timer
       ansible.builtin.stat:
         path: /etc/systemd/system/rostra-backup.timer

@@ -46,6 +46,11 @@
   become: true
   gather_facts: false
   tasks:
+    - name: Let DNS resolve the names of other sites
+      ansible.builtin.include_role:
+        name: rostra.rostra.rostra
+        tasks_from: dns_token.yml
+      when: rostra_is_prepared is defined and rostra_follows_primary
     - name: Configure DNS forwarding
       ansible.builtin.include_role:
         name: rostra.rostra.rostra_dns

@@ -18,6 +18,16 @@
         force: true
       delegate_to: "{{ rostra_operator_host }}"
 
+- name: Delete the host's DNS token
+  rostra.rostra.rostra_acl_token:
+    address: "{{ rostra_api }}"
+    token_file: "{{ rostra_token_file }}"
+    description: rostra-dns on {{ rostra_node_name }}
+    state: absent
+  delegate_to: "{{ rostra_staying | first | default(inventory_hostname if rostra_is_server else rostra_operator_host) }}"
+  failed_when: false # the primary may be unreachable, and the token's only copy is deleted below
+  when: rostra_is_follower and (rostra_staying | length > 0 or rostra_is_server or rostra_operator_host in rostra_members)
+
 - name: Remove DNS forwarding
   ansible.builtin.include_role:
     name: rostra.rostra.rostra_dns

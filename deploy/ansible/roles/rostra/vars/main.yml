@@ -79,3 +79,4 @@ rostra_primary_host: "{{ rostra_operators[rostra_primary_datacenter] if rostra_i
 # The states of a link that both sites have agreed to.
 rostra_linked_states: [establishing, active, failing, conflict]
 rostra_link_token_file: "{{ rostra_config_dir }}/link-token.json"
+rostra_dns_token_file: "{{ rostra_config_dir }}/dns-token"
