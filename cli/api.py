@@ -238,8 +238,13 @@ class Client:
     def _notice_datacenters(self, response: HTTPResponse) -> None:
         """Print a note about each datacenter that a response lacks, or has old data of, unless the last one did too."""
         noted, self._noted_datacenters = self._noted_datacenters, set()
-        for header in ("X-Rostra-Missing-Datacenters", "X-Rostra-Stale-Datacenters"):
-            for name, age_s, reason in _DATACENTER_CONDITION.findall(response.getheader(header) or ""):
+        stale = "X-Rostra-Stale-Datacenters"
+        for header in ("X-Rostra-Missing-Datacenters", stale):
+            found = _DATACENTER_CONDITION.findall(response.getheader(header) or "")
+            if header == stale and not found and self.datacenter not in ("", "*"):
+                age_s = response.getheader("Age") if response.getheader("X-Consul-KnownLeader") == "false" else None
+                found = [(self.datacenter, age_s, "")] if age_s else []
+            for name, age_s, reason in found:
                 self._noted_datacenters.add((header, name))
                 if self.notes_datacenters and (header, name) not in noted:
                     state = f"is as last known {age_s} s ago" if age_s else "is missing"

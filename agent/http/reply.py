@@ -199,7 +199,11 @@ _CONNECTION = {True: "Connection: keep-alive\r\n", False: "Connection: close\r\n
 
 
 def header_lines(headers: dict[str, str]) -> str:
-    return "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
+    """Format header lines. A line break in a value, which another datacenter may have sent, becomes a space."""
+    lines = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
+    if lines.count("\n") + lines.count("\r") == 2 * len(headers):
+        return lines
+    return "".join([f"{name}: {' '.join(value.splitlines())}\r\n" for name, value in headers.items()])
 
 
 _date: tuple[int, str, bytes] = (0, "", b"")

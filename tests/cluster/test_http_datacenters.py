@@ -253,6 +253,19 @@ async def test_failed_read_after_a_write_is_not_reported_as_not_done(
         assert "written" in [row.name for row in tables(sites, "dc2").roles.rows.values()]
 
 
+async def test_reply_of_another_site_cannot_add_a_response_header(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with linked(tmp_path) as (_, api):
+
+        async def malformed(*args: object, **options: object) -> dict[str, object]:
+            return {"outcome": ((), ()), "known_leader": True, "last_contact_ms": "0\r\nX-Added: 1"}
+
+        monkeypatch.setattr((await api.agent.in_datacenter("dc2")).servers, "call", malformed)
+        reply = await api.put("/v1/txn?dc=dc2", [{"KV": {"Verb": "get-tree", "Key": "a"}}])
+        assert (reply.status, reply.headers["X-Added"]) == (200, None)
+
+
 async def test_wan_pool_follows_the_link(tmp_path: Path) -> None:
     async with linked(tmp_path) as (sites, api):
 

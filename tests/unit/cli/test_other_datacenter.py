@@ -1,0 +1,15 @@
+"""Commands with `-datacenter` act on that datacenter, or say that they do not."""
+
+
+def test_last_known_result_is_printed_with_its_age(agent, rostra_cli):
+    agent.answers["GET", "/v1/kv/a"] = 200, [{"Key": "a", "Value": "Yg=="}]
+    assert rostra_cli("kv", "get", "-stale", "-datacenter=dc2", "a").err == ""
+    agent.headers = {"Age": "12", "X-Consul-KnownLeader": "false"}
+    done = rostra_cli("kv", "get", "-stale", "-datacenter=dc2", "a")
+    assert (done.out, done.err) == ("b\n", "Warning: datacenter dc2 is as last known 12 s ago\n")
+
+
+def test_change_that_stays_local_warns(agent, rostra_cli):
+    agent.answers["PUT", "/v1/agent/service/register"] = 200, b""
+    agent.headers = {"X-Rostra-Warning": 'parameter "dc" was ignored'}
+    assert "-datacenter=dc2 was ignored" in rostra_cli("services", "register", "-datacenter=dc2", "-name=web").err
