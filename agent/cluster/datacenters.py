@@ -1,7 +1,7 @@
 """The other datacenters that this site is linked to, each with its own `Servers` and its own cache of results.
 
 Requests for them go over the agent's one connection to a server of this site, which forwards them
-(`server/federation/outbound.py`). Indexes and watch keys differ between sites, so no cache is ever shared.
+(`server/federation/requests/outbound.py`). Indexes and watch keys differ between sites, so no cache is ever shared.
 """
 
 from __future__ import annotations

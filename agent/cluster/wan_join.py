@@ -1,7 +1,7 @@
 """Asks a server to link with other datacenters, for `join -wan`, `retry_join_wan`, `start_join_wan` and `link_token`.
 
 The agent finds the addresses, because it runs the cloud lookups and holds the replication token. The server makes the
-links (`server/federation/linking.py`).
+links (`server/federation/admission/linking.py`).
 """
 
 from __future__ import annotations

@@ -6,27 +6,27 @@ from collections.abc import Callable, Coroutine, Iterable
 from pathlib import Path
 
 from rostra.runtime.tls.identity import NodeIdentity
-from rostra.server.federation.connections import LinkConnections
+from rostra.server.federation.admission.introductions import Introductions
+from rostra.server.federation.admission.link_request import PROTOCOL as LINK_JOIN_PROTOCOL
+from rostra.server.federation.admission.linking import Linking
 from rostra.server.federation.diagnosis import diagnosis_methods
-from rostra.server.federation.following import Follows
-from rostra.server.federation.inbound import Inbound
-from rostra.server.federation.inbound_reads import InboundReads
-from rostra.server.federation.introductions import Introductions
-from rostra.server.federation.last_known import LastKnown
-from rostra.server.federation.link_request import PROTOCOL as LINK_JOIN_PROTOCOL
-from rostra.server.federation.linking import Linking
+from rostra.server.federation.link.connections import LinkConnections
 from rostra.server.federation.metrics import Sample
-from rostra.server.federation.mirror import MirrorContext
-from rostra.server.federation.outbound import Outbound
-from rostra.server.federation.outbound_reads import OutboundReads
-from rostra.server.federation.outbound_watches import OutboundWatches
-from rostra.server.federation.overrides import Overrides
-from rostra.server.federation.promotion import Promotions
-from rostra.server.federation.remote_query import RemoteQueries
+from rostra.server.federation.primary.following import Follows
+from rostra.server.federation.primary.overrides import Overrides
+from rostra.server.federation.primary.promotion import Promotions
+from rostra.server.federation.primary.succession import Succession
+from rostra.server.federation.reads.inbound_reads import InboundReads
+from rostra.server.federation.reads.last_known import LastKnown
+from rostra.server.federation.reads.mirror import MirrorContext
+from rostra.server.federation.reads.outbound_reads import OutboundReads
+from rostra.server.federation.reads.outbound_watches import OutboundWatches
+from rostra.server.federation.reads.remote_query import RemoteQueries
 from rostra.server.federation.replication.parts import Replication
 from rostra.server.federation.replication.protocol import VERB as REPLICATE
-from rostra.server.federation.router import Router
-from rostra.server.federation.succession import Succession
+from rostra.server.federation.requests.inbound import Inbound
+from rostra.server.federation.requests.outbound import Outbound
+from rostra.server.federation.requests.router import Router
 from rostra.server.node.authorizers import TokenAuthorizers
 from rostra.server.node.forwarding import Spawn
 from rostra.server.node.server_node import ServerNode

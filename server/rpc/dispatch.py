@@ -82,7 +82,7 @@ class Dispatcher:
         self._node, self._spawn, self._handlers, self._bootstrap = node, spawn, handlers, bootstrap
         self._disabled = frozenset() if mesh_enabled else _OF_MESH_CA
         self._rejects = RateLimited(log, 10.0)
-        #: Serves the verb "dc", a request for another datacenter: see `server/federation/outbound.py`.
+        #: Serves the verb "dc", a request for another datacenter: see `server/federation/requests/outbound.py`.
         self.forward: Callable[[Served, int, Sequence[Any]], None] | None = None
 
     def handle_rpc(self, served: Served, request_id: int, verb: str, arguments: Sequence[Any]) -> None:

@@ -1,7 +1,7 @@
 """How links come and go: link tokens, the rules that admit another site, and the memory of removed links.
 
-`server/federation/linking.py` authenticates the other site and proposes these commands. The state stores only the
-certificate of a link token's CA, never the token's secret.
+`server/federation/admission/linking.py` authenticates the other site and proposes these commands. The state stores
+only the certificate of a link token's CA, never the token's secret.
 """
 
 from __future__ import annotations

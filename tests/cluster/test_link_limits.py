@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from rostra.runtime.tls.link_ca import create_link_ca, issue_link_certificate, link_context, server_name
-from rostra.server.federation import link_client, live_link
-from rostra.server.federation.channel import CONTROL_FRAMES_MAX, RESPONSE_BYTES_MAX
-from rostra.server.federation.link_client import OPEN_MAX, QUEUED_CHUNKS_MAX
-from rostra.server.federation.site_card import link_fields
+from rostra.server.federation.link import link_client, live_link
+from rostra.server.federation.link.channel import CONTROL_FRAMES_MAX, RESPONSE_BYTES_MAX
+from rostra.server.federation.link.link_client import OPEN_MAX, QUEUED_CHUNKS_MAX
+from rostra.server.federation.link.site_card import link_fields
 from rostra.server.run import Server
 from rostra.server.state.kv import SetKey
 from rostra.server.state.link import SetLink

@@ -6,7 +6,7 @@ import uuid
 import pytest
 
 from rostra.agent.cluster.datacenters import RemoteServers
-from rostra.server.federation import inbound, router
+from rostra.server.federation.requests import inbound, router
 from rostra.server.state.acl import MANAGEMENT, SetToken
 from rostra.server.state.commands import EDGE_VOCABULARY, QUERY_VOCABULARY
 from rostra.server.state.kv import SetKey

@@ -16,8 +16,8 @@ import pytest
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.join_token import parse_join_token
 from rostra.runtime.tls.link_token import parse_link_token, token_context
-from rostra.server.federation import link_request
-from rostra.server.federation.link_request import Greeter, LinkRequest, reach
+from rostra.server.federation.admission import link_request
+from rostra.server.federation.admission.link_request import Greeter, LinkRequest, reach
 from rostra.server.node.server_pool import dial
 from rostra.server.state.acl import SetPolicy, SetToken
 from rostra.server.state.link import SetLink
@@ -126,7 +126,7 @@ async def test_retry_after_a_lost_response_succeeds_but_cannot_change_the_link(t
 
 async def test_unusable_tokens_and_requests_get_clear_errors(tmp_path: Path, monkeypatch: Any) -> None:
     async with operating(tmp_path, dc1={}, dc2={}) as at:
-        monkeypatch.setattr("rostra.server.federation.linking.AGAIN_AFTER_S", (0.1,))
+        monkeypatch.setattr("rostra.server.federation.admission.linking.AGAIN_AFTER_S", (0.1,))
         replaced, token = await at.token("dc1", "dc2"), parse_link_token(await at.token("dc1", "dc2"))
         with pytest.raises((Conflict, BadRequest), match="was replaced"):
             await at.call("dc2", "link.establish", token=replaced)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from rostra.server.ca.issue import create_cluster_ca
-from rostra.server.federation import channel, dialer, link_status
+from rostra.server.federation.link import channel, dialer, link_status
 from rostra.server.run import Server
 from rostra.server.state.cluster_ca import BeginClusterCa, GoOnWithClusterCa
 from rostra.server.state.link import ACTIVE, CONFLICT, FAILING, TERMINATED, WAITING, DeleteLink, SetLink

@@ -11,8 +11,10 @@ from typing import Any
 
 import pytest
 
-from rostra.server.federation import link_status, promotion, router
-from rostra.server.federation.succession import CARD_KEY
+from rostra.server.federation.link import link_status
+from rostra.server.federation.primary import promotion
+from rostra.server.federation.primary.succession import CARD_KEY
+from rostra.server.federation.requests import router
 from rostra.server.state.acl import MANAGEMENT
 from rostra.server.state.link import ACTIVE, CONFLICT
 from rostra.server.state.primary import SetPrimary

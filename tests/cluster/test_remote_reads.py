@@ -16,7 +16,7 @@ from rostra.agent.cluster.cache import Live, Results
 from rostra.agent.cluster.datacenters import Datacenters
 from rostra.agent.http.app import HttpServer
 from rostra.agent.routes import all_routes
-from rostra.server.federation import inbound_reads, last_known, mirror, outbound_watches, remote_rows
+from rostra.server.federation.reads import inbound_reads, last_known, mirror, outbound_watches, remote_rows
 from rostra.server.run import Server
 from rostra.server.state.acl import DeleteToken, SetPolicy, SetToken
 from rostra.server.state.catalog import Deregister, Register
@@ -107,7 +107,7 @@ async def federated(directory: Path, servers: int = 1, **settings: Any) -> Async
 
 @pytest.fixture(autouse=True)
 def _short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rostra.server.federation.router.RECONNECT_S", 0.05)
+    monkeypatch.setattr("rostra.server.federation.requests.router.RECONNECT_S", 0.05)
     monkeypatch.setattr(outbound_watches, "REVIEW_S", 0.05)
     monkeypatch.setattr(last_known, "WRITE_AFTER_S", 0.0)
     monkeypatch.setattr(last_known, "WRITE_EVERY_S", 0.05)

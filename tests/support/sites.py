@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Any
 
 from rostra.runtime.tasks import Tasks
-from rostra.server.federation.connections import LinkConnections
-from rostra.server.federation.site_card import link_fields
+from rostra.server.federation.link.connections import LinkConnections
+from rostra.server.federation.link.site_card import link_fields
 from rostra.server.run import Server
 from rostra.server.state.link import ACTIVE, CONFLICT, ESTABLISHING, LinkRow, SetLink
 from rostra.wire.connection import FrameConnection

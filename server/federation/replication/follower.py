@@ -28,7 +28,7 @@ from rostra.server.federation.replication.protocol import (
 )
 from rostra.server.federation.replication.receiver import Batch, Receiver
 from rostra.server.federation.replication.validation import printable
-from rostra.server.federation.router import Router
+from rostra.server.federation.requests.router import Router
 from rostra.server.node.forwarding import Spawn
 from rostra.server.node.server_node import ServerNode
 from rostra.server.settings import ServerSettings

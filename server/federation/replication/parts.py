@@ -9,7 +9,6 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from rostra.server.federation.metrics import Sample
-from rostra.server.federation.outbound import Outbound
 from rostra.server.federation.replication.follower import Follower
 from rostra.server.federation.replication.loss import would_lose
 from rostra.server.federation.replication.protocol import VERB, Buckets, Stopped, copy_rows
@@ -17,7 +16,8 @@ from rostra.server.federation.replication.receiver import Receiver
 from rostra.server.federation.replication.source import Source
 from rostra.server.federation.replication.validation import printable
 from rostra.server.federation.replication.writes import COPY_WAIT_S, PrimaryWrites
-from rostra.server.federation.router import Router
+from rostra.server.federation.requests.outbound import Outbound
+from rostra.server.federation.requests.router import Router
 from rostra.server.node.forwarding import Spawn
 from rostra.server.node.server_node import Effects, ServerNode
 from rostra.server.node.server_pool import Peers

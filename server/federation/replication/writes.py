@@ -10,8 +10,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 
-from rostra.server.federation.outbound import Outbound
-from rostra.server.federation.router import Router
+from rostra.server.federation.requests.outbound import Outbound
+from rostra.server.federation.requests.router import Router
 from rostra.server.node.forwarding import Origin
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.acl import DeleteToken, SetToken

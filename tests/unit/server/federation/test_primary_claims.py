@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from rostra.server.federation.conflict import primary_conflict
-from rostra.server.federation.overrides import offers_in
-from rostra.server.federation.succession import CARD_KEY, is_proven, proofs, successor
+from rostra.server.federation.link.conflict import primary_conflict
+from rostra.server.federation.primary.overrides import offers_in
+from rostra.server.federation.primary.succession import CARD_KEY, is_proven, proofs, successor
 from rostra.server.state.acl import HashKeyRow
 from rostra.server.state.link import REQUESTS, LinkRow
 from rostra.server.state.primary import PrimaryRow

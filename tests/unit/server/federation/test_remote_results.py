@@ -9,11 +9,11 @@ from typing import Any
 import msgpack
 import pytest
 
-from rostra.server.federation import last_known_files
-from rostra.server.federation.inbound import QUERIES
-from rostra.server.federation.last_known_files import MAGIC, ResultFiles
-from rostra.server.federation.remote_query import RemoteResult
-from rostra.server.federation.remote_rows import DEPTH_MAX, ROW_VALUES_MAX, RowChecker, _checks_of
+from rostra.server.federation.reads import last_known_files
+from rostra.server.federation.reads.last_known_files import MAGIC, ResultFiles
+from rostra.server.federation.reads.remote_query import RemoteResult
+from rostra.server.federation.reads.remote_rows import DEPTH_MAX, ROW_VALUES_MAX, RowChecker, _checks_of
+from rostra.server.federation.requests.inbound import QUERIES
 from rostra.server.state.catalog import Nodes
 from rostra.server.state.commands import QUERY_VOCABULARY
 from rostra.wire.errors import Internal

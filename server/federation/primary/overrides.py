@@ -12,7 +12,7 @@ from typing import Any
 
 from rostra.acl.authorizer import Authorizer
 from rostra.runtime.log import RateLimited, get
-from rostra.server.federation.connections import LinkConnections
+from rostra.server.federation.link.connections import LinkConnections
 from rostra.server.federation.metrics import Sample
 from rostra.server.node.server_node import Effects, ServerNode
 from rostra.server.rpc.arguments import Peer

@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from rostra.runtime.log import RateLimited, get
-from rostra.server.federation.channel import VIOLATIONS, Channel, Verb
-from rostra.server.federation.conflict import primary_conflict
-from rostra.server.federation.link_client import OPEN_MAX
-from rostra.server.federation.site_card import level_problem, link_fields
+from rostra.server.federation.link.channel import VIOLATIONS, Channel, Verb
+from rostra.server.federation.link.conflict import primary_conflict
+from rostra.server.federation.link.link_client import OPEN_MAX
+from rostra.server.federation.link.site_card import level_problem, link_fields
 from rostra.server.node.server_node import ServerNode
 from rostra.server.raft.configuration import MEMBERS_MAX
 from rostra.server.state.link import ACCEPTED, LinkRow

@@ -20,8 +20,8 @@ from pathlib import Path
 
 import msgpack
 
-from rostra.server.federation.remote_query import LinkId, RemoteResult
-from rostra.server.federation.remote_rows import RESULT_BYTES_MAX
+from rostra.server.federation.reads.remote_query import LinkId, RemoteResult
+from rostra.server.federation.reads.remote_rows import RESULT_BYTES_MAX
 
 DIRECTORY = "server/last-known"
 #: The last byte is the version of the format.

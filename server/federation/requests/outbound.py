@@ -14,9 +14,9 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, cast
 
-from rostra.server.federation.inbound import METHODS, Verb, check_allowed
 from rostra.server.federation.metrics import Sample
-from rostra.server.federation.router import RECONNECT_S, UNREACHABLE, Router
+from rostra.server.federation.requests.inbound import METHODS, Verb, check_allowed
+from rostra.server.federation.requests.router import RECONNECT_S, UNREACHABLE, Router
 from rostra.server.node.forwarding import RETRY_S, Origin, Spawn
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import origin_in

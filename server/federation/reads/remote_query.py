@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from hashlib import sha256
 
 from rostra.runtime.log import RateLimited, get
-from rostra.server.federation.inbound import QUERIES, check_allowed
-from rostra.server.federation.router import Router
+from rostra.server.federation.requests.inbound import QUERIES, check_allowed
+from rostra.server.federation.requests.router import Router
 from rostra.server.node.authorizers import TokenAuthorizers
 from rostra.server.rpc.dispatch import STREAMS_MAX
 from rostra.server.state.commands import QUERY_VOCABULARY

@@ -17,7 +17,7 @@ from typing import Any
 from weakref import WeakSet
 
 from rostra.acl.authorizer import Authorizer
-from rostra.server.federation.remote_query import decode_query, serve_stream
+from rostra.server.federation.reads.remote_query import decode_query, serve_stream
 from rostra.server.node.forwarding import Spawn
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.watch_queue import Offer

@@ -12,14 +12,14 @@ from contextlib import suppress
 from typing import Any
 
 from rostra.runtime.log import RateLimited, get
-from rostra.server.federation.channel import Verb
-from rostra.server.federation.dialer import Dialer
-from rostra.server.federation.handshake import CONFIRM_S, LinkHandshakes
-from rostra.server.federation.link_status import LinkStatus
-from rostra.server.federation.live_link import LinkHooks, LiveLink, Signal
+from rostra.server.federation.link.channel import Verb
+from rostra.server.federation.link.dialer import Dialer
+from rostra.server.federation.link.handshake import CONFIRM_S, LinkHandshakes
+from rostra.server.federation.link.link_status import LinkStatus
+from rostra.server.federation.link.live_link import LinkHooks, LiveLink, Signal
+from rostra.server.federation.link.own_site import OwnSite
+from rostra.server.federation.link.site_card import CARD_BYTES_MAX, SiteCard
 from rostra.server.federation.metrics import Sample
-from rostra.server.federation.own_site import OwnSite
-from rostra.server.federation.site_card import CARD_BYTES_MAX, SiteCard
 from rostra.server.node.forwarding import Spawn
 from rostra.server.node.server_node import Effects, ServerNode
 from rostra.server.rpc.arguments import Peer

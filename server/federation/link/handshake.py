@@ -15,10 +15,10 @@ from functools import partial
 from rostra.runtime.log import RateLimited, get
 from rostra.runtime.tls.contexts import explain
 from rostra.runtime.tls.link_ca import server_name, server_name_in
-from rostra.server.federation.channel import Channel
-from rostra.server.federation.live_link import LiveLink
-from rostra.server.federation.own_site import OwnSite
-from rostra.server.federation.site_card import level_problem
+from rostra.server.federation.link.channel import Channel
+from rostra.server.federation.link.live_link import LiveLink
+from rostra.server.federation.link.own_site import OwnSite
+from rostra.server.federation.link.site_card import level_problem
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer, text_in
 from rostra.server.rpc.endpoint import HELLO_BYTES_MAX, Serve

@@ -17,9 +17,9 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from rostra.runtime.log import RateLimited, get
-from rostra.server.federation.connections import LinkConnections
-from rostra.server.federation.linking import admit_link
-from rostra.server.federation.site_card import SiteCard, link_fields
+from rostra.server.federation.admission.linking import admit_link
+from rostra.server.federation.link.connections import LinkConnections
+from rostra.server.federation.link.site_card import SiteCard, link_fields
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.link import ACCEPTED, ACTIVE, FAILING, LINKS_MAX, PENDING, LinkRow
 from rostra.server.state.link_admission import BY_PRIMARY, BY_WAN, AdmitLink

@@ -13,8 +13,8 @@ from pathlib import Path
 
 from rostra.runtime.log import RateLimited, get
 from rostra.runtime.tasks import describe_os_error
-from rostra.server.federation.last_known_files import ResultFiles
-from rostra.server.federation.remote_query import LinkId, RemoteQuery, RemoteResult
+from rostra.server.federation.reads.last_known_files import ResultFiles
+from rostra.server.federation.reads.remote_query import LinkId, RemoteQuery, RemoteResult
 from rostra.server.node.server_node import Effects, ServerNode
 from rostra.wire.errors import NoLeader, Timeout
 

@@ -6,10 +6,10 @@ import asyncio
 from contextlib import suppress
 
 from rostra.runtime.log import get
-from rostra.server.federation.connections import LinkConnections
-from rostra.server.federation.promotion import may_change_primary
+from rostra.server.federation.link.connections import LinkConnections
+from rostra.server.federation.primary.promotion import may_change_primary
+from rostra.server.federation.primary.succession import Succession
 from rostra.server.federation.replication.parts import Replication
-from rostra.server.federation.succession import Succession
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.server_pool import Peers
 from rostra.server.rpc.arguments import Peer

@@ -9,12 +9,12 @@ from functools import partial
 from rostra.acl.authorizer import Authorizer
 from rostra.runtime.log import get
 from rostra.runtime.wall_clock import show_time
-from rostra.server.federation.connections import LinkConnections
-from rostra.server.federation.outbound import Outbound
+from rostra.server.federation.link.connections import LinkConnections
 from rostra.server.federation.replication.follower import Follower
 from rostra.server.federation.replication.protocol import Buckets, copy_rows
 from rostra.server.federation.replication.writes import COPY_WAIT_S
-from rostra.server.federation.router import Router
+from rostra.server.federation.requests.outbound import Outbound
+from rostra.server.federation.requests.router import Router
 from rostra.server.node.authorizers import TokenAuthorizers
 from rostra.server.node.server_node import Effects, ServerNode
 from rostra.server.rpc.arguments import Peer, index_in

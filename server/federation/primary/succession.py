@@ -20,7 +20,7 @@ from itertools import islice
 from typing import Any
 
 from rostra.runtime.log import RateLimited, get
-from rostra.server.federation.connections import LinkConnections
+from rostra.server.federation.link.connections import LinkConnections
 from rostra.server.node.server_node import Effects, ServerNode
 from rostra.server.state.link import ACCEPTED, ACTIVE, CONFLICT, GRANTS, LINKS_MAX, LinkRow
 from rostra.server.state.primary import PrimaryRow, has_reached_primary

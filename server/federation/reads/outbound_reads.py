@@ -14,8 +14,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
-from rostra.server.federation.last_known import LastKnown
-from rostra.server.federation.remote_query import (
+from rostra.server.federation.reads.last_known import LastKnown
+from rostra.server.federation.reads.remote_query import (
     RemoteQueries,
     RemoteQuery,
     RemoteResult,
@@ -23,8 +23,8 @@ from rostra.server.federation.remote_query import (
     decode_query,
     serve_stream,
 )
-from rostra.server.federation.remote_rows import RowChecker
-from rostra.server.federation.router import RECONNECT_S, UNREACHABLE, Router
+from rostra.server.federation.reads.remote_rows import RowChecker
+from rostra.server.federation.requests.router import RECONNECT_S, UNREACHABLE, Router
 from rostra.server.node.forwarding import RETRY_S, Spawn
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.watch_queue import Answer

@@ -6,7 +6,7 @@ import ssl
 
 from rostra.runtime.log import get
 from rostra.runtime.tls.link_ca import create_link_ca, issue_link_certificate, link_context
-from rostra.server.federation.site_card import SiteCard
+from rostra.server.federation.link.site_card import SiteCard
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.cluster_ca import hash_of, trust_of
 from rostra.server.state.link import LINKS_MAX, LinkServer

@@ -27,7 +27,7 @@ from rostra.runtime.log import RateLimited, get
 from rostra.runtime.tls.contexts import explain, peer_key_hash
 from rostra.runtime.tls.enrolment_ca import LINK_TOKEN_ID
 from rostra.runtime.tls.secret import SECRETS_MAX, Secret
-from rostra.server.federation.site_card import CARD_BYTES_MAX
+from rostra.server.federation.link.site_card import CARD_BYTES_MAX
 from rostra.server.members.enrolment import EnrolmentLimiter
 from rostra.server.node.forwarding import Spawn
 from rostra.server.rpc.arguments import Peer, text_in

@@ -16,10 +16,10 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
 from rostra.runtime.tasks import backoff
-from rostra.server.federation.last_known import LastKnown
-from rostra.server.federation.remote_query import RemoteQueries, RemoteQuery, RemoteResult, as_error
-from rostra.server.federation.remote_rows import RESULT_BYTES_MAX, RowChecker
-from rostra.server.federation.router import Router
+from rostra.server.federation.reads.last_known import LastKnown
+from rostra.server.federation.reads.remote_query import RemoteQueries, RemoteQuery, RemoteResult, as_error
+from rostra.server.federation.reads.remote_rows import RESULT_BYTES_MAX, RowChecker
+from rostra.server.federation.requests.router import Router
 from rostra.server.node.forwarding import Spawn
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.watch_queue import Answer, Offer

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rostra.runtime.log import get
-from rostra.server.federation.live_link import LiveLink
+from rostra.server.federation.link.live_link import LiveLink
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.link import ACTIVE, CONFLICT, ESTABLISHING, FAILING, LinkRow, SetLink
 

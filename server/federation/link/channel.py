@@ -18,8 +18,8 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
-from rostra.server.federation.link_client import OPEN_MAX, LinkClient
-from rostra.server.federation.site_card import CARD_BYTES_MAX
+from rostra.server.federation.link.link_client import OPEN_MAX, LinkClient
+from rostra.server.federation.link.site_card import CARD_BYTES_MAX
 from rostra.server.rpc.arguments import Peer
 from rostra.wire.bounds import INSTANCE_BYTES_MAX
 from rostra.wire.connection import FrameConnection

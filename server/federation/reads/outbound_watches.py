@@ -13,8 +13,8 @@ from functools import partial
 from typing import Any
 
 from rostra.server.federation.metrics import Sample
-from rostra.server.federation.mirror import Mirror, MirrorContext, Subscriber
-from rostra.server.federation.remote_query import LinkId, decode_query, serve_stream
+from rostra.server.federation.reads.mirror import Mirror, MirrorContext, Subscriber
+from rostra.server.federation.reads.remote_query import LinkId, decode_query, serve_stream
 from rostra.server.node.server_node import Effects
 from rostra.server.node.watches import SLICE_SUBSCRIBERS
 from rostra.server.rpc.arguments import index_in

@@ -27,8 +27,7 @@ from rostra.runtime.tls.link_token import (
 )
 from rostra.runtime.tls.secret import parse_secrets
 from rostra.runtime.wall_clock import show_time
-from rostra.server.federation.connections import LinkConnections
-from rostra.server.federation.link_request import (
+from rostra.server.federation.admission.link_request import (
     ENCRYPT_DIFFERS,
     AskedServer,
     Greeter,
@@ -38,7 +37,8 @@ from rostra.server.federation.link_request import (
     Untrusted,
     reach,
 )
-from rostra.server.federation.site_card import level_problem, link_fields
+from rostra.server.federation.link.connections import LinkConnections
+from rostra.server.federation.link.site_card import level_problem, link_fields
 from rostra.server.node.forwarding import Spawn
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer

@@ -11,9 +11,9 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from rostra.runtime.tasks import backoff
-from rostra.server.federation.channel import Channel
-from rostra.server.federation.handshake import LinkHandshakes, Refused
-from rostra.server.federation.live_link import LiveLink
+from rostra.server.federation.link.channel import Channel
+from rostra.server.federation.link.handshake import LinkHandshakes, Refused
+from rostra.server.federation.link.live_link import LiveLink
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.link import ESTABLISHING, LinkRow
 from rostra.wire.errors import NoLeader
