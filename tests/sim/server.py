@@ -418,7 +418,7 @@ class Server:
         transport.protocol = connection
         connection.connection_made(transport)  # type: ignore[arg-type]
         peer = Peer(key_hash=other.key_hash, address=other.host, node_id=other.id, name=other.name)  # type: ignore[attr-defined]
-        self.spawn(self.endpoint._greet(connection, first, peer))
+        self.spawn(self.endpoint._greet(connection, first, peer, self.endpoint._serve))
 
     def _accept_raft(self, server_id: str, connection: Any) -> None:
         if self.raft is None:
