@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Any
 
+from rostra.acl.intention import LOCAL_DENY, is_local_deny
 from rostra.cli.api import ApiError, Client, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands import intention_check, mesh_flows
@@ -32,6 +33,7 @@ def _create(call: Call) -> None:
         title = f"{source} => {destination} ({_action(wanted)})"
         with failing(f'Error creating intention "{title}"'):
             old = _find(call.client, source, destination)
+            _warn_of_local_deny(old)
             if old and not call["replace"]:
                 raise Failed(
                     f"an intention already exists: {source} => {destination} ({_action(old)}); use -replace to replace"
@@ -126,6 +128,7 @@ def _match(call: Call) -> None:
 def _delete(call: Call) -> None:
     by_id = len(call.args) == 1
     found = _named(call, "intention delete [options] SRC DST | ID")
+    _warn_of_local_deny(found)
     with failing("Error deleting the intention"):
         if by_id or not _knows_exact(call.client):
             call.client.put(path("connect", "intentions", found["ID"]), method="DELETE")
@@ -133,6 +136,14 @@ def _delete(call: Call) -> None:
             query = {"source": found["SourceName"], "destination": found["DestinationName"]}
             call.client.put(_EXACT, None, query, method="DELETE")
     say("Intention deleted.")
+
+
+def _warn_of_local_deny(found: Mapping[str, Any] | None) -> None:
+    if found and is_local_deny(found.get("Action", ""), found.get("Meta")):
+        deny = found["Meta"][LOCAL_DENY]
+        note(
+            f"Warning: the local deny {deny} applies in this datacenter until you remove it with `rostra link unblock`"
+        )
 
 
 def _list(call: Call) -> None:

@@ -10,8 +10,8 @@ that under the usual ranking:
 
 from __future__ import annotations
 
-import uuid
 from collections.abc import Iterable, Iterator
+from hashlib import blake2b
 
 from rostra.acl.intention import ANY, LOCAL_DENY, precedence
 from rostra.server.state.local_override import DenyRow
@@ -33,7 +33,7 @@ def effective(tables: Tables, key: Pair) -> IntentionRow | None:
     return IntentionRow(
         *key,
         "deny",
-        stored.id if stored is not None else str(uuid.uuid5(uuid.NAMESPACE_OID, repr(key))),
+        stored.id if stored is not None else _id_of(key),
         _DESCRIPTION,
         {LOCAL_DENY: f"{deny.source} => {deny.destination}"},
         precedence(*key),
@@ -81,3 +81,9 @@ def _covering(tables: Tables, key: Pair) -> DenyRow | None:
         if (deny := tables.denies.get(pair)) is not None:
             return deny
     return None
+
+
+def _id_of(key: Pair) -> str:
+    """Derive the ID of a row that a local deny adds, in the form of a UUID."""
+    digits = blake2b("\0".join(key).encode(), digest_size=16).hexdigest()
+    return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"

@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -137,7 +138,7 @@ def test_deny_closes_open_connection_at_once_and_allow_restores_traffic(mesh: Me
     eventually("web reaches api again", mesh.greeted, 5)
 
 
-def test_local_deny_wins_over_a_more_specific_allow_and_closes_open_connections(mesh: Mesh) -> None:
+def test_local_deny_wins_over_a_more_specific_allow_and_closes_open_connections(mesh: Mesh, tmp_path: Path) -> None:
     with mesh.connect() as connection:
         assert connection.recv(3) == b"api"
         mesh.agent.said("link", "block", "web", "*")
@@ -146,6 +147,13 @@ def test_local_deny_wins_over_a_more_specific_allow_and_closes_open_connections(
     assert not mesh.greeted()
     explained = mesh.agent.rostra("intention", "explain", "web", "api")
     assert (explained.status, "web => * (local deny)" in explained.out) == (1, True)
+    (file := tmp_path / "api.json").write_text(
+        '{"Kind": "service-intentions", "Name": "api", "Sources": [{"Name": "web", "Action": "deny"}]}'
+    )
+    planned = mesh.agent.rostra("intention", "plan", str(file))
+    assert (planned.status, "the local deny web => * wins" in planned.err) == (0, True)
+    replaced = mesh.agent.rostra("intention", "create", "-replace", "-allow", "web", "api")
+    assert (replaced.status, "until you remove it" in replaced.err, mesh.greeted()) == (0, True, False)
     mesh.agent.said("link", "unblock", "web", "*")
     eventually("web reaches api again", mesh.greeted, 5)
 
