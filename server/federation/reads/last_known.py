@@ -7,7 +7,7 @@ log (`last_known_files.py`), so that they survive a restart of the whole site.
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -97,9 +97,11 @@ class LastKnown:
     def forget(self, asked: RemoteQuery) -> None:
         """Delete a result, because the other site has refused its token."""
         of_link = self._links.get(asked.link)
+        # Requests with made-up tokens may fill the queue, but must not prevent the deletion of a real result.
+        has_room = len(self._unwritten) < RESULTS_MAX or self._is_in_memory(asked.link, asked.key)
         if of_link is not None and (old := of_link.results.pop(asked.key, None)) is not None:
             of_link.size_bytes -= old.size_bytes
-        if self._files is not None and _is_for_disk(asked) and len(self._unwritten) < RESULTS_MAX:
+        if self._files is not None and _is_for_disk(asked) and has_room:
             self._unwritten[asked.link, asked.key] = None
             self._has_work.set()
 
@@ -113,6 +115,9 @@ class LastKnown:
             of_link.size_bytes -= dropped.size_bytes
             if self._unwritten.get((asked.link, key)) is not None:  # or a slow disk would keep it in memory
                 del self._unwritten[asked.link, key]
+
+    def _is_in_memory(self, link: LinkId, key: str) -> bool:
+        return link in self._links and key in self._links[link].results
 
     def _exists(self, link: LinkId) -> bool:
         row = self._node.tables.links.get(link[0])
@@ -139,17 +144,23 @@ class LastKnown:
             await self.flush()
 
     async def flush(self) -> None:
-        """Write the changed results now."""
+        """Write the changed results now. After a disk error, the rest waits for the next batch."""
         if self._files is None or not self._unwritten:
             return
         batch = self._writing = {name: one for name, one in self._unwritten.items() if self._exists(name[0])}
         self._unwritten = {}
+        left = deque(sorted(batch, key=lambda name: batch[name] is not None))  # deletions work on a full disk too
         try:
-            for (link, key), result in batch.items():
+            while left:
+                result = batch[left[0]]
                 copy = result and replace(result, rows=result.rows.copy())
-                await asyncio.to_thread(self._files.write, link, key, copy)
+                await asyncio.to_thread(self._files.write, *left[0], copy)
+                left.popleft()
         except OSError as e:
             self._problems.warn("cannot store the last known results of other datacenters", reason=describe_os_error(e))
+            left.rotate(-1)  # so that one bad file does not hold up the others
+            kept = {name: batch[name] for name in left if batch[name] is None or self._is_in_memory(*name)}
+            self._unwritten = kept | self._unwritten
         except asyncio.CancelledError:
             self._unwritten = batch | self._unwritten
             raise

@@ -41,7 +41,11 @@ class ResultFiles:
         self._lock = threading.Lock()  # a write goes on after its task was cancelled
 
     def is_empty(self) -> bool:
-        return not self._root.is_dir()
+        """Return True if there is no directory of results, or if it cannot be examined."""
+        try:
+            return not self._root.is_dir()
+        except OSError:
+            return True
 
     def read(self, link: LinkId, key: str) -> RemoteResult | None:
         try:
@@ -73,9 +77,13 @@ class ResultFiles:
             self._root.mkdir(mode=0o700, exist_ok=True)
             directory.mkdir(mode=0o700, exist_ok=True)
             sizes, body, temporary = self._sizes_in(directory), _encode(key, result), directory / ".new"
-            with open(temporary, "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
-                file.writelines((MAGIC, sha256(body).digest(), body))
-            temporary.replace(directory / key)
+            try:
+                with open(temporary, "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
+                    file.writelines((MAGIC, sha256(body).digest(), body))
+                temporary.replace(directory / key)
+            except OSError:
+                temporary.unlink(missing_ok=True)  # on a full disk, the Raft log needs the space
+                raise
             sizes.pop(key, None)
             sizes[key] = len(body)
             excess_bytes = sum(sizes.values()) - BYTES_MAX

@@ -125,10 +125,11 @@ class Mirror:
         was_known = subscriber.was_known or (not self._is_current and result is not None and result.was_known)
         try:
             queries.check(subscriber.caller, was_known)
-        except Denied as e:
+            is_known = subscriber.was_known or queries.knows(subscriber.caller)
+        except (Denied, NoLeader) as e:  # NoLeader: no token can be checked at the moment, so the subscriber retries
             self._unsubscribe(subscriber, e)
             return False
-        if not subscriber.was_known and queries.knows(subscriber.caller):  # it has been replicated meanwhile
+        if is_known and not subscriber.was_known:  # it has been replicated meanwhile
             subscriber.was_known = True
             if result is not None and self.asked.caller.token:
                 result.was_known = True

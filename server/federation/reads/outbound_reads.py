@@ -81,6 +81,7 @@ class OutboundReads:
         else:
             result, status = await self._join(asked, mode, may_hand_off=stream.served.peer.role != "server")
             if status.age_ms is not None:
+                await self._node.watches.until_fully_applied()
                 self._queries.check(caller, result.was_known)
                 status = self._aged(result, status.problem)
         if validator and validator == status.validator:

@@ -119,6 +119,7 @@ class OutboundWatches:
             self._needs_check = False
             subscriptions = [(mirror, one) for mirror in self._all() for one in mirror.subscribers if one.caller.token]
             for at, (mirror, subscriber) in enumerate(subscriptions, 1):
+                await self._node.watches.until_fully_applied()
                 mirror.check_token(subscriber)
                 if at % SLICE_SUBSCRIBERS == 0:
                     await get_scheduler().wait_turn()

@@ -62,7 +62,7 @@ class RemoteResult:
 
     def last_known(self, now_ms: int, problem: str = "") -> Status:
         """Return the status with which this result is served while its datacenter is unreachable."""
-        age_ms = max(0, now_ms - self.confirmed_ms)
+        age_ms = max(1, now_ms - self.confirmed_ms)  # never 0, which means current, even if the clock was set back
         return Status(self.validator, False, age_ms, age_ms, problem[:PROBLEM_CHARS_MAX], self.was_known)
 
 
