@@ -322,7 +322,8 @@ async def _rows(
         live = await agent.results.cached(query, token=request.token, has_acls=agent.config.acl_enabled)
         if live is not None:
             return live, agent.results.last_barrier, True
-    return *await agent.results.fetch_with_barrier(query, mode=options.mode, token=request.token), False
+    mode = options.mode_for(agent.results)
+    return *await agent.results.fetch_with_barrier(query, mode=mode, token=request.token), False
 
 
 def _about(options: ReadOptions, barrier: Barrier) -> dict[str, object]:

@@ -27,8 +27,8 @@ from rostra.agent.views.api_json import filtered
 from rostra.agent.views.near import OF_NODES, apart, nearest_first, nearness, pieces_in
 from rostra.agent.views.translate import translated
 from rostra.runtime.filter import Fields, Test, compiled, conditions
-from rostra.server.state.ca import Roots
 from rostra.server.state.protocols import Query
+from rostra.server.state.session import SessionInfo
 from rostra.server.state.transaction import UnfilteredQuery
 from rostra.wire.durations import SECOND, parse_duration
 from rostra.wire.errors import BadRequest, RostraError
@@ -48,6 +48,13 @@ class ReadOptions:
     index: int  # 0: do not block
     wait_s: float
     cached: bool
+
+    def mode_for(self, results: Results) -> Mode:
+        """Return the mode in which to fetch from `results` if no watch can answer.
+
+        For another datacenter, `?cached` reads as `?stale` does, so that it gets the last known result in an outage.
+        """
+        return "stale" if self.cached and results.is_remote else self.mode
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -200,8 +207,8 @@ async def answer(
 
 async def read_barrier(agent: Agent, mode: Mode) -> Barrier:
     """Wait until the server that responds to `agent` is as current as `mode` requires, and return its leader status."""
-    if agent.is_remote:  # a link has no separate barriers, so read something small and public
-        return (await agent.results.fetch_with_barrier(Roots(), mode=mode))[1]
+    if agent.is_remote:  # a link has no separate barriers, so read an empty result that needs no permission
+        return (await agent.results.fetch_with_barrier(SessionInfo(""), mode=mode))[1]
     return await agent.servers.barrier(mode)
 
 
@@ -312,7 +319,7 @@ async def _block(
             continue
         if not await live.wait_change(version, deadline - loop.time()):
             break
-    if trusts_watch and live.is_current:
+    if trusts_watch and live.is_current and live.index >= seen:  # a watch can lag behind the client's last read
         return live, *await live.render(view), results.last_barrier
     entry, barrier = await results.fetch_with_barrier(query, mode=options.mode, token=request.token)
     source = _shared(entry, live)

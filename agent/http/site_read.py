@@ -89,7 +89,7 @@ async def _read(
             return replace(empty, rows=live, barrier=results.last_barrier, age_s=live.age_s, is_hit=True)
     if results in _silent:
         return replace(empty, problem=SILENT)
-    entry, barrier = await results.fetch_with_barrier(query, mode=options.mode, token=token)
+    entry, barrier = await results.fetch_with_barrier(query, mode=options.mode_for(results), token=token)
     return replace(empty, rows=entry, barrier=barrier, age_s=barrier.age_s or 0.0)
 
 
