@@ -13,8 +13,8 @@ import pytest
 from rostra.agent.views.dns_source import CatalogSource
 from rostra.dns.answer import DnsConfig
 from rostra.dns.resolver import Resolver
-from rostra.server.federation.last_known_files import ResultFiles
-from rostra.server.federation.remote_query import RemoteResult
+from rostra.server.federation.reads.last_known_files import ResultFiles
+from rostra.server.federation.reads.remote_query import RemoteResult
 from rostra.server.node.watches import LAG_CHUNKS
 from rostra.server.state.acl import DeleteToken, SetPolicy, SetToken
 from rostra.server.state.catalog import Register
