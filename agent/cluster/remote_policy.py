@@ -1,4 +1,4 @@
-"""What another datacenter allows: the permissions of an ACL token there, and that datacenter's default policies.
+"""Fetches an ACL token's permissions in another datacenter, and that datacenter's default policies.
 
 The agent needs them for the few forwarded routes that it checks or evaluates itself. Only the other datacenter may know
 the token. Its servers still authorize every read and write.
