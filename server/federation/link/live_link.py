@@ -1,4 +1,4 @@
-"""What one server knows about one link right now: its own connections, and those of the site's other servers."""
+"""One server's current view of one link: its own connections, and those of the site's other servers."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class Signal:
 
 @dataclass(frozen=True, slots=True)
 class LinkHooks:
-    """What a link needs from `LinkConnections`. Each function takes the other datacenter first, except `changed`."""
+    """Callbacks into `LinkConnections`. Each function takes the other datacenter first, except `changed`."""
 
     verbs: dict[str, Verb]
     own_card: Callable[[str], bytes]
