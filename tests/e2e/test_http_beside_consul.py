@@ -380,5 +380,6 @@ def test_every_route_and_parameter_is_compared() -> None:
             wanted = {"", *(route.query or ())} - EVERYWHERE - {"explain", "why", "keep", "force", "create-token"}
             wanted -= {"cas", "expanded", "servicename", *MODES, *BLOCKING} if "/acl/" in route.path else set()
             wanted -= {"peer", "merge-central-config"} | ({"filter"} if route.path in _FILTERED_LATER else set())
+            wanted -= {"wan"} if "force-leave" in route.path else set()  # newer than Consul 1.8.7
             missing[f"{route.method} {route.path}"] = wanted - asked[route]
     assert not {route: names for route, names in missing.items() if names}

@@ -13,7 +13,7 @@ from types import CodeType, FunctionType
 from typing import Any
 
 from rostra.acl.authorizer import Authorizer
-from rostra.agent.http.reads import answer
+from rostra.agent.http.reads import answer, read_barrier
 from rostra.agent.http.routing import Route
 from rostra.agent.registration.local import LocalAgent
 from rostra.mesh.entries import KINDS
@@ -38,6 +38,7 @@ def rights_of(route: Route) -> list[str]:
     asked: set[str] = set()
     waiting: list[Any] = [route.may, route.handler]
     seen = {id(answer)}  # which asks for nothing but what it is given, and where nodes lie for `near`
+    seen.add(id(read_barrier))  # it reads an empty result, which needs no permission
     while waiting:
         one = waiting.pop()
         if id(one) in seen:
