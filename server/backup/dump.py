@@ -2,8 +2,8 @@
 
 A dump is the content of a saved snapshot: the concatenated chunks of `state/snapshot.py`. An imported dump is
 untrusted. Each row must have the right fields and types, may refer only to a node in the dump, and must have no index
-above the dump's index. The mesh CA's active root must come with its signing key. Private keys in a dump are encrypted
-("sealed", see `ca/sealing.py`), and only servers decrypt them.
+above the dump's index, unless it can be a copy from a primary datacenter. The mesh CA's active root must come with its
+signing key. Private keys in a dump are encrypted ("sealed", see `ca/sealing.py`), and only servers decrypt them.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from rostra.server.state.health_guard import SetGuard
 from rostra.server.state.intention import SetIntention
 from rostra.server.state.normalize import service_fields
 from rostra.server.state.operator import SetAutopilot
+from rostra.server.state.replication import REPLICATED, table_of
 from rostra.server.state.rows import CaRow, IntentionRow, RootRow, SessionRow
 from rostra.server.state.snapshot import CHUNK_ROWS, FORMAT, Dump, Loader
 from rostra.server.state.tables import Tables
@@ -42,7 +43,10 @@ _OF_NODES = {"services": 0, "checks": 0, "sessions": 1, "losses": 0}
 #: The types of the optional fields at the end of a session's row, see `SessionRow`.
 _TAIL = (tuple, str, int)
 #: Created once: tables form reference cycles, which the server process rarely collects.
-_EMPTY = Tables().all
+_NO_STATE = Tables()
+_EMPTY = _NO_STATE.all
+#: Tables whose rows keep the indexes of the primary datacenter that wrote them, which may be above the dump's index.
+_REPLICATED = frozenset(table_of(_NO_STATE, name).name for name in REPLICATED)
 CA_TABLES = tuple(table.name for table in _EMPTY if table.part == "ca")
 
 
@@ -180,7 +184,8 @@ class DumpReader:
             if tail and (table != "sessions" or tuple(map(type, tail)) != _TAIL):
                 raise BadRequest(f"{table}: a row has more fields than all servers know: a newer version wrote it")
         check_arguments({"row": tuple([value for value in row if type(value) is not bytes])})
-        if not all(0 <= fields.get(name, 0) <= self.index for name in ("create_index", "modify_index")):
+        index_max = INDEX_MAX if table in _REPLICATED else self.index
+        if not all(0 <= fields.get(name, 0) <= index_max for name in ("create_index", "modify_index")):
             raise BadRequest(f"{table}: a row is newer than the dump")
         problems: list[str] = []
         if table == "intentions":  # one with another action would keep all of them from the proxies
