@@ -99,7 +99,7 @@ class Federation:
 
     def _add_failover(self, node: ServerNode, peers: Peers, authorizers: TokenAuthorizers | None) -> None:
         connections, replication = self.connections, self.replication
-        overrides = Overrides(node, connections)
+        overrides = Overrides(node, connections, replication.follower)
         succession = self.succession = Succession(node, connections, has_acls=authorizers is not None)
         promotions = Promotions(node, connections, self.router, self.outbound, replication.follower, authorizers)
         self.table |= (

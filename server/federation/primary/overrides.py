@@ -14,6 +14,7 @@ from rostra.acl.authorizer import Authorizer
 from rostra.runtime.log import RateLimited, get
 from rostra.server.federation.link.connections import LinkConnections
 from rostra.server.federation.metrics import Sample
+from rostra.server.federation.replication.follower import Follower
 from rostra.server.node.server_node import Effects, ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import checked_by_handler, handle, method_table
@@ -26,7 +27,7 @@ from rostra.server.state.local_override import (
     name_problem,
     obsolete_blocks,
 )
-from rostra.server.state.primary import followed
+from rostra.server.state.primary import followed, has_reached_primary
 from rostra.wire.caller import Caller
 from rostra.wire.errors import RostraError
 from rostra.wire.methods import NoArguments
@@ -35,7 +36,7 @@ from rostra.wire.methods.primary import OVERRIDES_OFFERED
 log = get("link")
 
 CARD_KEY = "overrides"
-#: While a block is obsolete, each server checks this often whether it has become the leader and must drop it.
+#: While a block is obsolete, each server checks this often whether it may drop it now.
 RETRY_S = 1.0
 _ACCESSOR = re.compile(r"[A-Za-z0-9-]{1,64}")
 
@@ -62,8 +63,8 @@ def offers_in(value: Any) -> tuple[Offer, ...]:
 class Overrides:
     """The local overrides of this site, and those that its followers offer."""
 
-    def __init__(self, node: ServerNode, connections: LinkConnections) -> None:
-        self._node = node
+    def __init__(self, node: ServerNode, connections: LinkConnections, follower: Follower) -> None:
+        self._node, self._follower = node, follower
         self._offers: dict[str, tuple[Offer, ...]] = {}  # by datacenter, from its latest card
         self._is_due = asyncio.Event()
         self._logged = RateLimited(log, 60.0)
@@ -81,7 +82,11 @@ class Overrides:
             yield Sample("link.local_overrides", len(offers), datacenter)
 
     async def drop_obsolete_blocks(self) -> None:
-        """Remove each block once its token is deleted, by replication or at this site."""
+        """Remove each block once its token is deleted, by replication or at this site.
+
+        A follower does so only while it replicates. Its restored snapshot may lack a token that the primary still has,
+        and that token must still be blocked when replication brings it back.
+        """
         node = self._node
         while True:
             self._is_due.clear()
@@ -89,7 +94,7 @@ class Overrides:
                 await self._is_due.wait()
                 continue
             try:
-                if node.is_leader:
+                if node.is_leader and (self._follower.is_replicating or not has_reached_primary(node.tables)):
                     await node.own_write(DropObsoleteBlocks(), hold_s=2)
                     continue
             except RostraError as e:

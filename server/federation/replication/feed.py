@@ -15,6 +15,7 @@ from rostra.server.federation.replication.protocol import Changes, Rows, copy_ro
 from rostra.server.state.acl import AclRow, HashKeyRow
 from rostra.server.state.config_entry import IntentionIndexRow
 from rostra.server.state.replication import REPLICATED, is_replicated, table_of
+from rostra.server.state.resource import Pair
 from rostra.server.state.tables import Tables
 from rostra.server.state.transaction import Key, watch_key_index
 
@@ -49,6 +50,10 @@ class Feed:
             self._destinations.add(key[1].lower())
         self.wake.set()
 
+    def note_index(self, destination: str) -> None:
+        self._destinations.add(destination)
+        self.wake.set()
+
     def _intention_index(self, destination: str) -> IntentionIndexRow | None:
         if destination not in self.tables.intentions_for:
             return None
@@ -62,12 +67,18 @@ class Feeds:
         self.tables = tables
         self.open: set[Feed] = set()
         tables.acl.observe(self._acl_changed)
+        tables.denies.observe(self._deny_changed)
         for name in REPLICATED.keys() - {"intention_indexes"}:
             table_of(tables, name).observe(partial(self._changed, name))
 
     def _acl_changed(self, key: str, old: AclRow | None, new: AclRow | None) -> None:
         if new is not None:
             self._changed("hash_keys", new.key, None, HashKeyRow(new.key))
+
+    def _deny_changed(self, key: Pair, old: object, new: object) -> None:
+        """A local deny is not replicated, but it raises the index of its destination's service-intentions entry."""
+        for feed in self.open:
+            feed.note_index(key[1])
 
     def _changed(self, name: str, key: Key, old: Any, new: Any) -> None:
         if self.open and is_replicated(name, key, old if new is None else new):

@@ -101,6 +101,11 @@ class Follower:
             "problem": error if self._problem and node.followed else "",
         }
 
+    @property
+    def is_replicating(self) -> bool:
+        """True if the open stream has stored a batch into the current state. A restore makes it False at once."""
+        return self._is_running and self._open is not None and self._open.is_valid()
+
     async def catch_up(self, wait_s: float) -> bool:
         """Wait until this site has every write that the primary had acknowledged. Return False after `wait_s`."""
         self._request = request = self._request + 1
