@@ -91,9 +91,10 @@ class Acls:
         if state is None:
             await node.own_write(BeginAcls(secrets.token_hex(32)), hold_s=2)
             hint = "" if self._management else "rostra acl bootstrap"
-            log.info("ACL system initialized", next=f"use the tokens of {node.followed}" if node.followed else hint)
+            primary = node.owning_primary
+            log.info("ACL system initialized", next=f"use the tokens of {primary}" if primary else hint)
             state = tables.acl.rows[""]
-        if self._management and not node.followed and node.hash_of(self._management) not in tables.accessors:
+        if self._management and not node.owning_primary and node.hash_of(self._management) not in tables.accessors:
             await self._token_secrets.settle()  # the key comes first, so that this secret is sealed, too
             accessor = str(uuid.uuid4())
             token = {"description": "Initial Management Token", "policies": (MANAGEMENT,)}

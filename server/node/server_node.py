@@ -37,7 +37,7 @@ from rostra.server.state.dedup import Result
 from rostra.server.state.entry import FORMAT as ENTRY_FORMAT
 from rostra.server.state.entry import UnknownEntry, pack_entry
 from rostra.server.state.primary import followed
-from rostra.server.state.primary_owned import OWNED_KINDS, check_not_for_primary
+from rostra.server.state.primary_owned import OWNED_KINDS, check_not_for_primary, is_still_independent
 from rostra.server.state.promotion import check_not_handing_over
 from rostra.server.state.protocols import Command, Query, Result_co
 from rostra.server.state.required_level import NEEDS
@@ -452,6 +452,12 @@ class ServerNode:
         if self.store.tables.primary.rows:
             return followed(self.store.tables)
         return self._configured_primary if self._configured_primary != self.datacenter else ""
+
+    @property
+    def owning_primary(self) -> str:
+        """The other datacenter that makes this site's global changes: `followed`, unless `is_still_independent`."""
+        primary = self.followed
+        return primary if primary and not is_still_independent(self.store.tables) else ""
 
     def wall_ms(self) -> int:
         return int(self._wall() * 1000)

@@ -43,7 +43,7 @@ def is_for_primary(command: object, tables: Tables) -> bool:
     Until a follower first reaches its primary, the rows that it has are its own, and it may delete them.
     """
     is_copy = has_reached_primary(tables)
-    if _is_still_independent(tables):
+    if is_still_independent(tables):
         return False
     match command:
         case SetToken():
@@ -71,7 +71,7 @@ def check_not_for_primary(command: object, tables: Tables, primary: str, now_ms:
 
     Raises NoLeader, so that a client retries a write that was routed before the site began to follow.
     """
-    if isinstance(command, BootstrapAcls) and not _is_still_independent(tables):
+    if isinstance(command, BootstrapAcls) and not is_still_independent(tables):
         raise Conflict(
             f"ACLs cannot be bootstrapped here: this datacenter follows {primary}, and uses its tokens."
             f" Run `rostra acl bootstrap` in {primary}"
@@ -85,7 +85,7 @@ def check_not_for_primary(command: object, tables: Tables, primary: str, now_ms:
         raise refusal(f"this datacenter follows {primary}, and only the primary can make this change; nothing was done")
 
 
-def _is_still_independent(tables: Tables) -> bool:
+def is_still_independent(tables: Tables) -> bool:
     """Return True for a site that has data of its own, and that names a primary to which it has no link.
 
     Such a site goes on making its own changes. Earlier releases ignored `primary_datacenter`, so it may be set in a

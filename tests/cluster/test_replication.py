@@ -17,6 +17,7 @@ from rostra.server.state.acl import DeleteToken, DeleteTokens, SetPolicy, SetTok
 from rostra.server.state.auth_method import MethodRow
 from rostra.server.state.config_entry import ChangeEntries
 from rostra.server.state.link import REQUESTS, SetLink
+from rostra.server.state.local_override import AddLocalDeny
 from rostra.server.state.primary import PrimaryRow, SetPrimary
 from rostra.server.state.rows import ConfigEntryRow
 from rostra.wire.caller import Caller
@@ -268,3 +269,47 @@ async def test_large_transaction_reaches_the_followers_watches(tmp_path: Path) -
 
         assert len((await blocked).json) == 250
         await sites.converged("dc2")
+
+
+async def test_restore_of_a_follower_accepts_the_primarys_indexes_and_keeps_blocks(tmp_path: Path) -> None:
+    async with Following(tmp_path, {"dc1": 1, "dc2": 1}) as sites, sites.api("dc2") as dc2:
+        await add_tokens(await sites["dc1"].leading(), 100)
+        await sites.follow("dc2")
+        saved = await dc2.call("GET", "/v1/snapshot", None, MANAGER)
+        leaked = await new_token(dc2)
+        await manage(dc2, "PUT", f"operator/overrides/token/{leaked['AccessorID']}")
+
+        restored = await dc2.call("PUT", "/v1/snapshot", saved.body, MANAGER)
+
+        assert restored.status == 200, restored.text
+        await sites.converged("dc2")
+        assert not await may_write(dc2, leaked["SecretID"])
+
+
+async def test_compare_and_set_works_at_a_follower_after_a_local_deny_at_the_primary(tmp_path: Path) -> None:
+    entry = {"Kind": "service-intentions", "Name": "db", "Sources": [{"Name": "web", "Action": "allow"}]}
+    async with Following(tmp_path, {"dc1": 1, "dc2": 1}) as sites, sites.api("dc2") as dc2:
+        await sites.follow("dc2")
+        await manage(dc2, "PUT", "config", entry)
+        await (await sites["dc1"].leading()).node.own_write(AddLocalDeny("api", "db"))
+        await manage(dc2, "PUT", "acl/policy", {"Name": "later"})  # waits for the local copy
+
+        index = (await manage(dc2, "GET", "config/service-intentions/db"))["ModifyIndex"]
+
+        assert await manage(dc2, "PUT", f"config?cas={index}", entry | {"Meta": {"a": "b"}}) is True
+
+
+async def test_unlinked_site_with_its_own_data_keeps_what_only_a_primary_may_do(tmp_path: Path) -> None:
+    async with Following(tmp_path, {"dc2": 1}, {"dc2": {"primary_datacenter": ""}}) as sites:
+        await eventually(lambda: sites["dc2"].servers["s1"].node.tables.accessors)
+        await sites["dc2"].stop("s1")
+        rotated, entries = str(uuid.uuid4()), '[{"Kind": "service-defaults", "Name": "early"}]'
+        server = await sites["dc2"].start("s1", primary_datacenter="dc1", acl_management=rotated, first_entries=entries)
+        await sites.problem("dc2", "no accepted link")
+        server.node.tables.methods.put("sso", MethodRow("sso", "jwt", locality="global"))
+
+        async with sites.api("dc2") as dc2:
+            refused = await dc2.call("POST", "/v1/acl/login", {"AuthMethod": "sso", "BearerToken": "a.b.c"})
+            assert "log in at dc1" not in refused.text
+            await eventually(lambda: may_write(dc2, rotated))
+        await eventually(lambda: server.node.tables.entries.rows)
