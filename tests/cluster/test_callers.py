@@ -15,6 +15,7 @@ from rostra.server.state.kv import SetKey
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied, RostraError
 from rostra.wire.feature_level import LEVEL
+from rostra.wire.methods.status import SITE_DEFAULTS
 from tests.support.authorizers import Nothing
 from tests.support.servers import Cluster
 from tests.support.waiting import eventually
@@ -22,10 +23,10 @@ from tests.unit.server.state.test_commands import sample
 
 #: What anybody may know: it is in every handshake, or clients need it before they have a token.
 PUBLIC = {Roots.kind, Trust.kind}
-OPEN_METHODS = {"ping", "status.leader", "status.peers"}
+OPEN_METHODS = {"ping", "status.leader", "status.peers", SITE_DEFAULTS}
 #: Everybody may ask, and the answer has only what the caller may see.
 FILTERED_METHODS = {"connections.gather", "flows.gather", "glance.changes", "glance.services", "txn.read", "txn.denied"}
-FILTERED_METHODS |= {"refusals.list"}
+FILTERED_METHODS |= {"refusals.list", "override.offered", "replication.status"}
 #: What one act or another takes.
 ARGUMENTS: dict[str, Any] = {
     "name": "s1",
@@ -41,7 +42,11 @@ NODE_METHODS = {
         "flows.answer",
         "flows.questions",
         "heard",
+        "link.establish-configured",
+        "link.join-configured",
+        "link.site-state",
         "link.view",
+        "replication.catch-up",
         "probe.ask",
         "probe.orders",
         "probe.proof",

@@ -79,7 +79,7 @@ class Promotions:
     # -- at the follower ----------------------------------------------------------------------------------------
 
     async def _promote(self, peer: Peer, args: PromoteRequest, caller: Caller | None) -> Promotion:
-        node, caller = self._node, caller or ANONYMOUS
+        node, caller, force = self._node, caller or ANONYMOUS, args["force"] is True
         await node.barrier("default")
         previous, own = node.followed, node.tables.primary.get("")
         if not previous:
@@ -95,7 +95,7 @@ class Promotions:
                 reply["warnings"] = [problem, await self._age(previous), *await self._newer_followers(own, caller)]
             else:
                 reply["handed_over"] = True
-        if not reply["handed_over"] and args["force"] is not True:
+        if not reply["handed_over"] and not force:
             return reply
         if not await node.own_write(ChangePrimary(tuple(own or ()), *new)):
             raise Conflict("the primary changed during the promotion; see `rostra link status`, and try again")
