@@ -11,7 +11,7 @@ from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.rules import Grant
 from rostra.agent.cluster.authorizers import KNOWN_MAX, Known
 from rostra.agent.cluster.datacenters import Site
-from rostra.server.state.ca import Roots
+from rostra.server.state.session import SessionInfo
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError, Timeout
 from rostra.wire.methods.acl import ACL_RESOLVE
@@ -63,7 +63,8 @@ class RemotePolicy:
         try:
             reply = await self._site.servers.call(ACL_RESOLVE, {}, caller=caller)
         except Denied:
-            await self._site.results.fetch(Roots())  # a follower may not have a new token yet; this read waits for it
+            # A follower may not have a new token yet. This empty read waits until it has caught up.
+            await self._site.results.fetch(SessionInfo(""))
             reply = await self._site.servers.call(ACL_RESOLVE, {}, caller=caller)
         except BadRequest:  # servers without ACLs do not have the method
             if (await self.defaults())["acl_enabled"]:

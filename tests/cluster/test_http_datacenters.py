@@ -35,10 +35,10 @@ UUID = "33333333-7b52-4c1e-9d0f-6a8b2e4f7c91"
 
 
 @asynccontextmanager
-async def linked(directory: Path, *with_acls: str) -> AsyncIterator[tuple[Sites, Api]]:
-    """Two sites, and the API at dc1. The sites in `with_acls` deny by default."""
+async def linked(directory: Path, *with_acls: str, **more: object) -> AsyncIterator[tuple[Sites, Api]]:
+    """Two sites, and the API at dc1. The sites in `with_acls` deny by default, and have the settings `more`."""
     acls = {"acl_enabled": True, "acl_default_allow": False, "intentions_default_allow": False}
-    settings = {name: acls | {"acl_management": TOKENS[name]} for name in with_acls}
+    settings = {name: acls | more | {"acl_management": TOKENS[name]} for name in with_acls}
     async with Sites(directory, {"dc1": 1, "dc2": 1}, settings) as sites:
         await sites.link("dc1", "dc2")
         await eventually(lambda: all(tables(sites, name).accessors for name in with_acls))
@@ -221,6 +221,12 @@ async def test_defaults_and_permissions_are_those_of_the_named_site(tmp_path: Pa
             assert check.json == {"Allowed": name != with_acls}
             access = (await api.get(f"/v1/internal/page/access?dc={name}")).json
             assert (access["ACLsEnabled"], access["ReadsAll"]["key"]) == (name == with_acls, name != with_acls)
+
+
+async def test_unknown_token_is_refused_by_a_site_without_a_mesh(tmp_path: Path) -> None:
+    async with linked(tmp_path, "dc2", mesh_enabled=False) as (_, api):
+        reply = await api.get("/v1/snapshot?dc=dc2", **{"X-Consul-Token": UUID})
+        assert (reply.status, reply.text) == (403, "ACL not found")
 
 
 async def test_last_known_results_show_their_age(tmp_path: Path) -> None:
