@@ -44,7 +44,7 @@ from rostra.server.state.acl import ANONYMOUS, LINKS_MAX, DeleteTokens, Identity
 from rostra.server.state.auth_method import BindingRow, MethodRow, token_name
 from rostra.server.state.primary_owned import is_own_token
 from rostra.wire.caller import Caller
-from rostra.wire.errors import BadRequest, Denied, RostraError
+from rostra.wire.errors import BadRequest, Conflict, Denied, RostraError
 from rostra.wire.methods import Done, NoArguments
 from rostra.wire.methods.acl import (
     ACL_CHECK_METHOD,
@@ -146,7 +146,11 @@ class Logins:
         await asyncio.sleep(TOGETHER_S)
         leaving = tuple(self._leaving)
         if leaving:
-            await self._node.own_write(DeleteTokens(leaving))
+            try:
+                await self._node.own_write(DeleteTokens(leaving))
+            except Conflict:  # this site has become a follower, and would refuse every later batch with these tokens
+                self._leaving.difference_update(leaving)
+                raise
             self._leaving.difference_update(leaving)
 
     # -- over a browser (OpenID Connect Core 1.0, 3.1, with RFC 7636) -----------------------------------------------
