@@ -18,10 +18,11 @@ from rostra.server.leader.failure_detector import BACK_S, GRACE_S, PARTING_S, Fa
 from rostra.server.leader.slices import SLICE, WRITES_PER_ROUND, in_slices
 from rostra.server.node.server_node import ServerNode
 from rostra.server.raft.configuration import REPLICA, voters
-from rostra.server.state.acl import DeleteTokens
+from rostra.server.state.acl import DeleteTokens, TokenRow
 from rostra.server.state.catalog import SERF_HEALTH, Deregister, Register
 from rostra.server.state.cluster import ForgetNode, SetMemberStatus
 from rostra.server.state.join_token import RevokeJoinToken, of_agent
+from rostra.server.state.local_override import BlockToken
 from rostra.server.state.primary_owned import is_own_token
 from rostra.server.state.revoked import RevokeKey
 from rostra.server.state.rows import MemberRow
@@ -170,13 +171,23 @@ class NodeHealth:
         tables = node.store.tables
         names = [one for one in tables.members.rows.values() if one.key_hash == member.key_hash]
         begins = tuple(of_agent(one.name) for one in names)
-        named = (row for row in tables.tokens.rows.values() if row.description.startswith(begins))
-        tokens = [row.accessor for row in named if is_own_token(tables, row)]  # the primary may have such a node too
-        if tokens:
-            await node.own_write(DeleteTokens(tuple(tokens)), hold_s=2)
+        await self._revoke_tokens([row for row in tables.tokens.rows.values() if row.description.startswith(begins)])
         for one in names:
             await self._take_out(one, prune=True)
         log.warn("node revoked permanently", node=name, key=member.key_hash)
+
+    async def _revoke_tokens(self, rows: list[TokenRow]) -> None:
+        """Delete the agent tokens of a revoked node. A follower cannot delete a global one, and blocks it instead.
+
+        A global token may belong to another datacenter's node of the same name, which its node identity shows.
+        """
+        node = self._node
+        own = tuple(row.accessor for row in rows if is_own_token(node.tables, row))
+        if own:
+            await node.own_write(DeleteTokens(own), hold_s=2)
+        for row in rows:
+            if row.accessor not in own and any(node.datacenter in datacenters for _, _, datacenters in row.identities):
+                await node.own_write(BlockToken(row.accessor), hold_s=2)
 
     async def leave(self, name: str, key_hash: str) -> None:
         """Remove a node that is leaving gracefully. Idempotent. Raises Conflict for a server that the quorum needs.

@@ -15,7 +15,9 @@ from rostra.server.federation.replication import receiver
 from rostra.server.run import Server
 from rostra.server.state.acl import DeleteToken, DeleteTokens, SetPolicy, SetToken
 from rostra.server.state.auth_method import MethodRow
+from rostra.server.state.cluster import BindNode
 from rostra.server.state.config_entry import ChangeEntries
+from rostra.server.state.join_token import of_agent
 from rostra.server.state.link import REQUESTS, SetLink
 from rostra.server.state.local_override import AddLocalDeny
 from rostra.server.state.primary import PrimaryRow, SetPrimary
@@ -313,3 +315,43 @@ async def test_unlinked_site_with_its_own_data_keeps_what_only_a_primary_may_do(
             assert "log in at dc1" not in refused.text
             await eventually(lambda: may_write(dc2, rotated))
         await eventually(lambda: server.node.tables.entries.rows)
+
+
+async def test_revoking_a_node_at_a_follower_blocks_its_global_agent_token(tmp_path: Path) -> None:
+    async with Following(tmp_path, {"dc1": 1, "dc2": 1}) as sites:
+        await sites.follow("dc2")
+        primary, follower = await sites["dc1"].leading(), await sites["dc2"].leading()
+        for datacenter in ("dc1", "dc2"):  # each has a node c1, which joined while its site was the primary
+            token = {"description": of_agent("c1", "id"), "identities": (("node", "c1", (datacenter,)),)}
+            await primary.node.own_write(SetToken(datacenter, token, secret=f"of c1 in {datacenter}"))
+        await follower.node.own_write(BindNode("c1", "ab" * 32, "client", "127.0.0.1"))
+        await sites.converged("dc2")
+
+        await follower._leader.health.revoke("c1")
+
+        assert list(follower.node.tables.blocks.rows) == ["dc2"]
+
+
+async def test_logout_that_a_change_of_primary_refuses_does_not_fail_later_ones(tmp_path: Path) -> None:
+    async with Following(tmp_path, {"dc1": 1}) as sites, sites.api("dc1") as dc1:
+        node = (await sites["dc1"].leading()).node
+        await eventually(lambda: node.tables.accessors)
+        node.tables.methods.put("sso", MethodRow("sso", "jwt"))
+        for name in ("global", "local"):
+            await node.own_write(
+                SetToken(name, {"method": "sso", "is_local": name == "local"}, secret=f"{name} secret")
+            )
+        own_write = node.own_write
+
+        async def step_down_first(command: Any, **options: Any) -> Any:
+            if isinstance(command, DeleteTokens):
+                await own_write(SetPrimary("dc2", node.cluster_id, 2))
+            return await own_write(command, **options)
+
+        node.own_write = step_down_first
+        replies = [
+            await dc1.call("POST", "/v1/acl/logout", None, {"X-Consul-Token": f"{name} secret"})
+            for name in ("global", "local")
+        ]
+
+        assert [reply.status for reply in replies] == [409, 200]
