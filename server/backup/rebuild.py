@@ -35,6 +35,7 @@ from rostra.server.state.cluster_ca import trust_of
 from rostra.server.state.dedup import Result
 from rostra.server.state.entry import FORMAT, pack_entry
 from rostra.server.state.join_token import SetJoinToken
+from rostra.server.state.link import PENDING, DeleteLink
 from rostra.server.state.primary import followed
 from rostra.server.state.protocols import Command
 from rostra.server.state.revoked import RevokeKey
@@ -124,6 +125,8 @@ class Rebuild:
             self._apply(RevokeKey(server.name, server.key_hash))
             self._apply(ForgetNode(server.name))
             self._apply(Deregister(node=server.name))
+        for name in [name for name, link in sorted(tables.links.rows.items()) if link.state == PENDING]:
+            self._apply(DeleteLink(name))  # recovery data has no link tokens
 
     def check_name(self, name: str) -> None:
         """Raise Conflict if `name`, the new server's node name, already belongs to a client node."""

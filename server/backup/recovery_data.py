@@ -29,8 +29,8 @@ if TYPE_CHECKING:
 
 #: The name of its chunks in a dump.
 RECOVERY = "recovery"
-#: Join tokens name the keys of the lost servers. A rebuild sets its own floor of indexes.
-_LEFT_OUT = ("join_tokens", "replaced")
+#: Join tokens and link tokens name the keys of the lost servers. A rebuild sets its own floor of indexes.
+_LEFT_OUT = ("join_tokens", "link_tokens", "replaced")
 
 
 @dataclass(slots=True)

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from rostra.runtime.recovery_key import RecoveryKey
+from rostra.runtime.tls.link_ca import create_link_ca
 from rostra.server.backup.dump import sealed
 from rostra.server.backup.rebuild import Rebuild
 from rostra.server.backup.recovery_data import with_recovery_data
@@ -22,6 +23,8 @@ from rostra.server.ca.issue import create_cluster_ca
 from rostra.server.state.acl import AddTokenKey, BeginAcls
 from rostra.server.state.cluster import BindNode, Bootstrap, RaiseLevel
 from rostra.server.state.kv import SetKey
+from rostra.server.state.link_admission import BY_WAN, AdmitLink, SetLinkToken
+from rostra.server.state.link_identity import LINK_CA_KEY, SetLinkCa
 from rostra.server.state.recovery_key import SetRecoveryKey
 from rostra.server.state.snapshot import Dump, dump
 from rostra.server.state.store import Store
@@ -84,6 +87,9 @@ def site(tmp_path: Path, rostra_cli: Any) -> Iterator[Site]:
             BeginAcls("00" * 32),
             AddTokenKey("0a1b2c3d", "11" * 32),
             SetKey("price", b"100 euros"),
+            SetLinkCa(*create_link_ca(), "cluster CA"),
+            AdmitLink("dc2", {"cluster_id": "other"}, BY_WAN, is_accepted=True),
+            SetLinkToken("dc3", "link-1", "CA", 60_000),
             SetRecoveryKey(KEY.id, KEY.public_key),
         ):
             assert store.apply_all([encode_entry(command, cluster_id=CLUSTER)])[0][0][0] == "ok"
@@ -193,3 +199,11 @@ def test_a_later_rebuild_has_higher_indexes_whichever_snapshot_it_uses(
     assert floor(-86400, 3600) > first + 10**8
     assert floor(-60, 3600) > first + 10**8  # a newer snapshot was found
     assert floor(60, 7200, first) > floor(60, 3600, first) > first + 10**9  # a snapshot of the rebuilt cluster
+
+
+def test_a_rebuild_keeps_links_but_revokes_link_tokens(site: Site) -> None:
+    with site.save().open("rb") as file:
+        tables = Rebuild(open_with_key(file, KEY)).tables
+    assert (list(tables.links.rows), tables.link_tokens.rows) == (["dc2"], {})
+    assert tables.link_ca.rows
+    assert "PRIVATE KEY" in tables.secrets.rows[LINK_CA_KEY]
