@@ -41,7 +41,6 @@ class ServerSettings:
     acl_lists_keys: bool = False
     acl_seals_secrets: bool = False  # `acl.token_secrets` is "sealed"
     acl_management: str = ""  # the secret of the management token, which is created if there is none
-    acl_replication_token: str = ""  # `acl.tokens.replication` at the start; only the primary may see it
     ca_config: str = ""  # of the mesh's first root, as JSON; it may hold a key or a token
     token_dirs: tuple[str, ...] = ()  # if any, the only directories from which credentials for Vault are read
     trust_domain: str = ""  # of that root; "" derives it from the cluster's ID

@@ -65,7 +65,6 @@ def server_settings(config: Config) -> dict[str, object]:
         "acl_lists_keys": config.acl_lists_keys,
         "acl_seals_secrets": config.acl_token_secrets == "sealed",  # noqa: S105
         "acl_management": config.token_management.reveal(),
-        "acl_replication_token": config.token_replication.reveal(),
         "ca_config": config.ca_config.reveal(),
         "token_dirs": [one.strip() for one in config.token_dirs.split(",") if one.strip()],
         "trust_domain": config.trust_domain,

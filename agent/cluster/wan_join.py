@@ -39,7 +39,7 @@ ATTEMPT_S = 45.0
 FIRST_PAUSE_S = 0.5
 ATTEMPTS_AT_ONCE, REACHED_MAX = 8, 4096
 #: The outcomes of an attempt, from the best to the worst.
-_OUTCOMES = ("linked", "waiting", "removed", "refused", "unreachable", "own")
+_OUTCOMES = ("linked", "waiting", "removed", "refused", "not-ready", "unreachable", "own")
 
 
 def rpc_address(address: str, config: Config) -> tuple[str, int]:
@@ -194,5 +194,7 @@ def _report(attempt: LinkAttempt, source: str) -> None:
         log.info("a removed link is not made again", datacenter=datacenter, source=source, reason=reason)
     elif reason.startswith(NoLeader().message):  # normal while this cluster starts, and logged elsewhere
         log.debug("cannot link with another datacenter; retrying", source=source, reason=reason)
+    elif outcome == "not-ready":
+        log.info("a datacenter is not ready for a link yet; retrying", source=source, reason=reason)
     elif outcome in ("refused", "unreachable"):
         log.warn("cannot link with another datacenter; retrying", source=source, reason=reason)

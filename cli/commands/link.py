@@ -168,8 +168,8 @@ COMMANDS = {
         _accept,
         http_flags="agent",
         max_args=1,
-        text="First compare the cluster ID and the servers in `rostra link status` with those of the datacenter that"
-        f" you expect. {_PERMISSIONS}",
+        text="Any holder of `encrypt` can ask in any name. So first run `rostra link status` in the other datacenter,"
+        f" and check that it is waiting for this one. {_PERMISSIONS}",
         example="rostra link accept dc2",
     ),
     "list": Command(

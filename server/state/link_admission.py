@@ -124,8 +124,8 @@ class UseLinkToken(ServerCommand):
 class AdmitLink(ServerCommand):
     """Record a site that this one has asked for a link, that has asked this one, or that a third site has introduced.
 
-    `link` has fields of `LinkRow`. Unless `is_accepted`, the link waits for an operator. `is_automatic` means that no
-    operator has just asked for the link, so it does not undo a removal.
+    `link` has fields of `LinkRow`. Unless `is_accepted`, a new link waits for an operator, and an accepted link does
+    not change. `is_automatic` means that no operator has just asked for the link, so it does not undo a removal.
     """
 
     kind: ClassVar[str] = "link.admit"
@@ -168,7 +168,7 @@ class AdmitLink(ServerCommand):
                 )
             origin = tables.link_origins.get(name)
             if not self.token_id or (origin is not None and origin.token_id == self.token_id):
-                return old.state, _with_addresses(old, new)
+                return old.state, _with_addresses(old, new) if self.is_accepted else None
         if self.is_accepted:
             return ESTABLISHING, new._replace(state=ESTABLISHING)
         if old is not None and old.state == WAITING and is_same:

@@ -15,12 +15,14 @@ import pytest
 
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.join_token import parse_join_token
+from rostra.runtime.tls.link_ca import create_link_ca
 from rostra.runtime.tls.link_token import parse_link_token, token_context
 from rostra.server.federation.admission import link_request
 from rostra.server.federation.admission.link_request import Greeter, LinkRequest, reach
 from rostra.server.node.server_pool import dial
 from rostra.server.state.acl import SetPolicy, SetToken
 from rostra.server.state.link import SetLink
+from rostra.server.state.primary import SetPrimary
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, NotFound
 from rostra.wire.rpc import hello
@@ -294,3 +296,61 @@ async def test_three_servers_may_use_the_same_configured_token_at_once(tmp_path:
         calls = [dc2.call("link.establish-configured", {"token": token}, at=name) for name in dc2.names]
         assert [attempt["outcome"] for attempt in await asyncio.gather(*calls)] == ["linked"] * 3
         await at.sites.connected("dc1", "dc2")
+
+
+async def test_link_is_logged_once_if_it_is_requested_several_times_at_once(tmp_path: Path, capsys: Any) -> None:
+    async with operating(tmp_path, dc1=SHARED, dc2=SHARED, dc3={}) as at:
+        token = await at.token("dc1", "dc3")
+        await asyncio.gather(*(at.join("dc2", "dc1", retry=True) for _ in range(3)))
+        await asyncio.gather(*(at.call("dc3", "link.establish", token=token) for _ in range(3)))
+        assert capsys.readouterr().err.count("added a link") == 4, "once at each end of two links"
+
+
+async def test_cluster_that_is_still_forming_is_not_reported_as_a_refusal(tmp_path: Path, monkeypatch: Any) -> None:
+    async with operating(tmp_path, dc1=SHARED, dc2=SHARED) as at:
+        greeter = at.server("dc1")._federation.linking._greeter
+        monkeypatch.setattr(greeter, "_about", lambda: {"name": "s1", "cluster": "", "datacenter": "dc1"})
+        attempt = await at.join("dc2", "dc1", retry=True)
+        assert (attempt["outcome"], attempt["reason"]) == ("not-ready", "dc1 has not formed its cluster yet")
+
+
+async def test_link_keeps_every_address_of_its_token_and_reports_a_dead_forwarder(tmp_path: Path) -> None:
+    forwarder = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
+    async with forwarder, operating(tmp_path, dc1={"advertise_wan": "wan.invalid"}, dc2={}) as at:
+        dead, live = forwarder.sockets[0].getsockname(), ("127.0.0.1", at.server("dc1").rpc_port)
+        assert parse_link_token(await at.token("dc1", "dc2")).addresses == (("wan.invalid", live[1]),)
+        with pytest.raises(NoLeader, match="closed the connection before the TLS handshake"):
+            await at.call("dc2", "link.establish", token=await at.token("dc1", "dc2", addresses=[dead]))
+
+        at.sites.block("dc1", "dc2")
+        await at.call("dc2", "link.establish", token=await at.token("dc1", "dc2", addresses=[dead, live]))
+        await at.sites.connected("dc1", "dc2")
+        assert at.sites.row("dc2", "dc1").addresses == (live, dead)
+
+
+async def test_replication_token_goes_only_to_the_current_primary_until_it_has_accepted(
+    tmp_path: Path, monkeypatch: Any
+) -> None:
+    async with operating(tmp_path, dc1=SHARED, dc2=SHARED | {"primary_datacenter": "dc1"}) as at:
+        sent, node, request = [], at.server("dc2").node, link_request.AskedServer.request
+
+        async def record(server: link_request.AskedServer, asked: LinkRequest) -> Any:
+            sent.append(asked.replication_token)
+            return await request(server, asked)
+
+        monkeypatch.setattr(link_request.AskedServer, "request", record)
+        await at.join("dc2", "dc1", retry=True, token="first")
+        await at.sites.connected("dc1", "dc2")
+        await at.join("dc2", "dc1", retry=True, token="already accepted")
+        await at.join("dc2", "dc1", token="by an operator")
+        await node.own_write(SetPrimary("dc2", "federation", 2))
+        await at.join("dc2", "dc1", token="after a promotion")
+        assert sent == ["first", "", "by an operator", ""]
+
+
+async def test_site_is_told_if_another_request_waits_under_its_cluster_id(tmp_path: Path) -> None:
+    async with operating(tmp_path, dc1=SHARED | ACLS, dc2=SHARED) as at:
+        await at.sites.introduce("dc1", "dc2", state="waiting", ca_pems=create_link_ca()[:1])
+        attempt = await at.join("dc2", "dc1", retry=True)
+        assert (attempt["outcome"], at.states("dc2")) == ("refused", {})
+        assert "run `rostra link remove dc2` in dc1" in attempt["reason"]

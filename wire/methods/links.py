@@ -36,11 +36,12 @@ class LinkAttempt(TypedDict):
     - "waiting": an operator of the other site has to accept it.
     - "own": the address is a server of this cluster.
     - "removed": an operator of one site has removed the link, so it is not made again automatically.
+    - "not-ready": the server responded, but one of the two clusters is still forming or has no leader.
     - "refused": the server responded, but there is no link. `reason` says why.
     - "unreachable": no server responded.
     """
 
-    outcome: Literal["linked", "waiting", "own", "removed", "refused", "unreachable"]
+    outcome: Literal["linked", "waiting", "own", "removed", "not-ready", "refused", "unreachable"]
     datacenter: str  # "" if it is not known
     reason: str
 

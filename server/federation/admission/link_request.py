@@ -47,6 +47,10 @@ REQUESTS_AT_ONCE_MAX = 16
 REASON_CHARS_MAX = 400
 ENCRYPT_DIFFERS = "the two datacenters do not have the same `encrypt`: use a link token (`rostra link create`)"
 _NOT_RPC = "this is not the RPC port of a Rostra server (ports.server, 8300 by default)"
+_CLOSED_EARLY = (
+    "closed the connection before the TLS handshake: it is a forwarder that reaches no server, or its"
+    " serf_wan_allowed_cidrs or serf_lan_allowed_cidrs exclude this server"
+)
 _NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
 
 
@@ -128,7 +132,7 @@ async def reach(
     Raises Untrusted, Conflict if the server refuses the protocol, and NoLeader if it is unreachable.
     """
     connection, where = FrameConnection(frame_bytes_max=CARD_BYTES_MAX), host_port(host, port)
-    first = connection.first_frame()
+    first, shown = connection.first_frame(), ""
     try:
         try:
             async with asyncio.timeout(DIAL_S):
@@ -140,6 +144,8 @@ async def reach(
         except (OSError, TimeoutError, ValueError, OverflowError) as e:
             if isinstance(e, ssl.SSLError) and e.reason in _NOT_TLS:
                 raise NoLeader(f"{where}: {_NOT_RPC}") from None
+            if isinstance(e, ConnectionResetError | BrokenPipeError) and not shown:
+                raise NoLeader(f"{where} {_CLOSED_EARLY}") from None
             is_closed = isinstance(e, ConnectionError) and not isinstance(e, ConnectionRefusedError)
             if is_closed or isinstance(e, ssl.SSLError):
                 raise Untrusted(f"the TLS handshake with {where} failed") from None

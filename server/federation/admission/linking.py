@@ -45,7 +45,7 @@ from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import Arguments, by_node_key, handle, method_table, text_in
 from rostra.server.settings import ServerSettings
 from rostra.server.state.cluster_ca import is_trusted
-from rostra.server.state.link import ACCEPTED, ACTIVE, TERMINATED, WAITING, SetLink
+from rostra.server.state.link import ACCEPTED, ACTIVE, CONFLICT, FAILING, TERMINATED, WAITING, SetLink
 from rostra.server.state.link_admission import (
     BY_TOKEN,
     BY_WAN,
@@ -108,6 +108,8 @@ class Linking:
     ) -> None:
         self._node, self._settings, self._identity, self._connections = node, settings, identity, connections
         self._greeter = Greeter(self._about, identity.key_hash, parse_secrets(settings.secrets))
+        #: Held while a link is checked and recorded, so that concurrent requests write and log it once.
+        self._recording = asyncio.Lock()
         self.listener = HandshakeListener(self._greeter, self._admit, spawn)
         self.table = method_table(
             handle(LINK_TOKEN_CREATE, self.create_token, _may_link),
@@ -197,7 +199,7 @@ class Linking:
             raise BadRequest(f"the link token expired at {show_time(token.expires_ms / 1000)}: {again}")
         self._check_name(name, token.cluster_id)
         fields = await self._present(token)
-        await admit_link(node, AdmitLink(name, fields, BY_TOKEN, is_accepted=True, token_id=token_id))
+        await self._record(AdmitLink(name, fields, BY_TOKEN, is_accepted=True, token_id=token_id))
         return LinkAttempt(outcome="linked", datacenter=name, reason="")
 
     async def _present(self, token: LinkToken) -> Mapping[str, object]:
@@ -215,7 +217,7 @@ class Linking:
                 try:
                     async with reach(*address, context, self._greeter, token.keys) as server:
                         reply = await server.request(request)
-                    return self._asked_fields(reply, token.issuer, token.cluster_id, address)
+                    return self._asked_fields(reply, token.issuer, token.cluster_id, address, token.addresses)
                 except NoLeader as e:
                     errors[address] = e
                 except Denied as e:  # not the caller's ACL token
@@ -250,9 +252,11 @@ class Linking:
             )
             return LinkAttempt(outcome="unreachable", datacenter="", reason=reason)
         except RostraError as e:
-            if server is None and isinstance(e, NoLeader):
+            if not isinstance(e, NoLeader):
+                return LinkAttempt(outcome="refused", datacenter=server.datacenter if server else "", reason=e.message)
+            if server is None:
                 return LinkAttempt(outcome="unreachable", datacenter="", reason=e.message)
-            return LinkAttempt(outcome="refused", datacenter=server.datacenter if server else "", reason=e.message)
+            return LinkAttempt(outcome="not-ready", datacenter=server.datacenter, reason=e.message)
 
     async def _ask(self, server: AskedServer, address: tuple[str, int], token: str, is_automatic: bool) -> LinkAttempt:
         node, name = self._node, server.datacenter
@@ -266,7 +270,7 @@ class Linking:
         if is_removed(await self._ready(), name, server.cluster_id) and is_automatic:
             return removed
         self._check_name(name, server.cluster_id)
-        token = token if name == self._settings.primary_datacenter else ""
+        token = token if self._needs_replication_token(name, is_automatic) else ""
         reply = await server.request(LinkRequest(await self._connections.card(), is_automatic, token))
         if reply.state == REMOVED:
             row = node.tables.links.get(name)
@@ -281,11 +285,28 @@ class Linking:
         if reply.state == WAITING:
             fields = {**fields, "reason": f"{name} has not accepted the link yet: {hint}"}
         command = AdmitLink(name, fields, BY_WAN, is_accepted=True, is_automatic=is_automatic)
-        if await admit_link(node, command) == REMOVED:
+        if await self._record(command) == REMOVED:
             return removed
         if reply.state == WAITING:
             return LinkAttempt(outcome="waiting", datacenter=name, reason=hint)
         return LinkAttempt(outcome="linked", datacenter=name, reason="")
+
+    def _needs_replication_token(self, name: str, is_automatic: bool) -> bool:
+        """Return whether to show the replication token to a server that claims to belong to the datacenter `name`.
+
+        Any holder of `encrypt` can claim that. So only the current primary gets the token, and the retry loop stops
+        sending it once the link has been connected.
+        """
+        tables = self._node.tables
+        primary, row = tables.primary.get(""), tables.links.get(name)
+        if is_automatic and row is not None and row.state in (ACTIVE, FAILING, CONFLICT):
+            return False
+        return name == (primary.datacenter if primary is not None else self._settings.primary_datacenter)
+
+    async def _record(self, command: AdmitLink) -> str:
+        async with self._recording:
+            await self._node.barrier("default")
+            return await admit_link(self._node, command)
 
     def _check_name(self, name: str, cluster_id: str) -> None:
         """Raise Conflict if this site would refuse the link, before the other site records it."""
@@ -298,15 +319,30 @@ class Linking:
             raise Conflict(problem)
         return card["datacenter"], fields
 
-    def _asked_fields(self, reply: LinkReply, name: str, cluster: str, address: tuple[str, int]) -> dict[str, object]:
-        """Return the fields of the link to a site that was reached at `address`. Raises Conflict for a wrong card."""
+    def _asked_fields(
+        self,
+        reply: LinkReply,
+        name: str,
+        cluster: str,
+        address: tuple[str, int],
+        others: Sequence[tuple[str, int]] = (),
+    ) -> dict[str, object]:
+        """Return the fields of the link to a site that was reached at `address`. Raises Conflict for a wrong card.
+
+        The link also keeps the addresses in `others` that the site does not announce, such as further ones of a NAT.
+        """
+        card: Any = reply.card
         try:
-            its_name, fields = self._fields(reply.card)
+            its_name, fields = self._fields(card)
         except BadRequest as e:
             raise Conflict(f"cannot link with {name}: {e.message}") from None
         if (its_name, fields["cluster_id"]) != (name, cluster):
             raise Conflict(f"the server at {address[0]} is not of the cluster {cluster} of {name}")
-        return {**fields, "addresses": (address,)}
+        announced = {tuple(server[1:3]) for server in card["servers"]}
+        return {
+            **fields,
+            "addresses": tuple(dict.fromkeys([address, *(one for one in others if one not in announced)])),
+        }
 
     # -- requests of other sites ------------------------------------------------------------------------------------
 
@@ -316,19 +352,34 @@ class Linking:
         tables, (name, fields) = await self._ready(), self._fields(request.card)
         if peer.join_token:
             command = UseLinkToken(peer.join_token, name, fields)
-            is_new = not command.check(tables, str(fields["cluster_id"]), node.wall_ms()).used_by
-            card = await self._connections.card()
-            if is_new:
-                await node.own_write(command)
-                log.info("added a link", datacenter=name, by=BY_TOKEN, peer=peer.address)
+            async with self._recording:
+                card = await self._connections.card()  # this also brings the state up to date
+                if not command.check(node.tables, str(fields["cluster_id"]), node.wall_ms()).used_by:
+                    await node.own_write(command)
+                    log.info("added a link", datacenter=name, by=BY_TOKEN, peer=peer.address)
             return LinkReply(ACTIVE, card)
         # Without a foreign CA the peer is a node of this cluster, which may have disabled enrolment by `encrypt`.
         if not peer.ca_key or is_trusted(tables, peer.ca_key):
             raise NoLeader("the asking server has no certificate of its own cluster yet")
         is_accepted = not self._settings.acl_enabled or self._may_replicate(request.replication_token)
         card = await self._connections.card()
-        state = await admit_link(node, AdmitLink(name, fields, BY_WAN, is_accepted, request.is_automatic))
+        state = await self._record(AdmitLink(name, fields, BY_WAN, is_accepted, request.is_automatic))
+        if state == WAITING:
+            self._check_waiting(name, request.card)
         return LinkReply(state, None if state == REMOVED else card)
+
+    def _check_waiting(self, name: str, card: Any) -> None:
+        """Raise Conflict if the link that waits under this name has another link CA than the asker.
+
+        Any holder of `encrypt` can copy a site's name, cluster ID and addresses. The real site must then not report
+        that it is waiting, or an operator would accept the copy.
+        """
+        row, here = self._node.tables.links.get(name), self._node.datacenter
+        if row is not None and row.state == WAITING and not set(row.ca_pems) <= set(card["ca_pems"]):
+            raise Conflict(
+                f"a request in the name of {name} is already waiting, but with another link CA. Do not accept it: run"
+                f" `rostra link remove {name}` in {here}, and link with a token from `rostra link create {name}`"
+            )
 
     def _may_replicate(self, token: str) -> bool:
         try:

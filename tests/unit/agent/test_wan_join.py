@@ -124,3 +124,14 @@ async def test_link_token_is_retried_unless_it_has_worked_or_is_invalid():
         assert (server.count("good"), server.count("bad")) == (1, 1)
     finally:
         await server.tasks.stop()
+
+
+async def test_cluster_that_is_not_ready_is_retried_without_a_warning(capsys):
+    server = Server(retry_join_wan=("127.0.0.1",))
+    server.outcomes = {"127.0.0.1": "not-ready"}
+    server.tasks.start("links", server.links.run())
+    try:
+        await server.rounds("127.0.0.1")
+        assert "[WARN]" not in capsys.readouterr().err
+    finally:
+        await server.tasks.stop()

@@ -58,3 +58,13 @@ def test_removal_is_remembered_for_that_cluster_and_the_oldest_is_forgotten(log,
         log.do(RemoveLink(name))
     assert [log.do(asks(name, is_automatic=True)) for name in "abc"] == ["waiting", "removed", "removed"]
     assert log.do(asks("b", "rebuilt", is_automatic=True)) == "waiting"
+
+
+def test_only_an_accepted_request_adds_addresses(log):
+    def offers(host, **more):
+        return AdmitLink("far", {"cluster_id": "c", "addresses": ((host, 8300),)}, BY_WAN, **more)
+
+    log.do(offers("first", is_accepted=True))
+    log.do(offers("unaccepted"))
+    log.do(offers("second", is_accepted=True))
+    assert link(log, "far").addresses == (("second", 8300), ("first", 8300))
