@@ -19,11 +19,13 @@ class Caller:
 
     `token` is the secret of the client's ACL token ("" for anonymous), and `trace` is a W3C `traceparent` or "".
     `address` is the client's address as its agent reports it, or "" for a client on the agent's host.
+    `is_diverted` marks a write that a follower has sent to its primary, and that no site may pass on again.
     """
 
     token: str = ""
     trace: str = ""
     address: str = ""
+    is_diverted: bool = False
 
     def __repr__(self) -> str:  # keeps the secret out of logs
         return f"Caller(token={'…' if self.token else ''!r}, trace={self.trace!r}, address={self.address!r})"
@@ -35,6 +37,8 @@ class Caller:
             packed["trace"] = self.trace
         if self.address:
             packed["address"] = self.address
+        if self.is_diverted:
+            packed["diverted"] = "1"
         return packed
 
 
@@ -56,4 +60,4 @@ def read_caller(value: object) -> Caller:
         raise BadRequest(f"a trace is a text of at most {TRACE_CHARS_MAX} characters")
     if type(address) is not str or len(address) > ADDRESS_CHARS_MAX or not address.isprintable():
         raise BadRequest(f"the address of a caller is a text of at most {ADDRESS_CHARS_MAX} characters")
-    return Caller(token, trace, address)
+    return Caller(token, trace, address, "diverted" in value)

@@ -19,7 +19,7 @@ from rostra.server.state.acl import MANAGEMENT
 from rostra.server.state.link import ACTIVE, CONFLICT
 from rostra.server.state.primary import SetPrimary
 from rostra.wire.caller import Caller
-from rostra.wire.errors import Denied
+from rostra.wire.errors import Denied, NoLeader
 from rostra.wire.methods.primary import PRIMARY_HAND_OVER
 from tests.support.acl_cluster import MANAGEMENT_TOKEN, manage
 from tests.support.followers import Following
@@ -113,6 +113,21 @@ async def test_handover_under_writes_loses_nothing_and_moves_the_other_follower(
         await eventually(lambda: [primary_of(sites, name) for name in ("dc1", "dc3")] == [("dc2", 2)] * 2)
         await asyncio.gather(sites.converged("dc1", "dc2"), sites.converged("dc3", "dc2"))
         assert sites.row("dc1", "dc2").state == sites.row("dc2", "dc1").state == ACTIVE
+
+
+async def test_follower_does_not_pass_on_a_write_that_was_sent_to_it_as_the_primary(tmp_path: Path) -> None:
+    async with Following(tmp_path, {"dc1": 1, "dc2": 1}) as sites:
+        await sites.follow("dc2")
+        primary = await sites["dc1"].leading()
+        policy = {"id": str(uuid.uuid4()), "policy": {"name": "bounced"}}
+        write = partial(primary._federation.outbound.write, "dc2", ("client", 1, 1), "acl.set-policy", policy)
+
+        with pytest.raises(NoLeader, match="dc2 follows dc1, so it is not the primary"):
+            await write(Caller(MANAGEMENT_TOKEN, is_diverted=True))
+        assert "bounced" not in primary.node.tables.policy_ids
+
+        await write(Caller(MANAGEMENT_TOKEN))  # as with ?dc=dc2
+        assert "bounced" in primary.node.tables.policy_ids
 
 
 async def test_primary_takes_writes_again_if_a_handover_is_abandoned(

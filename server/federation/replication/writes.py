@@ -1,6 +1,8 @@
 """Sends a follower's writes of what the primary owns to the primary, and waits until the local copy has them.
 
 A write keeps its client ID and sequence number, so the primary applies it once. The primary authorizes it.
+Deduplication depends on the route, so a site that is no longer the primary refuses such a write instead of passing it
+on, and the follower sends it again once it knows the new primary.
 """
 
 from __future__ import annotations
@@ -8,11 +10,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 
 from rostra.server.federation.requests.outbound import Outbound
 from rostra.server.federation.requests.router import Router
-from rostra.server.node.forwarding import Origin
+from rostra.server.node.forwarding import RETRY_S, Origin
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.acl import DeleteToken, SetToken
 from rostra.server.state.commands import COMMAND_VOCABULARY
@@ -26,6 +29,9 @@ from rostra.wire.methods.acl import ACL_LOGOUT
 COPY_WAIT_S = 2.0
 #: How long a write waits to learn whether a token is local, and for a new follower's first batch.
 LOOK_UP_S = 1.0
+#: How long a write waits for this site to learn of the new primary, after the previous one has refused it.
+SUCCESSOR_S = 2.0
+_NOT_PRIMARY = "it is not the primary"
 
 
 class PrimaryWrites:
@@ -67,15 +73,29 @@ class PrimaryWrites:
         self, origin: Origin, kind: str, args: dict[str, object], caller: Caller, command: object, sender: str
     ) -> object:
         node = self._node
+        here = partial(node.write, origin, kind, args, actor=sender or node.name, source=caller.address, caller=caller)
         if self._is_unknown_token(command):
             await node.barrier("default")
             is_primarys = self._is_unknown_token(command) and has_reached_primary(node.tables)
             if self._is_applied_here(origin) or not (is_primarys or is_for_primary(command, node.tables)):
-                actor = sender or node.name
-                return await node.write(origin, kind, args, actor=actor, source=caller.address, caller=caller)
+                return await here()
+        if caller.is_diverted:
+            raise NoLeader(f"{node.datacenter} follows {node.followed}, so {_NOT_PRIMARY}")
+        deadline = 0.0
+        while node.followed:
+            try:
+                return await self._write_at_primary(origin, kind, args, caller)
+            except NoLeader as e:
+                deadline = deadline or node.clock() + SUCCESSOR_S
+                if _NOT_PRIMARY not in e.message or node.clock() >= deadline:
+                    raise
+            await asyncio.sleep(RETRY_S)
+        return await here()
+
+    async def _write_at_primary(self, origin: Origin, kind: str, args: dict[str, object], caller: Caller) -> object:
         primary = await self._primary()
         try:
-            value = await self._outbound.write(primary, origin, kind, args, caller)
+            value = await self._outbound.write(primary, origin, kind, args, replace(caller, is_diverted=True))
         except NoLeader as e:
             raise NoLeader(
                 f"only the primary datacenter {primary} can make this change, and nothing was done: {e.message}."
