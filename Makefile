@@ -2,7 +2,7 @@
 PYTHON ?= python3
 VENV := .venv
 
-.PHONY: compiled demo test test-slow test-programs test-all unit lab attack fuzz-http fuzz-api fuzz-dns sim torture torture-sites mutants check check-ansible check-envoy-api envoy-api xds-protos docs wheelhouse deb envoy-deb release sbom advisories bench venv clean
+.PHONY: compiled demo test test-slow test-programs test-all unit lab attack fuzz-http fuzz-api fuzz-dns sim sim-links torture torture-sites mutants check check-ansible check-envoy-api envoy-api xds-protos docs wheelhouse deb envoy-deb release sbom advisories bench venv clean
 
 demo: compiled  ## the whole product on this machine, step by step, each step verified
 	@$(VENV)/bin/python deploy/local/demo.py
@@ -47,7 +47,7 @@ torture: venv  ## real processes, MINUTES=10 of kill -9, stops, partitions, torn
 torture-sites: venv  ## three datacenters, 40 ms apart, MINUTES=30 of link cuts, leader kills and restarts; SEED=
 	@$(VENV)/bin/python -m tests.torture.sites --minutes $(or $(MINUTES),30) $(if $(SEED),--seed $(SEED))
 
-mutants: venv  ## each rule of the Raft layer switched off in turn, in a copy: a test must notice; ONLY="H2 LEASE"
+mutants: venv  ## each rule of Raft and of links switched off in turn, in a copy: a test must notice; ONLY="H2 LEASE"
 	@$(VENV)/bin/python -m tests.mutants.run $(ONLY)
 
 check: venv  ## lint, types and import layers
@@ -110,6 +110,9 @@ advisories: venv  ## which pinned packages have known weaknesses; OSV=PyPI's all
 
 sim: venv  ## simulated clusters: SEEDS=n of them, from SEED on; SEED=x alone replays one with a trace
 	@$(VENV)/bin/python -m tests.sim.run $(if $(SEEDS),--seeds $(SEEDS)) $(if $(SEED),--seed $(SEED))
+
+sim-links: venv  ## the same with two or three linked sites
+	@$(VENV)/bin/python -m tests.sim.links.run $(if $(SEEDS),--seeds $(SEEDS)) $(if $(SEED),--seed $(SEED))
 
 bench: venv  ## the harness against Rostra and the real Consul, side by side (needs ROSTRA_SHARED)
 	@bash bench/side_by_side.sh

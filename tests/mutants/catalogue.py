@@ -17,6 +17,8 @@ UNIT = "tests/unit/server/raft"
 
 #: Of the simulator, for mutants that it notices within a few: enough that another order of events changes nothing.
 SEEDS = 60
+#: The same for the scenario with several sites, whose seeds take longer.
+LINK_SEEDS = 12
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +31,7 @@ class Mutant:
     changes: tuple[tuple[str, str], ...]
     tests: tuple[str, ...]
     seeds: range = range(0)
+    scenario: str = "cluster"  # of the simulator: see seeds.py
 
     @property
     def hazard(self) -> str:
@@ -61,6 +64,11 @@ def _mutant(id: str, what: str, file: str, *changes: tuple[str, str], by: str, s
             path = file_name if file_name.startswith("tests/") else f"{UNIT}/{file_name}"
             tests.append(f"{path}::{test.strip()}" if test else path)
     return Mutant(id, what, file, changes, tuple(tests), range(seeds))
+
+
+def _link_mutant(id: str, what: str, file: str, *changes: tuple[str, str]) -> Mutant:
+    """Return a mutant that the simulator's scenario with several sites must notice."""
+    return Mutant(id, what, file, changes, (), range(LINK_SEEDS), "links")
 
 
 FILTER, ADAPTER, LOG = "server/raft/message_filter.py", "server/raft/pysyncobj_adapter.py", "server/raft/log.py"
@@ -1484,5 +1492,46 @@ MUTANTS: tuple[Mutant, ...] = (
         ("self._dirty or self._hub.store.is_partly_applied)", "self._dirty)"),
         ("            and not self._hub.store.is_partly_applied\n", ""),
         by="tests/unit/server/node/test_watches.py test_partly_deleted_tree_is_never_visible",
+    ),
+    _link_mutant(
+        "LINK.1",
+        "a write that is retried across a link gets a new identity",
+        "server/federation/requests/outbound.py",
+        (
+            "                    is_unknown |= changes and e.was_sent\n",
+            "                    is_unknown |= changes and e.was_sent\n"
+            '                    if request[0] == "write":\n'
+            '                        request = "write", (f"retry at {self._node.clock()}", 1, 1), *request[2:]\n',
+        ),
+    ),
+    _link_mutant(
+        "LINK.2",
+        "a write whose response was lost on a link is reported as not done",
+        "server/federation/requests/outbound.py",
+        ("                    is_unknown |= changes and e.was_sent\n", ""),
+    ),
+    _link_mutant(
+        "LINK.3",
+        "a remote read skips the read barrier",
+        "server/federation/reads/inbound_reads.py",
+        ("await node.barrier(mode)", 'await node.barrier("stale")'),
+    ),
+    _link_mutant(
+        "LINK.4",
+        "a remote read joins a round that has already started",
+        "wire/rounds.py",
+        ("        async with state.slots:\n            state.waiting = None\n", "        async with state.slots:\n"),
+    ),
+    _link_mutant(
+        "LINK.5",
+        "a follower keeps the rows that the primary deleted while they were disconnected",
+        "server/federation/replication/receiver.py",
+        ("batch.changes.setdefault((name, key), None)", "pass"),
+    ),
+    _link_mutant(
+        "LINK.6",
+        "the subscribers of a remote watch miss what changed while it reconnected",
+        "server/federation/reads/mirror.py",
+        ("if old is not None and (old.index, old.hides, old.rows) != (result.index, hides, result.rows):", "if False:"),
     ),
 )

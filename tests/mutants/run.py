@@ -1,4 +1,4 @@
-"""`make mutants`: switch off one rule of the Raft layer at a time, in a copy of the tree, and see that a test notices.
+"""`make mutants`: switch off one rule at a time, in a copy of the tree, and see that a test notices.
 
 Every mutant of the catalogue is an exact replacement of text; one that no longer fits its file stops the run. Its tests
 must pass on the unmutated copy and fail on the mutated one by an assertion or a timeout: an import that fails proves
@@ -104,9 +104,9 @@ class Copy:
             return [], "all tests were skipped"
         return failed, ""
 
-    def simulation(self, seeds: range) -> tuple[str, str]:
+    def simulation(self, seeds: range, scenario: str) -> tuple[str, str]:
         """(the invariant that was broken, why the run says nothing)."""
-        status, output = self.run(["-m", "tests.mutants.seeds", str(seeds.start), str(len(seeds))], BOUND_S)
+        status, output = self.run(["-m", "tests.mutants.seeds", str(seeds.start), str(len(seeds)), scenario], BOUND_S)
         if status in (0, BROKEN):
             return (output.strip().splitlines()[-1], "") if status else ("", "")
         return "", f"took longer than {BOUND_S} s" if status == -1 else f"it ended with {status}: {_tail(output)}"
@@ -134,7 +134,7 @@ def try_mutant(copy: Copy, mutant: Mutant) -> Outcome:
             if failed:
                 outcome.by, outcome.why = failed[0]
         if mutant.seeds and not outcome.trouble and (outcome.by or not mutant.tests):
-            broken, outcome.trouble = copy.simulation(mutant.seeds)
+            broken, outcome.trouble = copy.simulation(mutant.seeds, mutant.scenario)
             outcome.by = f"{outcome.by}; {broken}".removeprefix("; ") if broken else ""
     outcome.seconds = time.monotonic() - began
     return outcome
@@ -149,16 +149,16 @@ def check_unmutated(copies: list[Copy], mutants: list[Mutant]) -> list[str]:
     shares: list[list[str]] = [[] for _ in copies]
     for group in sorted(files.values(), key=len, reverse=True):
         min(shares, key=len).extend(group)
-    seeds = max((mutant.seeds for mutant in mutants), key=len)
+    most_seeds = {mutant.scenario: mutant.seeds for mutant in sorted(mutants, key=lambda mutant: len(mutant.seeds))}
 
     def check(at: int) -> list[str]:
         wrong = []
         if shares[at]:
             failed, trouble = copies[at].tests(shares[at], stop_early=False)
             wrong += [f"{name}: {why}" for name, why in failed] + ([trouble] if trouble else [])
-        mine = seeds[at * len(seeds) // len(copies) : (at + 1) * len(seeds) // len(copies)]
-        if mine:
-            broken, trouble = copies[at].simulation(mine)
+        for scenario, seeds in most_seeds.items():
+            mine = seeds[at * len(seeds) // len(copies) : (at + 1) * len(seeds) // len(copies)]
+            broken, trouble = copies[at].simulation(mine, scenario) if mine else ("", "")
             wrong += [f"the simulator: {trouble or broken}"] if trouble or broken else []
         return wrong
 

@@ -1,4 +1,6 @@
-"""The simulator until the first broken invariant: `python -m tests.mutants.seeds FIRST COUNT`. Exit status 3: broken.
+"""The simulator until the first broken invariant: `python -m tests.mutants.seeds FIRST COUNT [cluster|links]`.
+
+The exit status is 3 if one is broken.
 
 What the simulator says of itself ("no exceptions", "sync on the loop") does not count: it is the mutant's clumsiness.
 """
@@ -7,17 +9,20 @@ from __future__ import annotations
 
 import gc
 import sys
+from functools import partial
 
-from tests.sim.run import run_seed
+from tests.sim import run as cluster
+from tests.sim.links import run as links
 
 BROKEN, CLUMSY = 3, 4
 NO_INVARIANTS = ("no exceptions", "sync on the loop")
+SCENARIOS = {"cluster": partial(cluster.run_seed, explain=False), "links": links.run_seed}
 
 
-def main(first: int, count: int) -> int:
+def main(first: int, count: int, scenario: str = "cluster") -> int:
     clumsy = ""
     for seed in range(first, first + count):
-        outcome = run_seed(seed, explain=False)
+        outcome = SCENARIOS[scenario](seed)
         if outcome.invariant and outcome.invariant not in NO_INVARIANTS:
             print(f"seed {seed}: {outcome.invariant}")
             return BROKEN
@@ -31,4 +36,4 @@ def main(first: int, count: int) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(int(sys.argv[1]), int(sys.argv[2])))
+    sys.exit(main(int(sys.argv[1]), int(sys.argv[2]), *sys.argv[3:]))

@@ -75,9 +75,14 @@ class Profile:
 
 
 class Cluster:
-    def __init__(self, world: World, profile: Profile) -> None:
+    id = "5c1f7f0e-4c5e-4f2b-9a57-0f6d6f1f7a10"
+    datacenter, primary_datacenter = "dc1", ""
+    host_prefix = "s"
+    server_class = Server
+
+    def __init__(self, world: World, profile: Profile, network: Network | None = None) -> None:
         self.world, self.profile, self.chance = world, profile, world.chance
-        self.network = Network(world)
+        self.network = network or Network(world)
         self.oracle = Oracle(world)
         self.counts: Counter[str] = Counter()
         self.operator = Operator(self)

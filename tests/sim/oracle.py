@@ -92,6 +92,8 @@ class Oracle:
             else:
                 self._extend(server_id, entry, result)
             position += 1
+        if store.is_partly_applied:
+            return position
         if store.index != self.index_after[position - 1]:
             self._world.violated(
                 "applied exactly once",
@@ -185,6 +187,12 @@ class Oracle:
         row = self._kv.get(key)
         return row[1] if row else 0
 
+    def version_at(self, key: str, index: int) -> tuple[int, bytes | None]:
+        """Return the index of the key's last change up to `index`, and its value then."""
+        indexes, values = self._versions.get(key, ([], []))
+        at = bisect_right(indexes, index)
+        return (indexes[at - 1], values[at - 1]) if at else (1, None)
+
     # -- what clients were told
 
     def was_acknowledged(self, origin: Origin, result: tuple[Any, ...]) -> None:
@@ -222,9 +230,7 @@ class Oracle:
                     "linearizable reads", f"{mode} at {server_id}: index {index}, but {floor} had been seen before"
                 )
             self.floor = max(self.floor, index)
-        indexes, values = self._versions.get(key, ([], []))
-        at = bisect_right(indexes, index)
-        expected = (indexes[at - 1], values[at - 1]) if at else (1, None)
+        expected = self.version_at(key, index)
         if (changed_index, value) != expected:
             self._world.violated(
                 "reads show the state",

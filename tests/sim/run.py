@@ -62,6 +62,7 @@ class Outcome:
     faults: int = 0
     leaderships: int = 0
     counts: Counter[str] = field(default_factory=Counter)
+    program: str = "tests.sim.run"  # the module that replays it
 
     @property
     def counts_as_seed(self) -> bool:
@@ -90,7 +91,7 @@ class Outcome:
             f"seed {self.seed} at {self.virtual_s:.6f} s: {self.invariant}",
             self.detail,
             *self.trace,
-            f"replay: python -m tests.sim.run --seed {self.seed}",
+            f"replay: python -m {self.program} --seed {self.seed}",
         ]
         return "\n".join(lines)
 
@@ -118,7 +119,7 @@ def _run(seed: int, profile: Callable[[int, Any], Profile], trace: int) -> Outco
     world = World(seed)
     if trace:
         world.trace = deque(maxlen=trace)
-    with _virtual(world), _no_collections(), warnings.catch_warnings():
+    with virtual(world), no_collections(), warnings.catch_warnings():
         warnings.simplefilter("ignore", RuntimeWarning)  # coroutines that a crash kept from beginning
         cluster = Cluster(world, profile(seed, world.chance))
         faults = Faults(cluster)
@@ -157,13 +158,14 @@ def _play(world: World, cluster: Cluster, faults: Faults) -> None:
     cluster.operator.is_stopping = True
     world.note("", "everything is healed")
     cluster.healed_at = world.now
-    _must(world, cluster, "available after healing", WRITE_WITHIN_S, lambda: cluster.written_s > 0.0)
+    must(world, cluster.describe, "available after healing", WRITE_WITHIN_S, lambda: cluster.written_s > 0.0)
     cluster.counts["ms to first write"] = int(1000 * (cluster.written_s - cluster.healed_at))
     cluster.is_quiet = True
-    _must(world, cluster, "converges after healing", CONVERGED_WITHIN_S, cluster.has_converged)
+    must(world, cluster.describe, "converges after healing", CONVERGED_WITHIN_S, cluster.has_converged)
 
 
-def _must(world: World, cluster: Cluster, invariant: str, within_s: float, until: Callable[[], bool]) -> None:
+def must(world: World, describe: Callable[[], str], invariant: str, within_s: float, until: Callable[[], bool]) -> None:
+    """Run until `until()` is true. If that takes more than `within_s`, `invariant` is violated."""
     if world.violation is not None:
         return
     is_done = False
@@ -177,7 +179,7 @@ def _must(world: World, cluster: Cluster, invariant: str, within_s: float, until
     world.after(0.02, ask)
     world.run(lambda: is_done, world.now + within_s)
     if not is_done:
-        world.violated(invariant, f"not within {within_s} s: {cluster.describe()}")
+        world.violated(invariant, f"not within {within_s} s: {describe()}")
 
 
 def _outcome(seed: int, world: World, cluster: Cluster, faults: Faults) -> Outcome:
@@ -215,7 +217,7 @@ def _outcome(seed: int, world: World, cluster: Cluster, faults: Faults) -> Outco
 # -- the world instead of the machine's -------------------------------------------------------------------------------
 
 
-class _Time:
+class VirtualTime:
     """A replacement for the module `time` in the code under test."""
 
     @staticmethod
@@ -264,11 +266,14 @@ def _in_order(set_peers: Callable[..., None]) -> Callable[..., None]:
 
 
 @contextlib.contextmanager
-def _virtual(world: World) -> Iterator[None]:
-    """Patch the code under test to use the simulated clocks, randomness and log."""
+def virtual(world: World, *more: tuple[Any, str, Any]) -> Iterator[None]:
+    """Patch the code under test to use the simulated clocks, randomness and log.
+
+    `more` are further patches: (object, attribute, value).
+    """
     pysyncobj_adapter.check_library()
     replaced: list[tuple[Any, str, Any]] = [
-        (library, "monotonicTime", _Time.monotonic),
+        (library, "monotonicTime", VirtualTime.monotonic),
         (library, "random", world.chance),
         (library, "logger", _Logger(world)),
         (pysyncobj_adapter.SyncObjAdapter, "set_peers", _in_order(pysyncobj_adapter.SyncObjAdapter.set_peers)),
@@ -284,11 +289,12 @@ def _virtual(world: World) -> Iterator[None]:
         (snapshotting, "ASK_AGAIN_S", 0.5),
         (snapshots, "BLOCK_BYTES", 512),
         (snapshots, "SYNC_BYTES", 2048),
-        (journal_writer, "time", _Time),
-        (peers, "time", _Time),
+        (journal_writer, "time", VirtualTime),
+        (peers, "time", VirtualTime),
         (peers, "peer_key_hash", lambda end: end.other.key_hash),
         (logging, "_threshold", logging.LEVELS["debug"] if world.trace is not None else 1000),
-        (logging.Log, "write", _writer(world)),
+        (logging.Log, "write", trace_writer(world)),
+        *more,
     ]
     # This raises if a target was renamed, so that no patch silently loses its effect.
     before = [(place, name, getattr(place, name)) for place, name, _ in replaced]
@@ -302,7 +308,7 @@ def _virtual(world: World) -> Iterator[None]:
             setattr(place, name, old)
 
 
-def _writer(world: World) -> Callable[..., None]:
+def trace_writer(world: World) -> Callable[..., None]:
     def write(self: Any, level: str, event: str, fields: Any) -> None:
         if world.trace is not None:
             loop = _get_running_loop()
@@ -313,7 +319,7 @@ def _writer(world: World) -> Callable[..., None]:
 
 
 @contextlib.contextmanager
-def _no_collections() -> Iterator[None]:
+def no_collections() -> Iterator[None]:
     """Disable garbage collection, so that finalizers run only after a run."""
     was = gc.isenabled()
     gc.disable()

@@ -41,9 +41,7 @@ from tests.sim.world import Clock, Loop, ProcessExit
 if TYPE_CHECKING:
     from tests.sim.cluster import Cluster
 
-CLUSTER_ID = "5c1f7f0e-4c5e-4f2b-9a57-0f6d6f1f7a10"
 PORT = 8300
-DATACENTER = "dc1"
 #: Nothing is encrypted here. It matters only that servers alone have this key.
 CA_KEY = "the key of the cluster CA"
 #: The wall-clock time at which every run begins.
@@ -59,7 +57,7 @@ class Machine:
     def __init__(self, cluster: Cluster, number: int) -> None:
         self.cluster, self.number = cluster, number
         self.world = cluster.world
-        self.name = f"s{number}"
+        self.name = f"{cluster.host_prefix}{number}"
         self.moves = 0
         self.generation = 0
         self.clock = self._new_clock()
@@ -97,7 +95,7 @@ class Machine:
     def start(self) -> None:
         if self.server is None and not self.is_gone:
             self.cluster.network.powered_off.discard(self.name)
-            self.server = Server(self)
+            self.server = self.cluster.server_class(self)
 
     def kill(self) -> None:
         """Kill the process, as by `kill -9`. The kernel keeps what was written and sent."""
@@ -138,7 +136,7 @@ class Machine:
         else:
             self.kill()
         self.moves += 1
-        self.name = f"s{self.number}{'abcdefghijklmnopqrstuvwxyz'[self.moves % 26]}"
+        self.name = f"{self.cluster.host_prefix}{self.number}{'abcdefghijklmnopqrstuvwxyz'[self.moves % 26]}"
 
 
 class Server:
@@ -181,13 +179,14 @@ class Server:
         self.node = ServerNode(
             node_id=self.id,
             name=self.name,
-            datacenter=DATACENTER,
+            datacenter=self.cluster.datacenter,
+            primary_datacenter=self.cluster.primary_datacenter,
             spawn=self.spawn,
             clock=self.loop.time,
             wall=lambda: EPOCH_S + self.world.now,
             client_id=f"{self.id}-{self.cluster.incarnation()}",
         )
-        self.node.cluster_id = CLUSTER_ID
+        self.node.cluster_id = self.cluster.id
         self.state = RecordedState(self)
         self.peers = Peers(me=self.id, context=lambda: self, about=self._about, spawn=self.spawn)  # type: ignore[arg-type,return-value]
         self.node.peer = self.peers.client
@@ -206,10 +205,10 @@ class Server:
             spawn=self.spawn,
             server_key=self._server_ids.get,
             introduced_key=self._introduced_ids.get,
-            enrol=_refuse_all,
+            enrol=self._enrol,
             accept_raft=self._accept_raft,
             bootstrap=self._greeted,
-            handlers={"ping": MethodHandler(_pong, _anybody), "raft.moved": MethodHandler(self._moved, _anybody)},
+            handlers=self._handlers(),
             about=self._about,
             met=self._met,
         )
@@ -217,13 +216,22 @@ class Server:
         self._members_changed(self.machine.members)
         self.spawn(self._run())
 
+    def _handlers(self) -> dict[str, MethodHandler]:
+        return {"ping": MethodHandler(_pong, _anybody), "raft.moved": MethodHandler(self._moved, _anybody)}
+
+    async def _enrol(self, peer: Peer) -> None:
+        raise NoLeader
+
+    def _started(self) -> None:
+        """Start further tasks, once the Raft log has started."""
+
     async def _run(self) -> None:
         profile = self.cluster.profile
         raft = RaftLog(
             directory=Path("/") / self.host,  # so that the journal is opened beside the loop
             disk=self.disk,
             node_id=self.id,
-            cluster_id=CLUSTER_ID,
+            cluster_id=self.cluster.id,
             members=self.machine.members,
             state=self.state,
             dial=self.peers.dial_raft,
@@ -252,6 +260,7 @@ class Server:
         self._follow_servers()
         self.is_up = True
         self.world.note(self.host, f"is up at {raft.applied_index}, term {raft.term}")
+        self._started()
         rediscovery = Rediscovery(
             self.node,
             raft,
@@ -300,8 +309,8 @@ class Server:
         return {
             "name": self.name,
             "node_id": self.id,
-            "cluster": CLUSTER_ID,
-            "datacenter": DATACENTER,
+            "cluster": self.cluster.id,
+            "datacenter": self.cluster.datacenter,
             "version": "1",
             "address": self.host,
             "rpc_port": PORT,
@@ -391,7 +400,9 @@ class Server:
     async def _found(self) -> None:
         members = tuple((m.id, m.name, m.host, m.key_hash) for m in self.members)
         try:
-            await self.node.own_write(cluster.Bootstrap(CLUSTER_ID, members, DATACENTER, "", CA_KEY, 0))
+            await self.node.own_write(
+                cluster.Bootstrap(self.cluster.id, members, self.cluster.datacenter, "", CA_KEY, 0)
+            )
         except RostraError:
             pass  # the next leader will
 
@@ -563,7 +574,3 @@ def _anybody(*_: Any) -> bool:
 
 async def _pong(peer: Any, args: Any, _caller: Any) -> dict[str, Any]:
     return {}
-
-
-async def _refuse_all(peer: Any) -> None:
-    raise NoLeader

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from tests.sim.cluster import CONVERGED_WITHIN_S, Cluster, Profile
-from tests.sim.run import _no_collections, _virtual
+from tests.sim.run import no_collections, virtual
 from tests.sim.server import Machine
 from tests.sim.world import World
 
@@ -65,7 +65,7 @@ class Story:
 def story(request: pytest.FixtureRequest) -> Iterator[Callable[[int], Story]]:
     stories: list[Story] = []
     world_of: World = World(request.param)
-    with _virtual(world_of), _no_collections():
+    with virtual(world_of), no_collections():
 
         def tell(voters: int) -> Story:
             told = Story(request.param, voters)

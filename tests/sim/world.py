@@ -160,7 +160,7 @@ class Loop(asyncio.AbstractEventLoop):
         self.perf_step = 0.0
         self._perf = 0.0
         scheduler._of_loop[self] = {
-            whose: Unhurried(self.call_soon) for whose in (scheduler.GENERAL, scheduler.CLUSTER)
+            whose: Unhurried(self.call_soon) for whose in (scheduler.GENERAL, scheduler.CLUSTER, scheduler.LINKS)
         }
         self._ready: deque[Handle] = deque()
         self._now = clock.local(world.now)

@@ -176,11 +176,11 @@ class LinkConnections:
 
     def _follow_servers(self, members: set[str]) -> None:
         """Keep one dialer for each link, and one task for each other server's view of it."""
-        servers = {"", *members} - {self._node.node_id}
-        wanted = {(link, server_id) for link in self._links.values() for server_id in servers}
-        for key in self._tasks.keys() - wanted:
+        servers = sorted({"", *members} - {self._node.node_id})  # a fixed order keeps simulations reproducible
+        wanted = dict.fromkeys((link, server_id) for link in self._links.values() for server_id in servers)
+        for key in [key for key in self._tasks if key not in wanted]:
             self._tasks.pop(key).cancel()
-        for link, server_id in wanted - self._tasks.keys():
+        for link, server_id in [key for key in wanted if key not in self._tasks]:
             dialer = Dialer(self._node, link, self.handshakes, self._terminate)
             self._tasks[link, server_id] = self._spawn(
                 self._follow_view(link, server_id) if server_id else dialer.run()

@@ -1,0 +1,44 @@
+"""Short runs of the simulator with several sites. `make sim-links` does the long runs."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from tests.sim.links.run import run_seed
+from tests.sim.run import Outcome
+
+#: The last one has a promotion.
+SEEDS = (0, 2)
+
+
+@pytest.fixture(scope="module")
+def outcomes() -> list[Outcome]:
+    return [run_seed(seed) for seed in SEEDS]
+
+
+def test_invariants_hold_across_links_under_random_faults(outcomes: list[Outcome]) -> None:
+    failed = [outcome.report() for outcome in outcomes if outcome.invariant]
+    assert not failed, "\n\n".join(failed)
+
+
+def test_seeds_exercise_every_oracle(outcomes: list[Outcome]) -> None:
+    counts = sum((outcome.counts for outcome in outcomes), Counter[str]())
+    for name in (
+        "key writes acknowledged",
+        "primary writes acknowledged",
+        "remote outcomes unknown",
+        "remote writes not done",
+        "remote reads default",
+        "remote reads consistent",
+        "remote watch updates",
+        "follower states",
+        "follower states within a batch",
+    ):
+        assert counts[name] > 0, name
+    assert counts["handovers"] + counts["forced promotions"] > 0
+
+
+def test_seed_is_deterministic_with_and_without_a_trace(outcomes: list[Outcome]) -> None:
+    assert run_seed(SEEDS[0], trace=10).digest == outcomes[0].digest != outcomes[1].digest
