@@ -1,12 +1,12 @@
 ---
 # On the operator host of a site that follows the primary. Such a site has no management token of its own: it links with a
 # link token in its configuration, replicates the primary's tokens, and then uses the primary's management token.
-- name: Check whether this site accepts this host's management token
+- name: Check whether this host's management token is missing, refused or local
   ansible.builtin.command:
     argv:
       - sh
       - -c
-      - test -e "$0" || exit 9; rostra acl token read -self -token-file="$0" >/dev/null
+      - test -e "$0" || exit 9; rostra acl token read -self -token-file="$0" | grep -E '^Local:.*true'
       - "{{ rostra_token_file }}"
   environment: &api
     CONSUL_HTTP_ADDR: "{{ rostra_api }}"
@@ -16,7 +16,12 @@
   check_mode: false
 
 - name: Get the management token from the primary
-  when: not ansible_check_mode and (rostra_own_token.rc == 9 or 'ACL not found' in rostra_own_token.stderr)
+  when:
+    - not ansible_check_mode
+    # A rebuilt follower has a local management token, which serves until a run includes the primary.
+    - >-
+      rostra_own_token.rc == 9 or 'ACL not found' in rostra_own_token.stderr
+      or (rostra_own_token.rc == 0 and rostra_primary_datacenter in rostra_play_sites)
   environment: *api
   vars:
     rostra_link_there: "{{ rostra_primary_links.stdout | from_json | selectattr('Name', 'eq', rostra_datacenter) | first | default({}) }}"

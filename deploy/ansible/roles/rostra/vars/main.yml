@@ -69,7 +69,11 @@ rostra_primary_servers: "{{ rostra_servers_by_site.get(rostra_primary_datacenter
 # The sites of the hosts in this play.
 rostra_play_sites: "{{ ansible_play_hosts_all | map('extract', hostvars) | map(attribute='rostra_datacenter', default='dc1') | unique(true) | list }}"
 # In a play on servers, the host that runs the tasks that are needed once per site.
-rostra_site_runner: "{{ ansible_play_batch | select('in', rostra_site_servers) | first | default(inventory_hostname) }}"
+# In check mode, a new host is not prepared and skips those tasks.
+rostra_site_runner: >-
+  {{ (rostra_site_batch | map('extract', hostvars) | selectattr('rostra_is_prepared', 'defined') | map(attribute='inventory_hostname') | list
+  + rostra_site_batch + [inventory_hostname]) | first }}
+rostra_site_batch: "{{ ansible_play_batch | select('in', rostra_site_servers) | list }}"
 # {datacenter: its operator host}. A value that was given with -e applies only to the site of the server that it names.
 rostra_operators: >-
   {% set found = {} %}{% for name, servers in rostra_servers_by_site.items() %}{%
