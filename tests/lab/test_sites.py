@@ -117,7 +117,8 @@ def test_upgrade_ends_with_the_primary(ansible: Ansible) -> None:
     newer = ansible.lab.directory / "rostra-9.9.9.tar.gz"
     hosts.run("tar", "-C", str(wheels_of(ansible.lab, "9.9.9")), "-chzf", str(newer), ".")
     output = _play(ansible, "upgrade", "-e", f"rostra_wheelhouse={newer}")
-    assert re.findall(r"Restart the server\] \*+\nchanged: \[(\S+)\]", output) == ["s2", "s3", "s1"]
+    *followers, last = re.findall(r"Restart the server\] \*+\nchanged: \[(\S+)\]", output)
+    assert (sorted(followers), last) == (["s2", "s3"], "s1")
     _assert_federated(ansible)
 
 
