@@ -94,12 +94,14 @@ class Acls:
             primary = node.owning_primary
             log.info("ACL system initialized", next=f"use the tokens of {primary}" if primary else hint)
             state = tables.acl.rows[""]
-        if self._management and not node.owning_primary and node.hash_of(self._management) not in tables.accessors:
+        # A site that has ever replicated ACLs ignores the setting: its primary may have revoked that token.
+        has_own_acls = not node.owning_primary and not tables.hash_keys.rows
+        if self._management and has_own_acls and node.hash_of(self._management) not in tables.accessors:
             await self._token_secrets.settle()  # the key comes first, so that this secret is sealed, too
             accessor = str(uuid.uuid4())
             token = {"description": "Initial Management Token", "policies": (MANAGEMENT,)}
             # Bootstrapping also prevents a later `acl bootstrap`.
-            is_first = not state.bootstrapped and not tables.hash_keys.rows
+            is_first = not state.bootstrapped
             command = (
                 BootstrapAcls(accessor, self._management)
                 if is_first

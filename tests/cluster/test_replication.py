@@ -355,3 +355,27 @@ async def test_logout_that_a_change_of_primary_refuses_does_not_fail_later_ones(
         ]
 
         assert [reply.status for reply in replies] == [409, 200]
+
+
+async def test_site_that_never_linked_is_independent_again_without_the_setting(tmp_path: Path) -> None:
+    async with Following(tmp_path, {"dc2": 1}) as sites:
+        await sites.problem("dc2", "no accepted link")
+        await sites["dc2"].stop("s1")
+        await sites["dc2"].start("s1", primary_datacenter="")
+        async with sites.api("dc2") as dc2:
+            await eventually(lambda: may_write(dc2, MANAGEMENT_TOKEN))
+
+
+async def test_promotion_does_not_revive_a_configured_management_token(tmp_path: Path) -> None:
+    revoked = str(uuid.uuid4())
+    async with Following(tmp_path, {"dc1": 1, "dc2": 1}, {"dc2": {"acl_management": revoked}}) as sites:
+        await sites.follow("dc2")
+        node = (await sites["dc2"].leading()).node
+        await node.own_write(SetPrimary("dc2", node.tables.primary.rows[""].federation_id, 2))
+        async with sites.api("dc2") as dc2:
+            expiring = await new_token(dc2)
+            row = node.tables.tokens.rows[expiring["AccessorID"]]
+            node.tables.tokens.put(row.accessor, row._replace(expires_ms=1))
+            # The duty that would create the management token deletes expired tokens afterwards.
+            await eventually(lambda: row.accessor not in node.tables.tokens.rows)
+            assert not await may_write(dc2, revoked)

@@ -1,7 +1,7 @@
 """The leader's duty at a follower: it keeps one stream to the primary open, and proposes each batch to the Raft log.
 
-It also records the site's primary from the setting `primary_datacenter`, once. A site without that setting and without
-a primary only waits here.
+It also records the site's primary from the setting `primary_datacenter`, once there is a link. A site without that
+setting and without a primary only waits here.
 """
 
 from __future__ import annotations
@@ -186,14 +186,19 @@ class Follower:
         node, name = self._node, self._settings.primary_datacenter
         if node.level.in_force < SetPrimary.since:
             raise NoLeader(node.level.too_early("primary_datacenter", SetPrimary.since).message)
+        if name != node.datacenter:
+            self._check_linked(name)  # until then, removing the setting makes the site independent again
         row = PrimaryRow(name, node.store.cluster_id, 1) if name == node.datacenter else PrimaryRow(name)
         await node.own_write(SetPrimary(*row, if_unset=True), hold_s=2)
 
-    async def _follow(self, primary: str) -> None:
-        node = self._node
-        link = node.tables.links.get(primary)
+    def _check_linked(self, primary: str) -> None:
+        link = self._node.tables.links.get(primary)
         if link is None or link.state not in ACCEPTED:
             raise Stopped(f"there is no accepted link to the primary datacenter {primary}: see `rostra link list`")
+
+    async def _follow(self, primary: str) -> None:
+        node = self._node
+        self._check_linked(primary)
         client = await self._router.route(primary)
         await node.barrier("default")
         if not self._stream_id or not is_claimed(node.tables, self._stream_id):
