@@ -1494,7 +1494,7 @@ MUTANTS: tuple[Mutant, ...] = (
         by="tests/unit/server/node/test_watches.py test_partly_deleted_tree_is_never_visible",
     ),
     _link_mutant(
-        "LINK.1",
+        "SITES.1",
         "a write that is retried across a link gets a new identity",
         "server/federation/requests/outbound.py",
         (
@@ -1505,31 +1505,31 @@ MUTANTS: tuple[Mutant, ...] = (
         ),
     ),
     _link_mutant(
-        "LINK.2",
+        "SITES.2",
         "a write whose response was lost on a link is reported as not done",
         "server/federation/requests/outbound.py",
         ("                    is_unknown |= changes and e.was_sent\n", ""),
     ),
     _link_mutant(
-        "LINK.3",
+        "SITES.3",
         "a remote read skips the read barrier",
         "server/federation/reads/inbound_reads.py",
         ("await node.barrier(mode)", 'await node.barrier("stale")'),
     ),
     _link_mutant(
-        "LINK.4",
+        "SITES.4",
         "a remote read joins a round that has already started",
         "wire/rounds.py",
         ("        async with state.slots:\n            state.waiting = None\n", "        async with state.slots:\n"),
     ),
     _link_mutant(
-        "LINK.5",
+        "SITES.5",
         "a follower keeps the rows that the primary deleted while they were disconnected",
         "server/federation/replication/receiver.py",
         ("batch.changes.setdefault((name, key), None)", "pass"),
     ),
     _link_mutant(
-        "LINK.6",
+        "SITES.6",
         "the subscribers of a remote watch miss what changed while it reconnected",
         "server/federation/reads/mirror.py",
         ("if old is not None and (old.index, old.hides, old.rows) != (result.index, hides, result.rows):", "if False:"),
