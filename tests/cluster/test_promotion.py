@@ -12,12 +12,13 @@ from typing import Any
 import pytest
 
 from rostra.server.federation.link import link_status
-from rostra.server.federation.primary import promotion
+from rostra.server.federation.primary import promotion, succession
 from rostra.server.federation.primary.succession import CARD_KEY
 from rostra.server.federation.requests import router
 from rostra.server.state.acl import MANAGEMENT
 from rostra.server.state.link import ACTIVE, CONFLICT
 from rostra.server.state.primary import SetPrimary
+from rostra.server.state.promotion import ChangePrimary
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied, NoLeader
 from rostra.wire.methods.primary import PRIMARY_HAND_OVER
@@ -128,6 +129,38 @@ async def test_follower_does_not_pass_on_a_write_that_was_sent_to_it_as_the_prim
 
         await write(Caller(MANAGEMENT_TOKEN))  # as with ?dc=dc2
         assert "bounced" in primary.node.tables.policy_ids
+
+
+async def test_outdated_card_of_the_new_primary_does_not_undo_a_switch(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(succession, "GO_BACK_S", 3600.0)
+    async with Following(tmp_path, {"dc1": 1, "dc2": 1, "dc3": 1}) as sites:
+        await asyncio.gather(sites.follow("dc2"), sites.follow("dc3"))
+        await sites.link("dc2", "dc3")
+        server = await sites["dc3"].leading()
+        node, federation = server.node, server._federation
+        before = node.tables.primary.rows[""]
+        promoted = before._replace(datacenter="dc2", epoch=2)
+        await eventually(lambda: federation.succession.next_after(promoted) == before, what="dc2's card names dc1")
+
+        await node.own_write(ChangePrimary(tuple(before), *promoted))
+        await federation.succession._switch(promoted)
+        assert primary_of(sites, "dc3") == ("dc2", 2)
+
+        monkeypatch.setattr(succession, "GO_BACK_S", 0.0)
+        await eventually(lambda: primary_of(sites, "dc3") == ("dc1", 1), what="a lasting card is followed")
+
+
+async def test_no_stream_is_opened_to_a_site_that_has_ceased_to_be_the_primary(tmp_path: Path) -> None:
+    async with Following(tmp_path, {"dc1": 1, "dc2": 1, "dc3": 1}) as sites:
+        await sites.follow("dc3")
+        await sites.link("dc2", "dc3")
+
+        # The primary changed back to dc1 while this attempt waited for its connection to dc2.
+        await (await sites["dc3"].leading())._federation.replication.follower._follow("dc2")
+
+        assert primary_of(sites, "dc3") == ("dc1", 1)  # and dc2 was not asked, or its refusal would have been raised
 
 
 async def test_primary_takes_writes_again_if_a_handover_is_abandoned(

@@ -34,6 +34,9 @@ log = get("link")
 CARD_KEY = "primary_proofs"
 #: A follower checks the cards this often, besides after each new card: it may have become the leader or reconnected.
 CHECK_S = 1.0
+#: A follower returns to an older epoch only if the cards have said so for this long. Just after a promotion, the new
+#: primary's card may still name the previous one.
+GO_BACK_S = 3.0
 
 Card = Mapping[str, Any]
 
@@ -96,6 +99,7 @@ class Succession:
     def __init__(self, node: ServerNode, connections: LinkConnections, *, has_acls: bool) -> None:
         self._node, self._connections, self._has_acls = node, connections, has_acls
         self._is_due = asyncio.Event()
+        self._older_since: float | None = None  # since when the cards have named a primary of an older epoch
         self._logged = RateLimited(log, 300.0)
         connections.card_keys[CARD_KEY] = self._own_proofs
         connections.on_card(lambda datacenter, card: self._is_due.set())
@@ -115,6 +119,8 @@ class Succession:
         node = self._node
         while True:
             self._is_due.clear()
+            if not node.is_leader:
+                self._older_since = None
             is_follower = bool(node.tables.primary.rows) and has_reached_primary(node.tables)
             if is_follower and node.is_leader:
                 with suppress(RostraError):  # the next check repeats it
@@ -125,7 +131,11 @@ class Succession:
 
     async def _switch(self, own: PrimaryRow) -> None:
         new = self.next_after(own)
-        if new is None:
+        if new is None or new.epoch >= own.epoch:
+            self._older_since = None
+        elif self._older_since is None:
+            self._older_since = self._node.clock()
+        if new is None or (self._older_since is not None and self._node.clock() - self._older_since < GO_BACK_S):
             return
         link, card = self._node.tables.links.get(own.datacenter), self._connections.received_card(own.datacenter)
         if (

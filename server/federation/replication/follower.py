@@ -201,6 +201,8 @@ class Follower:
         self._check_linked(primary)
         client = await self._router.route(primary)
         await node.barrier("default")
+        if followed(node.tables) != primary:  # it has changed meanwhile, and the claim may be for the other one
+            return
         if not self._stream_id or not is_claimed(node.tables, self._stream_id):
             self._stream_id = str(uuid.uuid4())
             await node.own_write(ClaimStream(self._stream_id, primary), hold_s=2)

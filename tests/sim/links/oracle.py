@@ -158,6 +158,7 @@ class SiteOracle(Oracle):
         #: Called once, when this site next applies a write of another site's agent.
         self.on_remote_write: Callable[[], None] | None = None
         self._is_within_batch = False
+        self._epoch = 0
         self._checked = 0  # the position of the newest state that was checked as a follower's
         self._followed: tuple[Any, int] = (None, 0)  # that state's primary, and the primary's index
 
@@ -168,6 +169,10 @@ class SiteOracle(Oracle):
         position, tables = super().applied(server_id, position, entries, results, store), store.tables
         if store.is_partly_applied or not tables.cluster.rows:
             return position
+        if position == len(self.entries) and (row := tables.primary.get("")) is not None:
+            if row.epoch < self._epoch:  # no operator goes back to a previous primary here
+                self._world.violated("epochs never fall", f"{self._datacenter} has {row} after epoch {self._epoch}")
+            self._epoch = row.epoch
         if not followed(tables):
             self._links.primary_has(self._datacenter, store.index, Replicated.of(tables))
         elif self._checked < position == len(self.entries):
