@@ -188,7 +188,7 @@ class RunningAgent:
 
     def _configured_links(self, agent: Agent) -> ConfiguredLinks:
         discovery = Discovery(self._tasks, self.config.retry_interval_wan_s)
-        return ConfiguredLinks(self._link, agent.results, agent.tokens, lambda: self.config, discovery, self._give_up)
+        return ConfiguredLinks(self._link, agent.results, agent.tokens, lambda: self.config, discovery)
 
     def _give_up(self) -> None:
         self.status = 1

@@ -7,13 +7,12 @@ links (`server/federation/admission/linking.py`).
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from rostra.agent.cluster.cache import Results
 from rostra.agent.cluster.discovery import Discovery
-from rostra.agent.cluster.interface import Mode, Servers
+from rostra.agent.cluster.interface import Servers
 from rostra.agent.cluster.join import TIMEOUT_S, parse_address, resolve_host
 from rostra.agent.cluster.tokens import Tokens
 from rostra.agent.settings.table import Config
@@ -37,7 +36,7 @@ CONSUL_WAN_PORT, CONSUL_RPC_PORT = 8302, 8300
 #: The timeout of one attempt, which may try each address of a link token.
 ATTEMPT_S = 45.0
 FIRST_PAUSE_S = 0.5
-ATTEMPTS_AT_ONCE, REACHED_MAX = 8, 4096
+ATTEMPTS_AT_ONCE = 8
 #: The outcomes of an attempt, from the best to the worst.
 _OUTCOMES = ("linked", "waiting", "removed", "refused", "not-ready", "unreachable", "own")
 
@@ -81,7 +80,10 @@ async def join_wan(
 
 
 class ConfiguredLinks:
-    """Makes the links that the configuration of a server asks for. `give_up` stops the agent with exit status 1."""
+    """Makes the links that the configuration of a server asks for.
+
+    Unlike Consul, it never gives up and stops the agent: a site must keep running while the others are unreachable.
+    """
 
     def __init__(
         self,
@@ -90,12 +92,10 @@ class ConfiguredLinks:
         tokens: Tokens,
         config: Callable[[], Config],
         discovery: Discovery,
-        give_up: Callable[[], None],
     ) -> None:
         self._servers, self._results, self._tokens, self._config = servers, results, tokens, config
-        self._discovery, self._give_up = discovery, give_up
+        self._discovery = discovery
         self._attempts: dict[str, list[LinkAttempt]] = {}  # the latest ones, by address
-        self._reached: set[str] = set()  # the addresses at which a server has ever responded
         self._finished: set[str] = set()  # link tokens
         self._failures: dict[str, str] = {}  # the latest error of each other link token
         self._found: list[str] = []  # by `exec=` and `provider=`
@@ -105,40 +105,29 @@ class ConfiguredLinks:
 
     async def run(self) -> None:
         """Try until every link is active, and again whenever one is not. Without such settings, only wait."""
-        config, began, pause_s = self._config(), time.monotonic(), FIRST_PAUSE_S
-        retries = bool(config.retry_join_wan or config.join_wan_sources)
-        patience_s = config.retry_max_wan * config.retry_interval_wan_s if retries else 0
+        config, pause_s = self._config(), FIRST_PAUSE_S
+        retries = bool(config.retry_join_wan or config.join_wan_sources or config.start_join_wan)
         while True:
             self._changed.clear()
             has_tokens_left = await self._establish()
-            if retries or config.start_join_wan:
+            if retries:
                 await self._retry(config)
-            if config.start_join_wan and self._reached.isdisjoint(config.start_join_wan):
-                await self._give_up_unless_linked("start_join_wan", "-retry-join-wan keeps trying")
-            elif not self._reached and 0 < patience_s <= time.monotonic() - began:
-                await self._give_up_unless_linked("retry_join_wan", "-retry-max-wan")
             pause_s = min(pause_s, config.retry_interval_wan_s)
             with suppress(TimeoutError):
-                async with asyncio.timeout(pause_s if retries or config.start_join_wan or has_tokens_left else None):
+                async with asyncio.timeout(pause_s if retries or has_tokens_left else None):
                     await self._changed.wait()
             pause_s = FIRST_PAUSE_S if self._changed.is_set() else 1.5 * pause_s
 
-    async def _states(self, mode: Mode) -> dict[str, str] | None:
-        """Return the state of each link, or None if the server cannot tell now."""
+    async def _states(self) -> dict[str, str]:
+        """Return the state of each link, or nothing if the server cannot tell now."""
         try:
-            answer = await self._results.fetch(Links(), mode=mode)
+            answer = await self._results.fetch(Links(), mode="stale")
         except RostraError:
-            return None
+            return {}
         return {str(name): read_row(LinkRow, row).state for name, row in answer.rows.items()}
 
-    async def _give_up_unless_linked(self, setting: str, change: str) -> None:
-        """Stop the agent, unless this site has had a link: it must be able to restart while it is cut off."""
-        if await self._states("default") == {}:
-            log.err("cannot reach another datacenter; giving up", setting=setting, change=change)
-            self._give_up()
-
     async def _retry(self, config: Config) -> None:
-        states = await self._states("stale") or {}
+        states = await self._states()
 
         def is_settled(attempt: LinkAttempt) -> bool:
             outcome, state = attempt["outcome"], states.get(attempt["datacenter"])
@@ -160,8 +149,6 @@ class ConfiguredLinks:
                 if attempt not in self._attempts.get(address, ()):
                     _report(attempt, address)
             self._attempts[address] = attempts
-            if any(attempt["outcome"] != "unreachable" for attempt in attempts) and len(self._reached) < REACHED_MAX:
-                self._reached.add(address)
 
         await asyncio.gather(*map(join, addresses))
 

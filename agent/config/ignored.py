@@ -114,6 +114,7 @@ IGNORED: tuple[Ignored, ...] = (
         "primary_gateways_interval reconnect_timeout_wan serf_wan gossip_wan.*"
         " federation_state_anti_entropy_sync_interval peering.* -serf-wan-bind",
         "there is no WAN gossip and no peering: links between datacenters use the server port"),
+    harmless("retry_max_wan -retry-max-wan", "a server never gives up on another datacenter, and keeps running"),
     unsupported("partition", "there are no admin partitions: this node shares catalog and ACLs with all others",
         _other_than("", "default")),
     unsupported("segment segments -segment", "there are no network segments: every node must reach every server"),

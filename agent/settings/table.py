@@ -290,11 +290,9 @@ class Config:
     retry_join_wan: tuple[str, ...] = setting((), RETRY_JOINS, "retry_join_wan", "retry-join-wan",
         "On a server: a server of another datacenter to link with, in any form of -retry-join. Repeatable.")
     start_join_wan: tuple[str, ...] = setting((), START_JOINS, "start_join_wan", "join-wan",
-        "Like -retry-join-wan, but the agent exits if it cannot reach any address at startup. Repeatable.")
+        "Like -retry-join-wan, for addresses only. The agent keeps running if none responds. Repeatable.")
     retry_interval_wan_s: float = setting(30.0, duration_up_to(86_400, 30), "retry_interval_wan", "retry-interval-wan",
         "Time between attempts to link with other datacenters.")
-    retry_max_wan: int = setting(0, whole_up_to(1 << 31), "retry_max_wan", "retry-max-wan",
-        "Number of attempts to reach another datacenter before exiting. Default: 0, which retries forever.")
     wan_port: int = setting(8302, OPTIONAL_PORT, "ports.serf_wan", "serf-wan-port",
         "Nothing listens on it. In an address of another datacenter, this port stands for ports.server.")
     link_token: Secret = reloadable(Secret(), TOKEN, "link_token", "",

@@ -29,8 +29,8 @@ IGNORED_IF_MALFORMED = frozenset(
     ports.expose_max_port ports.expose_min_port primary_datacenter serf_lan syslog_facility
     tls.internal_rpc tls.internal_rpc.ca_file tls.internal_rpc.ca_path tls.internal_rpc.cert_file
     tls.internal_rpc.key_file -log-rotate-bytes -log-rotate-duration -log-rotate-max-files -serf-lan-bind
-    acl.tokens.replication acl_replication_token ports.serf_wan retry_interval_wan retry_max_wan translate_wan_addrs
-    retry_join_wan start_join_wan -retry-interval-wan -retry-max-wan -serf-wan-port
+    acl.tokens.replication acl_replication_token ports.serf_wan retry_interval_wan translate_wan_addrs
+    retry_join_wan start_join_wan -retry-interval-wan -serf-wan-port
     """.split()  # noqa: SIM905
 )
 

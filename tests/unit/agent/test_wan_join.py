@@ -51,13 +51,10 @@ class Server:
     """Responds to each host or link token with the outcome in `outcomes`, and lists the links in `states`."""
 
     def __init__(self, **settings):
-        self.outcomes, self.states, self.asked, self.has_given_up = {}, {}, [], False
+        self.outcomes, self.states, self.asked = {}, {}, []
         self.tokens, config = Tokens(), Config(retry_interval_wan_s=0.01, **settings)
         self.tasks = Tasks("test")
-        self.links = ConfiguredLinks(self, self, self.tokens, lambda: config, Discovery(self.tasks, 1), self.give_up)
-
-    def give_up(self):
-        self.has_given_up = True
+        self.links = ConfiguredLinks(self, self, self.tokens, lambda: config, Discovery(self.tasks, 1))
 
     async def call(self, method, arguments, **_):
         self.asked.append(arguments)
@@ -79,7 +76,7 @@ class Server:
 
 
 async def test_retry_loop_asks_again_only_while_a_link_is_not_active():
-    server = Server(retry_join_wan=("127.0.0.1", "127.0.0.2", "127.0.0.3", "127.0.0.4"), retry_max_wan=1)
+    server = Server(retry_join_wan=("127.0.0.1", "127.0.0.2", "127.0.0.3", "127.0.0.4"))
     server.outcomes = {"127.0.0.1": "own", "127.0.0.2": "waiting", "127.0.0.3": "removed"}
     server.tasks.start("links", server.links.run())
     try:
@@ -93,24 +90,16 @@ async def test_retry_loop_asks_again_only_while_a_link_is_not_active():
         assert [server.count(f"127.0.0.{n}") for n in (1, 2, 3)] == [1, before, 1]
         server.states["dc2"] = "failing"
         await server.rounds("127.0.0.2")
-        assert not server.has_given_up
     finally:
         await server.tasks.stop()
 
 
-@pytest.mark.parametrize(
-    "settings", [{"retry_join_wan": ("127.0.0.2",), "retry_max_wan": 2}, {"start_join_wan": ("127.0.0.2",)}]
-)
-async def test_agent_gives_up_if_no_address_responds_unless_it_has_a_link(settings):
-    server = Server(**settings)
-    server.states["dc2"] = "failing"
+async def test_start_join_wan_is_retried_while_no_address_responds():
+    server = Server(start_join_wan=("127.0.0.2",))
     server.tasks.start("links", server.links.run())
     try:
         await server.rounds("127.0.0.2")
-        await server.rounds("127.0.0.2")
-        assert not server.has_given_up
-        server.states.clear()
-        await eventually(lambda: server.has_given_up)
+        assert server.count("127.0.0.2") > 1
     finally:
         await server.tasks.stop()
 
