@@ -64,6 +64,7 @@ PARAMETERS = {
     "entry": "service-defaults",
     "state": "any",
     "address": "127.0.0.1:1",
+    "accessor": SESSION,
 }
 QUERIES = ("", "recurse", "keys", f"by=destination&name={MARK}-db", f"source={MARK}-web&destination={MARK}-db", "stale")
 #: Names of all forms, with a type that the owner gets an answer for.

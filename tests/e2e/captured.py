@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.processes import ROSTRA, eventually
-from tests.torture.__main__ import prepare_namespace
+from tests.torture.namespaces import prepare_namespace
 from tests.torture.network import Network, enter
 
 HOSTS = {"s1": "server", "s2": "server", "s3": "server", "c1": "client", "c2": "client"}

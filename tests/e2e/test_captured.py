@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.torture.__main__ import UNSHARE
+from tests.torture.namespaces import UNSHARE
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
