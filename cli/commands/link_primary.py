@@ -53,6 +53,8 @@ def _follow(call: Call) -> int:
     if result["Lost"]:
         verb = "loses" if result["Done"] else "would lose"
         say(f"This datacenter {verb} what {name} lacks or has in another form:", *(f"  {x}" for x in result["Lost"]))
+    if any(lost.startswith("token ") for lost in result["Lost"]):
+        say("An agent that uses one of these tokens needs a new one: set it with `rostra acl set-agent-token`.")
     if not result["Done"]:
         say(f"Whatever was deleted here but still exists in {name}, such as a revoked token, would come back.")
         raise Failed(

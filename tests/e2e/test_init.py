@@ -135,3 +135,14 @@ def test_init_and_rebuild_start_the_agent_although_their_output_is_closed(machin
     eventually("the agent has stopped", lambda: not is_alive(pid), 30)
     (node / "data").rename(node / "lost")
     assert is_alive(start("recover", "rebuild", *flags, f"-recovery-key={node}/recovery.key", f"{node}/backup.snap"))
+
+
+def test_init_refuses_to_bootstrap_a_follower_before_starting_an_agent(processes: Processes) -> None:
+    machine = Machine(processes)
+    node = machine.root / "follower"
+    node.mkdir()
+    (node / "link.hcl").write_text('primary_datacenter = "dc1"\n')
+    done = run([*ROSTRA, "init", *machine.prepare("follower"), "-datacenter=dc2"], env=processes.env, timeout_s=120)
+    assert (done.status, "rostra link follow dc1" in done.err) == (1, True), done.err
+    assert not (node / "rostra.hcl").exists()
+    assert not list((node / "data").iterdir())

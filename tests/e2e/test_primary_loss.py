@@ -73,6 +73,7 @@ def test_follower_outlives_its_primary_and_the_returning_primary_follows_it(proc
 
     shown = dc1.rostra("link", "follow", "dc2")
     assert (shown.status, f"token {leaked['AccessorID']}" in shown.out) == (2, True)
+    assert "rostra acl set-agent-token" in shown.out
     assert "now follows dc2 (epoch 2)" in dc1.said("link", "follow", "-force", "dc2")
     eventually("dc1 has the revocation", lambda: status_of(dc1, "acl/token/self", leaked["SecretID"]) == 403, 30)
     eventually("the link is active", lambda: link(dc1)["State"] == link(dc2)["State"] == "active", 30)
