@@ -32,6 +32,9 @@ from rostra.wire.errors import BadRequest, Conflict
 
 #: The watch key of all gateway entries. It is invalidated without a row key: one entry can bind or unbind others.
 OF_ALL_GATEWAYS = "table:gateways"
+#: The watch key of everything that decides which services a peer may call. It is invalidated without a row key.
+EXPORTS_KEY = "table:exports"
+ROUTING_KINDS = ("service-router", "service-splitter", "service-resolver")
 _WITH_STATUS = (API, *ROUTES)
 
 
@@ -298,6 +301,8 @@ def invalidate_queries(tx: Tx, key: EntryKey) -> None:
     tx.invalidate(f"table:{key[0]}", key)
     if key[0] in OF_GATEWAYS:
         tx.invalidate(OF_ALL_GATEWAYS)
+    if tx.tables.links.rows and key[0] in (*ROUTING_KINDS, "exported-services"):
+        tx.invalidate(EXPORTS_KEY)
 
 
 def _put(tx: Tx, key: EntryKey, entry: Json | None) -> None:

@@ -149,6 +149,10 @@ def put_link(tx: Tx, row: LinkRow) -> None:
 def _changed(tx: Tx, name: str) -> None:
     tx.invalidate(WATCH_KEY, name)
     tx.effect("link-changed", name)
+    row = tx.tables.links.get(name)
+    if row is None or row.state not in ACCEPTED or row.create_index == tx.index:
+        tx.tables.forget_imports(tx, name)
+        tx.tables.forget_trust(tx, name)
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,9 +15,11 @@ from rostra.server.state.cluster_ca import ClusterCaResource
 from rostra.server.state.config_entry import ConfigEntryResource
 from rostra.server.state.coordinate import CoordinateResource
 from rostra.server.state.event import EventResource
+from rostra.server.state.export_targets import ExportTargetResource
 from rostra.server.state.gateway import GatewayResource
 from rostra.server.state.health import HealthResource
 from rostra.server.state.health_guard import GuardResource
+from rostra.server.state.imported import ImportResource
 from rostra.server.state.intention import IntentionResource
 from rostra.server.state.join_token import JoinTokenResource
 from rostra.server.state.kv import KVResource
@@ -35,6 +37,7 @@ from rostra.server.state.replication import ReplicationResource
 from rostra.server.state.restore import ReplacementResource
 from rostra.server.state.revoked import RevokedResource
 from rostra.server.state.session import SessionResource
+from rostra.server.state.site_trust import SiteTrustResource
 from rostra.server.state.txn import TransactionResource
 
 
@@ -70,5 +73,8 @@ class Tables(
     ReplicationResource,
     LocalOverrideResource,
     PromotionResource,
+    ImportResource,
+    ExportTargetResource,
+    SiteTrustResource,
 ):
     """All replicated tables and their derived data."""

@@ -1,0 +1,89 @@
+"""Which services a peer may call: those that are exported to it, and the local targets of their discovery chains."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import ClassVar
+
+from rostra.acl.authorizer import Authorizer
+from rostra.mesh.chain import Options, compile_chain
+from rostra.server.state.config_entry import EXPORTS_KEY, ROUTING_KINDS, find_entry
+from rostra.server.state.link import ACCEPTED, WATCH_KEY
+from rostra.server.state.resource import Resource
+from rostra.server.state.transaction import Tables, UnfilteredQuery, View
+from rostra.wire.errors import BadRequest
+
+#: The service of the servers themselves.
+NEVER_EXPORTED = "consul"
+
+
+def exported_names(tables: Tables, site: str) -> frozenset[str]:
+    """Return the lower-case names that `exported-services` lists for a site. They may include "*"."""
+    entry = find_entry(tables, ("exported-services", "default")) or {}
+    return frozenset(
+        service["Name"].lower()
+        for service in entry.get("Services", ())
+        if any(consumer.get("Peer") == site for consumer in service.get("Consumers", ()))
+    )
+
+
+def local_targets(tables: Tables, service: str) -> set[str]:
+    """Return the lower-case names of this site's services to which the chain of `service` can send calls."""
+    datacenter, found = tables.cluster.rows[""].datacenter, set()
+    for protocol in ("", "tcp"):  # a caller may override the protocol, which disables routers and splitters
+        with suppress(BadRequest):
+            chain = compile_chain(service, partial(find_entry, tables), Options(datacenter, protocol=protocol)).chain
+            for target in chain["Targets"].values():
+                if target.get("Datacenter") == datacenter and not target.get("Peer"):
+                    found.add(target["Service"].lower())
+    return found - {NEVER_EXPORTED}
+
+
+@dataclass(frozen=True, slots=True)
+class ExportedPeers(UnfilteredQuery):
+    """Query {site: True} of the linked sites to which `service` is exported, or an exported service's chain leads.
+
+    A service's proxy refuses the callers of any other peer, whatever the intentions say. A federated datacenter needs
+    no export.
+    """
+
+    kind: ClassVar[str] = "exports.peers"
+    service: str
+
+    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+        return can.service_read(self.service)
+
+    def keys(self, view: View) -> list[str]:
+        view.reads(EXPORTS_KEY)
+        view.reads(WATCH_KEY)
+        return list(view.tables.links.order or ())
+
+    def row(self, view: View, key: str) -> bool | None:
+        tables, name, link = view.tables, self.service.lower(), view.tables.links.get(key)
+        if link is None or link.state not in ACCEPTED or name == NEVER_EXPORTED:
+            return None
+        exported = exported_names(tables, key) - {NEVER_EXPORTED}
+        if name in exported or "*" in exported:
+            return True
+        return any(one in exported and name in local_targets(tables, one) for one in _routed_to(tables, name)) or None
+
+
+def _routed_to(tables: Tables, service: str) -> Iterator[str]:
+    """Yield the services whose routers, splitters or resolvers lead to `service`, directly or through others."""
+    found, seen = [service], {service}
+    for name in found:
+        for kind, other in tables.entries_needing.get(("service", name), ()):
+            if kind in ROUTING_KINDS and other not in seen:
+                seen.add(other)
+                found.append(other)
+                yield other
+
+
+class ExportTargetResource(Resource, queries=(ExportedPeers,)):
+    """The query of a service's peers. This resource has no tables."""
+
+    def declare(self) -> None:
+        pass

@@ -1,0 +1,140 @@
+"""The trust bundles of linked sites: each site's trust domain, and the mesh roots that may sign identities in it.
+
+The leader takes them from the sites' cards (`server/federation/trust/`). They describe the cluster's links, so a backup
+omits them and a restore leaves them in place.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar, NamedTuple
+
+from rostra.server.state.link import ACCEPTED
+from rostra.server.state.resource import Resource, Table
+from rostra.server.state.transaction import PublicQuery, ServerCommand, Tables, Tx, UnfilteredQuery, View
+
+WATCH_KEY = "table:site-trusts"
+
+
+class SiteTrustRow(NamedTuple):
+    """A linked site's trust bundle. Its roots are valid only for identities of its trust domain."""
+
+    site: str
+    is_peer: bool
+    trust_domain: str
+    datacenter: str
+    roots: tuple[str, ...]  # PEM certificates
+    our_name_there: str  # the name of the other site's link to this one
+
+
+class SiteReportRow(NamedTuple):
+    """What a linked site last reported about this site's roots, and why its own bundle was refused, if it was."""
+
+    site: str
+    #: The IDs of this site's roots that all proxies of the other site trust.
+    trusts: tuple[str, ...] = ()
+    #: Why the other site does not confirm the remaining roots.
+    waits_for: str = ""
+    refusal: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class SetSiteTrust(ServerCommand):
+    """Store a site's trust bundle. Without a trust domain, delete it.
+
+    Nothing changes unless the link is accepted and still leads to the cluster `cluster_id`.
+    """
+
+    kind: ClassVar[str] = "site-trust.set"
+    since: ClassVar[int] = 5
+    site: str
+    cluster_id: str
+    trust_domain: str = ""
+    datacenter: str = ""
+    roots: tuple[str, ...] = ()
+    our_name_there: str = ""
+
+    def apply(self, tx: Tx) -> bool:
+        """Return False if nothing was stored, because the link has changed or the trust domain is taken."""
+        tables, link = tx.tables, tx.tables.links.get(self.site)
+        if link is None or link.state not in ACCEPTED or link.cluster_id != self.cluster_id:
+            return False
+        if not self.trust_domain:
+            _delete(tx, self.site)
+        elif owner_of(tables, self.trust_domain) not in (None, self.site):
+            return False
+        else:
+            is_peer = not link.is_datacenter
+            row = SiteTrustRow(self.site, is_peer, self.trust_domain, self.datacenter, self.roots, self.our_name_there)
+            tx.put(tables.site_trusts, self.site, row)
+            _changed(tx, self.site)
+        return True
+
+
+@dataclass(frozen=True, slots=True)
+class SetSiteReport(ServerCommand):
+    """Store a `SiteReportRow`, unless the link is no longer accepted."""
+
+    kind: ClassVar[str] = "site-trust.report"
+    since: ClassVar[int] = 5
+    site: str
+    trusts: tuple[str, ...] = ()
+    waits_for: str = ""
+    refusal: str = ""
+
+    def apply(self, tx: Tx) -> None:
+        link = tx.tables.links.get(self.site)
+        if link is not None and link.state in ACCEPTED:
+            row = SiteReportRow(self.site, self.trusts, self.waits_for, self.refusal)
+            tx.put(tx.tables.site_reports, self.site, row)
+
+
+def owner_of(tables: Tables, trust_domain: str) -> str | None:
+    """Return the linked site that has this trust domain, "" if it is this site's own, or None."""
+    ca = tables.ca.get("")
+    if ca is not None and ca.trust_domain.lower() == trust_domain:
+        return ""
+    return min((row.site for row in tables.site_trusts.rows.values() if row.trust_domain == trust_domain), default=None)
+
+
+def _delete(tx: Tx, site: str) -> None:
+    if tx.delete(tx.tables.site_trusts, site) is not None:
+        _changed(tx, site)
+
+
+def _changed(tx: Tx, site: str) -> None:
+    tx.invalidate(WATCH_KEY, site)
+    tx.effect("site-trust-changed", site)
+
+
+@dataclass(frozen=True, slots=True)
+class SiteTrusts(PublicQuery, UnfilteredQuery):
+    """Query {site: SiteTrustRow} of the accepted links. No two rows have the same trust domain, and none has ours."""
+
+    kind: ClassVar[str] = "site-trust.list"
+
+    def keys(self, view: View) -> list[str]:
+        view.reads(WATCH_KEY)
+        return list(view.tables.site_trusts.order or ())
+
+    def row(self, view: View, key: str) -> SiteTrustRow | None:
+        row = view.tables.site_trusts.get(key)
+        # A restore can give this site the trust domain of a linked one.
+        return row if row is not None and owner_of(view.tables, row.trust_domain) != "" else None
+
+
+class SiteTrustResource(Resource, commands=(SetSiteTrust, SetSiteReport), queries=(SiteTrusts,)):
+    """The trust bundles of linked sites, and their reports about this site's roots."""
+
+    def declare(self) -> None:
+        self.site_trusts: Table[str, SiteTrustRow] = Table(
+            "site-trusts", SiteTrustRow, key=lambda row: row.site, ordered=True, stays=True
+        )
+        self.site_reports: Table[str, SiteReportRow] = Table(
+            "site-reports", SiteReportRow, key=lambda row: row.site, stays=True
+        )
+
+    def forget_trust(self, tx: Tx, site: str) -> None:
+        """Delete a site's trust bundle and report, because its link has ended."""
+        _delete(tx, site)
+        tx.delete(self.site_reports, site)
