@@ -260,7 +260,7 @@ def _consumer(consumer: Json) -> Iterator[str]:
 
 
 _CONSUMER = Table(
-    Field("Peer", NAME, "Another cluster.", alias="PeerName"),
+    Field("Peer", NAME, "The name of a peering.", alias="PeerName"),
     Field("Partition", NAME, "Consul Enterprise only."),
     Field("SamenessGroup", NAME, "Consul Enterprise only."),
     rule=_consumer,
@@ -272,10 +272,9 @@ _EXPORTED = Table(
 )
 EXPORTED_SERVICES = Kind(
     "exported-services",
-    "Which services other clusters may see.",
+    "Which services each peer may see and call. The entry stays in its datacenter, and is never replicated.",
     Field("Services", Many(_EXPORTED, count_max=1024), "The exported services."),
     since="1.13",
     permissions=OF_MESH,
     only_name="default",
-    has_effect=False,
 )

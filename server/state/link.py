@@ -38,7 +38,10 @@ ACCEPTED = (ESTABLISHING, ACTIVE, FAILING, CONFLICT)
 REQUESTS = "requests"
 #: The other site may follow this one, and so read its policies, roles, token hashes and configuration entries.
 REPLICATION = "replication"
+#: The grants of a federated datacenter.
 GRANTS = (REQUESTS, REPLICATION)
+#: The other site may watch the services that `exported-services` names for it. This is the only grant of a peer.
+EXPORTS = "exports"
 
 #: A server of the other site: (node name, host, RPC port, version).
 LinkServer = tuple[str, str, int, str]
@@ -47,7 +50,7 @@ LinkServer = tuple[str, str, int, str]
 class LinkRow(NamedTuple):
     """One link, as this site sees it. It holds no secret."""
 
-    name: str  # the other site's datacenter
+    name: str  # the other site's datacenter, or the name that this site has chosen for a peer
     state: str = ESTABLISHING
     cluster_id: str = ""  # "" while the link is pending
     grants: tuple[str, ...] = GRANTS  # what the other site may do here
@@ -64,6 +67,17 @@ class LinkRow(NamedTuple):
     addresses: tuple[tuple[str, int], ...] = ()
     create_index: int = 0
     modify_index: int = 0
+    peer_datacenter: str = ""  # what a peer calls its datacenter; it may be this site's name, or another peer's
+
+    @property
+    def is_peer(self) -> bool:
+        """True for a peering, in any state."""
+        return EXPORTS in self.grants
+
+    @property
+    def datacenter(self) -> str:
+        """The other site's own name for its datacenter, or "" for a pending peering."""
+        return self.peer_datacenter if self.is_peer else self.name
 
     @property
     def is_datacenter(self) -> bool:
@@ -125,8 +139,10 @@ def put_link(tx: Tx, row: LinkRow) -> None:
     """Validate and store a link, and set its indexes and `since_ms`. Raises BadRequest or Conflict."""
     tables = tx.tables
     old = tables.links.get(row.name)
-    if row.state not in STATES or not set(row.grants) <= set(GRANTS):
-        raise BadRequest(f"a link has one of the states {', '.join(STATES)}, and grants among {', '.join(GRANTS)}")
+    if row.state not in STATES or not (set(row.grants) <= set(GRANTS) or row.grants == (EXPORTS,)):
+        raise BadRequest(
+            f"a link has one of the states {', '.join(STATES)}, and grants among {', '.join(GRANTS)}, or only {EXPORTS}"
+        )
     if row.name == tables.cluster.rows[""].datacenter:
         raise Conflict(f"{row.name} is the name of this datacenter; linked datacenters need different names")
     if old is None and len(tables.links.rows) >= LINKS_MAX:

@@ -28,8 +28,11 @@ OWNED_KINDS = frozenset(
 
 
 def is_site_entry(kind: object) -> bool:
-    """Return True for the kind of configuration entry that is never replicated, because it holds a private key."""
-    return kind == "inline-certificate"
+    """Return True for the kinds of configuration entries that are never replicated.
+
+    An inline-certificate holds a private key, and exported-services names peers, whose names are local to a site.
+    """
+    return kind in ("inline-certificate", "exported-services")
 
 
 def is_own_token(tables: Tables, row: TokenRow) -> bool:
@@ -56,8 +59,8 @@ def is_for_primary(command: object, tables: Tables) -> bool:
             kinds += [title.partition("/")[0] for title in (*command.deletes, *(command.cas or ()))]
             if any(map(is_site_entry, kinds)) and not all(map(is_site_entry, kinds)):
                 raise BadRequest(
-                    "inline-certificate entries stay in this datacenter, and other entries go to the primary:"
-                    " write them in separate requests"
+                    "exported-services and inline-certificate entries stay in this datacenter, and other entries go to"
+                    " the primary: write them in separate requests"
                 )
             return not all(map(is_site_entry, kinds)) and (is_copy or bool(command.writes))
         case DeletePolicy() | DeleteRole() | DeleteIntention():

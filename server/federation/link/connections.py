@@ -54,6 +54,8 @@ class LinkConnections:
         #: Further keys of this site's card. Each function takes the other datacenter and returns the key's value. It is
         #: called twice a second per connection, so it must be cheap.
         self.card_keys: dict[str, Callable[[str], object]] = {}
+        #: The keys of `verbs` and of `card_keys` that apply to peers too. No other is served, sent or received.
+        self.peer_verbs, self.peer_card_keys = {"ping", "dc"}, set[str]()
         self._card_hooks: list[Callable[[str, dict[str, Any]], None]] = []
         self._links: dict[str, LiveLink] = {}
         self._statuses: dict[str, LinkStatus] = {}
