@@ -11,6 +11,7 @@ has no query, fragment, user, port or dot segment, and is percent-encoded exactl
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass
 from urllib.parse import quote, unquote
 
@@ -87,6 +88,24 @@ def parse(uri: str) -> Identity:
     if identity.uri != uri:
         raise BadIdentity("not in canonical form")
     return identity
+
+
+def trust_domain_of(uri: str) -> str:
+    """Return the trust domain of a SPIFFE URI in lower case, without validating the URI."""
+    return uri.partition("://")[2].partition("/")[0].lower()
+
+
+def is_ambiguous(uri: str, trust_domains: Iterable[str]) -> bool:
+    """Return whether a TLS library could take one of `trust_domains` in the path of `uri` for the URI's host.
+
+    Some versions of OpenSSL take everything up to an `@` as user information when they check name constraints.
+    """
+    return "@" in uri and any(f"@{name}" in uri.lower() for name in trust_domains)
+
+
+def is_of_datacenter(identity: ServiceIdentity, datacenter: str) -> bool:
+    """Return whether another site's identity names that site's own datacenter, and the only namespace."""
+    return (identity.datacenter, identity.namespace) == (datacenter, "default")
 
 
 def _uri(trust_domain: str, *parts: str) -> str:

@@ -4,6 +4,15 @@ Destinations are case-insensitive, like the catalog's services: a deny for `DB` 
 the name in the client's certificate exactly. (Consul 1.8.7's check and authorize endpoints were measured to do the
 same.) The intention with the highest precedence wins. For source→destination, that is 9 for exact→exact, 8 for *→exact,
 6 for exact→* and 5 for *→*. A deny wins a tie.
+
+A source may be at a linked site, its `Origin`. An intention with a `peer` is *qualified*, and applies to the sources of
+that link alone. For a source at another site:
+
+1. A peer is denied unless the destination is exported to it.
+2. A local deny that matches the source's name denies it, whatever its site.
+3. Unqualified intentions and the default policy apply to a federated datacenter as they do to this site. A peer gets no
+   permission from them: only the unqualified denies of `*` apply to it, and its default is deny.
+4. A qualified intention wins over an unqualified one, except over a deny with a higher precedence.
 """
 
 from __future__ import annotations
@@ -16,6 +25,31 @@ ANY = "*"
 KEEP = -1
 #: The key in `Meta` that marks an intention as the effect of a local deny. Its value is "SOURCE => DESTINATION".
 LOCAL_DENY = "rostra-local-deny"
+#: The start of a source at another site, as in `peer:NAME/service`.
+PEER_PREFIX = "peer:"
+
+
+class Origin(NamedTuple):
+    """The site of a source. `site` is the name of its link, or "" for this site.
+
+    `is_peer` is False for a federated datacenter. `is_exported` says whether the destination is exported to that peer.
+    """
+
+    site: str = ""
+    is_peer: bool = False
+    is_exported: bool = False
+
+    @property
+    def is_shut_out(self) -> bool:
+        """True if no intention can allow a source of this site."""
+        return self.is_peer and not self.is_exported
+
+    def default(self, default_allow: bool) -> bool:
+        """Return the default policy for the sources of this site."""
+        return default_allow and not self.is_peer
+
+
+HERE = Origin()
 
 
 class Intention(Protocol):
@@ -27,6 +61,12 @@ class Intention(Protocol):
     def destination(self) -> str: ...
     @property
     def action(self) -> str: ...
+    @property
+    def peer(self) -> str: ...
+    @property
+    def is_local_deny(self) -> bool: ...
+    @property
+    def has_http_rules(self) -> bool: ...
 
 
 class Decision(NamedTuple):
@@ -43,7 +83,18 @@ def precedence(source: str, destination: str) -> int:
 
 def spelled(winner: Intention | None) -> str:
     """Describe the deciding intention for the flow log."""
-    return f"{winner.source} => {winner.destination}" if winner else "default"
+    return f"{qualified(winner.peer, winner.source)} => {winner.destination}" if winner else "default"
+
+
+def qualified(site: str, service: str) -> str:
+    """Return `peer:SITE/SERVICE`, or the service's name if `site` is empty."""
+    return f"{PEER_PREFIX}{site}/{service}" if site else service
+
+
+def split_source(name: str) -> tuple[str, str]:
+    """Return the site and the service of a name that `qualified` made. No service in the mesh has a slash."""
+    site, slash, service = name.removeprefix(PEER_PREFIX).partition("/")
+    return (site, service) if name.startswith(PEER_PREFIX) and site and slash else ("", name)
 
 
 def matches(intention: Intention, source: str, destination: str) -> bool:
@@ -58,13 +109,38 @@ def is_local_deny(action: str, meta: Mapping[str, str] | None) -> bool:
     return action == "deny" and LOCAL_DENY in (meta or ())
 
 
-def decide(source: str, destination: str, intentions: Iterable[Intention], default_allow: bool) -> Decision:
-    """Decide whether `source` may connect to `destination`."""
-    winner: Intention | None = None
-    highest = (0, False)
-    for intention in intentions:
-        if matches(intention, source, destination):
-            rank = (precedence(intention.source, intention.destination), intention.action != "allow")
-            if rank > highest:
-                winner, highest = intention, rank
-    return Decision(default_allow if winner is None else winner.action == "allow", winner)
+def applies(intention: Intention, origin: Origin) -> bool:
+    """Return whether an intention can decide about sources of the site `origin`, whatever their names."""
+    if intention.peer:
+        return intention.peer == origin.site
+    return not origin.is_peer or intention.is_local_deny or (intention.source == ANY and intention.action != "allow")
+
+
+def decide(
+    source: str, destination: str, intentions: Iterable[Intention], default_allow: bool, origin: Origin = HERE
+) -> Decision:
+    """Decide whether the service `source` of the site `origin` may connect to `destination`."""
+    if origin.is_shut_out:
+        return Decision(False, None)
+    found = [one for one in intentions if matches(one, source, destination) and applies(one, origin)]
+    winner = _of_other_site(found) if origin.site else _highest(found)
+    return Decision(origin.default(default_allow) if winner is None else winner.action == "allow", winner)
+
+
+def _of_other_site(matching: list[Intention]) -> Intention | None:
+    if blocked := _highest(one for one in matching if one.is_local_deny):
+        return blocked
+    own, general = _highest(one for one in matching if one.peer), _highest(one for one in matching if not one.peer)
+    if own is None or general is None:
+        return own or general
+    is_plain_deny = own.action != "allow" and not own.has_http_rules
+    is_overruled = general.action != "allow" and _rank(general)[0] > _rank(own)[0]
+    return general if is_overruled and not is_plain_deny else own
+
+
+def _highest(intentions: Iterable[Intention]) -> Intention | None:
+    return max(intentions, key=_rank, default=None)
+
+
+def _rank(intention: Intention) -> tuple[int, bool]:
+    return precedence(intention.source, intention.destination), intention.action != "allow"

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from urllib.parse import quote, unquote
 
 from rostra.acl.headers import VALUES_MAX, canonical_name, compared_names, header_matches, values_of
-from rostra.acl.intention import decide
+from rostra.acl.intention import HERE, Origin, decide
 from rostra.wire.errors import BadRequest
 from rostra.wire.pattern import whole_pattern
 
@@ -32,6 +32,17 @@ class HttpIntention(NamedTuple):
     action: str
     permissions: tuple[Json, ...] = ()
     jwt: Json = {}
+    peer: str = ""  # the link whose sources it applies to
+    is_local_deny: bool = False
+    drain_ms: int = 0  # set only together with `peer`
+
+    @property
+    def has_http_rules(self) -> bool:
+        return bool(self.permissions or self.jwt)
+
+    def for_origin(self, origin: Origin) -> HttpIntention:
+        """Return the intention as it applies to a site: unqualified permissions allow nothing to a peer."""
+        return self._replace(permissions=(), jwt={}) if origin.is_peer and not self.peer else self
 
 
 class HttpRequest(NamedTuple):
@@ -79,12 +90,18 @@ def written_action(action: str, permissions: Sequence[Json], jwt: Json) -> str:
 
 
 def decide_request(
-    source: str, destination: str, request: HttpRequest, intentions: Iterable[HttpIntention], default_allow: bool
+    source: str,
+    destination: str,
+    request: HttpRequest,
+    intentions: Iterable[HttpIntention],
+    default_allow: bool,
+    origin: Origin = HERE,
 ) -> Verdict:
-    """Decide whether `source` may send this request to `destination`."""
-    allowed, winner = decide(source, destination, intentions, default_allow)
+    """Decide whether the service `source` of the site `origin` may send this request to `destination`."""
+    allowed, winner = decide(source, destination, intentions, default_allow, origin)
     if not isinstance(winner, HttpIntention):
-        return Verdict(allowed, None)
+        return Verdict(allowed, None, refusal=f"{destination} is not exported to {origin.site}" * origin.is_shut_out)
+    winner, default_allow = winner.for_origin(origin), origin.default(default_allow)
     if winner.jwt and (lack := _token_lacks(winner.jwt, request)):
         return Verdict(False, winner, refusal=lack)
     if not winner.permissions:

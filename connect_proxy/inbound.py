@@ -1,8 +1,8 @@
 """Authorize inbound connections to the public listener. This module does no I/O.
 
-A peer is identified by the SPIFFE URI of its verified certificate, and must be a service of our trust domain.
-`acl.intention` evaluates the intentions, as on the servers. Open connections are reauthorized with each new
-configuration snapshot (`Inbound.decide`), so that a new deny intention closes them.
+A peer is identified by the SPIFFE URI of its verified certificate, and must be a service of our trust domain or of a
+linked site's. `acl.intention` evaluates the intentions, as on the servers. Open connections are reauthorized with each
+new configuration snapshot (`Inbound.decide`), so that a deny, or the removal of an export or link, closes them.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
 from rostra.acl import intention
-from rostra.acl.identity import BadIdentity, ServiceIdentity, parse
+from rostra.acl.identity import BadIdentity, ServiceIdentity, is_of_datacenter, parse
 from rostra.connect_proxy.session import Dial, Edge, Refusal
 from rostra.connect_proxy.snapshot import ProxySnapshot, Rule
 from rostra.connect_proxy.tls import PeerCertificate
@@ -22,6 +22,10 @@ _DECISIONS_KEPT_MAX: Final = 4096
 #: The lowest precedence of an intention whose destination is the service itself rather than '*'.
 _EXACT_DESTINATION: Final = 7
 _UNIDENTIFIED: Final = Edge()
+NOT_EXPORTED: Final = "not exported"
+NOT_LINKED: Final = "not linked"
+#: A caller's service, and the trust domain of its site. The trust domain is "" for this site.
+Source = tuple[str, str]
 
 
 class Decision(NamedTuple):
@@ -31,6 +35,8 @@ class Decision(NamedTuple):
     rule: Rule | None = None
     overruled: tuple[Rule, ...] = ()  # other matching rules, of lower precedence
     edge: Edge = _UNIDENTIFIED
+    origin: intention.Origin = intention.HERE
+    refusal: str = ""  # NOT_EXPORTED or NOT_LINKED, if no intention was consulted
 
     @property
     def drain_s(self) -> float:
@@ -41,9 +47,12 @@ class Decision(NamedTuple):
     def fields(self) -> dict[str, str | int]:
         """Return log fields that name the deciding intention and those it overruled."""
         rule = self.rule
+        fields: dict[str, str | int] = {"site": self.origin.site} if self.origin.site else {}
+        if self.refusal:
+            return fields | {"intention": "none", "cause": self.refusal}
         if rule is None:
-            return {"intention": "none", "default": "allow" if self.allowed else "deny"}
-        fields: dict[str, str | int] = {"intention": rule.id or "-", "rule": _spelled(rule)}
+            return fields | {"intention": "none", "default": "allow" if self.allowed else "deny"}
+        fields |= {"intention": rule.id or "-", "rule": _spelled(rule)}
         fields["precedence"] = rule.precedence
         if self.overruled:
             fields["overruled"] = ",".join(f"{_spelled(r)}({r.precedence})" for r in self.overruled)
@@ -51,18 +60,27 @@ class Decision(NamedTuple):
 
 
 def _spelled(rule: Rule) -> str:
-    return f"{rule.source}=>{rule.destination}:{rule.action}"
+    return f"{intention.qualified(rule.peer, rule.source)}=>{rule.destination}:{rule.action}"
 
 
-def decide(snapshot: ProxySnapshot, source: str) -> Decision:
-    """Evaluate the snapshot's intentions for `source`, with the same code that servers and agents use."""
-    here, those = snapshot.service, (source, intention.ANY)
-    rules = [_with_destination(rule, here) for rule in snapshot.intentions if rule.source in those]
-    decision = intention.decide(source, here, rules, snapshot.default_allow)
+def decide(snapshot: ProxySnapshot, source: str, trust_domain: str = "") -> Decision:
+    """Evaluate the snapshot's intentions for `source`, with the same code that servers and agents use.
+
+    `trust_domain` is that of the source's site, or "" for this site.
+    """
+    here, those, origin = snapshot.service, (source, intention.ANY), intention.HERE
+    if trust_domain:
+        site = next((site for site in snapshot.sites if site.trust_domain == trust_domain), None)
+        if site is None:
+            return Decision(False, refusal=NOT_LINKED)
+        origin = intention.Origin(site.name, site.is_peer, site.name in snapshot.exported_to)
+    named = (rule for rule in (*snapshot.intentions, *snapshot.peer_intentions) if rule.source in those)
+    rules = [_with_destination(rule, here) for rule in named if intention.applies(rule, origin)]
+    decision = intention.decide(source, here, rules, snapshot.default_allow, origin)
     winner = decision.winner
     if not isinstance(winner, Rule):
-        return Decision(decision.allowed)
-    return Decision(decision.allowed, winner, tuple(rule for rule in rules if rule is not winner))
+        return Decision(decision.allowed, origin=origin, refusal=NOT_EXPORTED * origin.is_shut_out)
+    return Decision(decision.allowed, winner, tuple(rule for rule in rules if rule is not winner), origin=origin)
 
 
 def _with_destination(rule: Rule, here: str) -> Rule:
@@ -80,31 +98,32 @@ class Inbound:
     """The inbound rules of one snapshot, with a cache of decisions."""
 
     _snapshot: ProxySnapshot
-    _kept: dict[str, Decision] = field(default_factory=dict)
+    _kept: dict[Source, Decision] = field(default_factory=dict)
 
-    def source(self, uri: str) -> ServiceIdentity | Refusal:
-        """Return the service identity in a SPIFFE URI.
-
-        Return a Refusal if the URI does not name a service of our trust domain.
-        """
+    def source(self, uri: str) -> Source | Refusal:
+        """Return the caller that a SPIFFE URI names, or a Refusal unless it is a service of this or a linked site."""
         try:
             identity = parse(uri)
         except BadIdentity:
             return Refusal("not_a_service")
         if not isinstance(identity, ServiceIdentity):
             return Refusal("not_a_service")
-        if identity.trust_domain != self._snapshot.trust_domain.lower():
-            return Refusal("wrong_trust_domain")
-        return identity
+        if identity.trust_domain == self._snapshot.trust_domain.lower():
+            return identity.service, ""
+        for site in self._snapshot.sites:
+            if site.trust_domain == identity.trust_domain:
+                is_own = is_of_datacenter(identity, site.datacenter)
+                return (identity.service, site.trust_domain) if is_own else Refusal("wrong_datacenter")
+        return Refusal("wrong_trust_domain")
 
-    def decide(self, source: str) -> Decision:
+    def decide(self, source: Source) -> Decision:
         kept = self._kept.get(source)
         if kept is None:
             if len(self._kept) >= _DECISIONS_KEPT_MAX:
                 self._kept.clear()
-            kept, public = decide(self._snapshot, source), self._snapshot.public
-            rule = intention.spelled(kept.rule)
-            edge = Edge(source, "allowed" if kept.allowed else "denied", rule, port=public.port if public else 0)
+            kept, public = decide(self._snapshot, *source), self._snapshot.public
+            name, rule = intention.qualified(kept.origin.site, source[0]), kept.refusal or intention.spelled(kept.rule)
+            edge = Edge(name, "allowed" if kept.allowed else "denied", rule, port=public.port if public else 0)
             kept = self._kept[source] = kept._replace(edge=edge)
         return kept
 
@@ -141,12 +160,12 @@ class InboundConnections:
     refused: Refused
     local_failed: Callable[[str], None]  # logs and counts a failure to dial the application
     unidentified: dict[InboundPolicy, None] = field(default_factory=dict)  # oldest first
-    by_source: dict[str, dict[InboundPolicy, None]] = field(default_factory=dict)
+    by_source: dict[Source, dict[InboundPolicy, None]] = field(default_factory=dict)
     rules: Inbound = field(init=False)
     admitted: int = 0  # excludes unidentified peers, which could otherwise exhaust the limit
-    _denied_since: dict[str, float] = field(default_factory=dict)
+    _denied_since: dict[Source, float] = field(default_factory=dict)
 
-    def denied(self, now_s: float) -> list[tuple[str, Decision, float]]:
+    def denied(self, now_s: float) -> list[tuple[Source, Decision, float]]:
         """Return the connected sources that are now denied, each with its decision and its remaining drain time."""
         denied = {source: d for source in self.by_source if not (d := self.rules.decide(source)).allowed}
         since = self._denied_since = {source: self._denied_since.get(source, now_s) for source in denied}
@@ -159,25 +178,26 @@ class InboundPolicy:
     It implements `session.Policy`.
     """
 
-    __slots__ = ("_dialled", "_guests", "_port_name", "edge", "peer_service")
+    __slots__ = ("_dialled", "_guests", "_port_name", "_source", "edge", "peer_service")
     dials_first, tries = False, 1
 
     def __init__(self, guests: InboundConnections) -> None:
         self._guests = guests
         self._dialled = False
         self._port_name = ""
-        self.peer_service = ""  # the admitted peer's service
+        self._source: Source = "", ""
+        self.peer_service = ""  # the admitted peer's service, as `peer:SITE/SERVICE` if it is at another site
         self.edge = _UNIDENTIFIED
         guests.unidentified[self] = None
 
     def admit(self, certificate: PeerCertificate) -> Refusal | None:
         guests = self._guests
         guests.unidentified.pop(self, None)
-        identity = guests.rules.source(certificate.uri)
-        if isinstance(identity, Refusal):
-            guests.refused(certificate, identity.reason, None)
-            return identity
-        decision = guests.rules.decide(identity.service)
+        source = guests.rules.source(certificate.uri)
+        if isinstance(source, Refusal):
+            guests.refused(certificate, source.reason, None)
+            return source
+        decision = guests.rules.decide(source)
         self.edge = decision.edge
         if not decision.allowed:
             guests.refused(certificate, "denied", decision)
@@ -186,8 +206,8 @@ class InboundPolicy:
             guests.refused(certificate, "over_limit", None)
             return Refusal("over_limit")
         guests.admitted += 1
-        self.peer_service, self._port_name = identity.service, certificate.port_name
-        guests.by_source.setdefault(self.peer_service, {})[self] = None
+        self._source, self.peer_service, self._port_name = source, decision.edge.peer, certificate.port_name
+        guests.by_source.setdefault(source, {})[self] = None
         return None
 
     def target(self) -> Dial | None:
@@ -204,9 +224,9 @@ class InboundPolicy:
 
     def closed(self) -> None:
         self._guests.unidentified.pop(self, None)
-        others = self._guests.by_source.get(self.peer_service)
+        others = self._guests.by_source.get(self._source)
         if others is not None and self in others:
             del others[self]
             self._guests.admitted -= 1
             if not others:
-                del self._guests.by_source[self.peer_service]
+                del self._guests.by_source[self._source]

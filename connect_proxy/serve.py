@@ -42,7 +42,7 @@ from rostra.connect_proxy.loop import LEVEL, Loop
 from rostra.connect_proxy.outbound import Outbound, OutboundPolicy
 from rostra.connect_proxy.relay import CHUNK_BYTES_MAX, Link, family_of, tune
 from rostra.connect_proxy.session import ConnectionStats, Policy
-from rostra.connect_proxy.snapshot import Address, Endpoint, ProxySnapshot
+from rostra.connect_proxy.snapshot import Address, Endpoint, Leaf, ProxySnapshot, Site
 from rostra.connect_proxy.stats import of_listeners, of_process
 from rostra.connect_proxy.tls import DECRYPT_SLACK_BYTES, PeerCertificate, TlsContexts, TlsError
 from rostra.runtime.metrics import counters_to_map
@@ -277,9 +277,9 @@ class Proxy:
     def apply(self, snapshot: ProxySnapshot) -> bool:
         """Apply a snapshot. Return False, and change nothing, if OpenSSL rejects its leaf or roots."""
         old = self.snapshot
-        if old is None or old.leaf != snapshot.leaf or old.roots != snapshot.roots:
+        if old is None or _certificates(old) != _certificates(snapshot):
             try:
-                self.contexts = TlsContexts(snapshot.leaf, snapshot.roots)
+                self.contexts = TlsContexts(*_certificates(snapshot))
             except TlsError as error:
                 kept = "the previous snapshot stays in use" if old else "waiting for a valid snapshot"
                 self.log.error("snapshot refused", error=error, kept=kept)
@@ -400,8 +400,8 @@ class Proxy:
                 continue
             guests = list(self._guests.by_source[source])
             self.counters.cut_off += len(guests)
-            about = decision.fields()
-            self.log.warn("connections closed by intention", source=source, connections=len(guests), **about)
+            name, about = guests[0].peer_service, decision.fields()
+            self.log.warn("connections closed by intention", source=name, connections=len(guests), **about)
             for guest in guests:
                 self.links[guest].close("denied")
 
@@ -664,6 +664,11 @@ class Listener:
     def _resume(self) -> None:
         if self._socket is not None and not self._is_closed:
             self._proxy.loop.add(self._socket.fileno(), self._on_event, LEVEL)
+
+
+def _certificates(snapshot: ProxySnapshot) -> tuple[Leaf, tuple[str, ...], tuple[Site, ...], tuple[str, ...]]:
+    """Return the parts of a snapshot from which its TLS contexts are built."""
+    return snapshot.leaf, snapshot.roots, snapshot.sites, snapshot.site_anchors
 
 
 def connections_allowed() -> int:

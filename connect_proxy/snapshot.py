@@ -24,6 +24,7 @@ NAME_CHARS_MAX: Final = 255
 URI_CHARS_MAX: Final = 2048
 PEM_CHARS_MAX: Final = 64 << 10
 ROOTS_MAX: Final = 64
+SITES_MAX: Final = 64
 INTENTIONS_MAX: Final = 16384
 UPSTREAMS_MAX: Final = 256
 TARGETS_MAX: Final = 256
@@ -302,6 +303,25 @@ class Rule(Part):
     id: Annotated[str, "ID", NOTE] = ""
     destination: Annotated[str, "Destination", NOTE] = ""
     drain_ms: Annotated[int, "DrainMs", Whole(KEEP, 1 << 53)] = 0  # for open connections that it denies
+    peer: Annotated[str, "Peer", NOTE] = ""  # set only in `ProxySnapshot.peer_intentions`
+    is_local_deny: Annotated[bool, "LocalDeny", Scalar(bool)] = False
+
+    @property
+    def has_http_rules(self) -> bool:
+        """Return False: an intention with HTTP rules is a plain deny for a proxy that cannot inspect requests."""
+        return False
+
+
+@dataclass(frozen=True, slots=True)
+class Site(Part):
+    """A linked site, named by its link. Its roots are trusted only for identities of its trust domain."""
+
+    name: Annotated[str, "Name", NAME]
+    trust_domain: Annotated[str, "TrustDomain", NAME]
+    datacenter: Annotated[str, "Datacenter", NOTE]
+    is_peer: Annotated[bool, "IsPeer", Scalar(bool)]  # False for a federated datacenter
+    roots: Annotated[tuple[str, ...], "Roots", Many(PEM, ROOTS_MAX)]
+    our_name_there: Annotated[str, "OurNameThere", NOTE] = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -397,6 +417,12 @@ class ProxySnapshot(Part):
     ports: Annotated[tuple[NamedPort, ...], "Ports", Many(Object(NamedPort), PORTS_MAX)] = ()  # on the host of `local`
     public_handover: Annotated[str, "PublicHandover", NOTE] = ""  # as that of an upstream
     envoy_user_id: Annotated[int, "EnvoyUserID", COUNT] = 0  # set during a handover
+    #: A proxy of an earlier release ignores the next four fields, and so refuses callers from other sites.
+    sites: Annotated[tuple[Site, ...], "Sites", Many(Object(Site), SITES_MAX)] = ()
+    #: The roots of `sites` with name constraints, for verifying callers: see runtime/tls/anchors.py.
+    site_anchors: Annotated[tuple[str, ...], "SiteAnchors", Many(PEM, SITES_MAX * ROOTS_MAX)] = ()
+    peer_intentions: Annotated[tuple[Rule, ...], "PeerIntentions", Many(Object(Rule), INTENTIONS_MAX)] = ()
+    exported_to: Annotated[tuple[str, ...], "ExportedTo", Many(NAME, SITES_MAX)] = ()  # the names of peers
 
     def __post_init__(self) -> None:
         Part.__post_init__(self)

@@ -6,18 +6,23 @@ bytes that it reads and then `decrypt` all plaintext, because `finish` requires 
 
 `TlsContexts` holds one leaf certificate and set of roots. When these change, a new `TlsContexts` is created, and open
 connections keep the old one.
+
+Another site's roots are valid only for its own trust domain. A server verifies callers with name-constrained anchors
+(`runtime/tls/anchors.py`). A client knows whom it dials, and trusts only the roots of that identity's trust domain.
 """
 
 from __future__ import annotations
 
 import os
 import ssl
-from collections.abc import Mapping, MutableMapping
+from collections.abc import Iterable, Mapping, MutableMapping
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
-from rostra.connect_proxy.snapshot import PORT_SUFFIX, Leaf
+from rostra.acl.identity import is_ambiguous, trust_domain_of
+from rostra.connect_proxy.snapshot import PORT_SUFFIX, Leaf, Site
 from rostra.runtime.tls.group import GROUP
 
 #: Extra room that `decrypt` needs beyond the bytes just fed, because part of a record may already be buffered.
@@ -52,27 +57,47 @@ class TlsContexts:
 
     __slots__ = (
         "_certificates",
-        "_client",
-        "_made_of",
+        "_clients",
+        "_leaf",
+        "_offers_one_group",
         "_port_names",
+        "_roots",
         "_server",
         "_sessions",
+        "_site_roots",
         "_tickets_due",
         "serial_number",
     )
 
-    def __init__(self, leaf: Leaf, roots: tuple[str, ...]) -> None:
+    def __init__(
+        self, leaf: Leaf, roots: tuple[str, ...], sites: tuple[Site, ...] = (), anchors: tuple[str, ...] = ()
+    ) -> None:
         """Build the contexts. Raises TlsError ("bad_leaf" or "bad_roots") if OpenSSL rejects them."""
         self.serial_number = leaf.serial_number
         self._certificates: dict[bytes, PeerCertificate] = {}
         self._sessions: dict[tuple[str, str, int], ssl.SSLSession] = {}
         self._server = tls_context(ssl.PROTOCOL_TLS_SERVER, leaf, roots)
+        trust_also(self._server, anchors)
         self._port_names: WeakKeyDictionary[object, str] = WeakKeyDictionary()  # by SSLObject
         self._tickets_due: dict[str, int] = {}  # by client host
-        self._client = tls_context(ssl.PROTOCOL_TLS_CLIENT, leaf, roots)
-        self._made_of = (leaf, roots) if GROUP else None  # while it offers one group
-        if GROUP:
-            self._client.set_ecdh_curve(GROUP)
+        self._leaf, self._roots, self._offers_one_group = leaf, roots, bool(GROUP)
+        self._site_roots = {site.trust_domain: site.roots for site in sites}
+        self._clients: dict[str, ssl.SSLContext] = {}  # by the trust domain of another site, or ""
+        self._client("")
+
+    def _client(self, identity: str) -> ssl.SSLContext:
+        """Return the context for dialing `identity`. It is created when it is first needed."""
+        domain = trust_domain_of(identity) if self._site_roots else ""
+        domain = domain if domain in self._site_roots else ""
+        context = self._clients.get(domain)
+        if context is None:
+            context = self._clients[domain] = tls_context(
+                ssl.PROTOCOL_TLS_CLIENT, self._leaf, () if domain else self._roots
+            )
+            trust_also(context, self._site_roots.get(domain, ()))
+            if GROUP and self._offers_one_group:
+                context.set_ecdh_curve(GROUP)
+        return context
 
     def offer_more(self, refused: TlsChannel) -> bool:
         """Offer all key exchange groups from now on, because a peer has rejected a handshake.
@@ -80,10 +105,11 @@ class TlsContexts:
         `refused` is the channel of that handshake. Return whether it offered fewer groups, in which case a retry may
         succeed.
         """
-        if self._made_of is not None:
-            self._client, self._made_of = tls_context(ssl.PROTOCOL_TLS_CLIENT, *self._made_of), None
+        if self._offers_one_group:
+            self._offers_one_group = False
+            self._clients.clear()
             self._sessions.clear()  # each belongs to its context
-        return not refused.is_of(self._client)
+        return not any(map(refused.is_of, self._clients.values()))
 
     def require_sni(self, is_required: bool, *, has_ports: bool = False) -> None:
         """Set whether peers must send SNI. With `has_ports`, SNI is always read, as it may select a named port."""
@@ -113,14 +139,14 @@ class TlsContexts:
     def connect(self, server_name: str, identity: str, host: str, port: int) -> TlsChannel:
         """Return a client channel. It resumes the last TLS session with that identity and address, if any."""
         session = self._sessions.get((identity, host, port))
-        return TlsChannel(self._client, server_side=False, server_name=server_name, session=session)
+        return TlsChannel(self._client(identity), server_side=False, server_name=server_name, session=session)
 
     def remember(self, channel: TlsChannel, identity: str, host: str, port: int) -> bool:
         """Cache the channel's TLS session for resumption. Return False if the peer has not sent a ticket yet."""
         session = channel.ticket()
         if session is None:
             return False
-        if not channel.is_of(self._client):
+        if not channel.is_of(self._client(identity)):
             return True
         sessions = self._sessions
         if len(sessions) >= _SESSIONS_MAX and (identity, host, port) not in sessions:
@@ -145,6 +171,8 @@ class TlsContexts:
         known = self._certificates.get(der)
         if known is None:
             known = parse_certificate(channel.certificate_dict())
+            if is_ambiguous(known.uri, self._site_roots):
+                raise TlsError("certificate_untrusted", "the certificate's URI names two trust domains")
             if len(self._certificates) >= _CERTIFICATES_KNOWN_MAX:
                 self._certificates.clear()
             self._certificates[der] = known
@@ -285,11 +313,19 @@ def tls_context(protocol: int, leaf: Leaf, roots: tuple[str, ...]) -> ssl.SSLCon
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     context.options |= ssl.OP_NO_COMPRESSION | ssl.OP_NO_RENEGOTIATION
     try:
-        context.load_verify_locations(cadata="\n".join(roots))
+        if roots:
+            context.load_verify_locations(cadata="\n".join(roots))
     except (ssl.SSLError, ValueError) as error:
         raise TlsError("bad_roots", f"the roots cannot be loaded: {error}") from None
     _load_leaf(context, leaf)
     return context
+
+
+def trust_also(context: ssl.SSLContext, certificates: Iterable[str]) -> None:
+    """Add another site's roots or anchors. One that OpenSSL rejects is skipped, so that it affects only that site."""
+    for pem in certificates:
+        with suppress(ssl.SSLError, ValueError, TypeError):
+            context.load_verify_locations(cadata=pem)
 
 
 def _load_leaf(context: ssl.SSLContext, leaf: Leaf) -> None:

@@ -60,5 +60,5 @@ def _of_request(winner: HttpIntention, request: HttpRequest, verdict: Verdict) -
 
 
 def _spelled(one: HttpIntention) -> str:
-    action = written_action(*one[2:]) or f"{len(one.permissions)} permissions"
+    action = written_action(one.action, one.permissions, one.jwt) or f"{len(one.permissions)} permissions"
     return f"{one.source} => {one.destination} ({action}), precedence {precedence(one.source, one.destination)}"

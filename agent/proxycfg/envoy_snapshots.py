@@ -22,6 +22,7 @@ from rostra.agent.definitions.definition import SIDECAR_SUFFIX, listener_address
 from rostra.agent.definitions.proxy_kinds import SIDECAR
 from rostra.agent.proxycfg.locality import Located, by_priority
 from rostra.agent.proxycfg.placement import Step, step_of
+from rostra.agent.proxycfg.site_access import site_access
 from rostra.agent.proxycfg.snapshots import FollowedProxy, ProxyConfigs, Resolved, Served, as_given
 from rostra.agent.proxycfg.upstreams import (
     Source,
@@ -90,7 +91,7 @@ class View(NamedTuple):
 
 def _intention(row: Row) -> HttpIntention:
     one = read_row(IntentionRow, row)
-    return HttpIntention(one.source, one.destination, one.action, one.permissions, one.jwt)
+    return HttpIntention(one.source, one.destination, one.action, one.permissions, one.jwt, "", one.is_local_deny)
 
 
 @dataclass(eq=False)
@@ -189,11 +190,13 @@ class EnvoyProxy(FollowedProxy):
         return None
 
     def _inbound(self, service: str, watched: WatchSet) -> Inbound:
-        intentions = watched.each(IntentionsFor(service), _intention)
+        access = site_access(watched, service)
+        intentions = watched.each(IntentionsFor(service), _intention) + access.intentions
         asked = [jwt for one in intentions for jwt in (one.jwt, *(p.get("JWT") for p in one.permissions)) if jwt]
         providers = sorted({provider["Name"].lower() for jwt in asked for provider in jwt["Providers"]})
         entries = entries_in(watched.rows_if_supported(ProxyEntries(service, tuple(providers))))
-        return Inbound(service, {"protocol": protocol_of(service, entries.get)[0]}, intentions, entries)
+        config = {"protocol": protocol_of(service, entries.get)[0]}
+        return Inbound(service, config, intentions, entries, access.sites, access.exported_to)
 
     def _resolve(self, trust_domain: str) -> Resolved:
         self._problems = []

@@ -30,6 +30,7 @@ from rostra.agent.proxycfg.leaf import Leaves
 from rostra.agent.proxycfg.placement import Placement, Step, step_of
 from rostra.agent.proxycfg.proxy_commands import ProxyCommands
 from rostra.agent.proxycfg.revocation import Revocations
+from rostra.agent.proxycfg.site_access import SiteAccess, anchors_of, site_access
 from rostra.agent.proxycfg.upstreams import Instance, entries_in, resolve, upstreams_of, whole_in, with_defaults
 from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.registration.local import LocalAgent
@@ -79,9 +80,8 @@ def rule_of(row: Row) -> Rule | None:
     i = read_row(IntentionRow, row)
     if len(i.source) > NAME_CHARS_MAX or not i.source.isprintable():
         return None
-    return Rule(
-        i.source, i.action, precedence(i.source, i.destination), i.id[:NAME_CHARS_MAX], i.destination, i.drain_ms
-    )
+    rank, short_id = precedence(i.source, i.destination), i.id[:NAME_CHARS_MAX]
+    return Rule(i.source, i.action, rank, short_id, i.destination, i.drain_ms, is_local_deny=i.is_local_deny)
 
 
 def in_order(rules: Iterable[Rule | None]) -> tuple[Rule, ...]:
@@ -122,6 +122,7 @@ class _Answers(NamedTuple):
     roots: Mapping[Key, Row]
     rules: tuple[Rule, ...]
     resolved: Resolved
+    access: SiteAccess
 
 
 class FollowedProxy:
@@ -142,6 +143,8 @@ class FollowedProxy:
         self._is_divided = owner.has_envoy and wants_supervision(service)
         self._watched = WatchSet(owner.results, self._changed, token=self.token)
         self._of_entries = WatchSet(owner.results, self._changed, token=self.token)
+        self._of_sites = WatchSet(owner.results, self._changed, token=self.token)
+        self._access: SiteAccess | None = None
         self._resolved: Resolved | None = None
         self._trust_domain = ""
         self._leave_leaf = owner.leaves.follow(self._destination, self._changed, token=self.token)
@@ -155,6 +158,7 @@ class FollowedProxy:
         self._leave_leaf()
         self._watched.close()
         self._of_entries.close()
+        self._of_sites.close()
         self._show({})
         self._wake()
 
@@ -249,7 +253,9 @@ class FollowedProxy:
         if self._of_entries.is_stale or trust_domain != self._trust_domain:
             self._trust_domain = trust_domain
             self._resolved = self._of_entries.gather(lambda: self._resolve(trust_domain)) or self._resolved
-        return _Answers(*own, self._resolved) if self._resolved else None
+        # Until the queries that a first link adds have results, local intentions still have to reach the proxy.
+        self._access = self._of_sites.gather(lambda: site_access(self._of_sites, self._destination)) or self._access
+        return _Answers(*own, self._resolved, self._access) if self._resolved and self._access else None
 
     def _resolve(self, trust_domain: str) -> Resolved:
         """Apply config entries to the registration, and resolve its upstreams.
@@ -310,6 +316,7 @@ class FollowedProxy:
         roots = [read_row(RootRow, root) for key, root in sorted(answers.roots.items()) if key != ""]
         address = listener_address(row._replace(proxy={"config": merged}), owner.bind_address)
         local_ms = whole_in(merged, "local_connect_timeout_ms", most=CONNECT_TIMEOUT_MS_MAX)
+        issuers = tuple(pem for root in roots for pem in (root.cert_pem, *root.intermediates_pem))
         return ProxySnapshot(
             proxy_id=row.id,
             service=self._destination,
@@ -336,6 +343,10 @@ class FollowedProxy:
             records_ppm=max(round(part["Sampling"] * 10_000) if part else -1 for part in answers.resolved.telemetry),
             public_handover=answers.resolved.public_handover,
             envoy_user_id=user_ids()[0] if any(step.order for step in answers.resolved.placement.values()) else 0,
+            sites=answers.access.sites,
+            site_anchors=anchors_of(issuers, answers.access.sites),
+            peer_intentions=answers.access.rules,
+            exported_to=answers.access.exported_to,
         )
 
 

@@ -22,6 +22,10 @@ def secured(compiled: Compiled, inbound: Inbound, roots: tuple[str, ...]) -> Jso
     """
     own = compiled.own
     callers = tls.add_roots(compiled, f"callers:{inbound.service}", roots, rbac.callers(compiled, inbound))
+    if inbound.sites:  # under another name, because only a listener whose filters tell sites apart may use it
+        sites = rbac.admitted_sites(own, inbound)
+        accepted = [one for site in (None, *sites) for one in rbac.callers(compiled, inbound, site)]
+        callers = tls.add_trust_domains(compiled, f"site-callers:{inbound.service}", roots, sites, accepted)
     shown = [tls.secret(tls.leaf_name(own, inbound.service))]
     return tls.from_callers(own.mesh.get("TLS", {}).get("Incoming", {}), inbound.protocol, shown, callers)
 
@@ -53,7 +57,11 @@ def _of_requests(compiled: Compiled, inbound: Inbound, name: str, action: Json) 
     tells = "SanitizeXForwardedClientCert" not in http
     plain = http.get("Incoming", {}).get("RequestNormalization", {})
     bridge = [extension("filters.http.grpc_http1_bridge.v3.Config")] if inbound.protocol == "grpc" else []
-    policy = [*jwt.http_filters(compiled, inbound.entries), *rbac.http_filters(), *limits.http_filters()]
+    policy = [
+        *jwt.http_filters(compiled, inbound.entries),
+        *rbac.http_filters(compiled.own, inbound),
+        *limits.http_filters(),
+    ]
     return shapes.http_proxy(
         compiled.own.stat(name),
         named,

@@ -6,6 +6,9 @@ matching policy is reported to the denied caller.
 Envoy checks a request's path as the application receives it, with `.` and `..` segments resolved. Applications may
 still interpret that path in different ways. A deny therefore applies if any interpretation matches, and an allow only
 if every interpretation does. headers.py treats repeated headers in the same way.
+
+Without linked sites, a principal is the end of a SPIFFE ID, because the handshake accepts only one trust domain. With
+linked sites, each principal also names its trust domain, and any other trust domain is denied.
 """
 
 from __future__ import annotations
@@ -17,17 +20,22 @@ from urllib.parse import quote
 
 from rostra.acl.headers import compared_names
 from rostra.acl.identity import ServiceIdentity
-from rostra.acl.intention import ANY, decide
+from rostra.acl.intention import ANY, HERE, Origin, applies, decide, qualified, split_source
 from rostra.acl.permission import HttpIntention, plain_path
 from rostra.agent.xds import headers, shapes
 from rostra.agent.xds.rules import ALL, all_of, any_of, metadata, negated
 from rostra.agent.xds.shapes import Compiled, Own, extension, per_route, regex
 from rostra.agent.xds.traffic import Inbound
+from rostra.connect_proxy.snapshot import Site
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.parts import can_be_service
 
 #: The dynamic metadata that names the denying policy.
 FILTER, RULE = "envoy.filters.http.rbac", "shadow_effective_policy_id"
+#: The filter that denies requests from other sites unless the routes tell sites apart.
+_SITES_FILTER = "rostra.sites"
+#: The source that stands for all sites that are not admitted, or no longer linked.
+_OTHER_SITES = qualified(ANY, ANY)
 #: Each deny repeats the allows before it. This limits the pairs that one service may cost its host's Envoy.
 _PAIRS_MAX = 4096
 #: Maximum total length of the names that one regular expression excludes. RE2 rejects much longer ones.
@@ -43,18 +51,21 @@ ANY_PATH = (
 _ODD = r"\C*(?:[;#\\]|//|/\./|%(?:00|2[13-9a-fA-F]|3[0-9abdfABDF]|[46][[:xdigit:]]|[57][0-9acefACEF]))\C*|\C*/\."
 
 
-def winners(inbound: Inbound) -> dict[str, HttpIntention | None]:
+def winners(inbound: Inbound, origin: Origin = HERE) -> dict[str, HttpIntention | None]:
     """Map each source service that an intention names to the highest-precedence intention that applies to that source.
 
     The key `*` stands for all other sources. A value of None means that no intention matches, so the default policy
-    applies.
+    applies. The sources are those of the site `origin`.
     """
     by_source: dict[str, list[HttpIntention]] = {ANY: []}
     for one in inbound.intentions:
-        if one.source == ANY or can_be_service(one.source):
+        if applies(one, origin) and (one.source == ANY or can_be_service(one.source)):
             by_source.setdefault(one.source, []).append(one)
-    found = {name: decide(name, inbound.service, own + by_source[ANY], False).winner for name, own in by_source.items()}
-    return {name: one if isinstance(one, HttpIntention) else None for name, one in sorted(found.items())}
+    found = {
+        name: decide(name, inbound.service, own + by_source[ANY], False, origin).winner
+        for name, own in sorted(by_source.items())
+    }
+    return {name: one.for_origin(origin) if isinstance(one, HttpIntention) else None for name, one in found.items()}
 
 
 def source_suffix(service: str) -> str:
@@ -62,19 +73,18 @@ def source_suffix(service: str) -> str:
     return "/svc/" + ServiceIdentity("any", "dc", service).uri.rpartition("/")[2]
 
 
-def callers(compiled: Compiled, inbound: Inbound) -> list[Json]:
-    """Return SAN matchers for the source services that the intentions allow to send at least some traffic.
+def admitted_sites(own: Own, inbound: Inbound) -> list[Site]:
+    """Return the linked sites from which the intentions allow at least some traffic."""
+    return [site for site in inbound.sites if any(_passes(own, inbound, _origin(inbound, site)).values())]
+
+
+def callers(compiled: Compiled, inbound: Inbound, site: Site | None = None) -> list[Json]:
+    """Return SAN matchers for the services of this site, or of `site`, that may send at least some traffic.
 
     All other sources are refused in the TLS handshake. RBAC alone is not enough: in a protocol where the server speaks
     first, a denied source would still receive the server's first bytes.
     """
-
-    def may_pass(one: HttpIntention | None) -> bool:
-        if one is None or inbound.protocol == "tcp" or compiled.own.is_behind or not (one.permissions or one.jwt):
-            return _connects(compiled.own, one)
-        return compiled.own.default_allow or not one.permissions or any(p["Action"] == "allow" for p in one.permissions)
-
-    passes = {name: may_pass(one) for name, one in winners(inbound).items()}
+    passes = _passes(compiled.own, inbound, _origin(inbound, site))
     others = passes.pop(ANY)
     names = [source_suffix(name).removeprefix("/svc/") for name, may in passes.items() if may != others]
     if others and sum(map(len, names)) > _EXCLUDED_CHARS_MAX:
@@ -83,24 +93,29 @@ def callers(compiled: Compiled, inbound: Inbound) -> list[Json]:
         )
         names = []
     begin = rf"spiffe://{re.escape(compiled.own.trust_domain)}/ns/default/dc/[^/]+/svc/"
+    if site is not None:
+        begin = re.escape(ServiceIdentity(site.trust_domain, site.datacenter, "-").uri.removesuffix("-"))
     patterns = [_none_of(sorted(names))] if others else map(re.escape, names)
     return [regex(begin + pattern) for pattern in patterns] or [{"exact": "nobody"}]
 
 
 def of_connections(own: Own, inbound: Inbound) -> Json:
     """Return the network RBAC filter. Changing it drains the open connections."""
-    denied = [(source, who) for source, who, one in _sources(inbound) if not _connects(own, one)]
+    denied = [(source, who) for source, who, one, default in _sources(own, inbound) if not _connects(default, one)]
     rules = _denying((source, who, ALL) for source, who in denied)
     return extension("filters.network.rbac.v3.RBAC", stat_prefix="connect_authz", rules=rules)
 
 
-def http_filters() -> list[Json]:
+def http_filters(own: Own, inbound: Inbound) -> list[Json]:
     """Return the HTTP filters that enforce intentions. They deny all requests unless the routes configure rules.
 
     The rules are kept in the routes, because a route update, unlike a listener update, also applies to open
-    connections.
+    connections. Such a connection can outlive the last link, after which the routes no longer compare trust domains.
+    So its own filters deny other trust domains, unless the routes disable that rule.
     """
-    return [headers.http_filter(), *judging()]
+    foreign = _denying([("another site", {"not_id": _of_domain(own.trust_domain)}, ALL)])
+    guard = extension("filters.http.rbac.v3.RBAC", rules=foreign) | {"name": _SITES_FILTER}
+    return [*[guard] * bool(inbound.sites), headers.http_filter(), *judging()]
 
 
 def judging(*, allows: bool = False) -> list[Json]:
@@ -117,20 +132,26 @@ def judging(*, allows: bool = False) -> list[Json]:
 
 def of_requests(compiled: Compiled, inbound: Inbound) -> Json:
     """Return the `typed_per_filter_config` that enforces intentions on a service's virtual host."""
-    policies, pairs = [], 0
-    for source, who, one in _sources(inbound):
+    policies, pairs, safe = [], 0, "*:/" if inbound.sites else "*"
+    for source, who, one, default in _sources(compiled.own, inbound):
         actions = [permission["Action"] for permission in one.permissions] if one else []
         pairs += (cost := actions.count("allow") * actions.count("deny"))
         if cost and pairs > _PAIRS_MAX:
             compiled.problems.append(
                 f"{source} is denied: the permissions have over {_PAIRS_MAX} pairs of allow and deny"
             )
-            policies.append((f"{quote(source, '*')}: too many permissions", who, ALL))
+            policies.append((f"{quote(source, safe)}: too many permissions", who, ALL))
             continue
-        title = f"{quote(one.source, '*')} => {quote(one.destination, '*')}" if one else "no intention: the default"
-        policies += [(title + why, who, what) for why, what in _denials(compiled.own, one)]
+        site = split_source(source)[0]
+        title = "the site is not admitted" if source == _OTHER_SITES else "no intention: the default"
+        if one is not None:
+            title = f"{qualified(one.peer, quote(one.source, '*'))} => {quote(one.destination, '*')}"
+        if site and (one is None or not one.peer):  # policies need distinct names
+            title += f" (from {quote(source, safe)})"
+        policies += [(title + why, who, what) for why, what in _denials(default, one)]
     tests = [test for one in inbound.intentions for p in one.permissions for test in p["HTTP"].get("Header", ())]
-    return denying(policies) | headers.per_route(tests)
+    unguarded = {_SITES_FILTER: shapes.typed("filters.http.rbac.v3.RBACPerRoute")} if inbound.sites else {}
+    return denying(policies) | headers.per_route(tests) | unguarded
 
 
 def denying(policies: Iterable[tuple[str, Json, Json]]) -> Json:
@@ -165,22 +186,59 @@ def may_fit(match: Json) -> str:
     return _spellings(plain_path(match.get("PathPrefix") or _literal_begin(match["PathRegex"])), True) + r"\C*"
 
 
-def _connects(own: Own, one: HttpIntention | None) -> bool:
-    return one.action == "allow" if one else own.default_allow
+def _connects(default_allow: bool, one: HttpIntention | None) -> bool:
+    return one.action == "allow" if one else default_allow
 
 
-def _sources(inbound: Inbound) -> Iterator[tuple[str, Json, HttpIntention | None]]:
-    """Yield each source with its RBAC principal and its deciding intention. The principals are disjoint."""
-    found = winners(inbound)
+def _origin(inbound: Inbound, site: Site | None) -> Origin:
+    return Origin(site.name, site.is_peer, site.name in inbound.exported_to) if site else HERE
+
+
+def _passes(own: Own, inbound: Inbound, origin: Origin) -> dict[str, bool]:
+    """Return for each source of `winners` whether it may send at least some traffic."""
+    default_allow = origin.default(own.default_allow)
+
+    def may_pass(one: HttpIntention | None) -> bool:
+        if one is None or inbound.protocol == "tcp" or own.is_behind or not one.has_http_rules:
+            return _connects(default_allow, one)
+        return default_allow or not one.permissions or any(p["Action"] == "allow" for p in one.permissions)
+
+    return {name: may_pass(one) for name, one in winners(inbound, origin).items()}
+
+
+def _sources(own: Own, inbound: Inbound) -> Iterator[tuple[str, Json, HttpIntention | None, bool]]:
+    """Yield each source with its RBAC principal, its deciding intention and its default policy.
+
+    The principals are disjoint.
+    """
+    domains = []
+    for site in (None, *admitted_sites(own, inbound)):
+        origin, domain = _origin(inbound, site), _of_domain(site.trust_domain if site else own.trust_domain)
+        domains.append(domain)
+        for name, who, one in _of_site(winners(inbound, origin)):
+            principal = {"and_ids": {"ids": [domain, who]}} if inbound.sites else who
+            yield qualified(origin.site, name), principal, one, origin.default(own.default_allow)
+    if inbound.sites:
+        yield _OTHER_SITES, {"not_id": {"or_ids": {"ids": domains}}}, None, False
+
+
+def _of_site(found: dict[str, HttpIntention | None]) -> Iterator[tuple[str, Json, HttpIntention | None]]:
     named = {name: one for name, one in found.items() if one != found[ANY]}
     who = {name: {"authenticated": {"principal_name": {"suffix": source_suffix(name)}}} for name in named}
     yield from ((name, who[name], one) for name, one in named.items())
     yield ANY, {"not_id": {"or_ids": {"ids": [*who.values()]}}} if who else ALL, found[ANY]
 
 
-def _denials(own: Own, one: HttpIntention | None) -> Iterator[tuple[str, Json]]:
+def _of_domain(trust_domain: str) -> Json:
+    """Return the principal of a trust domain. Unlike `authenticated`, it cannot match a certificate's DNS name."""
+    uri = {"san_type": "URI", "matcher": {"prefix": f"spiffe://{trust_domain}/"}}
+    config = shapes.typed("rbac.principals.mtls_authenticated.v3.Config", san_matcher=uri)
+    return {"custom": {"name": "envoy.rbac.principals.mtls_authenticated", "typed_config": config}}
+
+
+def _denials(default_allow: bool, one: HttpIntention | None) -> Iterator[tuple[str, Json]]:
     if one is None or not (one.permissions or one.jwt):
-        yield from [] if _connects(own, one) else [("", ALL)]
+        yield from [] if _connects(default_allow, one) else [("", ALL)]
         return
     if one.jwt:
         yield ": JWT", negated(has_token(one.jwt))
@@ -194,7 +252,7 @@ def _denials(own: Own, one: HttpIntention | None) -> Iterator[tuple[str, Json]]:
             allowed.append(negated(_fits(permission)))
         else:
             yield f": Permissions[{i}]", all_of([_fits(permission), *allowed])
-    if one.permissions and not own.default_allow:
+    if one.permissions and not default_allow:
         yield ": no permission fits", all_of(allowed)
 
 

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from rostra.agent.xds.shapes import BY_ADS, SECRETS, Compiled, Own, extension, some
-from rostra.connect_proxy.snapshot import Leaf
+from rostra.acl.identity import trust_domain_of
+from rostra.agent.xds.shapes import BY_ADS, SECRETS, Compiled, Own, extension, some, typed
+from rostra.connect_proxy.snapshot import Leaf, Site
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.parts import CIPHERS
+from rostra.runtime.tls.anchors import anchor, is_self_issued
 from rostra.wire.address import is_address
 
 _SNI_BYTES_MAX = 255
@@ -34,6 +36,27 @@ def add_roots(compiled: Compiled, name: str, roots: Iterable[str], accepted: Ite
     return compiled.add(SECRETS, name, {"validation_context": trust})
 
 
+def add_trust_domains(
+    compiled: Compiled, name: str, roots: Iterable[str], sites: Iterable[Site], accepted: Iterable[Json]
+) -> str:
+    """Add a secret as `add_roots` does, which also trusts each site's roots for that site's trust domain.
+
+    Envoy's SPIFFE validator chooses the roots by a certificate's first URI, but matchers accept any of its URIs. So the
+    roots of other sites are given as anchors whose name constraints cover every URI. Unlike the default validator, this
+    one accepts only self-issued roots.
+    """
+    bundles = {compiled.own.trust_domain: [pem if is_self_issued(pem) else anchor(pem, ()) for pem in roots]}
+    bundles |= {site.trust_domain: [anchor(pem, (site.trust_domain,)) for pem in site.roots] for site in sites}
+    domains = [
+        {"name": domain, "trust_bundle": {"inline_string": "\n".join(pems)}}
+        for domain, pems in bundles.items()
+        if any(pems)
+    ]
+    config = typed("transport_sockets.tls.v3.SPIFFECertValidatorConfig", trust_domains=domains)
+    trust = {"custom_validator_config": {"name": "envoy.tls.cert_validator.spiffe", "typed_config": config}}
+    return compiled.add(SECRETS, name, {"validation_context": trust | _names("URI", accepted)})
+
+
 def certificate(source: str, chain: str, key: str) -> Json:
     """Return a TLS certificate secret. `source` is "inline_string" or "filename"."""
     return {"tls_certificate": {"certificate_chain": {source: chain}, "private_key": {source: key}}}
@@ -44,13 +67,18 @@ def secret(name: str) -> Json:
 
 
 def to_mesh(own: Own, sni: str, identity: str) -> Json:
-    """Return a cluster's mutual TLS settings, which accept only the peer `identity`."""
+    """Return a cluster's mutual TLS settings, which accept only the peer `identity`.
+
+    The peer is verified with the roots of that identity's trust domain, which must be ours or a linked site's.
+    """
+    domain = trust_domain_of(identity)
+    roots = "roots" if domain == own.trust_domain.lower() else f"roots:{domain}"
     context = {
         "tls_params": _parameters(own.mesh.get("TLS", {}).get("Outgoing", {})),
         "tls_certificate_sds_secret_configs": [secret(leaf_name(own, own.service))],
         "combined_validation_context": {
             "default_validation_context": _names("URI", [{"exact": identity}]),
-            "validation_context_sds_secret_config": secret(f"{own.scope}roots"),
+            "validation_context_sds_secret_config": secret(own.scope + roots),
         },
     }
     # No resumption: a resumed TLS session would skip verifying a leaf or root that has since expired.

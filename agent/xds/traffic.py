@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from rostra.acl.permission import HttpIntention
-from rostra.connect_proxy.snapshot import Address, Endpoint, Leaf
+from rostra.connect_proxy.snapshot import Address, Endpoint, Leaf, Site
 from rostra.mesh.entries import EntryKey
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.telemetry import Policy
@@ -59,6 +59,8 @@ class Inbound(NamedTuple):
     config: Json
     intentions: tuple[HttpIntention, ...]
     entries: Entries
+    sites: tuple[Site, ...] = ()  # the linked sites, from which callers may come
+    exported_to: tuple[str, ...] = ()
 
     @property
     def protocol(self) -> str:

@@ -28,7 +28,10 @@ def intentions_of(entry: Json) -> list[HttpIntention]:
     for source in entry["Sources"]:
         action, permissions = source.get("Action", ""), source.get("Permissions", ())
         jwt = entry.get("JWT", {}) if action != "deny" else {}
-        found.append(HttpIntention(source["Name"], entry["Name"], connection_action(action, jwt), permissions, jwt))
+        one = HttpIntention(source["Name"], entry["Name"], connection_action(action, jwt), permissions, jwt)
+        if "Peer" in source:
+            one = one._replace(peer=source["Peer"], drain_ms=drain_ms(source.get("OpenConnections", "")))
+        found.append(one)
     return found
 
 

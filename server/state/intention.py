@@ -19,6 +19,7 @@ from rostra.mesh.graph import missing_providers
 from rostra.mesh.kinds.intentions import SOURCES_MAX, open_connections
 from rostra.server.state.effective_intention import effective, with_local_denies
 from rostra.server.state.normalize import canonical
+from rostra.server.state.peer_intention import WATCH_KEY as OF_PEERS
 from rostra.server.state.resource import Pair, Resource, Table, add, move, take
 from rostra.server.state.rows import IntentionRow
 from rostra.server.state.transaction import Leader, PublicQuery, Tables, Tx, UnfilteredQuery, View
@@ -345,6 +346,8 @@ def invalidate_intention(tx: Tx, destination: str, *pairs: Pair) -> None:
     for key in (*pairs, (INTENTIONS, destination)):
         tx.invalidate("intention:" + destination, key)
         tx.invalidate("table:intentions", key)
+    if destination in tx.tables.peer_intentions.rows:  # they share the entry's JWT requirement
+        tx.invalidate(OF_PEERS, (INTENTIONS, destination))
     for source, denied in tx.tables.denies.order or ():
         if denied == ANY:  # the rows that such a deny adds depend on the destination's intentions
             tx.invalidate("intention:" + destination, (source, destination))

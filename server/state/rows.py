@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Annotated, Any, Generic, NamedTuple, TypeVar
 
+from rostra.acl.intention import is_local_deny
 from rostra.wire.feature_level import FIRST_LEVEL, Since
 
 R = TypeVar("R", bound=tuple[object, ...])
@@ -188,6 +189,19 @@ class IntentionRow(NamedTuple):
     permissions: Annotated[tuple[dict[str, Any], ...], Since(3)] = ()
     jwt: Annotated[dict[str, Any], Since(3)] = {}
     drain_ms: Annotated[int, Since(3)] = 0  # how long denied connections stay open; or acl.intention.KEEP
+
+    @property
+    def peer(self) -> str:
+        """Return "", because intentions with a `Peer` are in another table (`peer_intention.py`)."""
+        return ""
+
+    @property
+    def is_local_deny(self) -> bool:
+        return is_local_deny(self.action, self.meta)
+
+    @property
+    def has_http_rules(self) -> bool:
+        return bool(self.permissions or self.jwt)
 
 
 class ConfigEntryRow(NamedTuple):

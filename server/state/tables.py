@@ -29,6 +29,7 @@ from rostra.server.state.link_identity import LinkIdentityResource
 from rostra.server.state.local_override import LocalOverrideResource
 from rostra.server.state.lock import LockResource
 from rostra.server.state.operator import OperatorResource
+from rostra.server.state.peer_intention import PeerIntentionResource
 from rostra.server.state.prepared_query import QueryResource
 from rostra.server.state.primary import PrimaryResource
 from rostra.server.state.promotion import PromotionResource
@@ -76,5 +77,6 @@ class Tables(
     ImportResource,
     ExportTargetResource,
     SiteTrustResource,
+    PeerIntentionResource,
 ):
     """All replicated tables and their derived data."""

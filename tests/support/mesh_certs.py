@@ -52,7 +52,13 @@ class MeshCA:
         self.cert_pem = self._cert.public_bytes(serialization.Encoding.PEM).decode()
 
     def leaf(
-        self, service: str, *, uris: list[str] | None = None, lives_s: float = 3600.0, age_s: float = 60.0
+        self,
+        service: str,
+        *,
+        uris: list[str] | None = None,
+        lives_s: float = 3600.0,
+        age_s: float = 60.0,
+        dns_names: tuple[str, ...] = (),
     ) -> LeafPair:
         """A leaf of `service` that ends in `lives_s` (negative: has ended). `uris` replaces the usual SPIFFE URI."""
         key = ec.generate_private_key(ec.SECP256R1())
@@ -68,6 +74,7 @@ class MeshCA:
             .not_valid_before(after)
             .not_valid_after(before)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+            .add_extension(x509.KeyUsage(True, *[False] * 8), critical=True)  # digital signatures only
             .add_extension(
                 x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]), False
             )
@@ -75,7 +82,10 @@ class MeshCA:
         )
         if names:
             builder = builder.add_extension(
-                x509.SubjectAlternativeName([x509.UniformResourceIdentifier(n) for n in names]), critical=False
+                x509.SubjectAlternativeName(
+                    [*map(x509.UniformResourceIdentifier, names), *map(x509.DNSName, dns_names)]
+                ),
+                critical=False,
             )
         cert = builder.sign(self._key, hashes.SHA256())
         return LeafPair(

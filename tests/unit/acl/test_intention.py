@@ -1,19 +1,13 @@
 from __future__ import annotations
 
 from itertools import permutations
-from typing import NamedTuple
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from rostra.acl.intention import decide, precedence
-
-
-class Rule(NamedTuple):
-    source: str
-    destination: str
-    action: str
+from rostra.acl.permission import HttpIntention as Rule
 
 
 @pytest.mark.parametrize(
@@ -52,7 +46,12 @@ def test_an_action_that_is_not_known_denies():
 names = st.sampled_from(["web", "db", "*"])
 
 
-@given(st.lists(st.builds(Rule, names, names, st.sampled_from(["allow", "deny"]))), names, names, st.booleans())
+@given(
+    st.lists(st.builds(lambda *given: Rule(*given), names, names, st.sampled_from(["allow", "deny"]))),
+    names,
+    names,
+    st.booleans(),
+)
 def test_the_decision_is_that_of_a_sorted_list(rules, source, destination, default):
     matching = [r for r in rules if r.source in (source, "*") and r.destination in (destination, "*")]
     matching.sort(key=lambda r: (-precedence(r.source, r.destination), r.action == "allow"))

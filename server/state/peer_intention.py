@@ -1,0 +1,146 @@
+"""Storage of the intentions whose source is at a linked site: the `Sources` of service-intentions that have a `Peer`.
+
+They have a table of their own, which the queries of older agents never read: such an agent would take a peer's `web`
+for the local `web`. A link's name has a meaning only at this site, so the table is not replicated to followers, and
+each site writes its own. One row holds a destination's entry with only those sources.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import ClassVar
+
+from rostra.acl.authorizer import Authorizer
+from rostra.acl.intention import ANY
+from rostra.mesh.entries import INTENTIONS, EntryKey, decode, lines
+from rostra.mesh.fields import Json
+from rostra.mesh.graph import missing_providers
+from rostra.server.state.normalize import canonical
+from rostra.server.state.resource import Resource, Table
+from rostra.server.state.rows import ConfigEntryRow
+from rostra.server.state.transaction import Leader, Tables, Tx, View
+from rostra.wire.errors import BadRequest
+
+WATCH_KEY = "table:peer-intentions"
+
+
+@dataclass(frozen=True, slots=True)
+class SetPeerIntention:
+    """Create or replace one intention. `source` is an item of a service-intentions entry's `Sources`, with `Peer`."""
+
+    kind: ClassVar[str] = "peer-intention.set"
+    since: ClassVar[int] = 5
+    destination: str
+    source: dict[str, object]
+
+    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+        return can.intention_write(self.destination)
+
+    def before_log(self, leader: Leader) -> SetPeerIntention:
+        (source,) = _checked({"Kind": INTENTIONS, "Name": self.destination, "Sources": (self.source,)})["Sources"]
+        if "Peer" not in source:
+            raise BadRequest("the source of a peer intention needs a Peer")
+        checked = replace(self, source=source)
+        _checked(checked._entry(leader.tables))  # the limits of the whole entry
+        return checked
+
+    def apply(self, tx: Tx) -> bool:
+        entry = self._entry(tx.tables)
+        for problem in missing_providers(entry, tx.tables.entries.get):
+            raise BadRequest(problem)
+        set_peer_entry(tx, self.destination, entry)
+        return True
+
+    def _entry(self, tables: Tables) -> Json:
+        old = peer_entry_row(tables, self.destination.lower())
+        entry: Json = old.entry if old else {"Kind": INTENTIONS, "Name": self.destination, "Sources": ()}
+        others = (one for one in entry["Sources"] if _key(one) != _key(self.source))
+        return entry | {"Sources": (*others, self.source)}
+
+
+@dataclass(frozen=True, slots=True)
+class DeletePeerIntention:
+    """Delete one intention. Names are compared without case. The result is True even if there is no such intention."""
+
+    kind: ClassVar[str] = "peer-intention.delete"
+    since: ClassVar[int] = 5
+    peer: str
+    source: str
+    destination: str
+
+    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+        return can.intention_write(self.destination)
+
+    def apply(self, tx: Tx) -> bool:
+        if (old := tx.tables.peer_intentions.get(self.destination.lower())) is not None:
+            kept = tuple(one for one in old.entry["Sources"] if _key(one) != (self.peer, self.source.lower()))
+            set_peer_entry(tx, self.destination, old.entry | {"Sources": kept})
+        return True
+
+
+@dataclass(frozen=True, slots=True)
+class PeerIntentions:
+    """Query {(kind, lower-case destination): ConfigEntryRow} of the entries with only the sources that have a `Peer`.
+
+    With `destination`, the result has only that service's entry and the entry of "*".
+    """
+
+    kind: ClassVar[str] = "peer-intention.list"
+    destination: str = ""
+
+    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+        return not self.destination or can.intention_read(self.destination)
+
+    def keys(self, view: View) -> list[EntryKey]:
+        view.reads(WATCH_KEY)
+        names = sorted({self.destination.lower(), ANY}) if self.destination else view.tables.peer_intentions.order
+        return [(INTENTIONS, name) for name in names or ()]
+
+    def row(self, view: View, key: EntryKey) -> ConfigEntryRow | None:
+        is_meant = not self.destination or key[1] in (self.destination.lower(), ANY)
+        return peer_entry_row(view.tables, key[1]) if is_meant else None
+
+    def visible(self, can: Authorizer, key: EntryKey, row: ConfigEntryRow) -> bool:
+        return bool(self.destination) or can.intention_read(row.entry["Name"])
+
+
+class PeerIntentionResource(Resource, commands=(SetPeerIntention, DeletePeerIntention), queries=(PeerIntentions,)):
+    def declare(self) -> None:
+        self.peer_intentions: Table[str, ConfigEntryRow] = Table(
+            "peer-intentions", ConfigEntryRow, key=lambda row: row.entry["Name"].lower(), ordered=True
+        )
+
+
+def peer_entry_row(tables: Tables, destination: str) -> ConfigEntryRow | None:
+    """Return the entry of a lower-case destination with only its peers' sources, or None if it has none.
+
+    If the destination has other sources too, the entry's remaining fields, such as `JWT`, are those stored with them.
+    """
+    row, head = tables.peer_intentions.get(destination), tables.entries.get((INTENTIONS, destination))
+    return row._replace(entry=head.entry | {"Sources": row.entry["Sources"]}) if row and head else row
+
+
+def set_peer_entry(tx: Tx, destination: str, entry: Json | None) -> None:
+    """Replace a destination's peer intentions with the sources of `entry`, which must all have a `Peer`."""
+    table, name = tx.tables.peer_intentions, destination.lower()
+    old = table.get(name)
+    if entry is None or not entry["Sources"]:
+        if tx.delete(table, name) is None:
+            return
+    else:
+        entry = canonical(entry | {"Sources": tuple(sorted(entry["Sources"], key=_key))})
+        if old is not None and old.entry == entry:
+            return
+        tx.put(table, name, ConfigEntryRow(entry, old.create_index if old else tx.index, tx.index))
+    tx.invalidate(WATCH_KEY, (INTENTIONS, name))
+
+
+def _key(source: Json) -> tuple[str, str]:
+    return source["Peer"], source["Name"].lower()
+
+
+def _checked(given: Json) -> Json:
+    entry, faults = decode(given)
+    if faults:
+        raise BadRequest(lines(faults))
+    return entry

@@ -1,0 +1,110 @@
+"""A real Envoy, configured with the compiled public listener, and the certificates of other sites."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import socket
+import subprocess
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any
+
+import pytest
+
+from rostra.acl.permission import HttpIntention
+from rostra.agent.xds.program import find_envoy
+from rostra.agent.xds.resources import Compiler
+from rostra.agent.xds.shapes import LISTENERS, ROUTES, SECRETS
+from rostra.agent.xds.traffic import Inbound, Traffic
+from rostra.connect_proxy.snapshot import Address, Leaf, ProxySnapshot
+from tests.support.mesh_certs import LeafPair, service_uri
+from tests.support.ports import kept_port
+from tests.support.processes import eventually
+from tests.support.site_certs import FORGED, OURS, PEER, SITES, THIRD, client_context, federated_leaf
+from tests.support.traffic import needs_envoy
+
+pytestmark = needs_envoy
+
+
+def allowed(path: str) -> tuple[dict[str, Any], ...]:
+    return ({"Action": "allow", "HTTP": {"PathExact": path}},)
+
+
+INTENTIONS = (
+    HttpIntention("*", "db", "allow"),
+    HttpIntention("*", "db", "deny", allowed("/p"), peer="p"),
+    HttpIntention("web", "db", "deny", allowed("/q"), peer="q"),
+)
+
+
+def static(value: Any, routes: dict[str, Any]) -> Any:
+    """Replace the references to ADS with static secrets and routes, which answer 200 themselves."""
+    if isinstance(value, list):
+        return [static(one, routes) for one in value]
+    if not isinstance(value, dict):
+        return value
+    found = {key: static(one, routes) for key, one in value.items() if key not in ("sds_config", "rds", "route")}
+    if "rds" in value:
+        found["route_config"] = static(routes[value["rds"]["route_config_name"]], routes)
+    return found | ({"direct_response": {"status": 200}} if "route" in value else {})
+
+
+@pytest.fixture(scope="module")
+def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
+    at, pair = Address("127.0.0.1", kept_port()), OURS.leaf("db")
+    leaf, roots = Leaf(pair.cert_pem, pair.key_pem), (OURS.cert_pem,)
+    snapshot = ProxySnapshot("db", "db", OURS.trust_domain, "dc1", leaf, roots, at, at, True, sites=SITES)
+    own = Inbound("db", {"protocol": "http"}, INTENTIONS, {}, SITES, ("p", "q"))
+    compiled = Compiler().compile(snapshot, Traffic("connect-proxy", own))
+    assert compiled.problems == []
+    made = {
+        kind: {name: body for (its, name), body in compiled.resources.items() if its == kind}
+        for kind in (LISTENERS, ROUTES, SECRETS)
+    }
+    resources = {kind: static([*made[kind].values()], made[ROUTES]) for kind in (LISTENERS, SECRETS)}
+    config = tmp_path_factory.mktemp("envoy") / "envoy.json"
+    config.write_text(json.dumps({"static_resources": resources}))
+    flags = ["-c", config, "--disable-hot-restart", "--concurrency", "1", "-l", "warn"]
+    with subprocess.Popen([find_envoy(), *flags]) as envoy:
+        try:
+            eventually("Envoy listens", lambda: envoy.poll() is not None or is_listening(at.port))
+            assert envoy.poll() is None
+            yield at.port
+        finally:
+            envoy.kill()
+
+
+def is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+def status(port: int, pair: LeafPair, path: str) -> int | None:
+    """Return the status of a request, or None if the handshake is refused."""
+    with closing(http.client.HTTPSConnection("127.0.0.1", port, timeout=30, context=client_context(pair))) as client:
+        try:
+            client.request("GET", path)
+            return client.getresponse().status
+        except OSError:
+            return None
+
+
+def test_each_sites_web_has_only_its_own_permissions(port: int) -> None:
+    def statuses(pair: LeafPair) -> list[int | None]:
+        return [status(port, pair, path) for path in ("/", "/p", "/q")]
+
+    assert statuses(OURS.leaf("web")) == statuses(federated_leaf("web")) == [200, 200, 200]
+    assert statuses(PEER.leaf("web")) == [403, 200, 403]
+    assert statuses(THIRD.leaf("web")) == [403, 403, 200]
+    assert statuses(THIRD.leaf("api")) == [None, None, None]
+
+
+@pytest.mark.parametrize("uris", FORGED.values(), ids=FORGED)
+def test_forged_identity_is_refused_in_the_handshake(port: int, uris: list[str]) -> None:
+    assert status(port, PEER.leaf("web", uris=uris), "/p") is None
+
+
+def test_dns_name_that_looks_like_our_identity_gives_no_permission(port: int) -> None:
+    pair = PEER.leaf("web", dns_names=(service_uri("web", OURS.trust_domain),))
+    assert status(port, pair, "/") in (403, None)

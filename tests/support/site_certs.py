@@ -1,0 +1,41 @@
+"""The mesh CAs of this site and of three linked ones, and the certificates that a dishonest peer could sign."""
+
+from __future__ import annotations
+
+import ssl
+
+from rostra.connect_proxy.snapshot import Leaf, Site
+from rostra.connect_proxy.tls import tls_context
+from rostra.runtime.tls.anchors import pooled_anchors
+from tests.support.mesh_certs import LeafPair, MeshCA, service_uri
+
+OURS, PEER, THIRD, FEDERATED = (MeshCA(f"{name}.consul") for name in ("ours", "peer", "third", "federated"))
+SITES = (
+    Site("dc2", FEDERATED.trust_domain, "dc2", False, (FEDERATED.cert_pem,)),
+    Site("p", PEER.trust_domain, "dc1", True, (PEER.cert_pem,)),
+    Site("q", THIRD.trust_domain, "dc1", True, (THIRD.cert_pem,)),
+)
+ANCHORS = pooled_anchors([OURS.cert_pem], {site.trust_domain: site.roots for site in SITES})
+
+_OUR_WEB, _THEIR_WEB = service_uri("web", OURS.trust_domain), service_uri("web", PEER.trust_domain)
+#: The URIs of certificates that are signed by the root of `PEER`, and that every proxy must refuse.
+FORGED = {
+    "our trust domain": [_OUR_WEB],
+    "a third site's trust domain": [service_uri("web", THIRD.trust_domain)],
+    "a federated trust domain": [service_uri("web", FEDERATED.trust_domain, "dc2")],
+    "an unknown trust domain": [service_uri("web", "unknown.consul")],
+    "its own URI before ours": [_THEIR_WEB, _OUR_WEB],
+    "our URI before its own": [_OUR_WEB, _THEIR_WEB],
+    "its trust domain after an at sign": [service_uri("web", OURS.trust_domain, f"x@{PEER.trust_domain}")],
+    "another datacenter": [service_uri("web", PEER.trust_domain, "dc2")],
+    "another namespace": [_THEIR_WEB.replace("/ns/default/", "/ns/other/")],
+}
+
+
+def federated_leaf(service: str) -> LeafPair:
+    return FEDERATED.leaf(service, uris=[service_uri(service, FEDERATED.trust_domain, "dc2")])
+
+
+def client_context(pair: LeafPair) -> ssl.SSLContext:
+    """Return the context of a client that presents this certificate to a server of this site."""
+    return tls_context(ssl.PROTOCOL_TLS_CLIENT, Leaf(pair.cert_pem, pair.key_pem), (OURS.cert_pem,))

@@ -1,0 +1,106 @@
+"""The built-in proxy and the certificates of other sites, with real handshakes."""
+
+from __future__ import annotations
+
+import socket
+import ssl
+from contextlib import suppress
+
+import pytest
+
+from rostra.connect_proxy.snapshot import Rule
+from rostra.runtime.tls.anchors import pooled_anchors
+from tests.support.mesh_certs import LeafPair, MeshCA, service_uri
+from tests.support.site_certs import ANCHORS, FORGED, OURS, PEER, SITES, THIRD, client_context, federated_leaf
+
+ALLOW_PEERS = tuple(Rule("*", "allow", 8, "", "db", peer=name) for name in "pq")
+
+
+@pytest.fixture
+def db(mesh):
+    mesh.ca = OURS
+    linked = {"sites": SITES, "site_anchors": ANCHORS, "peer_intentions": ALLOW_PEERS, "exported_to": ("p", "q")}
+    return mesh.server(mesh.app(), "db", **linked)
+
+
+def dial(db, context: ssl.SSLContext, session: ssl.SSLSession | None = None) -> ssl.SSLSocket:
+    return context.wrap_socket(db.connect("public"), session=session)
+
+
+def echoes(connection: socket.socket) -> bool:
+    with suppress(OSError):
+        connection.sendall(b"ping")
+        return connection.recv(4) == b"ping"
+    return False
+
+
+def is_admitted(db, pair: LeafPair) -> bool:
+    with dial(db, client_context(pair)) as connection:
+        return echoes(connection)
+
+
+def test_each_site_is_admitted_with_its_own_root(db):
+    for pair in (OURS.leaf("web"), PEER.leaf("web"), THIRD.leaf("web"), federated_leaf("web")):
+        assert is_admitted(db, pair)
+
+
+@pytest.mark.parametrize("uris", FORGED.values(), ids=FORGED)
+def test_forged_identity_is_refused(db, uris):
+    assert not is_admitted(db, PEER.leaf("web", uris=uris))
+
+
+def test_session_is_not_resumed_after_its_root_is_withdrawn(db):
+    context = client_context(PEER.leaf("web"))
+    with dial(db, context) as first:
+        assert echoes(first)
+        session = first.session
+    with dial(db, context, session) as second:
+        assert echoes(second)
+        assert second.session_reused
+    db.change(site_anchors=pooled_anchors([OURS.cert_pem], {PEER.trust_domain: [MeshCA(PEER.trust_domain).cert_pem]}))
+    with dial(db, context, session) as third:
+        assert not echoes(third)
+
+
+@pytest.mark.parametrize(
+    ("change", "logged"),
+    [
+        ({"exported_to": ("q",)}, "not exported"),
+        ({"sites": (SITES[0], SITES[2])}, "not linked"),
+        ({"peer_intentions": (*ALLOW_PEERS, Rule("web", "deny", 9, "", "db", peer="p"))}, "peer:p/web=>db:deny"),
+    ],
+)
+def test_withdrawal_closes_only_that_peers_connections(db, change, logged):
+    with (
+        dial(db, client_context(PEER.leaf("web"))) as peers,
+        dial(db, client_context(THIRD.leaf("web"))) as thirds,
+        dial(db, client_context(OURS.leaf("web"))) as ours,
+    ):
+        assert echoes(peers)
+        assert echoes(thirds)
+        assert echoes(ours)
+        db.change(**change)
+        assert (echoes(peers), echoes(thirds), echoes(ours)) == (False, True, True)
+    assert "peer:p/web" in db.log
+    assert logged in db.log
+
+
+@pytest.mark.parametrize(
+    ("signer", "named", "is_accepted"),
+    [(PEER, PEER, True), (PEER, OURS, False), (PEER, THIRD, False), (OURS, PEER, False), (OURS, OURS, True)],
+)
+def test_dialled_identity_is_verified_with_its_own_roots_only(mesh, signer, named, is_accepted):
+    mesh.ca, uri = OURS, service_uri("db", named.trust_domain)
+    server = mesh.server(mesh.app(), "db", leaf=signer.leaf("db", uris=[uri]))
+    upstream = mesh.upstream("db", server.address(), identity=uri)
+    client = mesh.proxy("web", upstreams=(upstream,), sites=SITES, site_anchors=ANCHORS)
+    with client.connect("upstream:db") as connection:
+        assert echoes(connection) is is_accepted
+
+
+@pytest.mark.parametrize("copied", [OURS, THIRD])
+def test_peer_that_announces_another_sites_root_does_not_lock_that_site_out(db, copied):
+    remote = {PEER.trust_domain: [copied.cert_pem, "not a certificate"], THIRD.trust_domain: [THIRD.cert_pem]}
+    db.change(site_anchors=pooled_anchors([OURS.cert_pem], remote))
+    assert is_admitted(db, OURS.leaf("web"))
+    assert is_admitted(db, THIRD.leaf("web"))
