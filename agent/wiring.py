@@ -41,6 +41,7 @@ from rostra.agent.cluster.server_process import ServerProcess
 from rostra.agent.cluster.token_watches import TokenWatches
 from rostra.agent.cluster.tokens import Tokens
 from rostra.agent.cluster.wan_join import ConfiguredLinks
+from rostra.agent.cluster.wanted_imports import WantedImports
 from rostra.agent.config import Config
 from rostra.agent.config.tls import GRPC, HTTPS, Listener
 from rostra.agent.context import Agent, CurrentConfig
@@ -216,6 +217,7 @@ class RunningAgent:
     def _agent(self, node_id: str, metrics: Metrics) -> tuple[Agent, Reload]:
         config, link = self.config, self._link
         results = Results(link)
+        self._tasks.supervise("wanted imports", WantedImports(results).run)
         local = LocalAgent(
             node=config.node_name,
             is_server=self._server_process is not None,

@@ -571,6 +571,8 @@ class Results:
         self._lives: dict[_CacheKey, Live[Any]] = {}
         self._token_keys: dict[str, bytes] = {"": b""}
         self._janitor: asyncio.Task[None] | None = None
+        #: Called with the query and the token of each watch that is started.
+        self.on_new_watch: Callable[[object, str], None] = lambda query, token: None
         self.tasks = Tasks("agent.results")
         servers.on_invalidated(self._on_invalidated)
 
@@ -717,6 +719,7 @@ class Results:
             if len(self._lives) >= LIVES_MAX:
                 self._end_one()
             found = self._lives[key] = self._new_live(query, token)
+            self.on_new_watch(query, token)
             if self._janitor is None:
                 self._janitor = self.tasks.supervise("watch janitor", self._sweep)
         found.touch()
@@ -724,6 +727,10 @@ class Results:
 
     def _new_live(self, query: Query[R], token: str) -> Live[R]:
         return Live(self, query, token)
+
+    def is_watched(self, query: Query[R], *, token: str = "") -> bool:
+        """Return whether the shared watch of `query` exists, without keeping it alive."""
+        return (query, self._token_key(token)) in self._lives
 
     def live_if_ready(self, query: Query[R], *, token: str = "") -> Live[R] | None:
         """Return the shared watch of `query` if it exists and is current. Never starts one."""

@@ -10,6 +10,8 @@ from rostra.server.federation.admission.introductions import Introductions
 from rostra.server.federation.admission.link_request import PROTOCOL as LINK_JOIN_PROTOCOL
 from rostra.server.federation.admission.linking import Linking
 from rostra.server.federation.diagnosis import diagnosis_methods
+from rostra.server.federation.imports.parts import Imports
+from rostra.server.federation.imports.protocol import VERB as IMPORT
 from rostra.server.federation.link.connections import LinkConnections
 from rostra.server.federation.metrics import Sample
 from rostra.server.federation.primary.following import Follows
@@ -92,10 +94,19 @@ class Federation:
         self.tasks["replication"] = self.replication.follower.run
         self.metrics.append(self.replication.samples)
         self._add_failover(node, peers, authorizers if settings.acl_enabled else None)
+        self._add_imports(node, spawn)
 
     def attach(self, dispatcher: Dispatcher) -> None:
         """Connect forwarding to the dispatcher of this server's requests. Call this before the listeners start."""
         dispatcher.forward, self.inbound.dispatcher = self.outbound.handle, dispatcher
+
+    def _add_imports(self, node: ServerNode, spawn: Spawn) -> None:
+        imports = self.imports = Imports(node, self.connections, spawn)
+        self.connections.verbs[IMPORT], self.outbound.verbs[IMPORT] = imports.exporter.serve, imports.relay
+        self.connections.peer_verbs.add(IMPORT)
+        self.table |= imports.wants.table
+        self.tasks["imports"] = imports.run
+        self.metrics.append(imports.samples)
 
     def _add_failover(self, node: ServerNode, peers: Peers, authorizers: TokenAuthorizers | None) -> None:
         connections, replication = self.connections, self.replication

@@ -16,7 +16,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.runtime.log import RateLimited, get
@@ -54,6 +54,12 @@ def hashes_of(watch_keys: Iterable[str]) -> tuple[int, ...]:
     The hash of one extra watch key is appended. Every ACL change invalidates that key.
     """
     return (*map(watch_key_hash, watch_keys), _PERMISSIONS_HASH)
+
+
+class Listener(Protocol):
+    """What `Watches.move` subscribes to watch keys, such as a `SharedWatch`."""
+
+    def invalidate(self, key: object, index: int) -> None: ...
 
 
 class _Subscriber:
@@ -498,7 +504,7 @@ class Watches:
         self.turns = get_scheduler()
         self.defects = RateLimited(get("watches"), 60.0)
         self._by_query: dict[object, SharedWatch] = {}
-        self._by_watch_key: dict[str, set[SharedWatch]] = {}
+        self._by_watch_key: dict[str, set[Listener]] = {}
         self._recheck_task: asyncio.Task[object] | None = None  # rechecks the subscribers' permissions
         self._needs_recheck = False
         self._apply_waiters: list[asyncio.Future[None]] = []
@@ -535,7 +541,8 @@ class Watches:
             del self._by_query[watch.query]
         self.move(watch, watch.watch_keys, ())
 
-    def move(self, watch: SharedWatch, old: Iterable[str], new: Iterable[str]) -> None:
+    def move(self, watch: Listener, old: Iterable[str], new: Iterable[str]) -> None:
+        """Tell `watch` of the invalidations of the watch keys `new`, and no longer of those of `old`."""
         for watch_key in old:
             watches = self._by_watch_key.get(watch_key)
             if watches is not None:

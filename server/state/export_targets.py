@@ -11,23 +11,11 @@ from typing import ClassVar
 from rostra.acl.authorizer import Authorizer
 from rostra.mesh.chain import Options, compile_chain
 from rostra.server.state.config_entry import EXPORTS_KEY, ROUTING_KINDS, find_entry
+from rostra.server.state.exports import NEVER_EXPORTED, exported_to
 from rostra.server.state.link import ACCEPTED, WATCH_KEY
 from rostra.server.state.resource import Resource
 from rostra.server.state.transaction import Tables, UnfilteredQuery, View
 from rostra.wire.errors import BadRequest
-
-#: The service of the servers themselves.
-NEVER_EXPORTED = "consul"
-
-
-def exported_names(tables: Tables, site: str) -> frozenset[str]:
-    """Return the lower-case names that `exported-services` lists for a site. They may include "*"."""
-    entry = find_entry(tables, ("exported-services", "default")) or {}
-    return frozenset(
-        service["Name"].lower()
-        for service in entry.get("Services", ())
-        if any(consumer.get("Peer") == site for consumer in service.get("Consumers", ()))
-    )
 
 
 def local_targets(tables: Tables, service: str) -> set[str]:
@@ -65,10 +53,10 @@ class ExportedPeers(UnfilteredQuery):
         tables, name, link = view.tables, self.service.lower(), view.tables.links.get(key)
         if link is None or link.state not in ACCEPTED or name == NEVER_EXPORTED:
             return None
-        exported = exported_names(tables, key) - {NEVER_EXPORTED}
-        if name in exported or "*" in exported:
+        exported = exported_to(tables, key)
+        if exported.has(name):
             return True
-        return any(one in exported and name in local_targets(tables, one) for one in _routed_to(tables, name)) or None
+        return any(exported.has(one) and name in local_targets(tables, one) for one in _routed_to(tables, name)) or None
 
 
 def _routed_to(tables: Tables, service: str) -> Iterator[str]:

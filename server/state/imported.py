@@ -443,7 +443,8 @@ class ImportResource(
     def _imported_changed(self, key: tuple[str, ...], old: ImportedRow | None, new: ImportedRow | None) -> None:
         site, part, name, first, second = key
         topic, usage = (site, part, name), self.import_usage
-        usage[site, "bytes"] += (len(new.data) if new else 0) - (len(old.data) if old else 0)
+        if part != STATE:
+            usage[site, "bytes"] += (len(new.data) if new else 0) - (len(old.data) if old else 0)
         usage[site, "services" if part == STATE else "rows"] += (new is not None) - (old is not None)
         if old is None:
             add(self.imported_in, topic, (first, second))

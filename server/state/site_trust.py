@@ -50,7 +50,6 @@ class SetSiteTrust(ServerCommand):
     site: str
     cluster_id: str
     trust_domain: str = ""
-    datacenter: str = ""
     roots: tuple[str, ...] = ()
     our_name_there: str = ""
 
@@ -64,8 +63,9 @@ class SetSiteTrust(ServerCommand):
         elif owner_of(tables, self.trust_domain) not in (None, self.site):
             return False
         else:
-            is_peer = not link.is_datacenter
-            row = SiteTrustRow(self.site, is_peer, self.trust_domain, self.datacenter, self.roots, self.our_name_there)
+            row = SiteTrustRow(
+                self.site, link.is_peer, self.trust_domain, link.datacenter, self.roots, self.our_name_there
+            )
             tx.put(tables.site_trusts, self.site, row)
             _changed(tx, self.site)
         return True

@@ -1,0 +1,165 @@
+"""The leader's duty for one link: it keeps a stream from the exporter open, and proposes each batch to the Raft log."""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+from rostra.runtime.log import RateLimited, get
+from rostra.server.federation.imports.protocol import Quota, in_chunks
+from rostra.server.federation.imports.receiver import Batch, Receiver
+from rostra.server.federation.replication.validation import printable
+from rostra.server.node.forwarding import Spawn
+from rostra.server.node.server_node import ServerNode
+from rostra.server.state.imported import ClaimImports, SetImportStatus, StoreImports, is_claimed
+from rostra.server.state.protocols import Command
+from rostra.wire.codec import Unknown
+from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError, TooLarge
+from rostra.wire.rpc import ByteStream, Lost
+
+log = get("imports")
+
+#: A link may cause this many Raft entries at once, and then this many per second. An entry counts once more for each
+#: WRITE_BYTES of its rows.
+WRITES_BURST, WRITES_PER_S, WRITE_BYTES = 1000, 50, 16 << 10
+#: The pause before the next stream doubles from the first value: up to the second after an interruption, and up to the
+#: third if the exporter refuses the stream or violates the protocol.
+RETRY_S, RETRY_MAX_S, STOPPED_RETRY_MAX_S = 0.05, 1.0, 30.0
+#: Imports are recorded as stale once there has been no stream for this long, so that a reconnect writes nothing.
+STALE_AFTER_S = 2.0
+#: How often an idle stream records that it is current, so that the age of the imports survives a restart.
+RECORD_EVERY_MS = 60_000
+#: The minimum time between two batches, even empty ones.
+BATCH_EVERY_S = 0.002
+
+
+class LinkImporter:
+    """Imports from one site until its task is cancelled.
+
+    `open_stream` raises NoLeader if there is no connection, and `routes_changed` returns when there may be one again.
+    """
+
+    def __init__(
+        self,
+        node: ServerNode,
+        site: str,
+        quota: Quota,
+        *,
+        open_stream: Callable[[], ByteStream],
+        routes_changed: Callable[[], Awaitable[None]],
+        spawn: Spawn,
+    ) -> None:
+        self._node, self._site, self._quota, self._spawn = node, site, quota, spawn
+        self._open_stream, self._routes_changed = open_stream, routes_changed
+        #: Set this when the wanted services have changed.
+        self.wants_changed = asyncio.Event()
+        self.rows_stored = 0
+        self._stream_id = ""  # "" if the next stream needs a new claim
+        self._confirmed_ms, self._confirmed_at = 0, node.clock()  # when the last batch arrived
+        self._pause_s = RETRY_S
+        self._writes_left, self._counted_at = float(WRITES_BURST), node.clock()
+        self._logged = RateLimited(log, 60.0)
+
+    async def run(self) -> None:
+        site = self._site
+        while True:
+            is_stopped, problem = True, ""
+            try:
+                await self._import()
+            except Unknown:
+                problem = f"{site} cannot export services: upgrade its servers"
+            except (BadRequest, Denied, TooLarge) as e:
+                problem = f"imports from {site} have stopped: {printable(e.message)}"
+            except Lost:
+                is_stopped, problem = False, f"there is no connection to {site}"
+            except RostraError as e:
+                is_stopped, problem = False, printable(e.message)
+            except Exception as e:  # another site's data must never stop this server
+                self._logged.err("unexpected error in imports", key=repr(e), site=site, exc_info=e)
+                problem = f"unexpected error: {printable(repr(e))}"
+            if is_stopped or self._node.clock() - self._confirmed_at >= STALE_AFTER_S:
+                with suppress(RostraError):  # the next attempt repeats it
+                    await self._record_stale(problem, is_stopped)
+            self._pause_s = min(2 * self._pause_s, STOPPED_RETRY_MAX_S if is_stopped else RETRY_MAX_S)
+            if is_stopped:
+                self._pause_s = max(self._pause_s, RETRY_MAX_S)
+            await asyncio.sleep(self._pause_s if is_stopped else RETRY_S)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(0 if is_stopped else self._pause_s):
+                    await self._routes_changed()
+
+    async def _import(self) -> None:
+        node, site = self._node, self._site
+        stream = self._open_stream()
+        try:
+            await node.barrier("default")
+            if not self._stream_id or not is_claimed(node.tables, site, self._stream_id):
+                stream_id = str(uuid.uuid4())
+                await self._write(ClaimImports(site, stream_id))
+                self._stream_id = stream_id
+            receiver = Receiver(site, stream, node.tables, self._quota)
+            sending = self._spawn(self._send(receiver))
+            try:
+                while True:
+                    await self._store(await receiver.next_batch(), receiver)
+                    await asyncio.sleep(BATCH_EVERY_S)
+            finally:
+                sending.cancel()
+        finally:
+            stream.close()
+
+    async def _send(self, receiver: Receiver) -> None:
+        with suppress(RostraError):  # reading the stream raises the reason
+            await receiver.open()
+            while True:
+                await self.wants_changed.wait()
+                self.wants_changed.clear()
+                await receiver.send_wants()
+
+    async def _store(self, batch: Batch, receiver: Receiver) -> None:
+        node, site, stream_id = self._node, self._site, self._stream_id
+        arrived_ms = node.wall_ms()
+        self._stream_id = ""  # after an error, a command may still be in flight
+        for chunk in in_chunks(batch.rows, lambda row: len(row.data or b"")):
+            rows = tuple((*row.place, row.data, row.digest) for row in chunk if row.data is not None)
+            deleted = tuple(row.place for row in chunk if row.data is None)
+            size_bytes = sum(len(row.data or b"") + sum(map(len, row.place)) for row in chunk)
+            await self._write(StoreImports(site, stream_id, rows, deleted), size_bytes)
+            self.rows_stored += len(chunk)
+        self._stream_id, self._pause_s = stream_id, RETRY_S
+        self._confirmed_ms, self._confirmed_at = arrived_ms, node.clock()
+        await self._record_current(batch.withheld, next(iter(receiver.invalid.values()), ""))
+
+    async def _record_current(self, withheld: int, invalid: str) -> None:
+        site, old = self._site, self._node.tables.import_status.get(self._site)
+        if old is None:
+            raise NoLeader(f"the link to {site} has changed")
+        problem = f"{site} sent invalid rows, which were skipped, such as {invalid}" if invalid else ""
+        if withheld:
+            problem = f"{site} exports more than the quota of a link ({self._quota}): export fewer services there"
+        is_same = (old.is_current, old.withheld, old.problem) == (True, withheld, problem)
+        if is_same and abs(self._confirmed_ms - old.confirmed_ms) < RECORD_EVERY_MS:
+            return
+        await self._write(SetImportStatus(site, True, self._confirmed_ms, withheld, problem))
+        if problem and problem != old.problem:
+            self._logged.warn("imports are incomplete", key=site, site=site, problem=problem)
+        elif not old.is_current and old.confirmed_ms:
+            self._logged.info("imports are current again", key=site, site=site)
+
+    async def _record_stale(self, problem: str, is_stopped: bool) -> None:
+        """Record why the imports are not current. The changing reasons of one outage are not all recorded."""
+        site, old = self._site, self._node.tables.import_status.get(self._site)
+        if old is not None and (old.is_current or not old.problem or (is_stopped and problem != old.problem)):
+            await self._write(SetImportStatus(site, False, self._confirmed_ms, old.withheld, problem))
+            self._logged.warn("imports are stale; keeping the last known ones", key=site, site=site, problem=problem)
+
+    async def _write(self, command: Command[None], size_bytes: int = 0) -> None:
+        """Propose a command, after waiting until the link's rate of writes allows it."""
+        now = self._node.clock()
+        self._writes_left = min(WRITES_BURST, self._writes_left + (now - self._counted_at) * WRITES_PER_S)
+        self._writes_left, self._counted_at = self._writes_left - 1 - size_bytes / WRITE_BYTES, now
+        if self._writes_left < 0:
+            await asyncio.sleep(-self._writes_left / WRITES_PER_S)
+        await self._node.own_write(command, hold_s=2)

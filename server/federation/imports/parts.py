@@ -1,0 +1,151 @@
+"""Builds both ends of imports for one server, and keeps one importer per link while this server leads."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple
+
+from rostra.runtime.log import get
+from rostra.server.federation.imports.exporter import Exporter
+from rostra.server.federation.imports.importer import LinkImporter
+from rostra.server.federation.imports.protocol import VERB, Quota
+from rostra.server.federation.imports.wants import Wants
+from rostra.server.federation.link.connections import LinkConnections
+from rostra.server.federation.metrics import Sample
+from rostra.server.node.forwarding import Spawn
+from rostra.server.node.server_node import Effects, ServerNode
+from rostra.server.rpc.dispatch import BYTE_STREAMS_MAX
+from rostra.server.rpc.outcomes import settle
+from rostra.server.state.imported import PurgeImports
+from rostra.server.state.link import ACCEPTED
+from rostra.server.state.tables import Tables
+from rostra.wire.errors import Denied, NoLeader, RostraError
+from rostra.wire.rpc import ByteStream, Served, ServedBytes
+
+log = get("imports")
+
+#: While there are links, a server checks this often whether it has become the leader.
+LEADER_CHECK_S = 0.2
+_EFFECTS = frozenset(("link-changed", "adopted", "replaced"))
+
+
+class _Running(NamedTuple):
+    importer: LinkImporter
+    task: asyncio.Task[object]
+    tables: Tables
+    link_index: int  # the `create_index` of the link
+
+
+class Imports:
+    """Both ends of imports on one server. Without links, its task only waits."""
+
+    def __init__(self, node: ServerNode, connections: LinkConnections, spawn: Spawn) -> None:
+        self._node, self._connections, self._spawn = node, connections, spawn
+        self.quota = Quota()
+        self.exporter, self.wants = Exporter(node, spawn), Wants(node)
+        self._running: dict[str, _Running] = {}
+        self._changed = asyncio.Event()
+        node.subscribe(self._on_effects)
+
+    async def run(self) -> None:
+        node = self._node
+        while True:
+            self._changed.clear()
+            self._follow_links()
+            if node.is_leader:
+                try:
+                    await self._purge()
+                    await self.wants.expire()
+                except RostraError as e:
+                    log.debug("cannot delete obsolete imports yet; retrying", reason=e.message)
+            else:
+                self.wants.forget_times()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(
+                    LEADER_CHECK_S if node.tables.links.rows or node.tables.imported_of else None
+                ):
+                    await self._changed.wait()
+
+    def samples(self) -> Iterator[Sample]:
+        node = self._node
+        for site, status in node.tables.import_status.rows.items():
+            is_stale = not status.is_current and status.confirmed_ms
+            age_s = max(0, node.wall_ms() - status.confirmed_ms) / 1000 if is_stale else 0
+            yield Sample("imports.current", int(status.is_current), site)
+            yield Sample("imports.age_seconds", age_s, site)
+            yield Sample("imports.withheld", status.withheld, site)
+            for what in ("services", "rows", "bytes"):
+                yield Sample(f"imports.{what}", node.tables.import_usage[site, what], site)
+
+    def relay(self, served: Served, request_id: int, site: str, arguments: Sequence[Any]) -> None:
+        """Relay the stream of a leader that has no connection of its own to the exporter."""
+        if served.peer.role != "server":
+            raise Denied("only a server of this datacenter may import services")
+        client = self._connections.control(site)
+        if client is None or served.byte_streams >= BYTE_STREAMS_MAX:
+            raise NoLeader(f"the server {self._node.name} cannot relay the imports from {site}")
+        near = served.open_bytes(request_id)
+
+        async def work() -> None:
+            far = client.byte_stream(VERB, *arguments)
+            upload = self._spawn(_relay_upload(near, far))
+            try:
+                while (data := await far.next()) is not None:
+                    await near.send_bytes(data)
+            finally:
+                upload.cancel()
+                far.close()
+
+        near.on_cancel = self._spawn(settle(near.end, near.fail, work)).cancel
+
+    def _on_effects(self, effects: Effects) -> None:
+        for effect in effects:
+            if effect[0] in _EFFECTS:
+                self._changed.set()
+            elif effect[0] == "imports-wanted" and effect[1] in self._running:
+                self._running[effect[1]].importer.wants_changed.set()
+
+    def _follow_links(self) -> None:
+        node, tables = self._node, self._node.tables
+        links = tables.links.rows.values() if node.is_leader else ()
+        accepted = {link.name: link.create_index for link in links if link.state in ACCEPTED}
+        for site, running in list(self._running.items()):
+            if running.tables is not tables or accepted.get(site) != running.link_index:
+                self._running.pop(site).task.cancel()
+        for site in accepted.keys() - self._running.keys():
+            importer = LinkImporter(
+                node,
+                site,
+                self.quota,
+                open_stream=partial(self._open_stream, site),
+                routes_changed=self._connections.changed,
+                spawn=self._spawn,
+            )
+            self._running[site] = _Running(importer, self._spawn(importer.run()), tables, accepted[site])
+
+    def _open_stream(self, site: str) -> ByteStream:
+        """Open a stream on this server's own connection, which also works while both sites claim to be the primary."""
+        if (client := self._connections.control(site)) is not None and client.open:
+            return client.byte_stream(VERB, tuple(self.quota))
+        if neighbours := self._connections.neighbours(site):
+            return min((client for _, client in neighbours), key=lambda client: len(client.streams)).byte_stream(
+                "dc", site, VERB, tuple(self.quota)
+            )
+        raise NoLeader(f"there is no connection to {site}")
+
+    async def _purge(self) -> None:
+        """Delete the rows of removed links, until the links change."""
+        node = self._node
+        while sites := node.tables.imported_of.keys() - node.tables.import_status.rows.keys():
+            await node.own_write(PurgeImports(min(sites)), hold_s=2)
+            if self._changed.is_set():
+                return
+
+
+async def _relay_upload(near: ServedBytes, far: ByteStream) -> None:
+    with suppress(RostraError):  # the leader has closed the stream
+        while (data := await near.taken.next()) is not None and await far.send(data):
+            pass
