@@ -136,6 +136,7 @@ class PolicyAuthorizer:
     agent_read, agent_write = _may("read", "agent"), _may("write", "agent")
     operator_read, operator_write = _may("read", "operator"), _may("write", "operator")
     mesh_read, mesh_write = _may("read", "mesh"), _may("write", "mesh")
+    peering_read, peering_write = _may("read", "peering"), _may("write", "peering")
     acl_read, acl_write = _may("read", "acl"), _may("write", "acl")
 
     def key_list(self, prefix: str, /) -> bool:

@@ -32,7 +32,7 @@ GROUPS = {
         "migrate": "Migrate from a running Consul cluster",
     },
     "Services and data": {
-        "services": "Register and deregister services",
+        "services": "Register, deregister and export services",
         "catalog": "List datacenters, nodes and services",
         "maint": "Put a node or service into maintenance mode",
         "query": "Manage prepared queries",
@@ -67,6 +67,7 @@ GROUPS = {
         "leave": "Remove this node from the cluster and stop its agent",
         "force-leave": "Mark a failed node as left",
         "link": "Link this datacenter with others",
+        "peering": "Share services with clusters that have their own ACLs",
         "operator": "Manage Raft peers, autopilot and the cluster CA",
         "snapshot": "Save, restore and inspect snapshots of the cluster's state",
         "recover": "Recover a cluster after losing servers",
@@ -95,11 +96,7 @@ NOT_AVAILABLE = {
     "acl translate-rules": "there are no legacy ACL rules; translate them with Consul before you migrate",
     "operator area": "there are no network areas; `rostra link` connects datacenters",
     "operator utilization": "there are no licence reports; `rostra operator usage instances` counts services",
-    "peering": "there is no cluster peering; reach another cluster through its ingress or API gateway",
     "resource": "there is no resource API; use `rostra config` and `rostra catalog`",
-    "services export": "there are no peers to export to; publish the service with `rostra connect expose`",
-    "services exported-services": "there are no peers, so no service is exported",
-    "services imported-services": "there are no peers, so no service is imported",
 }
 
 

@@ -45,6 +45,7 @@ class ServerSettings:
     token_dirs: tuple[str, ...] = ()  # if any, the only directories from which credentials for Vault are read
     trust_domain: str = ""  # of that root; "" derives it from the cluster's ID
     mesh_enabled: bool = True
+    peering_enabled: bool = True
     allow_auto_encrypt: bool = False
     node_networks: tuple[str, ...] = ()  # CIDRs from which nodes may connect; empty allows all
     wan_networks: tuple[str, ...] = ()  # the same for servers of other datacenters

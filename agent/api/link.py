@@ -53,20 +53,20 @@ async def create_token(request: Request, agent: Agent) -> Response:
     addresses = [rpc_address(address, agent.config) for address in body["addresses"] or ()]
     ttl_ms = (body["ttl"] or 0) // MILLISECOND or TTL_MS
     asked = LinkTokenRequest(name=body["name"], ttl_ms=ttl_ms, addresses=addresses)
-    made = await _call(agent, LINK_TOKEN_CREATE, asked, request.caller)
+    made = await call_once(agent, LINK_TOKEN_CREATE, asked, request.caller)
     return json_response({"Token": made["token"], "ExpirationTime": show_time(made["expires_ms"] / 1000)})
 
 
 async def establish(request: Request, agent: Agent) -> Response:
     """Establishes a link with the datacenter that created `Token`, and returns its `Name`. It is safe to retry."""
     token = read_body(request, _GIVEN_TOKEN)["token"]
-    made = await _call(agent, LINK_ESTABLISH, {"token": token}, request.caller)
+    made = await call_once(agent, LINK_ESTABLISH, {"token": token}, request.caller)
     return json_response({"Name": made["datacenter"]})
 
 
 async def accept(request: Request, agent: Agent) -> Response:
     """Accepts a link that is waiting."""
-    await _call(agent, LINK_ACCEPT, {"name": request.require("name", "Missing datacenter name")}, request.caller)
+    await call_once(agent, LINK_ACCEPT, {"name": request.require("name", "Missing datacenter name")}, request.caller)
     return json_response(True)
 
 
@@ -74,11 +74,11 @@ async def remove(request: Request, agent: Agent) -> Response:
     """Removes a link, even if the other datacenter is unreachable. The link to the followed primary needs `?force`."""
     name = request.require("name", "Missing datacenter name")
     force = request.query.has("force") and request.query.get("force") not in ("false", "0")
-    await _call(agent, LINK_REMOVE, {"name": name, "force": force}, request.caller)
+    await call_once(agent, LINK_REMOVE, {"name": name, "force": force}, request.caller)
     return json_response(True)
 
 
-async def _call(
+async def call_once(
     agent: Agent, method: Method[Arguments, Reply], arguments: RequestOf[Arguments], caller: Caller
 ) -> Reply:
     """Call a method once. Raises Conflict if the server is too old to know it."""
@@ -98,6 +98,8 @@ def _json(key: Key, fields: Row) -> dict[str, object]:
     ]
     return {
         "Name": row.name,
+        "Kind": "peer" if row.is_peer else "datacenter",
+        "Datacenter": row.datacenter,
         "State": row.state,
         "Reason": row.reason,
         "Since": show_time(row.since_ms / 1000),

@@ -1,71 +1,219 @@
-"""Routes of cluster peering and of federation through mesh gateways. Rostra has neither, so every list is empty.
-
-The lists still support blocking queries. Otherwise a client that watches one, such as consul-template, would get an
-immediate response each time and poll continuously.
-"""
+"""`/v1/peering`: makes, shows and deletes peerings, and lists the exported and imported services."""
 
 from __future__ import annotations
 
+from collections.abc import Awaitable
+from typing import Any
+
+import orjson
+
+from rostra.agent.api.federation_state import empty_list
+from rostra.agent.api.link import call_once
+from rostra.agent.api.ui import read_lists
+from rostra.agent.cluster.interface import Key, Row
+from rostra.agent.cluster.wan_join import rpc_address
 from rostra.agent.context import Agent
-from rostra.agent.http.errors import HttpError
-from rostra.agent.http.parameters import parameters, read_parameters
-from rostra.agent.http.permissions import anybody, at_servers
+from rostra.agent.definitions import types
+from rostra.agent.definitions.schema import fields
+from rostra.agent.http.parameters import parameters, read_body, read_parameters
+from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.reads import answer
-from rostra.agent.http.routing import Request, Response, Route
-from rostra.agent.views.api_json import Shape, as_object
-from rostra.server.state.ca import Roots
+from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
+from rostra.agent.views.api_json import Json, Shape, rfc3339
+from rostra.mesh.fields import Table
+from rostra.runtime.tls.link_ca import server_name
+from rostra.server.state.exports import Exports
+from rostra.server.state.imported import IMPORTED, ImportedService, ImportedServices
+from rostra.server.state.link import LinkRow
+from rostra.server.state.link_peering import PeeringRow, Peerings
+from rostra.server.state.rows import read_row
+from rostra.wire.address import host_port
+from rostra.wire.errors import BadRequest
+from rostra.wire.methods.peering import (
+    PEERING_DELETE,
+    PEERING_ESTABLISH,
+    PEERING_STREAMS,
+    PEERING_TOKEN,
+    GivenPeeringToken,
+    PeeringTokenRequest,
+    StreamStatus,
+)
 
-#: The index comes from the CA's roots, which are public and rarely change. None of their rows is shown.
-_NOTHING = Shape(lambda key, row: None)
-_EMPTY_LIST = _NOTHING.view("list", keep=lambda key, row: False)
-_EMPTY_MAP = _NOTHING.view("map", keep=lambda key, row: False, join=as_object)
+_OF_BOTH = (
+    *fields(types.TEXT, "peer_name"),
+    *fields(types.TEXT_MAP, "meta"),
+    *fields(types.PARTITION, "partition"),
+)
+_NEW_TOKEN = Table(_OF_BOTH, fields(types.TEXTS, "server_external_addresses"), is_strict=False)
+_GIVEN_TOKEN = Table(_OF_BOTH, fields(types.TEXT, "peering_token"), is_strict=False)
+_NO_STREAM = StreamStatus(imported=(), exported=(), heard_ms=0, sent_ms=0)
 
 
-async def empty_list(request: Request, agent: Agent) -> Response:
-    """Always `[]`: there are no peers and no mesh gateways."""
-    return await answer(request, agent, Roots(), _EMPTY_LIST)
+async def generate_token(request: Request, agent: Agent) -> Response:
+    """Creates the peering `PeerName`, and returns the `PeeringToken` with which one other cluster establishes it.
+
+    The token expires after 30 days, and replaces any earlier one. `ServerExternalAddresses` replace the addresses of
+    the servers' RPC ports, for example with that of a load balancer. Needs `peering:write`.
+    """
+    body = read_body(request, _NEW_TOKEN)
+    if not body["peer_name"]:
+        raise BadRequest("PeerName is required in the payload when generating a new peering token.")
+    addresses = [rpc_address(address, agent.config) for address in body["server_external_addresses"] or ()]
+    asked = PeeringTokenRequest(name=body["peer_name"], meta=body["meta"] or {}, addresses=addresses)
+    return json_response({"PeeringToken": await call_once(agent, PEERING_TOKEN, asked, request.caller)})
 
 
-async def empty_map(request: Request, agent: Agent) -> Response:
-    """Always `{}`: there are no mesh gateways."""
-    return await answer(request, agent, Roots(), _EMPTY_MAP)
+async def establish(request: Request, agent: Agent) -> Response:
+    """Establishes the peering `PeerName` with the cluster that generated `PeeringToken`. Needs `peering:write`.
 
-
-async def peering(request: Request, agent: Agent) -> Response:
-    """Always 404: there are no peers."""
-    raise HttpError(404, f'Peering not found for "{request.require("name", "Must specify a name to fetch.")[:64]}"')
+    It fails, and stores nothing, if that cluster is unreachable or refuses. It is safe to retry.
+    """
+    body = read_body(request, _GIVEN_TOKEN)
+    for name, field in (("peer_name", "PeerName"), ("peering_token", "PeeringToken")):
+        if not body[name]:
+            raise BadRequest(f"{field} is required in the payload when establishing a peering.")
+    asked = GivenPeeringToken(name=body["peer_name"], meta=body["meta"] or {}, token=body["peering_token"])
+    await call_once(agent, PEERING_ESTABLISH, asked, request.caller)
+    return json_response({})
 
 
 async def delete_peering(request: Request, agent: Agent) -> Response:
-    """Does nothing: no peering exists, and deleting an unknown peering succeeds."""
-    request.require("name", "Must specify a name to fetch.")
+    """Deletes a peering and its imports at once, even if the peer is unreachable. An unknown name is no error."""
+    name = request.require("name", "Must specify a name to delete.")
+    await call_once(agent, PEERING_DELETE, {"name": name}, request.caller)
     return Response()
 
 
-async def begin_peering(request: Request, agent: Agent) -> Response:
-    """400: Rostra cannot peer with other clusters."""
-    raise HttpError(
-        400,
-        "Cluster peering is not supported. To reach another cluster's services, register them as external services"
-        " behind a terminating gateway",
-    )
+async def peerings(request: Request, agent: Agent) -> Response:
+    """Lists the peerings. A blocking query returns when a state changes, but not for a change of `StreamStatus`."""
+    return await _or_empty(request, agent, _list_peerings(request, agent))
 
 
-async def federation_state(request: Request, agent: Agent) -> Response:
-    """Always 404: a federation state lists mesh gateways, and there are none."""
-    raise HttpError(404, "Federation states are not supported, because there are no mesh gateways. See /v1/links")
+async def _list_peerings(request: Request, agent: Agent) -> Response:
+    response = await answer(request, agent, Peerings(), _PEERING.all)
+    return await _with_streams(request, agent, response, "")
 
+
+async def peering(request: Request, agent: Agent) -> Response:
+    """Returns a peering. Needs `peering:read`."""
+    name = request.require("name", "Must specify a name to fetch.")
+    view = _PEERING.view(name, keep=lambda key, row: key == name)
+    response = await _or_empty(request, agent, answer(request, agent, Peerings(), view))
+    if response.body == b"[]":
+        headers = response.headers | {"Content-Type": "text/plain; charset=utf-8"}
+        return Response(404, f'Peering not found for "{name[:64]}"'.encode(), headers)
+    return await _with_streams(request, agent, response, name)
+
+
+async def _with_streams(request: Request, agent: Agent, response: Response, name: str) -> Response:
+    """Add `StreamStatus` to a list of peerings. With `name`, respond with its only item instead."""
+    found = orjson.loads(response.body)
+    if not found:
+        return response
+    streams = await agent.servers.call(PEERING_STREAMS, {"name": name}, caller=request.caller)
+    for one in found:
+        stream = streams.get(one["Name"], _NO_STREAM)
+        heard, sent = (rfc3339(ms) if ms else None for ms in (stream["heard_ms"], stream["sent_ms"]))
+        one["StreamStatus"] = {
+            "ImportedServices": stream["imported"] or None,
+            "ExportedServices": stream["exported"] or None,
+            "LastHeartbeat": heard,
+            "LastReceive": heard,
+            "LastSend": sent,
+        }
+    return Response(200, dump_json(found[0] if name else found), response.headers)
+
+
+async def exported_services(request: Request, agent: Agent) -> Response:
+    """Lists the services that `exported-services` exports, with `*` expanded, and their peers. Needs `mesh:read`."""
+    return await _or_empty(request, agent, _list_exports(request, agent))
+
+
+async def _list_exports(request: Request, agent: Agent) -> Response:
+    lists = await read_lists(request, agent, Exports(), watch=True)
+    rows: dict[Any, Any] = dict(lists.entries[0].rows)
+    listed = rows.pop("", ())
+    of_all = {peer for name, peers in listed if name == "*" for peer in peers}
+    found = {name.lower(): (name, set(of_all)) for name in rows}
+    for name, peers in listed:
+        if name != "*":
+            found.setdefault(name.lower(), (name, set()))[1].update(peers)
+    exported = [(name, sorted(peers)) for name, peers in found.values() if peers]
+    shown = [{"Service": name, "Consumers": {"Peers": peers}} for name, peers in sorted(exported)]
+    return Response(200, dump_json(shown), lists.headers)
+
+
+async def exported_to_peer(request: Request, agent: Agent) -> Response:
+    """Lists the names of the services that are exported to `peer`, as Consul's UI and CLI read them."""
+    name = request.query.get("peer")
+    request.query.drop("peer")
+    response = await exported_services(request, agent)
+    names = [one["Service"] for one in orjson.loads(response.body) if not name or name in one["Consumers"]["Peers"]]
+    return Response(200, dump_json([{"Name": one} for one in names]), response.headers)
+
+
+async def imported_services(request: Request, agent: Agent) -> Response:
+    """Lists the services that peers export to this cluster, and that the token may read."""
+    await agent.datacenters.refresh()
+    others = frozenset(agent.datacenters.names())
+
+    def is_of_peer(key: Key, row: Row) -> bool:
+        one = read_row(ImportedService, row)
+        return one.is_exported and one.state == IMPORTED and one.site not in others
+
+    view = _IMPORTED.view(others, keep=is_of_peer)
+    return await _or_empty(request, agent, answer(request, agent, ImportedServices(), view))
+
+
+async def _or_empty(request: Request, agent: Agent, response: Awaitable[Response]) -> Response:
+    """Return `response`, or an empty list if the server is too old to have peerings."""
+    try:
+        return await response
+    except BadRequest as e:
+        if not e.message.startswith("unknown kind"):
+            raise
+    return await empty_list(request, agent)
+
+
+def _peering_json(key: Key, row: Row) -> Json:
+    link, own = read_row(LinkRow, row[0]), read_row(PeeringRow, row[1])
+    addresses = dict.fromkeys([*link.addresses, *(server[1:3] for server in link.servers)])
+    optional = {"Meta": own.meta, "PeerID": own.peer_id, "PeerCAPems": link.ca_pems, "Reason": link.reason}
+    if own.has_dialled:  # clients tell the dialling side by these
+        optional["PeerServerName"] = server_name(link.datacenter, link.cluster_id)
+        optional["PeerServerAddresses"] = [host_port(*address) for address in addresses]
+    return {
+        "ID": own.id,
+        "Name": own.name,
+        "State": link.state.upper(),
+        **{name: value for name, value in optional.items() if value},
+        "Remote": {"Partition": "default" if link.cluster_id else "", "Datacenter": link.datacenter},
+        "CreateIndex": link.create_index,
+        "ModifyIndex": max(link.modify_index, own.modify_index),
+    }
+
+
+def _imported_json(key: Key, row: Row) -> Json:
+    one = read_row(ImportedService, row)
+    return {"Service": one.service, "SourcePeer": one.site}
+
+
+_PEERING, _IMPORTED = Shape(_peering_json), Shape(_imported_json)
 
 ROUTES = (
-    Route("GET", "/v1/peerings", empty_list, at_servers, query=read_parameters()),
-    Route("GET", "/v1/peering/{name}", peering, anybody, query=parameters()),
-    Route("DELETE", "/v1/peering/{name}", delete_peering, anybody, query=parameters()),
-    Route("POST", "/v1/peering/token", begin_peering, anybody, query=parameters()),
-    Route("POST", "/v1/peering/establish", begin_peering, anybody, query=parameters()),
-    Route("GET", "/v1/exported-services", empty_list, at_servers, query=read_parameters()),
-    Route("GET", "/v1/imported-services", empty_list, at_servers, query=read_parameters()),
-    Route("GET", "/v1/internal/ui/exported-services", empty_list, at_servers, query=read_parameters("peer")),
-    Route("GET", "/v1/internal/federation-states", empty_list, at_servers, query=read_parameters()),
-    Route("GET", "/v1/internal/federation-states/mesh-gateways", empty_map, at_servers, query=read_parameters()),
-    Route("GET", "/v1/internal/federation-state/{name}", federation_state, anybody, query=parameters()),
+    Route("GET", "/v1/peerings", peerings, at_servers, query=read_parameters(), forwards=False),
+    Route("GET", "/v1/peering/{name}", peering, at_servers, query=read_parameters(), forwards=False),
+    Route("DELETE", "/v1/peering/{name}", delete_peering, at_servers, query=parameters(), forwards=False),
+    Route("POST", "/v1/peering/token", generate_token, at_servers, query=parameters(), forwards=False),
+    Route("POST", "/v1/peering/establish", establish, at_servers, query=parameters(), forwards=False),
+    Route("GET", "/v1/exported-services", exported_services, at_servers, query=read_parameters(), forwards=False),
+    Route("GET", "/v1/imported-services", imported_services, at_servers, query=read_parameters(), forwards=False),
+    Route(
+        "GET",
+        "/v1/internal/ui/exported-services",
+        exported_to_peer,
+        at_servers,
+        query=read_parameters("peer"),
+        forwards=False,
+    ),
 )

@@ -69,6 +69,7 @@ def server_settings(config: Config) -> dict[str, object]:
         "token_dirs": [one.strip() for one in config.token_dirs.split(",") if one.strip()],
         "trust_domain": config.trust_domain,
         "mesh_enabled": config.mesh_enabled,
+        "peering_enabled": config.peering_enabled,
         "allow_auto_encrypt": config.allow_auto_encrypt,
         "node_networks": list(config.node_networks),
         "wan_networks": list(config.wan_networks),

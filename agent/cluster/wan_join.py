@@ -124,7 +124,8 @@ class ConfiguredLinks:
             answer = await self._results.fetch(Links(), mode="stale")
         except RostraError:
             return {}
-        return {str(name): read_row(LinkRow, row).state for name, row in answer.rows.items()}
+        links = (read_row(LinkRow, row) for row in answer.rows.values())
+        return {link.name: link.state for link in links if not link.is_peer}
 
     async def _retry(self, config: Config) -> None:
         states = await self._states()

@@ -112,8 +112,9 @@ IGNORED: tuple[Ignored, ...] = (
         "links do not go through mesh gateways: use `retry_join_wan` or `link_token`; one reachable side is enough"),
     harmless(
         "primary_gateways_interval reconnect_timeout_wan serf_wan gossip_wan.*"
-        " federation_state_anti_entropy_sync_interval peering.* -serf-wan-bind",
-        "there is no WAN gossip and no peering: links between datacenters use the server port"),
+        " federation_state_anti_entropy_sync_interval -serf-wan-bind",
+        "there is no WAN gossip: links between datacenters use the server port"),
+    harmless("peering.*", "peerings use the server port, and imported services cannot be registered by hand"),
     harmless("retry_max_wan -retry-max-wan", "a server never gives up on another datacenter, and keeps running"),
     unsupported("partition", "there are no admin partitions: this node shares catalog and ACLs with all others",
         _other_than("", "default")),

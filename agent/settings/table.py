@@ -452,6 +452,8 @@ class Config:
     # Mesh
     mesh_enabled: bool = setting(True, QUOTABLE_SWITCH, "connect.enabled", "",
         "If false, the mesh CA's endpoints return an error, and servers sign no service certificates.")
+    peering_enabled: bool = setting(True, QUOTABLE_SWITCH, "peering.enabled", "",
+        "On a server: if false, it refuses to make peerings. Existing peerings keep working until they are deleted.")
     ca_provider: str = setting("consul", one_of("consul", "vault"), "connect.ca_provider", "",
         "On a server: CA provider of a new cluster. Change it later with `rostra connect ca set-config`.")
     ca_config: Secret = setting(Secret(), SECRET_BLOCKS, "connect.ca_config", "", "Configuration of that provider.")

@@ -10,6 +10,7 @@ from rostra.cli.errors import Failed, failing
 from rostra.cli.output import columns, note, pairs, say, wide_columns
 
 _NODE_META = Flag("node-meta", "Only nodes with this metadata.", "pairs")
+_PEER = Flag("peer", "List what this peer exports, instead of the local catalog.")
 
 
 def _datacenters(call: Call) -> None:
@@ -19,7 +20,7 @@ def _datacenters(call: Call) -> None:
 
 
 def _nodes(call: Call) -> None:
-    query = {"near": call["near"], "filter": call["filter"], "node-meta": _meta(call)}
+    query = {"near": call["near"], "filter": call["filter"], "node-meta": _meta(call), "peer": call["peer"]}
     if call["service"]:
         rows = _ask(call, "nodes for service", path("catalog", "service", call["service"]), query)
         nodes = list(
@@ -48,13 +49,13 @@ def _services(call: Call) -> None:
     if call["filter"] and not call["node"]:
         raise Failed("-filter applies to the services of one node: name it with -node")
     if call["node"]:
-        query = {"node-meta": _meta(call), "filter": call["filter"]}
+        query = {"node-meta": _meta(call), "filter": call["filter"], "peer": call["peer"]}
         found = _ask(call, "services", path("catalog", "node", call["node"]), query) or {}
         services: dict[str, set[str]] = {}
         for service in (found.get("Services") or {}).values():
             services.setdefault(service["Service"], set()).update(service.get("Tags") or [])
     else:
-        found = _ask(call, "services", path("catalog", "services"), {"node-meta": _meta(call)})
+        found = _ask(call, "services", path("catalog", "services"), {"node-meta": _meta(call), "peer": call["peer"]})
         services = {name: set(tags or []) for name, tags in found.items()}
     if call.print_if_json({name: sorted(tags) for name, tags in services.items()}):
         return
@@ -96,6 +97,7 @@ COMMANDS = {
             FORMAT,
             Flag("near", "Sort by round-trip time from this node. _agent means the queried agent's node."),
             _NODE_META,
+            _PEER,
             Flag("service", "Only nodes that provide this service."),
         ),
         http_flags="server",
@@ -111,6 +113,7 @@ COMMANDS = {
             FORMAT,
             Flag("node", "Only services of this node (name or ID)."),
             _NODE_META,
+            _PEER,
             Flag("tags", "Show the tags of each service.", "switch"),
         ),
         http_flags="server",

@@ -75,7 +75,15 @@ def _list(call: Call) -> None:
         [one["Name"], one["State"], one["Since"], _round_trip(one), str(len(one["Servers"])), one["Primary"] or "-"]
         for one in found
     ]
+    if any(map(_is_peer, found)):
+        rows[0] = ["Name", *rows[0][1:], "Kind"]
+        for row, one in zip(rows[1:], found, strict=True):
+            row.append("peer" if _is_peer(one) else "datacenter")
     say(columns(rows) if found else "This datacenter has no links.")
+
+
+def _is_peer(link: Json) -> bool:
+    return link.get("Kind") == "peer"
 
 
 def _status(call: Call) -> int:
@@ -100,7 +108,8 @@ def _replication(call: Call) -> Json:
 
 
 def _link_rows(link: Json) -> list[list[str]]:
-    rows = [["Datacenter:", link["Name"]], ["State:", f"{link['State']} since {link['Since']}"]]
+    rows = [["Peer:" if _is_peer(link) else "Datacenter:", link["Name"]]]
+    rows.append(["State:", f"{link['State']} since {link['Since']}"])
     if link["Reason"]:
         rows.append(["Reason:", link["Reason"]])
     if not link["ClusterID"]:
@@ -109,7 +118,8 @@ def _link_rows(link: Json) -> list[list[str]]:
     if link["Primary"]:
         who = "itself" if link["Primary"] == link["Name"] else link["Primary"]
         primary = f"{who} (epoch {link['Epoch']})"
-    rows += [["Cluster ID:", link["ClusterID"]], ["Round trip:", _round_trip(link)], ["Its primary:", primary]]
+    rows += [["Cluster ID:", link["ClusterID"]], ["Round trip:", _round_trip(link)]]
+    rows.append(["Its datacenter:", link["Datacenter"]] if _is_peer(link) else ["Its primary:", primary])
     for position, server in enumerate(link["Servers"]):
         rows.append(["" if position else "Servers:", f"{server['Name']} {server['Address']} {server['Version']}"])
     return rows

@@ -11,6 +11,7 @@ from urllib.parse import unquote
 
 from rostra.cli.api import ApiError, is_port, path
 from rostra.cli.command import Call, Command, Flag
+from rostra.cli.commands import services_export
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import joined, note, say
 
@@ -207,4 +208,5 @@ COMMANDS = {
         example="rostra services deregister -id=web",
         http_flags="server",
     ),
+    **services_export.COMMANDS,
 }

@@ -9,6 +9,7 @@ from rostra.runtime.tls.identity import NodeIdentity
 from rostra.server.federation.admission.introductions import Introductions
 from rostra.server.federation.admission.link_request import PROTOCOL as LINK_JOIN_PROTOCOL
 from rostra.server.federation.admission.linking import Linking
+from rostra.server.federation.admission.peering import Peering
 from rostra.server.federation.diagnosis import diagnosis_methods
 from rostra.server.federation.imports.parts import Imports
 from rostra.server.federation.imports.protocol import VERB as IMPORT
@@ -75,6 +76,7 @@ class Federation:
         self.metrics += [self.outbound.samples, self.inbound.samples]
         self.linking = Linking(node, settings, identity, self.connections, spawn)
         self.table |= self.linking.table
+        self.table |= Peering(node, self.linking, self.connections, is_enabled=settings.peering_enabled).table
         self.protocols[LINK_JOIN_PROTOCOL] = self.linking.listener.serve
         self.tasks["introductions"] = Introductions(node, self.connections, has_acls=settings.acl_enabled).run
         self._add_reads(node, settings, peers, authorizers if settings.acl_enabled else None, spawn, directory)

@@ -36,4 +36,4 @@ async def write_after_handover(
 
 def _awaits_successor(node: ServerNode) -> bool:
     link = node.tables.links.get(node.followed)
-    return link is not None and link.primary != link.name
+    return link is not None and not link.is_peer and link.primary != link.name

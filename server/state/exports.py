@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from dataclasses import dataclass
+from typing import ClassVar, NamedTuple
 
+from rostra.acl.authorizer import Authorizer
 from rostra.server.state.config_entry import find_entry
-from rostra.server.state.transaction import Tables
+from rostra.server.state.resource import Resource
+from rostra.server.state.transaction import Tables, UnfilteredQuery, View
 
 ENTRY = ("exported-services", "default")
-#: Invalidated whenever the entry changes.
-WATCH_KEY = "table:exported-services"
+#: Invalidated without a row key whenever the entry changes.
+WATCH_KEY = "config:default"
 #: The service of the servers themselves.
 NEVER_EXPORTED = "consul"
 
@@ -33,3 +36,55 @@ def exported_to(tables: Tables, peer: str) -> Exported:
         if any(consumer.get("Peer") == peer for consumer in service.get("Consumers", ()))
     )
     return Exported(names - {"*", NEVER_EXPORTED}, "*" in names)
+
+
+def exported_services(tables: Tables, peer: str) -> list[str]:
+    """Return the sorted names of the services that are exported to `peer`, with "*" expanded."""
+    exported, listed = exported_to(tables, peer), (name for name, _ in _listed(tables))
+    registered = (name for name in tables.service_name_order if _is_ordinary(tables, name)) if exported.is_all else ()
+    spelled = {name.lower(): name for name in (*listed, *registered) if name != "*" and exported.has(name)}
+    return sorted(spelled.values())
+
+
+def _listed(tables: Tables) -> tuple[tuple[str, tuple[str, ...]], ...]:
+    """Return each item of the entry as (service name or "*", its peers)."""
+    return tuple(
+        (service["Name"], tuple(one["Peer"] for one in service.get("Consumers", ()) if "Peer" in one))
+        for service in (find_entry(tables, ENTRY) or {}).get("Services", ())
+        if service["Name"].lower() != NEVER_EXPORTED
+    )
+
+
+def _is_ordinary(tables: Tables, name: str) -> bool:
+    """Return whether "*" covers a registered service. It does not cover proxies and gateways."""
+    instances = tables.instances_of.get(name.lower())
+    return bool(instances and name.lower() != NEVER_EXPORTED and not tables.services.rows[instances[0]].kind)
+
+
+@dataclass(frozen=True, slots=True)
+class Exports(UnfilteredQuery):
+    """Query the entry's items as (name, peers) under the key "", and {name: ()} of the services that "*" covers."""
+
+    kind: ClassVar[str] = "exports.list"
+
+    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+        return can.mesh_read()
+
+    def keys(self, view: View) -> list[str]:
+        view.reads(WATCH_KEY)
+        if not any(name == "*" for name, _ in _listed(view.tables)):
+            return [""]
+        view.reads("table:service-names")
+        return ["", *view.tables.service_name_order]
+
+    def row(self, view: View, key: str) -> tuple[tuple[str, tuple[str, ...]], ...] | None:
+        if not key:
+            return _listed(view.tables)
+        return () if key in view.tables.service_names and _is_ordinary(view.tables, key) else None
+
+
+class ExportResource(Resource, queries=(Exports,)):
+    """The query of the exported services. This resource has no tables."""
+
+    def declare(self) -> None:
+        pass

@@ -131,6 +131,7 @@ class DeleteLink(ServerCommand):
         """Return True if the link existed."""
         if tx.delete(tx.tables.links, self.name) is None:
             return False
+        tx.delete(tx.tables.peerings, self.name)
         _changed(tx, self.name)
         return True
 
@@ -151,6 +152,8 @@ def put_link(tx: Tx, row: LinkRow) -> None:
         raise Conflict(
             f"another cluster is already linked as {row.name}; if it is gone, run `rostra link remove {row.name}` first"
         )
+    if old is not None and old.is_peer != row.is_peer:
+        raise Conflict(f"the link {row.name} cannot change between a peering and a federation: remove it first")
     if row == old:
         return
     row = row._replace(

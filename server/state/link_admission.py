@@ -72,6 +72,7 @@ class SetLinkToken(ServerCommand):
 
     def apply(self, tx: Tx) -> None:
         old = tx.tables.links.get(self.name)
+        _check_no_peer(old)
         if old is not None and old.state in ACCEPTED:
             raise Conflict(f"a link to {self.name} exists; to replace it, run `rostra link remove {self.name}` first")
         if not 0 < self.expires_ms - tx.at_ms <= TTL_MAX_MS:
@@ -111,6 +112,8 @@ class UseLinkToken(ServerCommand):
         again = f"run `rostra link create {self.name}` again"
         if token is None:
             raise Denied(f"the link token was replaced, or its link was removed: {again}")
+        if token.name in tables.peerings.rows:
+            raise Denied("this is a peering token: use it with `rostra peering establish`")
         if token.name != self.name:
             raise Denied(f"the link token is for datacenter {token.name}, not for {self.name}")
         if token.used_by not in ("", cluster_id):
@@ -148,7 +151,7 @@ class AdmitLink(ServerCommand):
             put_link(tx, row)
             return state
         _replace(tx, row)
-        _forget_token(tx, self.name)
+        forget_token(tx, self.name)
         origin = LinkOriginRow(self.name, row.cluster_id, self.made_by, self.token_id, self.introducer)
         tx.put(tx.tables.link_origins, self.name, origin)
         return state
@@ -160,6 +163,7 @@ class AdmitLink(ServerCommand):
         is_same = old is not None and old.cluster_id == new.cluster_id
         if self.is_automatic and is_removed(tables, name, new.cluster_id):
             return REMOVED, None
+        _check_no_peer(old)
         _check_cluster(tables, new)
         if old is not None and old.state in ACCEPTED:
             if not is_same:
@@ -192,6 +196,7 @@ class AcceptLink(ServerCommand):
     def apply(self, tx: Tx) -> None:
         row = _existing(tx.tables, self.name)
         if row.state == WAITING:
+            _check_cluster(tx.tables, row)
             put_link(tx, row._replace(state=ESTABLISHING, reason=""))
         elif row.state not in ACCEPTED:
             raise Conflict(f"the link to {self.name} is {row.state}; only a waiting link can be accepted")
@@ -214,8 +219,8 @@ class RemoveLink(ServerCommand):
                 " intention can be changed here: run `rostra link promote` first, or remove the link with -force"
             )
         DeleteLink(self.name).apply(tx)
-        _forget_token(tx, self.name)
-        if row.cluster_id:
+        forget_token(tx, self.name)
+        if row.cluster_id and not row.is_peer:
             origin = origins.get(self.name) or LinkOriginRow(self.name, row.cluster_id, BY_TOKEN)
             tx.put(origins, self.name, origin._replace(cluster_id=row.cluster_id, removed_index=tx.index))
         removed = sorted((one.removed_index, one.name) for one in origins.rows.values() if one.removed_index)
@@ -236,6 +241,11 @@ def _existing(tables: Tables, name: str) -> LinkRow:
     if row is None:
         raise NotFound(f"there is no link to {name}: see `rostra link list`")
     return row
+
+
+def _check_no_peer(row: LinkRow | None) -> None:
+    if row is not None and row.is_peer:
+        raise Conflict(f"{row.name} is the name of a peering; to federate, first run `rostra peering delete`")
 
 
 def _check_cluster(tables: Tables, new: LinkRow) -> None:
@@ -268,7 +278,7 @@ def _replace(tx: Tx, row: LinkRow) -> None:
     put_link(tx, row)
 
 
-def _forget_token(tx: Tx, name: str) -> None:
+def forget_token(tx: Tx, name: str) -> None:
     if tx.delete(tx.tables.link_tokens, name) is not None:
         tx.effect("join-tokens-changed")
 

@@ -95,7 +95,7 @@ def is_still_independent(tables: Tables) -> bool:
     cluster that never federates.
     """
     link = tables.links.get(followed(tables))
-    if has_reached_primary(tables) or (link is not None and link.state in ACCEPTED):
+    if has_reached_primary(tables) or (link is not None and not link.is_peer and link.state in ACCEPTED):
         return False
     is_bootstrapped = any(state.bootstrapped for state in tables.acl.rows.values())
     return is_bootstrapped or bool(tables.intentions.rows) or not all(map(is_site_entry, tables.entries_of_kind))

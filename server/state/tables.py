@@ -16,6 +16,7 @@ from rostra.server.state.config_entry import ConfigEntryResource
 from rostra.server.state.coordinate import CoordinateResource
 from rostra.server.state.event import EventResource
 from rostra.server.state.export_targets import ExportTargetResource
+from rostra.server.state.exports import ExportResource
 from rostra.server.state.gateway import GatewayResource
 from rostra.server.state.health import HealthResource
 from rostra.server.state.health_guard import GuardResource
@@ -26,6 +27,7 @@ from rostra.server.state.kv import KVResource
 from rostra.server.state.link import LinkResource
 from rostra.server.state.link_admission import LinkAdmissionResource
 from rostra.server.state.link_identity import LinkIdentityResource
+from rostra.server.state.link_peering import PeeringResource
 from rostra.server.state.local_override import LocalOverrideResource
 from rostra.server.state.lock import LockResource
 from rostra.server.state.operator import OperatorResource
@@ -70,6 +72,8 @@ class Tables(
     LinkResource,
     LinkIdentityResource,
     LinkAdmissionResource,
+    PeeringResource,
+    ExportResource,
     PrimaryResource,
     ReplicationResource,
     LocalOverrideResource,

@@ -60,6 +60,7 @@ class LinkRequest(NamedTuple):
     card: object
     is_automatic: bool = False
     replication_token: str = ""
+    peering_id: str = ""  # set if the site asks for a peering: its own ID of it
 
 
 class LinkReply(NamedTuple):
@@ -222,9 +223,10 @@ class HandshakeListener:
 
 def _read_request(payload: bytes) -> LinkRequest:
     try:
-        card, is_automatic, token, *_ = unpack_first(payload)
-        if isinstance(token, str) and isinstance(is_automatic, bool):
-            return LinkRequest(card, is_automatic, token)
+        card, is_automatic, token, *further = unpack_first(payload)
+        peering_id = further[0] if further else ""
+        if isinstance(token, str) and isinstance(is_automatic, bool) and isinstance(peering_id, str):
+            return LinkRequest(card, is_automatic, token, peering_id)
     except (TypeError, ValueError):
         pass
     raise BadRequest("the request for a link is malformed")

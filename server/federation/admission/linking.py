@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import re
 import secrets
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
 from rostra.acl.authorizer import Authorizer
@@ -95,6 +95,10 @@ def _may_link(can: Authorizer, tables: Tables, args: Arguments) -> bool:
     return can.operator_write() and can.acl_write()
 
 
+class UnknownToken(Conflict):
+    """No server of the issuer accepts the token's certificate."""
+
+
 class Linking:
     """The handlers that make and remove links, and `listener`, which serves the requests of other sites."""
 
@@ -111,6 +115,8 @@ class Linking:
         #: Held while a link is checked and recorded, so that concurrent requests write and log it once.
         self._recording = asyncio.Lock()
         self.listener = HandshakeListener(self._greeter, self._admit, spawn)
+        #: Decides about requests for peerings. Set by `Peering`.
+        self.admit_peer: Callable[[Peer, LinkRequest], Awaitable[LinkReply]]
         self.table = method_table(
             handle(LINK_TOKEN_CREATE, self.create_token, _may_link),
             handle(LINK_ESTABLISH, self.establish, _may_link),
@@ -125,7 +131,7 @@ class Linking:
         node = self._node
         return {"name": node.name, "cluster": node.cluster_id, "datacenter": node.datacenter}
 
-    async def _ready(self) -> Tables:
+    async def ready(self) -> Tables:
         """Return the current state. Raises NoLeader, or Conflict if the cluster's feature level has no links."""
         node = self._node
         await node.barrier("default")
@@ -141,22 +147,28 @@ class Linking:
         node, name = self._node, text_in(args, "name", 1024)
         if not _DATACENTER.fullmatch(name):
             raise BadRequest(f"invalid datacenter name: use only a-z, 0-9, - and _, {DATACENTER_CHARS_MAX} at most")
-        if len(args["addresses"]) > ADDRESSES_MAX:
+        token = await self.new_token(name, args["ttl_ms"], args["addresses"])
+        expires_ms = token.expires_ms
+        token_id, ca_pem = await asyncio.to_thread(token_ca, token.secret)
+        reason = f"its link token is valid until {show_time(expires_ms / 1000)}: run `rostra link establish` in {name}"
+        await node.own_write(SetLinkToken(name, token_id, ca_pem, expires_ms, reason))
+        return {"token": token.encode(), "expires_ms": expires_ms}
+
+    async def new_token(self, invited: str, ttl_ms: int, given: Sequence[tuple[str, int]]) -> LinkToken:
+        """Return a token with a new secret, which is not stored yet. It leads to the `given` addresses, if any."""
+        node = self._node
+        if len(given) > ADDRESSES_MAX:
             raise BadRequest(f"a link token has at most {ADDRESSES_MAX} addresses")
-        addresses = [_address(host, port) for host, port in args["addresses"]]
-        await self._ready()
+        addresses = [_address(host, port) for host, port in given]
+        await self.ready()
         await self._connections.card()  # creates the link CA, after which each server records its WAN address
         addresses = addresses or await self._own_addresses()
         keys = tuple(server.key_hash for server in (node.raft.members if node.raft is not None else ()))
-        if not 0 < args["ttl_ms"] <= TTL_MAX_MS:
+        if not 0 < ttl_ms <= TTL_MAX_MS:
             raise BadRequest("the TTL of a link token must be positive, and 30 days at most")
-        secret, expires_ms = secrets.token_bytes(SECRET_BYTES), node.wall_ms() + int(args["ttl_ms"])
-        token_id, ca_pem = await asyncio.to_thread(token_ca, secret)
-        reason = f"its link token is valid until {show_time(expires_ms / 1000)}: run `rostra link establish` in {name}"
-        await node.own_write(SetLinkToken(name, token_id, ca_pem, expires_ms, reason))
+        secret, expires_ms = secrets.token_bytes(SECRET_BYTES), node.wall_ms() + int(ttl_ms)
         places = tuple(addresses[:ADDRESSES_MAX])
-        token = LinkToken(secret, node.datacenter, node.cluster_id, name, expires_ms, places, keys[:KEYS_MAX])
-        return {"token": token.encode(), "expires_ms": expires_ms}
+        return LinkToken(secret, node.datacenter, node.cluster_id, invited, expires_ms, places, keys[:KEYS_MAX])
 
     async def _own_addresses(self) -> list[tuple[str, int]]:
         """Return the WAN addresses of this site's servers, beginning with this one's."""
@@ -183,10 +195,10 @@ class Linking:
         if token.invited != node.datacenter:
             raise BadRequest(f"the link token is for datacenter {token.invited}, not for {node.datacenter}: {again}")
         token_id, _ = await asyncio.to_thread(token_ca, token.secret)
-        tables = await self._ready()
+        tables = await self.ready()
         row, origin = tables.links.get(name), tables.link_origins.get(name)
         is_used = origin is not None and origin.token_id == token_id
-        is_linked = row is not None and row.cluster_id == token.cluster_id and row.state in ACCEPTED
+        is_linked = row is not None and row.cluster_id == token.cluster_id and row.is_datacenter
         is_expired = token.expires_ms <= node.wall_ms()
         if row is not None and is_linked and (is_used or (is_automatic and (row.state == ACTIVE or is_expired))):
             return LinkAttempt(outcome="linked", datacenter=name, reason="")
@@ -198,17 +210,16 @@ class Linking:
         if is_expired:
             raise BadRequest(f"the link token expired at {show_time(token.expires_ms / 1000)}: {again}")
         self._check_name(name, token.cluster_id)
-        fields = await self._present(token)
+        fields = await self.present(token, LinkRequest(await self._connections.card()))
         await self._record(AdmitLink(name, fields, BY_TOKEN, is_accepted=True, token_id=token_id))
         return LinkAttempt(outcome="linked", datacenter=name, reason="")
 
-    async def _present(self, token: LinkToken) -> Mapping[str, object]:
+    async def present(self, token: LinkToken, request: LinkRequest) -> Mapping[str, object]:
         """Show the token to one of the issuer's servers, and return the fields of the link to the issuer."""
         try:
             context = await asyncio.to_thread(token_context, token, self._identity)
         except OSError as e:
             raise Conflict(f"cannot prepare the certificate for the link token: {e}") from None
-        request = LinkRequest(await self._connections.card())
         errors: dict[tuple[str, int], RostraError] = {}
         addresses: Sequence[tuple[str, int]] = token.addresses
         for pause_s in (0.0, *AGAIN_AFTER_S):
@@ -224,7 +235,7 @@ class Linking:
                     raise BadRequest(e.message) from None
             addresses = [address for address, error in errors.items() if isinstance(error, Untrusted)]
         if addresses:
-            raise Conflict(
+            raise UnknownToken(
                 f"{token.issuer} does not know the link token: it was replaced by a newer one, or its link was removed;"
                 f" run `rostra link create {token.invited}` there again"
             )
@@ -267,7 +278,7 @@ class Linking:
         if not server.shares_secret:
             raise Denied(ENCRYPT_DIFFERS)
         removed = LinkAttempt(outcome="removed", datacenter=name, reason="to link again, run `rostra join -wan`")
-        if is_removed(await self._ready(), name, server.cluster_id) and is_automatic:
+        if is_removed(await self.ready(), name, server.cluster_id) and is_automatic:
             return removed
         self._check_name(name, server.cluster_id)
         token = token if self._needs_replication_token(name, is_automatic) else ""
@@ -312,7 +323,7 @@ class Linking:
         """Raise Conflict if this site would refuse the link, before the other site records it."""
         AdmitLink(name, {"cluster_id": cluster_id}, BY_WAN, is_accepted=True).plan(self._node.tables)
 
-    def _fields(self, card: Any) -> tuple[str, dict[str, object]]:
+    def fields(self, card: Any) -> tuple[str, dict[str, object]]:
         """Return the name and the fields of the link to the site with this card. Raises BadRequest or Conflict."""
         fields = link_fields(card)
         if problem := level_problem(card["datacenter"], card["level"], self._node.tables.level):
@@ -333,7 +344,7 @@ class Linking:
         """
         card: Any = reply.card
         try:
-            its_name, fields = self._fields(card)
+            its_name, fields = self.fields(card)
         except BadRequest as e:
             raise Conflict(f"cannot link with {name}: {e.message}") from None
         if (its_name, fields["cluster_id"]) != (name, cluster):
@@ -349,7 +360,9 @@ class Linking:
     async def _admit(self, peer: Peer, request: LinkRequest) -> LinkReply:
         """Decide about a site that has proved a link token or `encrypt`."""
         node = self._node
-        tables, (name, fields) = await self._ready(), self._fields(request.card)
+        if request.peering_id:
+            return await self.admit_peer(peer, request)
+        tables, (name, fields) = await self.ready(), self.fields(request.card)
         if peer.join_token:
             command = UseLinkToken(peer.join_token, name, fields)
             async with self._recording:
@@ -390,13 +403,13 @@ class Linking:
     # -- operators --------------------------------------------------------------------------------------------------
 
     async def accept(self, peer: Peer, args: LinkName, caller: Caller | None) -> Done:
-        await self._ready()
+        await self.ready()
         await self._node.own_write(AcceptLink(text_in(args, "name", DATACENTER_CHARS_MAX)))
         return ()
 
     async def remove(self, peer: Peer, args: LinkRemoval, caller: Caller | None) -> Done:
         name = text_in(args, "name", DATACENTER_CHARS_MAX)
-        await self._ready()
+        await self.ready()
         await self._node.own_write(RemoveLink(name, bool(args["force"])))
         log.info("removed a link", datacenter=name)
         return ()

@@ -89,6 +89,7 @@ class Channel:
         self.card = b""  # the other site's, as this connection last carried it
         self.is_current = False  # the other end knows a leader
         self.reason = ""  # why it was lost
+        self.beat_at = time.monotonic()  # when the last heartbeat was sent
         self._sent_card = b""
         self._beats = self._silent_beats = self._control_frames = 0
         self._cards_left = CARDS_BURST
@@ -112,7 +113,8 @@ class Channel:
         """Send a heartbeat, with this site's card if it has changed."""
         card, is_current = self._owner.own_card()
         self._beats += 1
-        self._unanswered.append((self._beats, time.monotonic()))
+        self.beat_at = time.monotonic()
+        self._unanswered.append((self._beats, self.beat_at))
         self.connection.send(pack((0, "beat", self._beats, is_current, None if card == self._sent_card else card)))
         self._sent_card = card
 

@@ -29,7 +29,7 @@ class _Claim(NamedTuple):
 def primary_conflict(tables: Tables, link: LinkRow) -> str:
     """Return why this site and the other end of `link` must refuse each other, and what to do, or "" if they agree."""
     cluster = tables.cluster.get("")
-    if cluster is None:
+    if cluster is None or link.is_peer:
         return ""
     own = tables.primary.get("") or PrimaryRow("")
     here = _Claim(cluster.datacenter, own.datacenter, own.federation_id, own.epoch)

@@ -7,6 +7,7 @@ follows what the other servers of its own site see (`live_link.py`). The leader 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import suppress
 from typing import Any
@@ -18,7 +19,7 @@ from rostra.server.federation.link.handshake import CONFIRM_S, LinkHandshakes
 from rostra.server.federation.link.link_status import LinkStatus
 from rostra.server.federation.link.live_link import LinkHooks, LiveLink, Signal
 from rostra.server.federation.link.own_site import OwnSite
-from rostra.server.federation.link.site_card import CARD_BYTES_MAX, SiteCard
+from rostra.server.federation.link.site_card import CARD_BYTES_MAX, SiteCard, card_for_peer
 from rostra.server.federation.metrics import Sample
 from rostra.server.node.forwarding import Spawn
 from rostra.server.node.server_node import Effects, ServerNode
@@ -63,7 +64,15 @@ class LinkConnections:
         wan_address = settings.advertise_wan if settings.advertise_wan != settings.advertise else ""
         self._site = OwnSite(node, wan_address)
         self.handshakes = LinkHandshakes(node, self._site, self._links, settings.version)
-        self._hooks = LinkHooks(self.verbs, self._packed_card, self._card_arrived, self._removed_remotely, self._notify)
+        self._hooks = LinkHooks(
+            self.verbs,
+            self._packed_card,
+            self._card_arrived,
+            self._removed_remotely,
+            self._notify,
+            self.peer_verbs,
+            self.peer_card_keys,
+        )
         self._changed = Signal()
         self._state_changed, self._record_due = asyncio.Event(), asyncio.Event()
         self._logged = RateLimited(log, 60.0)
@@ -99,6 +108,16 @@ class LinkConnections:
         """Return the round trip time to a site, or None while no server of this site is connected to it."""
         link = self._links.get(datacenter)
         return link.rtt_s if link is not None else None
+
+    def silence_s(self, datacenter: str) -> tuple[float, float] | None:
+        """Return how long ago this server heard from a site and sent it a heartbeat, or None if it is not connected."""
+        link = self._links.get(datacenter)
+        if link is None or not link.channels:
+            return None
+        heard_at = max(one.connection.heard_at for one in link.channels)
+        return asyncio.get_running_loop().time() - heard_at, time.monotonic() - max(
+            one.beat_at for one in link.channels
+        )
 
     async def changed(self) -> None:
         """Return at the next change of a link's state, connections or neighbours."""
@@ -253,6 +272,8 @@ class LinkConnections:
     async def _terminate(self, row: LinkRow) -> None:
         """Record that the other site has removed the link, unless the link has changed since `row`."""
         reason = f"{row.name} has removed the link; run `rostra link remove {row.name}`, or link again"
+        if row.is_peer:
+            reason = f"the peer has deleted the peering; run `rostra peering delete -name {row.name}`, or peer again"
         command = SetLink(row.name, {"state": TERMINATED, "reason": reason}, exists=True, cas=row.modify_index)
         with suppress(RostraError):  # the next refused attempt repeats it
             if await self._node.own_write(command, hold_s=2):
@@ -261,9 +282,11 @@ class LinkConnections:
     # -- cards --------------------------------------------------------------------------------------------------
 
     def _packed_card(self, datacenter: str) -> bytes:
-        card = self._site.card()
+        card, keys, row = self._site.card(), self.card_keys, self._node.tables.links.get(datacenter)
+        if row is None or row.is_peer:
+            card, keys = card_for_peer(card), {key: keys[key] for key in keys if key in self.peer_card_keys}
         try:
-            packed = pack({**{key: value(datacenter) for key, value in self.card_keys.items()}, **card})
+            packed = pack({**{key: value(datacenter) for key, value in keys.items()}, **card})
             if len(packed) > CARD_BYTES_MAX:
                 raise ValueError(f"it has {len(packed)} bytes, and the limit is {CARD_BYTES_MAX}")
         except Exception as e:  # heartbeats must go on

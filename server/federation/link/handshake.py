@@ -126,6 +126,8 @@ class LinkHandshakes:
             raise Refused(problem)
         if refusal is not None:
             text = _REFUSALS.get(refusal if type(refusal) is str else "", _UNKNOWN_REFUSAL)
+            if row.is_peer and refusal in ("unknown", "duplicate", "terminated"):
+                text = "{there} has no peering with this cluster: generate a new peering token, and establish it again"
             raise Refused(
                 text.format(here=self._node.datacenter, there=row.name, address=address),
                 is_final=refusal in ("unknown", "duplicate"),
@@ -144,8 +146,8 @@ class LinkHandshakes:
     def select(self, client_hello: bytes) -> tuple[ssl.SSLContext, Serve] | None:
         if not self._site.has_ca or not (name := server_name_in(client_hello)):
             return None
-        rows = self._node.tables.links.rows.values()
-        row = next((row for row in rows if row.ca_pems and server_name(row.name, row.cluster_id) == name), None)
+        rows = sorted(self._node.tables.links.rows.values(), key=lambda row: row.state not in ACCEPTED)
+        row = next((row for row in rows if row.ca_pems and server_name(row.datacenter, row.cluster_id) == name), None)
         if row is None:
             return self._site.context((), is_server=True), self._refuse_unknown
         return self._site.context(row.ca_pems, is_server=True), partial(self._accept, row)
@@ -179,11 +181,12 @@ class LinkHandshakes:
         except (RostraError, TimeoutError):
             self._refuse(connection, "not-ready")
             return
-        row = self._node.tables.links.get(datacenter)
-        if row is None or row.state == PENDING:
-            refusal = "unknown"
+        links = self._node.tables.links
+        if any(row.cluster_id == cluster_id for row in links.rows.values() if row.state != PENDING):
+            refusal = "not-ready"
         else:
-            refusal = "not-ready" if row.cluster_id == cluster_id else "duplicate"
+            row = links.get(datacenter)
+            refusal = "unknown" if row is None or row.state == PENDING or row.is_peer else "duplicate"
         self._logged.info("refused a datacenter that has no link", datacenter=datacenter, peer=peer.address)
         self._refuse(connection, refusal)
 

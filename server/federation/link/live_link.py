@@ -11,12 +11,12 @@ from rostra.runtime.log import RateLimited, get
 from rostra.server.federation.link.channel import VIOLATIONS, Channel, Verb
 from rostra.server.federation.link.conflict import primary_conflict
 from rostra.server.federation.link.link_client import OPEN_MAX
-from rostra.server.federation.link.site_card import level_problem, link_fields
+from rostra.server.federation.link.site_card import card_of_peer, level_problem, link_fields
 from rostra.server.node.server_node import ServerNode
 from rostra.server.raft.configuration import MEMBERS_MAX
 from rostra.server.state.link import ACCEPTED, LinkRow
 from rostra.wire.codec import Unknown
-from rostra.wire.errors import BadRequest, Conflict, Internal, NoLeader, TooLarge
+from rostra.wire.errors import BadRequest, Conflict, Denied, Internal, NoLeader, TooLarge
 from rostra.wire.frames import unpack_first
 from rostra.wire.methods.link_view import LinkView
 from rostra.wire.rpc import RpcClient, Served
@@ -59,6 +59,8 @@ class LinkHooks:
     on_card: Callable[[str, dict[str, Any]], None]
     removed_remotely: Callable[[str], None]
     changed: Callable[[], None]
+    peer_verbs: set[str]
+    peer_card_keys: set[str]
 
 
 class LiveLink:
@@ -208,7 +210,10 @@ class LiveLink:
                 fields = link_fields(card)
             except (ValueError, BadRequest) as e:
                 raise BadRequest(f"malformed site card: {e}") from None
-            if (card["datacenter"], card["cluster_id"]) != (self.name, self.row.cluster_id):
+            if self.row.is_peer:
+                card = card_of_peer(card, self._hooks.peer_card_keys)
+                fields = link_fields(card)
+            if (card["datacenter"], card["cluster_id"]) != (self.row.datacenter, self.row.cluster_id):
                 raise BadRequest("malformed site card: it describes another cluster")
             self._checked = packed, card, fields
         return self._checked[1:]
@@ -228,6 +233,8 @@ class LiveLink:
             raise NoLeader(f"No path to datacenter: {self._node.datacenter} has removed the link")
         if sum(one.served.open_requests for one in self.channels if one.served is not None) > OPEN_OF_A_LINK_MAX:
             raise TooLarge(f"more than {OPEN_OF_A_LINK_MAX} open requests and watches from {self.name} at one server")
+        if row.is_peer and verb not in self._hooks.peer_verbs:
+            raise Denied(f"a peer may not use the verb {verb[:64]!r}")
         handler = self._hooks.verbs.get(verb)
         if handler is None:
             raise Unknown(f"{self._node.datacenter} does not know the verb {verb[:64]!r}: is it of an older version?")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 from typing import Any, TypedDict
 
 from rostra.runtime.tls.link_ca import CA_CHARS_MAX, is_link_ca
@@ -35,6 +36,17 @@ class SiteCard(TypedDict):
     primary: str  # this and the next two are the site's `PrimaryRow`
     federation_id: str
     epoch: int
+
+
+def card_for_peer(card: SiteCard) -> SiteCard:
+    """Return a card without its primary. Peers neither learn of each other's primary nor act on it."""
+    return {**card, "primary": "", "federation_id": "", "epoch": 0}
+
+
+def card_of_peer(card: Any, further_keys: Collection[str]) -> dict[str, Any]:
+    """Return what this site accepts of a peer's valid card."""
+    kept = {key: card[key] for key in (*SiteCard.__annotations__, *further_keys) if key in card}
+    return kept | {"primary": "", "federation_id": "", "epoch": 0}
 
 
 def link_fields(card: object) -> dict[str, object]:

@@ -49,7 +49,7 @@ class Follows:
         await node.barrier("default")
         if name == node.datacenter:
             raise BadRequest(f"{name} is this datacenter; to make it the primary, run `rostra link promote`")
-        if (link := node.tables.links.get(name)) is None or link.state not in ACCEPTED:
+        if (link := node.tables.links.get(name)) is None or link.is_peer or link.state not in ACCEPTED:
             raise NotFound(f"there is no accepted link to {name!r}: see `rostra link list`")
         if self._connections.in_conflict(name) and self._connections.control(name) is None and peer.role != "server":
             for _, neighbour in self._peers.clients():  # the router hands nothing off during a conflict

@@ -141,7 +141,7 @@ class Follower:
     def _is_unrecorded_primary(self) -> bool:
         tables = self._node.tables
         is_named = self._settings.primary_datacenter == self._node.datacenter and not tables.primary.rows
-        return is_named and any(link.state in ACCEPTED for link in tables.links.rows.values())
+        return is_named and any(link.is_datacenter for link in tables.links.rows.values())
 
     def _warn_of_setting(self) -> None:
         row, setting = self._node.tables.primary.get(""), self._settings.primary_datacenter
@@ -193,7 +193,7 @@ class Follower:
 
     def _check_linked(self, primary: str) -> None:
         link = self._node.tables.links.get(primary)
-        if link is None or link.state not in ACCEPTED:
+        if link is None or link.is_peer or link.state not in ACCEPTED:
             raise Stopped(f"there is no accepted link to the primary datacenter {primary}: see `rostra link list`")
 
     async def _follow(self, primary: str) -> None:

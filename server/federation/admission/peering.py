@@ -1,0 +1,185 @@
+"""Makes and deletes peerings: the RPC methods of `wire/methods/peering.py`, and the decision about a peer's request.
+
+A peering is made as a link with a token is (`linking.py`). The state of the site that generated the token decides
+which of the two it makes, so `peering:write` can never admit a federated datacenter.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import uuid
+
+from rostra.acl.authorizer import Authorizer
+from rostra.runtime.log import get
+from rostra.runtime.tls.link_token import token_ca
+from rostra.runtime.wall_clock import show_time
+from rostra.server.federation.admission.link_request import LinkReply, LinkRequest
+from rostra.server.federation.admission.linking import Linking, UnknownToken
+from rostra.server.federation.admission.peering_token import PEERING_ID, PeeringToken, parse_peering_token
+from rostra.server.federation.link.connections import LinkConnections
+from rostra.server.federation.link.site_card import card_for_peer
+from rostra.server.node.server_node import ServerNode
+from rostra.server.rpc.arguments import Peer
+from rostra.server.rpc.method import Arguments, handle, method_table, text_in
+from rostra.server.state.exports import exported_services
+from rostra.server.state.imported import IMPORTED, ImportedServices
+from rostra.server.state.link import ACCEPTED, ACTIVE
+from rostra.server.state.link_admission import TTL_MAX_MS
+from rostra.server.state.link_peering import (
+    NEW_TOKEN,
+    SAME_CLUSTER,
+    DeletePeering,
+    EstablishPeering,
+    SetPeeringToken,
+    UsePeeringToken,
+    check_dialling,
+)
+from rostra.server.state.tables import Tables
+from rostra.server.state.transaction import View
+from rostra.wire.caller import Caller
+from rostra.wire.errors import BadRequest, Denied
+from rostra.wire.methods import Done
+from rostra.wire.methods.peering import (
+    PEERING_DELETE,
+    PEERING_ESTABLISH,
+    PEERING_STREAMS,
+    PEERING_TOKEN,
+    GivenPeeringToken,
+    PeeringName,
+    PeeringTokenRequest,
+    StreamStatus,
+)
+
+log = get("link")
+
+DISABLED = "peering must be enabled to use this endpoint: set peering.enabled = true on the servers"
+META_PAIRS_MAX, META_KEY_MAX, META_VALUE_MAX = 64, 128, 512
+#: A link token names the only datacenter that may use it. A peering token is for whoever has it.
+_ANYONE = "*"
+_LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+
+
+def _may_read(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+    return can.peering_read()
+
+
+def _may_write(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+    return can.peering_write()
+
+
+class Peering:
+    """The handlers of peerings. Unless `is_enabled`, no peering can be made, but existing ones go on."""
+
+    def __init__(self, node: ServerNode, linking: Linking, connections: LinkConnections, *, is_enabled: bool) -> None:
+        self._node, self._linking, self._connections, self._is_enabled = node, linking, connections, is_enabled
+        linking.admit_peer = self._admit
+        self.table = method_table(
+            handle(PEERING_TOKEN, self._generate_token, _may_write),
+            handle(PEERING_ESTABLISH, self._establish, _may_write),
+            handle(PEERING_DELETE, self._delete, _may_write),
+            handle(PEERING_STREAMS, self._streams, _may_read),
+        )
+
+    async def _ready(self) -> Tables:
+        if not self._is_enabled:
+            raise BadRequest(DISABLED)
+        return await self._linking.ready()
+
+    async def _generate_token(self, peer: Peer, args: PeeringTokenRequest, caller: Caller | None) -> str:
+        name, meta = _name(args), _meta(args["meta"])
+        await self._ready()
+        token = await self._linking.new_token(_ANYONE, TTL_MAX_MS, args["addresses"])
+        token_id, ca_pem = await asyncio.to_thread(token_ca, token.secret)
+        until = show_time(token.expires_ms / 1000)
+        reason = f"its peering token is valid until {until}: run `rostra peering establish` in the other cluster"
+        command = SetPeeringToken(name, str(uuid.uuid4()), meta, token_id, ca_pem, token.expires_ms, reason)
+        return PeeringToken(token, await self._node.own_write(command)).encode()
+
+    async def _establish(self, peer: Peer, args: GivenPeeringToken, caller: Caller | None) -> Done:
+        node, name, meta = self._node, _name(args), _meta(args["meta"])
+        tables, (token, peer_id) = await self._ready(), parse_peering_token(str(args["token"]))
+        if token.cluster_id == node.cluster_id:
+            raise BadRequest(f"{SAME_CLUSTER}: use the token in the other cluster")
+        if token.expires_ms <= node.wall_ms():
+            raise BadRequest(f"{NEW_TOKEN}: this one expired at {show_time(token.expires_ms / 1000)}")
+        check_dialling(tables, name, token.cluster_id)
+        own_id = old.id if (old := tables.peerings.get(name)) is not None else str(uuid.uuid4())
+        request = LinkRequest(card_for_peer(await self._connections.card()), peering_id=own_id)
+        try:
+            fields = await self._linking.present(token, request)
+        except UnknownToken:
+            raise BadRequest(f"{NEW_TOKEN}: this one was replaced, or its peering was deleted") from None
+        await node.own_write(EstablishPeering(name, own_id, meta, _of_peer(token.issuer, dict(fields)), peer_id))
+        log.info("added a peering", peering=name, cluster=token.cluster_id)
+        return ()
+
+    async def _admit(self, peer: Peer, request: LinkRequest) -> LinkReply:
+        """Decide about a cluster that asks for a peering."""
+        node, tables = self._node, await self._ready()
+        if not peer.join_token or not PEERING_ID.fullmatch(request.peering_id):
+            raise Denied("a peering needs a peering token")
+        fields = _of_peer(*self._linking.fields(request.card))
+        command = UsePeeringToken(peer.join_token, fields, request.peering_id)
+        token, card = command.check(tables, node.wall_ms()), await self._connections.card()
+        if not token.used_by:
+            await node.own_write(command)
+            log.info("added a peering", peering=token.name, cluster=fields["cluster_id"], peer=peer.address)
+        return LinkReply(ACTIVE, card_for_peer(card))
+
+    async def _delete(self, peer: Peer, args: PeeringName, caller: Caller | None) -> Done:
+        node, name = self._node, text_in(args, "name", 1024)
+        await node.barrier("default")
+        if name in node.tables.peerings.rows and await node.own_write(DeletePeering(name)):
+            log.info("deleted a peering", peering=name)
+        return ()
+
+    async def _streams(self, peer: Peer, args: PeeringName, caller: Caller | None) -> dict[str, StreamStatus]:
+        found = {}
+        for name in [name for name in self._node.tables.peerings.rows if args["name"] in ("", name)]:
+            found[name] = self._stream(name)
+            await asyncio.sleep(0)  # each list can have thousands of names
+        return found
+
+    def _stream(self, name: str) -> StreamStatus:
+        tables, query = self._node.tables, ImportedServices(name)
+        if (link := tables.links.get(name)) is None or link.state not in ACCEPTED:
+            return StreamStatus(imported=(), exported=(), heard_ms=0, sent_ms=0)
+        view, now_ms = View(tables), self._node.wall_ms()
+        rows = filter(None, (query.row(view, key) for key in query.keys(view)))
+        ages_s = self._connections.silence_s(name)
+        heard_ms, sent_ms = (now_ms - int(age_s * 1000) for age_s in ages_s) if ages_s else (0, 0)
+        return StreamStatus(
+            imported=[row.service for row in rows if row.is_exported and row.state == IMPORTED],
+            exported=exported_services(tables, name),
+            heard_ms=heard_ms,
+            sent_ms=sent_ms,
+        )
+
+
+def _of_peer(datacenter: str, fields: dict[str, object]) -> dict[str, object]:
+    """Return the fields of a link to a peer, without any claim about a primary."""
+    return fields | {"peer_datacenter": datacenter, "primary": "", "federation_id": "", "epoch": 0}
+
+
+def _name(args: PeeringName) -> str:
+    name = text_in(args, "name", 1024)
+    if not _LABEL.fullmatch(name):
+        raise BadRequest(
+            f"{name[:64]} is not a valid peer name: a name must be a DNS label of at most 63 lower-case letters, digits"
+            " and hyphens, and must begin and end with a letter or digit"
+        )
+    return name
+
+
+def _meta(meta: object) -> dict[str, str]:
+    if not isinstance(meta, dict) or len(meta) > META_PAIRS_MAX:
+        raise BadRequest(f"meta tags failed validation: Meta must be a map of at most {META_PAIRS_MAX} pairs")
+    for key, value in meta.items():
+        is_text = type(key) is str and type(value) is str
+        if not (is_text and 0 < len(key) <= META_KEY_MAX and len(value) <= META_VALUE_MAX):
+            raise BadRequest(
+                f"meta tags failed validation: a key has 1 to {META_KEY_MAX} characters, and a value at most"
+                f" {META_VALUE_MAX}"
+            )
+    return dict(sorted(meta.items()))
