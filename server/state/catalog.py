@@ -326,6 +326,8 @@ class NodeServices(PublicQuery):
 
 #: From this feature level on, a change invalidates `table:services`. All servers must do the same.
 SERVICES_SINCE = 3
+#: The kind of a mesh gateway, the watch key of all of them, and the feature level from which that key is invalidated.
+MESH_GATEWAY, MESH_GATEWAYS_KEY, MESH_GATEWAYS_SINCE = "mesh-gateway", "table:mesh-gateways", 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -380,6 +382,7 @@ class CatalogResource(
         self.services_on: dict[str, list[str]] = {}  # node -> service ids
         self.instances_of: dict[str, list[Pair]] = {}  # folded service name -> (node, service id)
         self.meshed_for: dict[str, list[Pair]] = {}  # folded destination -> instances that accept its mesh connections
+        self.mesh_gateways: dict[str, list[Pair]] = {}  # its only key is MESH_GATEWAY
         self.service_names: dict[str, ServiceName] = {}
         self.service_name_order: list[str] = []
         self.odd_services: dict[Pair, list[Pair]] = {}  # (node, folded id) -> keys of ids that have capital letters
@@ -443,6 +446,8 @@ class CatalogResource(
             take(self.services_on, key[0], key[1])
             note_odd(self.odd_services, key, take)
         move(self.instances_of, key, old.name.lower() if old else "", new.name.lower() if new else "")
+        was, now = (MESH_GATEWAY if row and row.kind == MESH_GATEWAY else "" for row in (old, new))
+        move(self.mesh_gateways, key, was, now)
         move(
             self.meshed_for,
             key,
@@ -669,6 +674,8 @@ def invalidate_instance(tx: Tx, row: ServiceRow) -> None:
     destination = mesh_destination(row)
     if destination:
         tx.invalidate("connect:" + destination.lower(), key)
+    if row.kind == MESH_GATEWAY and tx.tables.level >= MESH_GATEWAYS_SINCE:
+        tx.invalidate(MESH_GATEWAYS_KEY, key)
 
 
 def invalidate_service(tx: Tx, row: ServiceRow) -> None:

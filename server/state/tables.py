@@ -18,6 +18,7 @@ from rostra.server.state.event import EventResource
 from rostra.server.state.export_targets import ExportTargetResource
 from rostra.server.state.exports import ExportResource
 from rostra.server.state.gateway import GatewayResource
+from rostra.server.state.mesh_gateway import MeshGatewayResource
 from rostra.server.state.health import HealthResource
 from rostra.server.state.health_guard import GuardResource
 from rostra.server.state.imported import ImportResource
@@ -66,6 +67,7 @@ class Tables(
     ClusterCaResource,
     ConfigEntryResource,
     GatewayResource,
+    MeshGatewayResource,
     AuthorityResource,
     GuardResource,
     RecoveryKeyResource,
