@@ -93,6 +93,10 @@ class Balancer:
             target.active += 1
         return target
 
+    def has_available(self, now_s: float, tried: Collection[Target]) -> bool:
+        """Return whether an endpoint is left that was not tried and is not in backoff."""
+        return any(target.rests_until <= now_s and target not in tried for target in self.targets)
+
     def failed(self, target: Target, now_s: float) -> None:
         target.failures += 1
         if self._ejection is not None:

@@ -3,10 +3,15 @@
 The balancer picks an endpoint for each connection. If the endpoint is unreachable, fails its handshake or has the wrong
 identity, it goes into backoff and the next endpoint is tried, up to ATTEMPTS_MAX attempts. The peer's verified
 certificate must have the identity that the proxy's configuration gives for this upstream, compared case-insensitively.
+
+An upstream that can lead to other sites has several routes, in order of priority, each with its own identity and
+balancer. A connection takes the first route that has an endpoint out of backoff. Failover therefore waits for no health
+check, and traffic returns to an earlier route when a backoff ends.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
@@ -14,50 +19,71 @@ from urllib.parse import unquote
 
 from rostra.connect_proxy.balance import Balancer, Target
 from rostra.connect_proxy.session import ConnectionStats, Dial, Edge, Refusal
-from rostra.connect_proxy.snapshot import PORT_SUFFIX, Endpoint, Upstream
+from rostra.connect_proxy.snapshot import PORT_SUFFIX, Endpoint, Priority, Upstream
 from rostra.connect_proxy.tls import PeerCertificate
 
+#: Per connection: at one route, and at all routes together.
 ATTEMPTS_MAX: Final = 4
+ALL_ATTEMPTS_MAX: Final = 16
 #: The SNI for a service whose name is not a valid one, because a peer with `require_sni` needs some name.
 _UNNAMED: Final = "unnamed.consul"
+#: The underscore is not valid in a host name, but service names have it, and gateways route by them.
+_PUNCTUATION: Final = str.maketrans("", "", ".-_")
+
+
+class Route:
+    """One priority of an upstream: its endpoints, the server name to send, and the identity to expect."""
+
+    __slots__ = ("balancer", "edge", "identity", "priority", "server_name", "service", "session_key")
+
+    def __init__(self, priority: Priority, upstream: Upstream, trust_domain: str, balancer: Balancer) -> None:
+        self.priority, self.balancer = priority, balancer
+        self.identity = _comparable(priority.identity)
+        self.service = unquote(priority.identity.rpartition("/")[2])  # a resolver may have chosen another one
+        own = f"{upstream.name}.default.{upstream.datacenter or 'dc1'}.internal.{trust_domain}"
+        self.server_name = _valid_server_name(priority.server_name or own)
+        # A resumed session of TLS 1.2 keeps its first server name, so named ports must not share sessions.
+        self.session_key = self.identity + (self.server_name if self.server_name.endswith(PORT_SUFFIX) else "")
+        subset, found, _ = self.server_name.partition(f".{self.service.lower()}.default.")
+        self.edge = Edge(self.service or upstream.name, subset=subset if found else "")
+        balancer.update(priority.endpoints, upstream.balancing, upstream.ejection)
+
+    def has_attempts_after(self, tried: list[Target]) -> bool:
+        return sum(target in self.balancer.targets for target in tried) < ATTEMPTS_MAX
 
 
 class Outbound:
-    """The runtime state of one upstream, including its load balancer.
+    """The runtime state of one upstream, including its load balancers.
 
     The object is kept across configuration updates as long as the upstream's name, datacenter and listener stay the
     same.
     """
 
-    __slots__ = (
-        "balancer",
-        "connections",
-        "edge",
-        "identity",
-        "server_name",
-        "service",
-        "session_key",
-        "stats",
-        "upstream",
-    )
+    __slots__ = ("_balancers", "_random", "connections", "routes", "stats", "upstream")
 
     def __init__(self, upstream: Upstream, trust_domain: str, random: Callable[[], float]) -> None:
-        self.balancer = Balancer((), random)
+        self._random = random
+        self._balancers: dict[tuple[str, int], Balancer] = {}
         self.stats = ConnectionStats()
         self.connections = 0  # that are open or being made
         self.update(upstream, trust_domain)
 
     def update(self, upstream: Upstream, trust_domain: str) -> None:
-        """Apply the upstream's new endpoints, identity and timeout. Open connections are not affected."""
-        self.upstream = upstream
-        self.identity = _comparable(upstream.identity)
-        self.service = unquote(upstream.identity.rpartition("/")[2])  # a resolver may have chosen another one
-        self.server_name = _server_name(upstream, trust_domain)
-        # A resumed session of TLS 1.2 keeps its first server name, so named ports must not share sessions.
-        self.session_key = self.identity + (self.server_name if self.server_name.endswith(PORT_SUFFIX) else "")
-        subset, found, _ = self.server_name.partition(f".{self.service.lower()}.default.")
-        self.edge = Edge(self.service or upstream.name, subset=subset if found else "")
-        self.balancer.update(upstream.endpoints, upstream.balancing, upstream.ejection)
+        """Apply the upstream's new endpoints, identity and timeout. Open connections are not affected.
+
+        A balancer keeps its load and backoff when the sites change their order.
+        """
+        only = Priority(upstream.identity, upstream.server_name, upstream.endpoints, upstream.connect_timeout_ms)
+        self.upstream, before, self._balancers = upstream, self._balancers, {}
+        self.routes: list[Route] = []
+        for priority in upstream.priorities or (only,):
+            key = priority.site, sum(one.priority.site == priority.site for one in self.routes)
+            balancer = self._balancers[key] = before.get(key) or Balancer((), self._random)
+            self.routes.append(Route(priority, upstream, trust_domain, balancer))
+
+    @property
+    def edge(self) -> Edge:
+        return self.routes[0].edge
 
     @property
     def is_full(self) -> bool:
@@ -79,50 +105,69 @@ class OutboundPolicy:
     _source: str = ""
     _tried: list[Target] = field(default_factory=list)
     _in_use: Target | None = None
+    _route: Route = field(init=False)
     peer_service: str = ""
     edge: Edge = field(init=False)
     tries: int = 1
 
     def __post_init__(self) -> None:
-        self.edge = self._outbound.edge
+        self._route = self._outbound.routes[0]
+        self.edge = self._route.edge
 
     def admit(self, certificate: PeerCertificate) -> Refusal | None:
-        if _comparable(certificate.uri) != self._outbound.identity:
+        if _comparable(certificate.uri) != self._route.identity:
             return Refusal("wrong_identity")
-        self.peer_service = self._outbound.service
+        self.peer_service = self._route.service
         return None
 
     def target(self) -> Dial | None:
-        if len(self._tried) >= ATTEMPTS_MAX:
-            return None
-        target = self._outbound.balancer.pick(self._now(), self._tried, self._source)
-        if target is None:
+        now_s = self._now()
+        route = self._next_route(now_s)
+        target = route.balancer.pick(now_s, self._tried, self._source) if route is not None else None
+        if route is None or target is None:
             if not self._tried:
                 self._failed_at(self._outbound, None, "no_endpoint")
             return None
         self._tried.append(target)
         self._in_use, self.tries = target, len(self._tried)
         self._outbound.connections += 1
-        endpoint, outbound = target.endpoint, self._outbound
-        timeout_s = outbound.upstream.connect_timeout_ms / 1000
-        return Dial(endpoint.address, endpoint.port, timeout_s, outbound.server_name, outbound.session_key)
+        self._route, self.edge = route, route.edge
+        at, priority = target.endpoint, route.priority
+        timeout_s = priority.connect_timeout_ms / 1000
+        return Dial(at.address, at.port, timeout_s, route.server_name, route.session_key, is_remote=bool(priority.site))
+
+    def _next_route(self, now_s: float) -> Route | None:
+        """Return the first route with an available endpoint. If all are in backoff, return the first with an untried
+        one. Return None if no attempt is left.
+        """
+        routes, tried = self._outbound.routes, self._tried
+        if len(routes) == 1:
+            return routes[0] if len(tried) < ATTEMPTS_MAX else None
+        if len(tried) >= ALL_ATTEMPTS_MAX:
+            return None
+        usable = [one for one in routes if not tried or one.has_attempts_after(tried)]
+        for at_s in (now_s, math.inf):
+            for route in usable:
+                if route.balancer.has_available(at_s, tried):
+                    return route
+        return None
 
     def failed(self, reason: str) -> None:
         target = self._in_use
         if target is None:
             return
         self.closed()
-        self._outbound.balancer.failed(target, self._now())
+        self._route.balancer.failed(target, self._now())
         self._failed_at(self._outbound, target.endpoint, reason)
 
     def succeeded(self) -> None:
         if self._in_use is not None:
-            self._outbound.balancer.succeeded(self._in_use)
+            self._route.balancer.succeeded(self._in_use)
 
     def closed(self) -> None:
         """Release the connection's endpoint, if it has one."""
         if self._in_use is not None:
-            self._outbound.balancer.released(self._in_use)
+            self._route.balancer.released(self._in_use)
             self._outbound.connections -= 1
             self._in_use = None
 
@@ -135,10 +180,9 @@ def _comparable(uri: str) -> str:
     return f"{scheme.lower()}://{domain.lower()}{slash}{before}{mark}{service.lower() if mark else service}"
 
 
-def _server_name(upstream: Upstream, trust_domain: str) -> str:
+def _valid_server_name(wanted: str) -> str:
     """Return the SNI that Consul's proxies send, so that a gateway or Envoy can route by it."""
-    own = f"{upstream.name}.default.{upstream.datacenter or 'dc1'}.internal.{trust_domain}"
-    name = (upstream.server_name or own).lower()
+    name = wanted.lower()
     labels = name.split(".")
     fits = len(name) <= 253 and all(0 < len(label) <= 63 for label in labels)
-    return name if fits and name.isascii() and name.replace(".", "").replace("-", "").isalnum() else _UNNAMED
+    return name if fits and name.isascii() and name.translate(_PUNCTUATION).isalnum() else _UNNAMED

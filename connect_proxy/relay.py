@@ -53,16 +53,27 @@ _KEEPALIVE: Final = (
     (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3),
     (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
 )
+#: A site can vanish without a reset. These end a connection to it after 30 s without an acknowledgement.
+_TO_ANOTHER_SITE: Final = (
+    (socket.TCP_KEEPIDLE, 10),
+    (socket.TCP_KEEPINTVL, 5),
+    (socket.TCP_USER_TIMEOUT, 30_000),
+)
 
 
 def family_of(host: str, path: str) -> socket.AddressFamily:
     return socket.AF_UNIX if path else socket.AF_INET6 if ":" in host else socket.AF_INET
 
 
-def tune(sock: socket.socket) -> None:
-    """Disable Nagle, and enable keepalives that detect a dead peer in two minutes. Accepted sockets inherit both."""
+def tune(sock: socket.socket, *, is_remote: bool = False) -> None:
+    """Disable Nagle, and enable keepalives that detect a dead peer in two minutes. Accepted sockets inherit both.
+
+    With `is_remote`, the socket leads to another site, whose loss is detected sooner.
+    """
     for level, option, value in _KEEPALIVE:
         sock.setsockopt(level, option, value)
+    for option, value in _TO_ANOTHER_SITE if is_remote else ():
+        sock.setsockopt(socket.IPPROTO_TCP, option, value)
 
 
 class Owner(Protocol):
@@ -495,7 +506,7 @@ class Link:
             if target.path:
                 code = unix.connect(sock, target.path)
             else:
-                tune(sock)
+                tune(sock, is_remote=target.is_remote)
                 code = sock.connect_ex((target.host, target.port))
         except (OSError, ValueError, OverflowError):  # an unresolved host name
             code = errno.EADDRNOTAVAIL

@@ -494,7 +494,8 @@ class Proxy:
         name = outbound.upstream.name
         if endpoint is None:
             outbound.stats.no_endpoint += 1
-            self.log.limited("warn", "no endpoint", name, upstream=name)
+            why = {"reason": outbound.upstream.problem} if outbound.upstream.problem else {}
+            self.log.limited("warn", "no endpoint", name, upstream=name, **why)
             return
         self.counters.dial_failures[reason] += 1
         outbound.stats.dials_failed += 1

@@ -30,6 +30,7 @@ UPSTREAMS_MAX: Final = 256
 TARGETS_MAX: Final = 256
 ENDPOINTS_MAX: Final = 4096
 PORTS_MAX: Final = 64
+PRIORITIES_MAX: Final = 64
 WEIGHT_MAX: Final = 65535
 SOCKET_MODE: Final = 0o600
 #: The host of a listener that is a Unix socket. No TCP socket can bind it, so an older proxy opens no port instead.
@@ -360,8 +361,23 @@ class Ejection(Part):
 
 
 @dataclass(frozen=True, slots=True)
+class Priority(Part):
+    """One way to reach one failover target: its instances, or mesh gateways that route by `server_name`."""
+
+    identity: Annotated[str, "Identity", Text(URI_CHARS_MAX, begins="spiffe://")]
+    server_name: Annotated[str, "ServerName", NOTE]
+    endpoints: Annotated[tuple[Endpoint, ...], "Endpoints", Many(Object(Endpoint), ENDPOINTS_MAX)] = ()
+    connect_timeout_ms: Annotated[int, "ConnectTimeoutMs", TIMEOUT_MS] = CONNECT_TIMEOUT_MS
+    site: Annotated[str, "Site", NOTE] = ""  # "": this one
+
+
+@dataclass(frozen=True, slots=True)
 class Upstream(Part):
-    """A service that the application reaches through a listener of this proxy."""
+    """A service that the application reaches through a listener of this proxy.
+
+    An upstream that can lead to other sites has `priorities`, which replace `identity`, `server_name` and `endpoints`.
+    `endpoints` has only local instances, so an older proxy never dials another site.
+    """
 
     name: Annotated[str, "Name", NAME]
     bind_address: Annotated[str, "BindAddress", NAME]
@@ -377,6 +393,8 @@ class Upstream(Part):
     bind_path: Annotated[str, "BindPath", NOTE] = ""
     bind_mode: Annotated[int, "BindMode", MODE] = 0
     handover: Annotated[str, "Handover", NOTE] = ""  # while its listener moves to or from Envoy: see hot_restart.py
+    priorities: Annotated[tuple[Priority, ...], "Priorities", Many(Object(Priority), PRIORITIES_MAX)] = ()
+    problem: Annotated[str, "Problem", Text(URI_CHARS_MAX, may_be_empty=True)] = ""  # why a target cannot be reached
 
     @property
     def bind(self) -> Address:

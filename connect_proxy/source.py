@@ -26,7 +26,7 @@ from typing import Any, Final
 from urllib.parse import quote, urlencode, urlsplit
 
 from rostra.connect_proxy.log import Log
-from rostra.connect_proxy.snapshot import DOCUMENT_BYTES_MAX, Address, ProxySnapshot, SnapshotError
+from rostra.connect_proxy.snapshot import DOCUMENT_BYTES_MAX, Address, Endpoint, ProxySnapshot, SnapshotError
 from rostra.runtime.client_settings import tls_context
 from rostra.runtime.inputs import InputError
 from rostra.wire.address import is_address
@@ -419,6 +419,10 @@ def with_addresses(
     def replaced(address: Address | None) -> Address | None:
         return dataclasses.replace(address, host=address_of(address.host)) if address else None
 
+    def allowed(endpoints: tuple[Endpoint, ...]) -> tuple[Endpoint, ...]:
+        resolved = (dataclasses.replace(one, address=address_of(one.address)) for one in endpoints)
+        return tuple(one for one in resolved if may_dial(one.address))
+
     local = replaced(snapshot.local)
     return dataclasses.replace(
         snapshot,
@@ -428,11 +432,8 @@ def with_addresses(
             dataclasses.replace(
                 upstream,
                 bind_address=address_of(upstream.bind_address),
-                endpoints=tuple(
-                    dataclasses.replace(e, address=address_of(e.address))
-                    for e in upstream.endpoints
-                    if may_dial(address_of(e.address))
-                ),
+                endpoints=allowed(upstream.endpoints),
+                priorities=tuple(dataclasses.replace(p, endpoints=allowed(p.endpoints)) for p in upstream.priorities),
             )
             for upstream in snapshot.upstreams
         ),

@@ -27,7 +27,7 @@ def of_listeners(
     rows = {public: counters_to_map(public) | present | {"endpoints": 1, "healthy": 1}}
     found = {"public": rows[public]}
     for outbound in outbounds:
-        targets = outbound.balancer.targets
+        targets = [target for route in outbound.routes for target in route.balancer.targets]
         out = sum(target.rests_until > now_s for target in targets)
         members = {"endpoints": len(targets), "healthy": len(targets) - out, "ejected": out}
         found[str(outbound.upstream.bind)] = rows[outbound.stats] = counters_to_map(outbound.stats) | present | members

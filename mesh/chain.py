@@ -15,6 +15,7 @@ from rostra.mesh.entries import GLOBAL, EntryKey, Find, title
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.parts import HTTP_PROTOCOLS
 from rostra.mesh.kinds.routing import HASHING, ROUTE
+from rostra.mesh.server_names import internal_name
 from rostra.wire.durations import SECOND, format_duration
 from rostra.wire.errors import BadRequest
 
@@ -25,7 +26,9 @@ CONNECT_TIMEOUT_NS = 5 * SECOND
 STEPS_MAX = 1024
 NESTING_MAX = 16
 #: The fields of service-defaults that affect a chain.
-_OF_DEFAULTS = ("Kind", "Name", "Protocol", "MeshGateway", "ExternalSNI")
+_OF_DEFAULTS = ("Kind", "Name", "Protocol", "MeshGateway", "ExternalSNI", "NearestSites")
+#: The fields with which a redirect or a failover leaves its site.
+_OF_SITES = frozenset(("Datacenter", "Datacenters", "Peer"))
 
 
 class Options(NamedTuple):
@@ -33,6 +36,9 @@ class Options(NamedTuple):
 
     `datacenter` is the service's datacenter, and `caller_datacenter` that of the calling proxy. `protocol`,
     `connect_timeout_ns` and `mesh_gateway` are overrides from an upstream's configuration.
+
+    If `peer` is set, the entries are that peer's. Every target is then a service of the peer, whatever the entries say.
+    `trust_domains` has pairs of a federated datacenter and its trust domain, for the server names of its targets.
     """
 
     datacenter: str
@@ -41,6 +47,8 @@ class Options(NamedTuple):
     protocol: str = ""
     connect_timeout_ns: int = 0
     mesh_gateway: str = ""
+    peer: str = ""
+    trust_domains: tuple[tuple[str, str], ...] = ()
 
 
 class Compiled(NamedTuple):
@@ -58,22 +66,28 @@ class Compiled(NamedTuple):
 class _Target(NamedTuple):
     service: str
     subset: str
-    datacenter: str
+    datacenter: str  # "" at a peer
+    peer: str = ""
 
     @property
     def id(self) -> str:
-        return ".".join(filter(None, (self.subset, self.service, "default", self.datacenter)))
+        site = f"external.{self.peer}" if self.peer else self.datacenter
+        return ".".join(filter(None, (self.subset, self.service, "default", site)))
 
     def towards(self, to: Json) -> _Target:
         """Return the target that results from applying `to`, such as a redirect or a failover, to this target.
 
         Fields that `to` does not set are inherited from this target. The subset is inherited only if the service stays
-        the same.
+        the same, and never by a target at a peer, which has its own subsets. No step leads away from a peer.
         """
         service = to.get("Service", self.service)
         if service.lower() == self.service.lower():
             service = self.service
         subset = to.get("ServiceSubset", self.subset if service == self.service else "")
+        if self.peer:
+            return _Target(service, subset, "", self.peer)
+        if "Peer" in to:
+            return _Target(service, "", "", to["Peer"])
         return _Target(service, subset, to.get("Datacenter", self.datacenter))
 
 
@@ -113,6 +127,21 @@ def chain_part(entry: Json) -> Json:
     return part
 
 
+def for_older_agents(part: Json) -> Json:
+    """Return an entry in which each target at a peer also names a datacenter that does not exist.
+
+    An agent that does not know `Peer` then finds no endpoint, rather than the local service of the same name.
+    """
+
+    def marked(to: Json) -> Json:
+        targets = {"Targets": tuple(map(marked, to["Targets"]))} if "Targets" in to else {}
+        return to | targets | ({"Datacenter": f"peer--{to['Peer']}"} if "Peer" in to else {})
+
+    redirect = {"Redirect": marked(part["Redirect"])} if "Redirect" in part else {}
+    failover = {subset: marked(section) for subset, section in part.get("Failover", {}).items()}
+    return part | redirect | ({"Failover": failover} if failover else {})
+
+
 def protocol_of(service: str, find: Find) -> tuple[str, str]:
     """Return a service's protocol, and a label for the entry that sets it, such as `service-defaults/web`. Return
     ("tcp", "") if no entry sets a protocol.
@@ -138,7 +167,7 @@ class _Compiler:
 
     def compiled(self) -> Compiled:
         options = self._options
-        start = self._router(_Target(self._service, "", options.datacenter))
+        start = self._router(_Target(self._service, "", "" if options.peer else options.datacenter, options.peer))
         if self._is_of_requests and self._protocol not in HTTP_PROTOCOLS:
             raise BadRequest(
                 f'discovery chain "{self._service}" uses a protocol "{self._protocol}" that does not permit advanced '
@@ -146,6 +175,8 @@ class _Compiler:
             )
         protocol = self._override("protocol", self._protocol)
         chain: Json = {"ServiceName": self._service, "Namespace": "default", "Datacenter": options.datacenter}
+        if options.peer:
+            chain["Peer"] = options.peer
         if self._overridden:
             overrides = repr([(name, getattr(options, name)) for name in sorted(self._overridden)])
             chain["CustomizationHash"] = blake2b(overrides.encode(), digest_size=4).hexdigest()
@@ -239,7 +270,24 @@ class _Compiler:
         if others := [self._resolved(other)[0].id for other in _failovers(target, resolver) if other != target]:
             shown["Failover"] = {"Targets": others}
             self._because(name, f"{title(resolver)} fails over to {', '.join(others)}")
+        if nearest := self._nearest_sites(name, target, resolver):
+            shown["Failover"] = {"Targets": others, "NearestSites": nearest}
         return self._node("resolver", target.id, Resolver=shown, LoadBalancer=resolver.get("LoadBalancer"))
+
+    def _nearest_sites(self, node: str, target: _Target, resolver: Json) -> Json:
+        """Return the settings of a target's failover to the nearest sites, or {} if it has none.
+
+        The default of proxy-defaults leaves out peers, or a peer could attract any service's traffic by exporting its
+        name. So does a subset other than the default one, because a peer has its own subsets.
+        """
+        section, general = _failover_section(target, resolver), self._find(GLOBAL) or {}
+        if target.peer or "NearestSites" not in (section or general) or "External" in self._targets[target.id]:
+            return {}
+        has_peers = bool(section) and target.subset == resolver.get("DefaultSubset", "")
+        sites = "federated datacenters and peers" if has_peers else "federated datacenters"
+        self._because(node, f"{title(resolver if section else general)} fails over to the nearest {sites}")
+        mode = self._gateway_mode(target.service)
+        return {"Peers": has_peers, "MeshGateway": {"Mode": mode} if mode else {}}
 
     def _resolved(self, target: _Target) -> tuple[_Target, Json, list[str]]:
         """Follow redirects and default subsets. Return the final target, its resolver entry, and an explanation of each
@@ -250,8 +298,12 @@ class _Compiler:
         while target not in way:
             way[target] = None
             self._step()
-            self._speaks(target.service)
-            resolver = self._find(("service-resolver", target.service.lower())) or {}
+            resolver: Json = {}
+            if target.peer == self._options.peer:  # otherwise the entries of that name describe another service
+                self._speaks(target.service)
+                resolver = self._find(("service-resolver", target.service.lower())) or {}
+            if target.peer and _OF_SITES & resolver.get("Redirect", {}).keys():
+                raise BadRequest(f'the peer {target.peer} redirects "{target.service}" to another site')
             if (redirected := target.towards(resolver.get("Redirect", {}))) != target:
                 reasons.append(f"{title(resolver)} redirects to {redirected.id}")
                 target = redirected
@@ -268,33 +320,39 @@ class _Compiler:
         raise BadRequest(f"detected circular resolver redirect: [{' -> '.join(t.id for t in (*way, target))}]")
 
     def _target(self, target: _Target, resolver: Json) -> Json:
-        service, subset, datacenter = target
+        service, subset, datacenter, peer = target
         if subset and subset not in resolver.get("Subsets", ()):
             raise BadRequest(f'service "{service}" does not have a subset named "{subset}"')
         defaults = self._find(("service-defaults", service.lower())) or {}
-        external = defaults.get("ExternalSNI", "")
+        external = "" if peer else defaults.get("ExternalSNI", "")
         for field, what in (("Redirect", "redirects"), ("Subsets", "subsets"), ("Failover", "failover")):
             if external and field in resolver:
                 raise BadRequest(
                     f'service "{service}" has an external SNI set; cannot define {what} for external services'
                 )
-        mode = ""
-        if not external and datacenter != (self._options.caller_datacenter or self._options.datacenter):
-            gateway = defaults.get("MeshGateway") or (self._find(GLOBAL) or {}).get("MeshGateway", {})
-            mode = self._override("mesh_gateway", gateway.get("Mode", ""))
-        name = f"{target.id}.internal.{self._options.trust_domain}"
+        is_remote = datacenter != (self._options.caller_datacenter or self._options.datacenter)
+        mode = self._gateway_mode(service) if is_remote and not external else ""
+        trust_domain = dict(self._options.trust_domains).get(datacenter, self._options.trust_domain)
+        name = "" if peer else internal_name(service, subset, datacenter, trust_domain)
         return {
             "ID": target.id,
             "Service": service,
             **({"ServiceSubset": subset} if subset else {}),
             "Namespace": "default",
             "Datacenter": datacenter,
+            **({"Peer": peer} if peer else {}),
             "MeshGateway": {"Mode": mode} if mode else {},
             "Subset": resolver["Subsets"][subset] if subset else {},
             **({"External": True} if external else {}),
             "SNI": external or name,
             "Name": name,
         }
+
+    def _gateway_mode(self, service: str) -> str:
+        """Return the mesh gateway mode for a service at another site. A peer's entries never choose it."""
+        keys = () if self._options.peer else (("service-defaults", service.lower()), GLOBAL)
+        modes = ((self._find(key) or {}).get("MeshGateway", {}).get("Mode", "") for key in keys)
+        return self._override("mesh_gateway", next(filter(None, modes), ""))
 
     # -- of all nodes ---------------------------------------------------------------------------------------------
 
@@ -334,11 +392,15 @@ class _Compiler:
             raise BadRequest(f'discovery chain "{self._service}" has more than {STEPS_MAX} splits and targets')
 
 
-def _failovers(target: _Target, resolver: Json) -> list[_Target]:
+def _failover_section(target: _Target, resolver: Json) -> Json:
     sections = resolver.get("Failover", {})
-    section = sections.get(target.subset) or sections.get("*") or {}
+    return sections.get(target.subset) or sections.get("*") or {}
+
+
+def _failovers(target: _Target, resolver: Json) -> list[_Target]:
+    section = _failover_section(target, resolver)
     others = section.get("Targets") or [section | {"Datacenter": name} for name in section.get("Datacenters", ())]
-    return [target.towards(other) for other in others or (section,)]
+    return [target.towards(other) for other in others or (section,) if not (target.peer and _OF_SITES & other.keys())]
 
 
 def _split(weight: float, next_node: str, outer: Json, inner: Json) -> Json:

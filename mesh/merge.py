@@ -7,6 +7,7 @@ lowest to highest: its own protocol, `UpstreamConfig.Defaults`, `UpstreamConfig.
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from typing import Any
 
 from rostra.mesh.chain import protocol_of
@@ -24,21 +25,29 @@ _IN_CONFIG = (
 )
 
 
-def merged(proxy: Json, find: Find) -> Json:
-    """Return the registration's `proxy` block, with unset values filled in from configuration entries."""
+def merged(proxy: Json, find: Find, imported: Mapping[tuple[str, str], Find] = {}) -> Json:
+    """Return the registration's `proxy` block, with unset values filled in from configuration entries.
+
+    `imported` has the entries of upstreams at peers, by peer and service name. They supply only the protocol.
+    """
     general = find(GLOBAL) or {}
     own = find(("service-defaults", proxy.get("destination_service_name", "").lower())) or {}
     config = general.get("Config", {}) | snake({name: own[name] for name in _IN_CONFIG if name in own})
     central = snake(own.get("MeshGateway") or general.get("MeshGateway") or {})
     exposed = snake(general.get("Expose", {}) | own.get("Expose", {}))
     transparent = snake(general.get("TransparentProxy", {}) | own.get("TransparentProxy", {}))
+
+    def entries_of(upstream: Json) -> Find:
+        peer = upstream.get("destination_peer")
+        return imported.get((peer, upstream["destination_name"]), lambda key: None) if peer else find
+
     return proxy | _set(
         config=config | (proxy.get("config") or {}),
         mode=proxy.get("mode") or own.get("Mode") or general.get("Mode"),
         transparent_proxy=transparent | _set(**proxy.get("transparent_proxy") or {}),
         mesh_gateway=_gateway(proxy) or central,
         expose=exposed | _set(**proxy.get("expose") or {}),
-        upstreams=tuple(_upstream(upstream, proxy, central, own, find) for upstream in proxy.get("upstreams") or ()),
+        upstreams=tuple(_upstream(one, proxy, central, own, entries_of(one)) for one in proxy.get("upstreams") or ()),
     )
 
 
@@ -51,13 +60,14 @@ def has_listener(upstream: Json) -> bool:
 
 def _upstream(upstream: Json, proxy: Json, central_gateway: Json, own: Json, find: Find) -> Json:
     if upstream.get("destination_type", "service") != "service":
-        return upstream
+        return upstream | _set(mesh_gateway=_gateway(upstream) or _gateway(proxy) or central_gateway)
     name, settings = upstream["destination_name"], own.get("UpstreamConfig", {})
     defaults = snake(settings.get("Defaults", {}))
-    override = snake(next((one for one in settings.get("Overrides", ()) if one["Name"].lower() == name.lower()), {}))
+    overrides = {(one["Name"].lower(), one.get("Peer", "")): one for one in settings.get("Overrides", ())}
+    override = snake(overrides.get((name.lower(), upstream.get("destination_peer") or ""), {}))
     protocol, entry = protocol_of(name, find)
     config = ({"protocol": protocol} if entry else {}) | defaults | override
-    config = {key: value for key, value in config.items() if key not in ("name", "mesh_gateway")}
+    config = {key: value for key, value in config.items() if key not in ("name", "peer", "mesh_gateway")}
     gateway = next(filter(None, map(_gateway, (upstream, override, proxy, defaults))), central_gateway)
     return upstream | _set(config=config | (upstream.get("config") or {}), mesh_gateway=gateway)
 

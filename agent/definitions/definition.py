@@ -365,7 +365,12 @@ def _upstream_problems(upstream: Json, listeners: set[str], destinations: set[tu
     if port and listener in listeners:
         yield f'upstreams cannot contain duplicates by local bind address and port; "{listener}" is specified twice'
     listeners.add(listener)
-    destination = (kind, name, upstream.get("datacenter", ""), upstream.get("destination_port", "").lower())
+    peer, datacenter = upstream.get("destination_peer", ""), upstream.get("datacenter", "")
+    if peer and datacenter:
+        yield "upstream cannot specify both destination peer and datacenter"
+    if peer and kind == "prepared_query":
+        yield "upstream cannot specify a destination peer for a prepared query: name the peer in the query"
+    destination = (kind, name, datacenter, upstream.get("destination_port", "").lower(), peer)
     if destination in destinations:
         yield (
             f'upstreams cannot contain duplicates of [type="{kind}", name="{name}", '

@@ -95,6 +95,7 @@ def _problems(row: ServiceRow, bind_address: str) -> Iterator[str]:
         yield from _check(f"{where}.DestinationName", _IN_IDENTITY, upstream.get("destination_name"))
         yield from _check(f"{where}.DestinationPort", _PORT_NAME, upstream.get("destination_port"))
         yield from _check(f"{where}.Datacenter", _IN_IDENTITY, upstream.get("datacenter"))
+        yield from _check(f"{where}.DestinationPeer", _IN_IDENTITY, upstream.get("destination_peer"))
         yield from _check(f"{where}.LocalBindAddress", NAME, upstream.get("local_bind_address"))
         yield from _check(f"{where}.LocalBindPort", _PORT, upstream.get("local_bind_port"))
         if (upstream.get("local_bind_address") or "127.0.0.1", upstream.get("local_bind_port")) == public:

@@ -108,6 +108,8 @@ def problems_of(envoys: Envoys, proxy_id: str) -> Iterator[str]:
         yield "Envoy is not running or has not connected: see the log of the agent or of rostra-proxies.service"
     elif (row := envoys.proxy(proxy_id)) and row.kind != SIDECAR:
         yield "no Envoy has connected for this gateway: start one with `rostra connect envoy`"
+    if followed := envoys.configs.followed(proxy_id):
+        yield from followed.problems
     if proxy_id in envoys.page_problems:
         yield envoys.page_problems[proxy_id]
     for name, ends in certificate_ends(envoys, proxy_id):

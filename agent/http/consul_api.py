@@ -203,8 +203,8 @@ def _with_partitions(answer: Json) -> Json:
     chain = answer["Chain"]
     targets = {}
     for old, target in chain["Targets"].items():
-        datacenter = target["Datacenter"]
-        targets[old] = f"{old.removesuffix(datacenter)}default.{datacenter}"
+        site = f"external.{target['Peer']}" if "Peer" in target else target["Datacenter"]
+        targets[old] = f"{old.removesuffix(site)}default.{site}"
         target |= {"ID": targets[old], "Partition": "default"}
 
     nodes = {old: f"{old}.default" for old in chain["Nodes"]}

@@ -23,13 +23,16 @@ from rostra.agent.definitions.proxy_kinds import SIDECAR
 from rostra.agent.proxycfg.locality import Located, by_priority
 from rostra.agent.proxycfg.placement import Step, step_of
 from rostra.agent.proxycfg.site_access import site_access
+from rostra.agent.proxycfg.sites import Sites
 from rostra.agent.proxycfg.snapshots import FollowedProxy, ProxyConfigs, Resolved, Served, as_given
 from rostra.agent.proxycfg.upstreams import (
     Source,
     Subset,
     bind_of,
+    endpoints_of,
     entries_in,
     instances_of,
+    options_of,
     source_of,
     upstreams_of,
     variant_of,
@@ -201,20 +204,23 @@ class EnvoyProxy(FollowedProxy):
     def _resolve(self, trust_domain: str) -> Resolved:
         self._problems = []
         kind, here = self.row.kind, Options(self._owner.datacenter, trust_domain, self._owner.datacenter)
-        proxy = with_defaults(settings_of(self.row), self._of_entries)
+        proxy, sites = with_defaults(settings_of(self.row), self._of_entries), Sites(self._of_entries, here)
         config = self._usable(proxy_config.PROXY, proxy)
         traffic = Traffic(
             kind, self._own._replace(config=config), has_pages=not self.setting.is_whole, flow_log=self.setting.flow_log
         )
         if kind == SIDECAR:
-            traffic = self._of_sidecar(traffic, proxy, here)
+            traffic = self._of_sidecar(traffic, proxy, here, sites)
         elif kind == gateways.TERMINATING:
             traffic = traffic._replace(binds=self._binds(config), linked=tuple(self._of_terminating()))
         else:
-            traffic = traffic._replace(binds=self._binds(config), outbound=self._outbound(self._of_ingress(), here))
+            gateway = (self.row.proxy or {}).get("mesh_gateway")
+            upstreams = (one | {"mesh_gateway": gateway} for one in self._of_ingress())
+            traffic = traffic._replace(binds=self._binds(config), outbound=self._outbound(upstreams, here, sites))
         if kind != SIDECAR and not self._own.entry(kind):
             self._problems.append(f"it leads nowhere: write the entry {kind}/{self.row.name}")
-        return Resolved(config, [], True, traffic._replace(problems=tuple(self._problems)), self._telemetry())
+        traffic = traffic._replace(problems=(*self._problems, *sites.problems))
+        return Resolved(config, [], True, traffic, self._telemetry(), wanted=frozenset(sites.wanted))
 
     def _usable(self, table: Table, holder: Json) -> Json:
         config = proxy_config.usable(table, holder.get("config"))
@@ -225,7 +231,7 @@ class EnvoyProxy(FollowedProxy):
 
     # -- sidecars -------------------------------------------------------------------------------------------------
 
-    def _of_sidecar(self, traffic: Traffic, proxy: Json, here: Options) -> Traffic:
+    def _of_sidecar(self, traffic: Traffic, proxy: Json, here: Options, sites: Sites) -> Traffic:
         placement = self._owner.placement_of(self.row.id)
 
         def step(listener: Json) -> Step:
@@ -260,7 +266,7 @@ class EnvoyProxy(FollowedProxy):
                 one._replace(bind=None, drained=one.bind)
                 if one.bind and one.bind in drained
                 else one._replace(is_new=one.bind in new)
-                for one in (*self._outbound(upstreams, here), *kept)
+                for one in (*self._outbound(upstreams, here, sites), *kept)
             ),
             exposed=(*self._exposed(proxy), *self._exposed_checks(proxy)),
             has_public=step(proxy).envoy_serves,
@@ -339,7 +345,8 @@ class EnvoyProxy(FollowedProxy):
         listed = {str(name).lower() for name in watched.rows(BARE_SERVICE_NAMES)}
         known = {name.lower(): name for name in (*(one for one in others if one.lower() in listed), *self._meshed())}
         allowed = [name for name in known.values() if decide(own, name, rules, self._owner.default_allow).allowed]
-        named = {one["destination_name"].lower() for one in upstreams}
+        local = (one for one in upstreams if one.get("datacenter") in (None, self._owner.datacenter))
+        named = {one["destination_name"].lower() for one in local}
         more = tuple({"destination_name": name} for name in self._few(allowed) if name.lower() not in named)
         found = [*upstreams, *with_defaults(proxy | {"upstreams": more}, watched)["upstreams"]]
         taken = Counter(map(virtual_address, listed | named | known.keys()))
@@ -350,12 +357,11 @@ class EnvoyProxy(FollowedProxy):
                 found[i] = one | {"virtual": address}
         return found
 
-    def _outbound(self, upstreams: Iterable[Json], here: Options) -> tuple[Outbound, ...]:
+    def _outbound(self, upstreams: Iterable[Json], here: Options, sites: Sites) -> tuple[Outbound, ...]:
         found, before, self._chains = [], self._chains, {}
         for given in upstreams:
             name, config = given["destination_name"], self._usable(proxy_config.UPSTREAM, given)
-            options = here._replace(
-                datacenter=given.get("datacenter") or here.datacenter,
+            options = options_of(given, here)._replace(
                 protocol=config.get("protocol", ""),
                 connect_timeout_ns=config.get("connect_timeout_ms", 0) * MILLISECOND,
             )
@@ -367,6 +373,7 @@ class EnvoyProxy(FollowedProxy):
                 self._problems.append(f"the upstream {name} is closed: {error.message}")
                 continue
             self._chains[name, variant, options] = source, chain
+            chain, _ = sites.extended(chain)
             found.append(
                 Outbound(chain, config, {}, bind_of(given), given.get("virtual", ""), variant and name + variant)
             )
@@ -395,11 +402,14 @@ class EnvoyProxy(FollowedProxy):
         found = {}
         for node in (node for node in chain["Nodes"].values() if "Resolver" in node):
             is_near = (general | node["Resolver"]).get("PrioritizeByLocality", {}).get("Mode") == "failover"
-            for target in map(chain["Targets"].get, targets_of(node)):
-                if target["Datacenter"] == self._owner.datacenter:
-                    query, subset = instances_of(target, watched)
+            routes = {route.id: route for route in node.get("Routes", ())}
+            for key in targets_of(node):
+                if key in routes and routes[key].site:
+                    found[key] = by_priority((0, one) for one in endpoints_of(routes[key], watched))
+                else:
+                    query, subset = instances_of(routes[key].target if routes else chain["Targets"][key], watched)
                     located = Located.near(subset, self.setting.node_meta | self.row.locality if is_near else {})
-                    found[target["ID"]] = by_priority(watched.each(query, located))
+                    found[key] = by_priority(watched.each(query, located))
         return found
 
     def _meshed(self) -> list[str]:

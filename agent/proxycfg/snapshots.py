@@ -25,12 +25,14 @@ from rostra.agent.cluster.tokens import Tokens
 from rostra.agent.definitions.definition import listener_address
 from rostra.agent.definitions.proxy_kinds import SIDECAR
 from rostra.agent.proxycfg.closed_snapshot import Closer
+from rostra.agent.proxycfg.import_requests import ImportRequests
 from rostra.agent.proxycfg.leaf import Leaf as OwnLeaf
 from rostra.agent.proxycfg.leaf import Leaves
 from rostra.agent.proxycfg.placement import Placement, Step, step_of
 from rostra.agent.proxycfg.proxy_commands import ProxyCommands
 from rostra.agent.proxycfg.revocation import Revocations
 from rostra.agent.proxycfg.site_access import SiteAccess, anchors_of, site_access
+from rostra.agent.proxycfg.sites import Sites
 from rostra.agent.proxycfg.upstreams import Instance, entries_in, resolve, upstreams_of, whole_in, with_defaults
 from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.registration.local import LocalAgent
@@ -57,6 +59,7 @@ from rostra.mesh.chain import Options
 from rostra.mesh.kinds.telemetry import Policy, policy_of
 from rostra.mesh.proxy_config import PAGE, PROXY, TAGS, usable
 from rostra.runtime import log as _log
+from rostra.runtime.tasks import Tasks
 from rostra.server.state.authority import Holder
 from rostra.server.state.ca import Roots
 from rostra.server.state.config_entry import ConfigEntries
@@ -114,6 +117,9 @@ class Resolved(NamedTuple):
     telemetry: Policy = Policy()
     placement: Placement = {}
     public_handover: str = ""
+    #: Why targets at other sites cannot be reached, and each (datacenter, service) to import. See `sites.py`.
+    problems: tuple[str, ...] = ()
+    wanted: frozenset[tuple[str, str]] = frozenset()
 
 
 class _Answers(NamedTuple):
@@ -146,6 +152,7 @@ class FollowedProxy:
         self._of_sites = WatchSet(owner.results, self._changed, token=self.token)
         self._access: SiteAccess | None = None
         self._resolved: Resolved | None = None
+        self._imports = ImportRequests(owner.tasks, owner.leaves.servers, self.token)
         self._trust_domain = ""
         self._leave_leaf = owner.leaves.follow(self._destination, self._changed, token=self.token)
         self._woken = asyncio.Event()  # replaced after each change
@@ -158,6 +165,7 @@ class FollowedProxy:
         self._leave_leaf()
         self._watched.close()
         self._of_entries.close()
+        self._imports.want(frozenset())
         self._of_sites.close()
         self._show({})
         self._wake()
@@ -186,6 +194,11 @@ class FollowedProxy:
     @property
     def telemetry(self) -> Policy:
         return self._resolved.telemetry if self._resolved else Policy()
+
+    @property
+    def problems(self) -> tuple[str, ...]:
+        """Return why upstreams of the built-in proxy cannot reach other sites."""
+        return self._resolved.problems if self._resolved else ()
 
     def is_of(self, service: LocalService | None) -> bool:
         """Return whether this object is still valid for `service`.
@@ -253,6 +266,7 @@ class FollowedProxy:
         if self._of_entries.is_stale or trust_domain != self._trust_domain:
             self._trust_domain = trust_domain
             self._resolved = self._of_entries.gather(lambda: self._resolve(trust_domain)) or self._resolved
+            self._imports.want(self._resolved.wanted if self._resolved else frozenset())
         # Until the queries that a first link adds have results, local intentions still have to reach the proxy.
         self._access = self._of_sites.gather(lambda: site_access(self._of_sites, self._destination)) or self._access
         return _Answers(*own, self._resolved, self._access) if self._resolved and self._access else None
@@ -267,16 +281,17 @@ class FollowedProxy:
             raise SnapshotError(f"has {count} entries; the limit is {UPSTREAMS_MAX}", "Upstreams")
         proxy = with_defaults(self.row.proxy or {}, self._of_entries)
         here = Options(self._owner.datacenter, trust_domain, self._owner.datacenter)
-        placement, resolved = self._owner.placement_of(self.row.id), []
+        placement, resolved, sites = self._owner.placement_of(self.row.id), [], Sites(self._of_entries, here)
 
         def step(listener: dict[str, Any]) -> Step:
             return step_of(placement, proxy, listener) if self._is_divided else Step.BUILTIN
 
         for given in upstreams_of(proxy):
-            if (its := step(given)).builtin_listens and (found := resolve(given, self._of_entries, here)):
+            if (its := step(given)).builtin_listens and (found := resolve(given, self._of_entries, here, sites)):
                 resolved.append((replace(found[0], handover=its.order), found[1]) if its.order else found)
         config, public = proxy.get("config") or {}, step(proxy)
-        return Resolved(config, resolved, public.builtin_listens, None, self._telemetry(), placement, public.order)
+        whole = Resolved(config, resolved, public.builtin_listens, None, self._telemetry(), placement, public.order)
+        return whole._replace(problems=tuple(sites.problems), wanted=frozenset(sites.wanted))
 
     def _telemetry(self) -> Policy:
         rows = self._of_entries.rows_if_any
@@ -377,6 +392,7 @@ class ProxyConfigs:
     def __post_init__(self) -> None:
         self.revocations = Revocations(self._local, self.tokens, self.leaves.watches)
         self.closer = Closer(self.revocations)
+        self.tasks = Tasks("agent.proxycfg")
 
     async def start(self) -> None:
         self._remover = self._local.on_change(lambda: self._compare(self._local.last_change.proxies))
@@ -391,6 +407,7 @@ class ProxyConfigs:
         for proxy in self._proxies.values():
             proxy.close()
         self._proxies.clear()
+        await self.tasks.stop()
 
     @property
     def targets(self) -> Targets:

@@ -1,7 +1,8 @@
 """Resolve an upstream to the endpoints that its proxy dials: central defaults, discovery chain, subsets, failover.
 
 The built-in proxy only relays TCP, so its discovery chains are compiled without routers and splitters. The agent
-performs failover for it, based on catalog health: the proxy gets the first target that has a healthy instance.
+performs failover for it, based on catalog health: the proxy gets the first target that has a healthy instance. If a
+target is at another site (`sites.py`), the proxy gets all targets instead, and fails over by itself.
 
 An upstream's config entries are written by the owner of the upstream service, not by the caller. An error in them must
 therefore never prevent the caller's snapshot from being built.
@@ -17,28 +18,34 @@ import orjson
 
 from rostra.acl.identity import BadIdentity, ServiceIdentity
 from rostra.agent.cluster.interface import Key, Row
+from rostra.agent.proxycfg.gateway_endpoints import gateway_of
+from rostra.agent.proxycfg.sites import Sites
 from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.views.api_json import INSTANCE_FIELDS, instance_json
 from rostra.agent.views.prepared_query import Definitions, chooser
+from rostra.agent.xds.traffic import CLOSED, Route
 from rostra.connect_proxy.snapshot import (
     CONNECT_TIMEOUT_MS_MAX,
     ENDPOINTS_MAX,
     NAME_CHARS_MAX,
     NO_HOST,
     SOCKET_MODE,
+    URI_CHARS_MAX,
     WEIGHT_MAX,
     Address,
     Balancing,
     Ejection,
     Endpoint,
+    Priority,
     SnapshotError,
     Upstream,
     port_server_name,
     write,
 )
 from rostra.mesh.chain import Options, compile_chain
-from rostra.mesh.entries import GLOBAL, EntryKey, key_of
+from rostra.mesh.entries import GLOBAL, EntryKey, Find, key_of
 from rostra.mesh.fields import Json
+from rostra.mesh.gateways import TERMINATING
 from rostra.mesh.kinds.parts import can_be_service
 from rostra.mesh.kinds.routing import HASHING
 from rostra.mesh.merge import has_listener, merged
@@ -47,6 +54,8 @@ from rostra.runtime.filter import compiled
 from rostra.server.state.config_entry import ChainEntries, ConfigEntries
 from rostra.server.state.gateway import GatewayInstances
 from rostra.server.state.health import ConnectInstances
+from rostra.server.state.imported import ImportedChain, ImportedGateways, ImportedInstances
+from rostra.server.state.mesh_gateway import MeshGateways
 from rostra.server.state.prepared_query import QueriesToRun, QueryRow
 from rostra.server.state.rows import CheckRow, ConfigEntryRow, NodeRow, ServiceRow, read_row
 from rostra.wire.durations import MILLISECOND, parse_duration
@@ -56,11 +65,13 @@ from rostra.wire.errors import BadRequest
 _STATUS = CheckRow._fields.index("status")
 _CHECK_ID = CheckRow._fields.index("id")
 _PROXY = ServiceRow._fields.index("proxy")
+_KIND = ServiceRow._fields.index("kind")
 _PORT = ServiceRow._fields.index("port")
 _WEIGHT = ServiceRow._fields.index("weight_passing")
 _WARNING_WEIGHT = ServiceRow._fields.index("weight_warning")
 _SERVICE_ADDRESS = ServiceRow._fields.index("address")
 _NODE_ADDRESS = NodeRow._fields.index("address")
+_MODES = ("none", "local", "remote")
 
 _limited = _log.RateLimited(_log.get("agent.proxycfg"), 60.0)
 
@@ -86,6 +97,8 @@ class Subset:
     #: For a prepared query: its text, which makes equal subsets compare equal, and its row predicate.
     query: str = ""
     chooses: Callable[[Row], bool] | None = field(default=None, compare=False)
+    #: Imported rows include terminating gateways, which apply the service's subsets themselves.
+    passes_gateways: bool = False
 
     @classmethod
     def of_query(cls, query: QueryRow | None, port: str) -> Subset:
@@ -115,6 +128,8 @@ class Subset:
                 return False
             if self.chooses is not None:
                 return self.chooses(row)
+            if self.passes_gateways and row[1][_KIND] == TERMINATING:
+                return True
             return not self.filter or compiled(self.filter, INSTANCE_FIELDS)(instance_json(row))
         except Exception as error:  # a hostile agent can register a row of any shape
             _limited.warn(
@@ -159,7 +174,8 @@ class Source(NamedTuple):
         select the right instances.
         """
         chain = compile_chain(self.service, self.entries.get, options).chain
-        more: Json = {"Query": self.query} if self.is_query else {}
+        gateway = {"Mode": options.mesh_gateway} if options.mesh_gateway else {}  # for the query's failover
+        more: Json = {"Query": self.query, "MeshGateway": gateway} if self.is_query else {}
         more |= {"Port": self.port, "SNI": port_server_name(self.port)} if self.port else {}
         return chain | {"Targets": {key: one | more for key, one in chain["Targets"].items()}} if more else chain
 
@@ -182,8 +198,23 @@ def is_query(upstream: Json) -> bool:
 
 
 def variant_of(upstream: Json) -> str:
-    """Return the suffix that marks an upstream to a prepared query or a named port, or "" for a plain one."""
-    return ("?query" if is_query(upstream) else "") + (f"?port={port}" if (port := _port_of(upstream)) else "")
+    """Return the suffix that marks an upstream to a prepared query, a peer or a named port, or "" for a plain one."""
+    marks = {"peer": upstream.get("destination_peer"), "port": _port_of(upstream)}
+    return "?query" * is_query(upstream) + "".join(f"?{name}={value}" for name, value in marks.items() if value)
+
+
+def options_of(upstream: Json, here: Options) -> Options:
+    """Return the options that select an upstream's site and mesh gateway mode."""
+    return here._replace(
+        datacenter=upstream.get("datacenter") or here.datacenter,
+        mesh_gateway=mode if (mode := _value(upstream.get("mesh_gateway"), "mode")) in _MODES else "",
+        peer=upstream.get("destination_peer") or "",
+    )
+
+
+def _chain_query(upstream: Json) -> ChainEntries | ImportedChain:
+    name, peer = upstream["destination_name"], upstream.get("destination_peer")
+    return ImportedChain(peer, name) if peer else ChainEntries(name)
 
 
 def _port_of(upstream: Json) -> str:
@@ -203,7 +234,7 @@ def source_of(upstream: Json, watched: WatchSet) -> Source:
     """Return the inputs of an upstream's discovery chain. Call this within `watched.gather`."""
     name, port = upstream["destination_name"], _port_of(upstream)
     if not is_query(upstream):
-        return Source(name, entries_in(watched.rows_if_any(ChainEntries(name))), port)
+        return Source(name, entries_in(watched.rows_if_any(_chain_query(upstream))), port)
     try:
         query = Definitions(watched.rows_if_any(QueriesToRun())).find(name)
     except BadRequest:  # the ID of a template
@@ -215,39 +246,44 @@ def source_of(upstream: Json, watched: WatchSet) -> Source:
 
 def with_defaults(proxy: Json, watched: WatchSet) -> Json:
     """Return a registration's `proxy` merged with the central defaults. Call this within `watched.gather`."""
-    chains = [ChainEntries(upstream["destination_name"]) for upstream in upstreams_of(proxy) if not is_query(upstream)]
+    chains = [_chain_query(upstream) for upstream in upstreams_of(proxy) if not is_query(upstream)]
     whole = [ConfigEntries(*GLOBAL), ConfigEntries("service-defaults", proxy["destination_service_name"])]
     entries: dict[EntryKey, Json] = {}
-    queries: list[ChainEntries | ConfigEntries] = [*chains, *whole]
+    imported: dict[tuple[str, str], Find] = {}
+    queries: list[ChainEntries | ImportedChain | ConfigEntries] = [*chains, *whole]
     for query in queries:
-        entries |= entries_in(watched.rows_if_any(query))
-    return merged(proxy, entries.get)
+        if isinstance(query, ImportedChain):
+            imported[query.site, query.service] = entries_in(watched.rows_if_any(query)).get
+        else:
+            entries |= entries_in(watched.rows_if_any(query))
+    return merged(proxy, entries.get, imported)
 
 
-def resolve(given: Json, watched: WatchSet, here: Options) -> tuple[Upstream, tuple[Instance, ...]] | None:
+def resolve(
+    given: Json, watched: WatchSet, here: Options, sites: Sites
+) -> tuple[Upstream, tuple[Instance, ...]] | None:
     """Resolve an upstream to its snapshot entry and its healthy endpoints. Call this within `watched.gather`.
 
     The argument `given` is the upstream's definition, with the central defaults already merged in. Return None if the
     upstream is not a valid mesh service, or has no local address to listen on.
     """
     name, config = given["destination_name"], given.get("config") or {}
-    options = here._replace(
-        datacenter=given.get("datacenter") or here.datacenter,
+    options = options_of(given, here)._replace(
         protocol="tcp",
         connect_timeout_ns=whole_in(config, "connect_timeout_ms") * MILLISECOND,
     )
     try:
-        chain = source_of(given, watched).chain(options)
+        chain, problems = sites.extended(source_of(given, watched).chain(options))
         node = chain["Nodes"][chain["StartNode"]]
         resolver = node["Resolver"]
         targets = [chain["Targets"][t] for t in (resolver["Target"], *resolver.get("Failover", {}).get("Targets", ()))]
         healthy = ((t, found) for t in targets if t["Datacenter"] == here.datacenter if (found := _of(t, watched)))
         target, instances = next(healthy, (targets[0], ()))
-        identity = ServiceIdentity(here.trust_domain, target["Datacenter"], target["Service"]).uri
+        identity = ServiceIdentity(here.trust_domain, here.datacenter, target["Service"]).uri
+        priorities = tuple(_priority(route, watched) for route in node.get("Routes", ()))
     except (BadIdentity, BadRequest) as error:
         _limited.warn("upstream is not a valid mesh service", key=name, upstream=name, error=str(error))
         return None
-    timeout_ms = parse_duration(resolver["ConnectTimeout"]) // MILLISECOND
     if (bind := bind_of(given)) is None:
         return None
     upstream = Upstream(
@@ -257,15 +293,41 @@ def resolve(given: Json, watched: WatchSet, here: Options) -> tuple[Upstream, tu
         bind_path=bind.path,
         bind_mode=bind.mode,
         datacenter=options.datacenter,
-        identity=identity,
+        identity=identity if instances or not priorities else priorities[0].identity,
         endpoints=tuple(instance.endpoint for instance in instances),
-        connect_timeout_ms=max(1, min(timeout_ms, CONNECT_TIMEOUT_MS_MAX)),
+        connect_timeout_ms=_timeout_ms(parse_duration(resolver["ConnectTimeout"])),
         server_name=target["SNI"][:NAME_CHARS_MAX],
         balancing=_balancing(node["LoadBalancer"]) if "LoadBalancer" in node else None,
         ejection=_ejection(config["passive_health_check"]) if "passive_health_check" in config else None,
         connections_max=whole_in(config.get("limits"), "max_connections"),
+        priorities=priorities,
+        problem="; ".join(problems)[:URI_CHARS_MAX],
     )
     return upstream, instances
+
+
+def endpoints_of(route: Route, watched: WatchSet) -> tuple[Endpoint, ...]:
+    """Return the endpoints of a route to another site. Gateways count only while an instance behind them is healthy."""
+    if route.via == CLOSED:
+        return ()
+    query = ImportedInstances(route.site, route.target["Service"], connect=True)
+    instances = watched.each(query, replace(_subset_of(route.target), passes_gateways=True))[:ENDPOINTS_MAX]
+    if not route.via:
+        return tuple(one.endpoint for one in instances)
+    theirs = tuple(one.wan for one in watched.each(ImportedGateways(route.site), gateway_of) if one.is_healthy)
+    ours = watched.each(MeshGateways(), gateway_of) if route.via == "local" else ()
+    gateways = tuple(one.lan for one in ours if one.is_healthy) if route.via == "local" else theirs
+    return gateways[:ENDPOINTS_MAX] if instances and theirs else ()
+
+
+def _priority(route: Route, watched: WatchSet) -> Priority:
+    found = endpoints_of(route, watched) if route.site else tuple(one.endpoint for one in _of(route.target, watched))
+    name = route.server_name[:NAME_CHARS_MAX]
+    return Priority(route.identity, name, found, _timeout_ms(route.connect_timeout_ns), route.site[:NAME_CHARS_MAX])
+
+
+def _timeout_ms(timeout_ns: int) -> int:
+    return max(1, min(timeout_ns // MILLISECOND, CONNECT_TIMEOUT_MS_MAX))
 
 
 def instances_of(target: Json, watched: WatchSet) -> tuple[ConnectInstances | GatewayInstances, Subset]:
@@ -275,12 +337,16 @@ def instances_of(target: Json, watched: WatchSet) -> tuple[ConnectInstances | Ga
     not filtered, because a gateway applies the service's subsets itself.
     """
     own, outside = ConnectInstances(target["Service"]), GatewayInstances(target["Service"])
+    if "Query" not in target and "Port" not in target and watched.is_empty(own) and watched.rows_if_any(outside):
+        return outside, Subset()
+    return own, _subset_of(target)
+
+
+def _subset_of(target: Json) -> Subset:
     port = target.get("Port", "")
     if "Query" in target:
-        return own, Subset.of_query(target["Query"], port)
-    if not port and watched.is_empty(own) and watched.rows_if_any(outside):
-        return outside, Subset()
-    return own, replace(Subset.of(target["Subset"]) if "ServiceSubset" in target else Subset(), port=port)
+        return Subset.of_query(target["Query"], port)
+    return replace(Subset.of(target["Subset"]) if "ServiceSubset" in target else Subset(), port=port)
 
 
 def whole_in(config: object, key: str, default: int = 0, most: int = 2**32 - 1) -> int:

@@ -9,13 +9,14 @@ from collections.abc import Iterable
 from hashlib import blake2b
 
 from rostra.acl.identity import ServiceIdentity
-from rostra.agent.xds import flows, tls
+from rostra.agent.xds import flows, remote, tls
 from rostra.agent.xds.shapes import BY_ADS, CLUSTERS, ENDPOINTS, Compiled, address, duration, extension, some, typed
 from rostra.agent.xds.traffic import Outbound, Priorities
 from rostra.connect_proxy.hot_restart import DRAIN_S
 from rostra.connect_proxy.snapshot import Endpoint
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.routing import ring_sizes
+from rostra.mesh.server_names import internal_name
 from rostra.wire.address import is_address
 from rostra.wire.durations import SECOND, parse_duration
 from rostra.wire.targets import Targets
@@ -48,7 +49,9 @@ _EJECTION = {
 
 
 def targets_of(node: Json) -> list[str]:
-    """Return the target IDs of a resolver node: its own, then its failover targets."""
+    """Return the keys of a resolver node's endpoints: its own target and then its failover targets, or its routes."""
+    if "Routes" in node:
+        return [route.id for route in node["Routes"]]
     return [node["Resolver"]["Target"], *node["Resolver"].get("Failover", {}).get("Targets", ())]
 
 
@@ -61,6 +64,8 @@ def healthy(outbound: Outbound, resolver: str) -> int:
 def add_resolver(compiled: Compiled, outbound: Outbound, resolver: str) -> str:
     """Add the cluster of a resolver node (an aggregate cluster if it has failover), and return its name."""
     node = outbound.chain["Nodes"][resolver]
+    if "Routes" in node:
+        return _add_routes(compiled, outbound, node)
     targets = [outbound.chain["Targets"][target] for target in targets_of(node)]
     name: str = _customized(outbound, targets[0]) + targets[0]["Name"]
     if (CLUSTERS, compiled.own.scope + name) in compiled.resources:
@@ -93,6 +98,41 @@ def add_resolver(compiled: Compiled, outbound: Outbound, resolver: str) -> str:
     return compiled.add(CLUSTERS, name, settings)
 
 
+def _add_routes(compiled: Compiled, outbound: Outbound, node: Json) -> str:
+    """Add the clusters of a resolver node that can lead to other sites, and return the name of the one to route to.
+
+    Envoy retries at the next member of an aggregate cluster only when all hosts of the earlier ones are ejected. No
+    setting of a member depends on its position or on the endpoints, because a changed cluster forgets its ejections.
+    """
+    target, protocol = outbound.chain["Targets"][node["Resolver"]["Target"]], outbound.chain["Protocol"]
+    at_peer = (target["Service"], target.get("ServiceSubset", ""), target.get("Peer", ""), compiled.own.trust_domain)
+    name: str = _customized(outbound, target) + (target["Name"] or internal_name(*at_peer))
+    if (CLUSTERS, compiled.own.scope + name) in compiled.resources:
+        return compiled.own.scope + name
+    if "envoy_cluster_json" in outbound.config:
+        compiled.problems.append(f"envoy_cluster_json of {outbound.name} is ignored: it leads to another site")
+    limits, mark = outbound.config.get("limits", {}), blake2b(name.encode(), digest_size=4).hexdigest()
+    breakers = _breakers(limits, _RETRIES_MIN if "retry_budget_percent" in limits else remote.RETRIES_MIN)
+    members = []
+    for route in node["Routes"]:
+        each: Json = {"connect_timeout": duration(route.connect_timeout_ns)} | breakers
+        each |= speaking(protocol, _POOLED_AT_FIRST_S if outbound.is_new else _POOLED_S, remote.pings(route))
+        each |= balancing(node.get("LoadBalancer", {}), outbound.config) | remote.keepalive(route, protocol)
+        each["outlier_detection"] |= remote.ejection(route, outbound.config.get("passive_health_check", {}))
+        each |= flows.of_target(compiled.own, route.target) | tls.to_mesh(
+            compiled.own, route.server_name, route.identity
+        )
+        member = f"failover-target~{mark}~{route.id}" if len(node["Routes"]) > 1 else name
+        members.append(add_cluster(compiled, member, outbound.endpoints.get(route.id, ()), each))
+    if len(members) == 1:
+        return members[0]
+    whole = {"cluster_type": extension("clusters.aggregate.v3.ClusterConfig", clusters=members)}
+    whole |= breakers | flows.of_target(compiled.own, target)
+    return compiled.add(
+        CLUSTERS, name, whole | {"lb_policy": "CLUSTER_PROVIDED", "alt_stat_name": compiled.own.stat(name)}
+    )
+
+
 def add_cluster(compiled: Compiled, name: str, priorities: Priorities, settings: Json) -> str:
     """Add a cluster and return its name. It uses EDS unless an endpoint is a host name, which needs STRICT_DNS."""
     targets = Targets(compiled.own.targets)
@@ -122,13 +162,13 @@ def assignment(priorities: Iterable[Iterable[Endpoint]]) -> Json:
     return {"endpoints": groups, "policy": _UNTIL_THE_LAST}
 
 
-def speaking(protocol: str, lifetime_s: int = 0) -> Json:
+def speaking(protocol: str, lifetime_s: int = 0, pings: Json | None = None) -> Json:
     """Return a cluster's HTTP protocol options. A connection older than `lifetime_s` gets no new requests."""
     if protocol == "tcp":
         return {}
     version: Json = {"http_protocol_options": {"enable_trailers": True}}
     if protocol != "http":
-        version = {"http2_protocol_options": {"allow_connect": True}}
+        version = {"http2_protocol_options": {"allow_connect": True} | some(connection_keepalive=pings)}
     message = "upstreams.http.v3.HttpProtocolOptions"
     options = typed(message, explicit_http_config=version)
     options |= some(common_http_protocol_options=lifetime_s and {"max_connection_duration": f"{lifetime_s}s"})
@@ -166,10 +206,10 @@ def _is_last(outbound: Outbound, targets: list[Json]) -> bool:
     return not any(outbound.endpoints.get(target["ID"]) for target in targets[1:])
 
 
-def _breakers(limits: Json) -> Json:
+def _breakers(limits: Json, retries_min: int = _RETRIES_MIN) -> Json:
     budget = {
         "budget_percent": {"value": limits.get("retry_budget_percent", 20)},
-        "min_retry_concurrency": _RETRIES_MIN,
+        "min_retry_concurrency": retries_min,
     }
     given = {theirs: limits[ours] or _UNLIMITED for ours, theirs in _LIMITS.items() if ours in limits}
     return {"circuit_breakers": {"thresholds": [given | {"retry_budget": budget}]}}

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from rostra.agent.xds import flows, shapes
+from rostra.agent.xds import flows, remote, shapes
 from rostra.agent.xds.clusters import CHOICES, add_resolver, healthy
 from rostra.agent.xds.shapes import REASON, UNSENT, Compiled, duration, header, header_changes, some, typed
 from rostra.agent.xds.traffic import Outbound
@@ -96,12 +96,13 @@ def of_step(compiled: Compiled, step: Step, legs: list[Leg]) -> list[Json]:
     is_grpc = legs[0].outbound.chain["Protocol"] == "grpc"
     timeouts = (holder.get("RequestTimeout") for holder in (to, *(leg.node["Resolver"] for leg in legs)))
     timeout_ns = next(filter(None, timeouts), 0 if is_grpc else REQUEST_TIMEOUT_NS)  # gRPC has deadlines
+    crosses = any("Routes" in leg.node for leg in legs)
     action = _clusters(compiled, legs) | some(
         timeout=duration(timeout_ns),
         idle_timeout=("IdleTimeout" in to or timeout_ns > _IDLE_NS) and duration(to.get("IdleTimeout", timeout_ns)),
         max_stream_duration=is_grpc and {"grpc_timeout_header_max": "0s"},
         prefix_rewrite=to.get("PrefixRewrite"),
-        retry_policy=to.get("NumRetries") != 0 and _retries(to),
+        retry_policy=to.get("NumRetries") != 0 and _retries(to, remote.NUM_RETRIES if crosses else 2),
         hash_policy=next(filter(None, (hash_policies(leg.node) for leg in legs)), None),
     )
     if step.mirror:
@@ -113,9 +114,9 @@ def of_step(compiled: Compiled, step: Step, legs: list[Leg]) -> list[Json]:
         return [route]
     has_others = timeout_ns > 0 and all(healthy(leg.outbound, leg.resolver) > 1 for leg in legs)
     hedges = has_others and "hash_policy" not in action
-    safe = action | {
-        "retry_policy": _retries(some(NumRetries=2, RetryOn=("reset",), PerTryTimeout=hedges and timeout_ns // 3))
-    }
+    count = remote.NUM_RETRIES if crosses else 2
+    policy = some(NumRetries=count, RetryOn=("reset",), PerTryTimeout=hedges and timeout_ns // 3)
+    safe = action | {"retry_policy": _retries(policy, count)}
     safe |= some(hedge_policy=hedges and {"hedge_on_per_try_timeout": True})
     return [shapes.narrowed(route | {"route": safe}, *_SAFE), route]
 
@@ -143,14 +144,15 @@ def of_connections(compiled: Compiled, outbound: Outbound) -> Json:
     return shapes.tcp_proxy(
         stat_of(compiled, outbound),
         cluster,
-        max_connect_attempts=4,
+        **(remote.CONNECT_ATTEMPTS if "Routes" in outbound.chain["Nodes"][start] else {"max_connect_attempts": 4}),
         hash_policy=hashed,
         **flows.of_connections(compiled.own),
     )
 
 
 def stat_of(compiled: Compiled, outbound: Outbound) -> str:
-    return compiled.own.stat(f"upstream.{outbound.name}.default.default.{outbound.chain['Datacenter']}")
+    site = outbound.chain.get("Peer") or outbound.chain["Datacenter"]
+    return compiled.own.stat(f"upstream.{outbound.name}.default.default.{site}")
 
 
 def hash_policies(resolver: Json) -> list[Json]:
@@ -190,7 +192,8 @@ def _clusters(compiled: Compiled, legs: list[Leg]) -> Json:
     return {"cluster": shares[0]["name"]} if is_plain else {"weighted_clusters": {"clusters": shares}}
 
 
-def _retries(to: Json) -> Json:
+def _retries(to: Json, usual: int) -> Json:
+    """Return a retry policy. `usual` is its default number of retries if it retries only requests that never arrived."""
     codes, each_ns = list(to.get("RetryOnStatusCodes", ())), to.get("PerTryTimeout")
     conditions = [*to.get("RetryOn", ()), *_NEVER_ARRIVED]
     conditions += ["retriable-status-codes"] * bool(codes) + ["reset"] * bool(each_ns)
@@ -198,7 +201,7 @@ def _retries(to: Json) -> Json:
     unsent = {"present_match": True} if "reset" in conditions else {"string_match": {"exact": shapes.SURELY}}
     return some(
         retry_on=",".join(dict.fromkeys(conditions)),
-        num_retries=to.get("NumRetries", 1 if len(conditions) > len(_NEVER_ARRIVED) else 2),
+        num_retries=to.get("NumRetries", 1 if len(conditions) > len(_NEVER_ARRIVED) else usual),
         per_try_timeout=each_ns and duration(each_ns),
         retriable_status_codes=codes,
         retriable_headers=[{"name": UNSENT, **unsent}],

@@ -19,6 +19,25 @@ from rostra.mesh.kinds.telemetry import Policy
 Entries = Mapping[EntryKey, Json]
 #: Healthy endpoints grouped by locality priority, nearest first. No group is empty.
 Priorities = tuple[tuple[Endpoint, ...], ...]
+#: The `via` of a route that never has an endpoint.
+CLOSED = "closed"
+
+
+class Route(NamedTuple):
+    """One way to reach one target of a chain that can lead to other sites. See `agent/proxycfg/sites.py`."""
+
+    target: Json
+    site: str  # "": this datacenter
+    via: str  # "" for the instances themselves, "local" or "remote" for those mesh gateways, or CLOSED
+    identity: str
+    server_name: str
+    name: str  # in the form of a cluster's name, with the site as its datacenter
+    connect_timeout_ns: int
+
+    @property
+    def id(self) -> str:
+        """Return the key of the route's endpoints in `Outbound.endpoints`."""
+        return f"{self.via or 'direct'}~{self.name}"
 
 
 class Outbound(NamedTuple):

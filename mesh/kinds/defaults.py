@@ -45,12 +45,7 @@ _OF_PROXIES = (
         "`strict` requires mutual TLS; `permissive` also accepts plain connections.",
         "1.16",
     ),
-    Field(
-        "MeshGateway",
-        parts.MESH_GATEWAY,
-        "Mesh gateway mode. It has no effect, because the mesh does not reach other datacenters.",
-        always=True,
-    ),
+    Field("MeshGateway", parts.MESH_GATEWAY, "How connections reach other datacenters and peers.", always=True),
     Field("Expose", _EXPOSE, "HTTP paths that are available without mutual TLS.", always=True),
     Field(
         "EnvoyExtensions",
@@ -69,19 +64,14 @@ def _balance(name: str) -> Text:
 
 UPSTREAM = Table(
     Field("Name", NAME, "Name of the upstream. Only in Overrides."),
-    *parts.ELSEWHERE,
+    *parts.IN_A_PEER,
     Field("EnvoyListenerJSON", LONG_TEXT, "Replaces Envoy's listener."),
     Field("EnvoyClusterJSON", LONG_TEXT, "Replaces Envoy's cluster."),
     Field("Protocol", PROTOCOL, "Overrides the upstream's protocol."),
     Field("ConnectTimeoutMs", COUNT, "Overrides the resolver's ConnectTimeout."),
     Field("Limits", Table(*parts.LIMITS), "Traffic over these limits is refused."),
     parts.PASSIVE_HEALTH,
-    Field(
-        "MeshGateway",
-        parts.MESH_GATEWAY,
-        "Mesh gateway mode. It has no effect, because the mesh does not reach other datacenters.",
-        always=True,
-    ),
+    Field("MeshGateway", parts.MESH_GATEWAY, "How connections reach other datacenters and peers.", always=True),
     Field("BalanceOutboundConnections", _balance("outbound"), "Balance connections evenly across Envoy's threads."),
     title="Upstream settings",
 )
@@ -90,12 +80,15 @@ UPSTREAM = Table(
 def _upstreams(config: Json) -> Iterator[str]:
     if "Name" in config.get("Defaults", ()):
         yield "error in upstream defaults: Name must be empty"
+    if "Peer" in config.get("Defaults", ()):
+        yield "error in upstream defaults: Peer must be empty"
     names = [override.get("Name", "") for override in config.get("Overrides", ())]
     for name in names:
         if name in ("", "*"):
             problem = "Wildcard name is not supported" if name else "Name is required"
             yield f"error in upstream override for {name}: {problem}"
-    for name in repeated(map(str.lower, filter(None, names))):
+    named = (one for one in config.get("Overrides", ()) if "Name" in one)
+    for name, _ in repeated((one["Name"].lower(), one.get("Peer")) for one in named):
         yield f"error in upstream override for {name}: it is specified twice"
 
 
@@ -192,6 +185,12 @@ PROXY_DEFAULTS = Kind(
     *_OF_PROXIES,
     Field("AccessLogs", ACCESS_LOGS, "Access logs. See also the kind telemetry.", "1.15"),
     Field("FailoverPolicy", parts.FAILOVER_POLICY, "Default for resolvers that set none.", "1.17"),
+    Field(
+        "NearestSites",
+        SWITCH,
+        "Services without a `Failover` of their own fail over to the federated datacenters, nearest first.",
+        "Rostra",
+    ),
     parts.LOCALITY,
     since="1.5",
     permissions=PUBLIC,

@@ -96,10 +96,20 @@ def _alone(name: str) -> Field:
 
 
 ELSEWHERE = (*TENANCY, _alone("Peer"), _alone("SamenessGroup"))
+SAMENESS_GROUP = Field(
+    "SamenessGroup",
+    NAME,
+    "Refused: Consul Enterprise only.",
+    rule=lambda _: ["SamenessGroup is a Consul Enterprise feature: name a Peer, or fail over to the NearestSites"],
+)
+IN_A_PEER = (*TENANCY, Field("Peer", NAME, "The peer that exports the service.", "1.14"), SAMENESS_GROUP)
 
 MESH_GATEWAY = Table(
     Field(
-        "Mode", Text("none local remote", 'Invalid Mesh Gateway Mode: "{}"'), "Which datacenter's mesh gateway to use."
+        "Mode",
+        Text("none local remote", 'Invalid Mesh Gateway Mode: "{}"'),
+        "`none` dials the instances, `remote` their site's gateways, and `local` this site's gateways. Default: the "
+        "instances and then the gateways, or only the gateways if the other site's have a separate `wan` address.",
     ),
     title="Mesh gateway",
 )

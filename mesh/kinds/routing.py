@@ -151,7 +151,10 @@ def _resolver(entry: Json) -> Iterator[str]:
 
     def own_subset(label: str, to: Json) -> Iterator[str]:
         subset = to.get("ServiceSubset")
-        if subset and str(to.get("Service", name)).lower() == name.lower() and subset not in subsets:
+        if "Peer" in to:
+            for other in (other for other in ("ServiceSubset", "Datacenter") if other in to):
+                yield f"{label}.Peer cannot be set with {label.rpartition('.')[2]}.{other}"
+        elif subset and str(to.get("Service", name)).lower() == name.lower() and subset not in subsets:
             yield f'{label}.ServiceSubset "{subset}" is not a valid subset of "{name}"'
 
     if (default := entry.get("DefaultSubset")) and default not in subsets:
@@ -163,6 +166,8 @@ def _resolver(entry: Json) -> Iterator[str]:
             yield "Redirect is empty"
         elif "ServiceSubset" in redirect and "Service" not in redirect:
             yield "Redirect.ServiceSubset defined without Redirect.Service"
+        elif "Peer" in redirect and "Service" not in redirect:
+            yield "Redirect.Peer defined without Redirect.Service"
         elif set(redirect) == {"Service"} and redirect["Service"].lower() == name.lower():
             yield f'Redirect.Service is "{name}" itself: name another service, a subset or a datacenter'
         else:
@@ -171,8 +176,8 @@ def _resolver(entry: Json) -> Iterator[str]:
         label = f'Bad Failover["{subset[:128]}"]'
         if subset != "*" and subset not in subsets:
             yield f"{label}: not a valid subset"
-        if not how_many(failover, "Service ServiceSubset Datacenters Targets"):
-            yield f"{label} one of Service, ServiceSubset, Namespace, or Datacenters is required, or Targets"
+        if not how_many(failover, "Service ServiceSubset Datacenters Targets NearestSites"):
+            yield f"{label} one of Service, ServiceSubset, Namespace, or Datacenters is required, or Targets or NearestSites"
         for other in ("Datacenters", "ServiceSubset", "Service"):
             if "Targets" in failover and other in failover:
                 yield f"{label}: Targets cannot be set with {other}"
@@ -188,6 +193,17 @@ def datacenters_of(resolver: Json) -> set[str]:
     return {
         name for to in _resolved_to(resolver) for name in (to.get("Datacenter"), *to.get("Datacenters", ())) if name
     }
+
+
+def peers_of(resolver: Json) -> set[tuple[str, str]]:
+    """Return each (peer, service) that a resolver's redirect and failovers refer to."""
+    return {(to["Peer"], to.get("Service") or resolver["Name"]) for to in _resolved_to(resolver) if "Peer" in to}
+
+
+def routing_field_of_level_5(entry: Json) -> str:
+    """Name a field that leads to other sites and that servers below feature level 5 do not know, or return ""."""
+    holders = (entry, *_resolved_to(entry), *entry.get("UpstreamConfig", {}).get("Overrides", ()))
+    return next((name for holder in holders for name in ("Peer", "NearestSites") if name in holder), "")
 
 
 def _resolved_to(entry: Json) -> list[Json]:
@@ -274,13 +290,24 @@ _SUBSET = Table(
     Field("OnlyPassing", SWITCH, "Also exclude instances with the status `warning`."),
 )
 _TARGET = Table(
-    *_WHERE_TO, *parts.ELSEWHERE, Field("Datacenter", NAME, "Default: the caller's datacenter."), title="Target"
+    *_WHERE_TO,
+    *parts.IN_A_PEER,
+    Field("Datacenter", NAME, "A federated datacenter. Default: the caller's datacenter."),
+    title="Target",
 )
 _FAILOVER = Table(
     *_WHERE_TO,
-    *parts.ELSEWHERE,
+    *parts.TENANCY,
+    Field("Peer", NAME, "Refused here: name a peer in `Targets`.", rule=lambda _: ["Peer must be set in Targets"]),
+    parts.SAMENESS_GROUP,
     Field("Datacenters", Many(NAME, count_max=16), "Datacenters to try, in order."),
     Field("Targets", Many(_TARGET, count_max=16), "Targets to try, in order, instead of the fields above.", "1.14"),
+    Field(
+        "NearestSites",
+        SWITCH,
+        "After the other targets, try the federated datacenters and the peers that export the service, nearest first.",
+        "Rostra",
+    ),
     Field("Policy", parts.FAILOVER_POLICY, "An alternative order of the targets.", "1.16"),
 )
 RESOLVER = Kind(

@@ -15,13 +15,14 @@ from typing import ClassVar, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.permission import written_action
-from rostra.mesh.chain import chain_part, entries_read
+from rostra.mesh.chain import chain_part, entries_read, for_older_agents
 from rostra.mesh.entries import GLOBAL, INTENTIONS, KINDS, EntryKey, decode, key_of, kind_named, lines, may_write
 from rostra.mesh.fields import ERRORS_MAX, Json, repeated
 from rostra.mesh.gateways import API, GATEWAYS, OF_GATEWAYS, ROUTES, conditions, field_of_level_4, parents, references
 from rostra.mesh.graph import contradictions, needs
 from rostra.mesh.kinds.intentions import drain_ms, open_connections
 from rostra.mesh.kinds.parts import is_name
+from rostra.mesh.kinds.routing import routing_field_of_level_5
 from rostra.server.state.intention import DeleteIntention, SetIntention, invalidate_entry
 from rostra.server.state.normalize import canonical
 from rostra.server.state.primary import followed
@@ -84,6 +85,11 @@ class ChangeEntries:
             if (field := field_of_level_4(entry)) and leader.tables.level < 4:
                 raise Conflict(
                     f"{entry['Kind']}/{entry['Name']}: {field} needs level 4, this cluster is at {leader.tables.level}:"
+                    " upgrade all servers first (rostra operator feature list)"
+                )
+            if (field := routing_field_of_level_5(entry)) and leader.tables.level < 5:
+                raise Conflict(
+                    f"{entry['Kind']}/{entry['Name']}: {field} needs level 5, this cluster is at {leader.tables.level}:"
                     " upgrade all servers first (rostra operator feature list)"
                 )
         return replace(self, writes=writes)
@@ -167,7 +173,7 @@ class ChainEntries(PublicQuery):
         if entry is None:
             return None
         has_meta = self.with_meta and "Meta" in entry and key == ("service-defaults", self.service.lower())
-        return ConfigEntryRow(chain_part(entry) | ({"Meta": entry["Meta"]} if has_meta else {}))
+        return ConfigEntryRow(for_older_agents(chain_part(entry)) | ({"Meta": entry["Meta"]} if has_meta else {}))
 
     def visible(self, can: Authorizer, key: EntryKey, row: ConfigEntryRow) -> bool:
         return can.service_read(self.service)

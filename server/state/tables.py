@@ -18,7 +18,6 @@ from rostra.server.state.event import EventResource
 from rostra.server.state.export_targets import ExportTargetResource
 from rostra.server.state.exports import ExportResource
 from rostra.server.state.gateway import GatewayResource
-from rostra.server.state.mesh_gateway import MeshGatewayResource
 from rostra.server.state.health import HealthResource
 from rostra.server.state.health_guard import GuardResource
 from rostra.server.state.imported import ImportResource
@@ -31,6 +30,7 @@ from rostra.server.state.link_identity import LinkIdentityResource
 from rostra.server.state.link_peering import PeeringResource
 from rostra.server.state.local_override import LocalOverrideResource
 from rostra.server.state.lock import LockResource
+from rostra.server.state.mesh_gateway import MeshGatewayResource
 from rostra.server.state.operator import OperatorResource
 from rostra.server.state.peer_intention import PeerIntentionResource
 from rostra.server.state.prepared_query import QueryResource
