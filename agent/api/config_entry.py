@@ -18,6 +18,7 @@ from typing import Any
 import orjson
 
 from rostra.acl.authorizer import Authorizer
+from rostra.agent.api.site_warnings import site_warnings
 from rostra.agent.cluster.cache import RowSet
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.config.check_entries import read_entry_in_turns
@@ -51,7 +52,7 @@ from rostra.mesh.fields import (
     dotted,
 )
 from rostra.mesh.kinds.parts import DURATION, MESH_GATEWAY, PROTOCOL, TEXT
-from rostra.mesh.kinds.routing import datacenters_of, subsets_named
+from rostra.mesh.kinds.routing import datacenters_of, peers_of, subsets_named
 from rostra.mesh.lint import ONLY_TCP, remarks
 from rostra.runtime import filter as filters
 from rostra.runtime.filter import Fields, Kind
@@ -60,10 +61,11 @@ from rostra.server.state.config_entry import ChainEntries, ChangeEntries, Config
 from rostra.server.state.health import ConnectInstances
 from rostra.server.state.protocols import Query
 from rostra.server.state.rows import ConfigEntryRow, read_row
+from rostra.server.state.site_trust import SiteTrustRow, SiteTrusts
 from rostra.wire.bounds import check_arguments
 from rostra.wire.codec import encode_value
 from rostra.wire.durations import format_duration
-from rostra.wire.errors import BadRequest, RostraError
+from rostra.wire.errors import BadRequest, Denied, RostraError
 from rostra.wire.scheduler import get_scheduler
 
 #: A JSON array of warnings. They are in a header because Consul's clients expect the body `true`.
@@ -75,7 +77,7 @@ _HEADER_CHARS_MAX = 3000
 #: Timeout for the reads that warnings need. The write has already succeeded by then.
 _WARNINGS_S = 2.0
 #: Fields that proxies ignore, in kinds that they otherwise support.
-_IDLE = """EnvoyExtensions Expose.Checks Failover.*.Policy FailoverPolicy MeshGateway Peering
+_IDLE = """EnvoyExtensions Expose.Checks Failover.*.Policy FailoverPolicy Peering
     JSONWebKeySet.Remote.JWKSCluster.DiscoveryType Rules.*.Services.*.TLS TransparentProxy.DialedDirectly
     ValidateClusters"""
 
@@ -295,8 +297,8 @@ async def _about(request: Request, agent: Agent, entry: Json) -> AsyncIterator[s
         yield ONLY_TCP
     if KINDS[entry["Kind"]].has_effect and (idle := _idle(entry)):
         yield f"{', '.join(idle)}: stored, but without effect on proxies"
-    if foreign := sorted(datacenters_of(entry) - {agent.datacenter}):
-        yield f"no connection can be made to {', '.join(foreign)}: the mesh does not reach other datacenters"
+    for text in await site_warnings(rows, datacenters_of(entry) - {agent.datacenter}, peers_of(entry)):
+        yield text
     if "Until" in entry and datetime.fromisoformat(entry["Until"]) < datetime.now(UTC):
         yield "Until: that time is in the past"
     subsets = [(f"Subsets.{name}", entry["Name"], subset) for name, subset in entry.get("Subsets", {}).items()]
@@ -336,17 +338,27 @@ def _chain_json(service: str, chain: Json, find: entries.Find, options: Options)
     """
 
     def with_timeout(target: Json) -> Json:
-        resolver = find(("service-resolver", target["Service"].lower())) or {}
+        resolver = {} if "Peer" in target else find(("service-resolver", target["Service"].lower())) or {}
         timeout_ns = options.connect_timeout_ns or resolver.get("ConnectTimeout", CONNECT_TIMEOUT_NS)
         return target | {"ConnectTimeout": format_duration(timeout_ns)}
 
     shown = chain | {"Targets": {name: with_timeout(target) for name, target in chain["Targets"].items()}}
     start = chain["Nodes"][chain["StartNode"]].get("Resolver", {})
-    if start.get("Default") and chain["Targets"][start["Target"]]["Service"].lower() == service.lower():
+    own = chain["Targets"][start["Target"]] if start.get("Default") else {}
+    if own and own["Service"].lower() == service.lower() and "Peer" not in own and "Failover" not in start:
         shown["Default"] = True
     if meta := (find(("service-defaults", service.lower())) or {}).get("Meta"):
         shown["ServiceMeta"] = meta
     return shown
+
+
+async def _trust_domains(agent: Agent) -> tuple[tuple[str, str], ...]:
+    """Return each federated datacenter with its trust domain. There is none if the servers are too old to say."""
+    with suppress(BadRequest, Denied):
+        rows = (await agent.results.fetch(SiteTrusts(), mode="stale")).rows.values()
+        sites = (read_row(SiteTrustRow, row) for row in rows)
+        return tuple(sorted((site.site, site.trust_domain) for site in sites if not site.is_peer))
+    return ()
 
 
 async def chain(request: Request, agent: Agent) -> Response:
@@ -373,6 +385,7 @@ async def chain(request: Request, agent: Agent) -> Response:
         overrides.get("OverrideProtocol", ""),
         overrides.get("OverrideConnectTimeout", 0),
         overrides.get("OverrideMeshGateway", {}).get("Mode", ""),
+        trust_domains=await _trust_domains(agent),
     )
 
     def join(parts: list[bytes]) -> bytes:

@@ -193,7 +193,7 @@ def _clusters(compiled: Compiled, legs: list[Leg]) -> Json:
 
 
 def _retries(to: Json, usual: int) -> Json:
-    """Return a retry policy. `usual` is its default number of retries if it retries only requests that never arrived."""
+    """Return a retry policy. `usual` is the default number of retries of requests that never arrived."""
     codes, each_ns = list(to.get("RetryOnStatusCodes", ())), to.get("PerTryTimeout")
     conditions = [*to.get("RetryOn", ()), *_NEVER_ARRIVED]
     conditions += ["retriable-status-codes"] * bool(codes) + ["reset"] * bool(each_ns)

@@ -58,12 +58,6 @@ def definitions(source: Client, besides: Container[str] = (), *, takes_over: boo
         if row.get("Kind") == "mesh-gateway" or _parent(row, services):
             continue
         sidecar = services.get(service_id + _SIDECAR)
-        for upstream in ((sidecar or row).get("Proxy") or {}).get("Upstreams") or ():
-            if upstream.get("DestinationPeer"):  # without its peer, it would reach the local service of that name
-                raise Failed(
-                    f"the upstream {upstream['DestinationName']} of {service_id} is in a peer, and Rostra has no"
-                    " peering. Define the service in another file of Rostra's agent, so that this command skips it"
-                )
         one = _service(row, sidecar, schema)
         own = {key: state for key, state in states.items() if state["ServiceID"] == service_id}
         runs = {key: known[key] for key in own if key in known and not any(known[key].get(how) for how in _OF_CONSUL)}

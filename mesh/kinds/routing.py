@@ -177,7 +177,10 @@ def _resolver(entry: Json) -> Iterator[str]:
         if subset != "*" and subset not in subsets:
             yield f"{label}: not a valid subset"
         if not how_many(failover, "Service ServiceSubset Datacenters Targets NearestSites"):
-            yield f"{label} one of Service, ServiceSubset, Namespace, or Datacenters is required, or Targets or NearestSites"
+            yield (
+                f"{label} one of Service, ServiceSubset, Namespace, or Datacenters is required, or Targets, "
+                "or NearestSites"
+            )
         for other in ("Datacenters", "ServiceSubset", "Service"):
             if "Targets" in failover and other in failover:
                 yield f"{label}: Targets cannot be set with {other}"

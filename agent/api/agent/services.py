@@ -18,7 +18,9 @@ from urllib.parse import quote
 
 from rostra.acl.authorizer import DENIED
 from rostra.agent.api.config_entry import as_header
+from rostra.agent.api.site_warnings import site_warnings
 from rostra.agent.checks.check import CRITICAL, MAINTENANCE, PASSING, WARNING, aggregate
+from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.context import Agent
 from rostra.agent.definitions import types
 from rostra.agent.definitions.definition import SIDECAR_SUFFIX, ScriptsDisabled, parse_service
@@ -30,7 +32,7 @@ from rostra.agent.http.errors import SYNC_ERROR_HEADER, SYNCED_HEADER, HttpError
 from rostra.agent.http.parameters import definition_in, parameters, read_body
 from rostra.agent.http.reads import acl_filtered_header, anonymous, blocking_wait_s, compile_filter
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
-from rostra.agent.proxycfg.upstreams import with_defaults
+from rostra.agent.proxycfg.upstreams import upstreams_of, with_defaults
 from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.registration.local import LocalAgent
 from rostra.agent.registration.proxy_choice import settings_of
@@ -40,6 +42,7 @@ from rostra.mesh.fields import Table
 from rostra.mesh.proxy_config import warnings
 from rostra.runtime.flags import BOOLEANS
 from rostra.server.state.normalize import STATUSES
+from rostra.server.state.protocols import Query
 from rostra.server.state.rows import ServiceRow
 from rostra.wire.errors import BadRequest, Denied, NotFound, RostraError
 
@@ -48,6 +51,8 @@ Json = dict[str, Any]
 
 SYNC_ERROR_CHARS_MAX = 300
 TOKEN_HEADER, NODE_HEADER = "X-Rostra-Token", "X-Rostra-Node"
+#: Timeout for the reads that warnings need. The service is already registered by then.
+_WARNINGS_S = 2.0
 _ALSO_IN_A_FILE = (
     "service %s was loaded from a configuration file. If it is still there, remove it from that file: otherwise the"
     " next reload or restart replaces this registration, and the service loses its new token"
@@ -83,12 +88,28 @@ async def register_service(request: Request, agent: Agent) -> Response:
     else:
         service_id = await _changed(register(token=request.own_token))
     those = filter(None, map(agent.local.services.get, (service_id, service_id + SIDECAR_SUFFIX)))
-    found += [text for one in those if one.row.proxy for text in warnings(one.row.proxy)]
+    proxies = [one.row.proxy for one in those if one.row.proxy]
+    found += [text for proxy in proxies for text in warnings(proxy)]
     response = await settled(agent, service_id)
+    found += await _site_warnings(request, agent, [one for proxy in proxies for one in upstreams_of(proxy)])
     if request.can.node_read(agent.node_name):
         headers[NODE_HEADER] = quote(agent.node_name)
     response.headers = {**response.headers, **as_header(found), **headers}
     return response
+
+
+async def _site_warnings(request: Request, agent: Agent, upstreams: list[Json]) -> list[str]:
+    """Return the warnings about upstreams at other sites, or none if the servers do not respond soon."""
+
+    async def rows(query: Query[object]) -> Mapping[Key, Row]:
+        return (await agent.results.fetch(query, token=request.token)).rows
+
+    datacenters = {one.get("datacenter") or agent.datacenter for one in upstreams} - {agent.datacenter}
+    at_peers = {(one["destination_peer"], one["destination_name"]) for one in upstreams if one.get("destination_peer")}
+    with suppress(TimeoutError, RostraError):
+        async with asyncio.timeout(_WARNINGS_S):
+            return await site_warnings(rows, datacenters, at_peers)
+    return []
 
 
 async def preview_service(request: Request, agent: Agent) -> Response:

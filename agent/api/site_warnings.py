@@ -1,0 +1,39 @@
+"""Warnings for a write that names a site which is not linked, or a service which a peer does not export.
+
+Such a write is accepted, because the link or the export may follow.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Mapping
+
+from rostra.agent.cluster.interface import Key, Row
+from rostra.server.state.imported import IMPORTED, ImportedService, ImportedServices
+from rostra.server.state.link import ACCEPTED, LinkRow, Links
+from rostra.server.state.protocols import Query
+from rostra.server.state.rows import read_row
+from rostra.wire.errors import BadRequest
+
+Rows = Callable[[Query[object]], Awaitable[Mapping[Key, Row]]]
+
+
+async def site_warnings(rows: Rows, datacenters: Collection[str], at_peers: Collection[tuple[str, str]]) -> list[str]:
+    """Return the warnings about these other datacenters, and about each (peer, service) of `at_peers`."""
+    try:
+        links = [read_row(LinkRow, row) for row in (await rows(Links())).values()] if datacenters or at_peers else []
+    except BadRequest:  # the servers are too old to have links
+        links = []
+    federated = {link.name for link in links if link.is_datacenter}
+    peers = {link.name for link in links if link.is_peer and link.state in ACCEPTED}
+    found = [_unknown(name, "a federated datacenter") for name in sorted(datacenters) if name not in federated]
+    for peer, service in sorted(at_peers):
+        if peer not in peers:
+            found.append(_unknown(peer, "a peer"))
+            continue
+        states = (read_row(ImportedService, row) for row in (await rows(ImportedServices(peer, service))).values())
+        found += [one.reason for one in states if one.state != IMPORTED]
+    return list(dict.fromkeys(found))
+
+
+def _unknown(site: str, kind: str) -> str:
+    return f"no connection can be made to {site} until it is linked as {kind}: see `rostra link list`"
