@@ -56,6 +56,7 @@ from rostra.agent.http.app import HttpServer
 from rostra.agent.listener_tls import ListenerTls
 from rostra.agent.proxies.connections import serve_connection_commands
 from rostra.agent.proxies.sidecars import Sidecars
+from rostra.agent.proxies.site_trust_report import report_site_roots
 from rostra.agent.proxies.supervisor import find_processes
 from rostra.agent.proxies.trust_report import report_trust_bundles
 from rostra.agent.proxycfg.leaf import Leaves
@@ -334,6 +335,7 @@ class RunningAgent:
         self._tasks.supervise("canary stats of Envoy", partial(report_canary_stats, envoys, agent.servers))
         self._tasks.supervise("pages of the proxies", partial(serve_proxy_metrics, envoys))
         self._tasks.supervise("bundles of the mesh", lambda: report_trust_bundles(agent))
+        self._tasks.supervise("roots of linked sites", lambda: report_site_roots(agent))
         self._tasks.supervise("orders about connections", partial(serve_connection_commands, agent))
         processes, is_shared = find_processes(data_dir(config)), bool(config.proxy_shared)
         sidecars = Sidecars(agent.local, processes, own_url, config.log_level, agent.tokens, is_shared, envoys)

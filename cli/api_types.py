@@ -43,6 +43,7 @@ class CaStatus(TypedDict):
     Roots: list[dict[str, str]]
     Bundles: list[CaBundle]
     Stragglers: list[dict[str, str]]
+    Sites: NotRequired[list[dict[str, str]]]
     More: int
     MakesRoots: bool
     CrossSigned: bool

@@ -17,6 +17,7 @@ from rostra.runtime import log as _log
 from rostra.server.state.authority import HOLDERS_MAX, Holder, edition_of
 from rostra.server.state.ca import Roots
 from rostra.server.state.rows import RootRow, read_row
+from rostra.server.state.site_trust import SITE_ROOT
 from rostra.wire.errors import RostraError
 from rostra.wire.methods.ca import CA_REPORT_TRUST, TrustReport
 
@@ -49,7 +50,15 @@ async def report_trust_bundles(agent: Agent) -> None:
 def _holders(agent: Agent, roots: dict[str, RootRow]) -> Iterator[Holder]:
     active_id = next((root.id for root in roots.values() if root.active), "")
     yield Holder("", tuple(sorted(roots)), min(agent.leaves.root_ids() - {active_id}, default=active_id))
+    for holder in proxy_holders(agent):
+        yield holder._replace(trusts=tuple(root for root in holder.trusts if not root.startswith(SITE_ROOT)))
+
+
+def proxy_holders(agent: Agent) -> Iterator[Holder]:
+    """Yield what each proxy and Connect-native service of this host trusts, including the roots of linked sites."""
     for service_id, service in sorted(agent.local.services.items()):
+        if service.row.kind == "mesh-gateway":
+            continue  # it never terminates TLS
         if service_id in agent.proxies.revocations.closed:
             continue  # it has no connections, and gets the current roots when it reopens
         feed = agent.envoys.feed_of(service_id)

@@ -65,6 +65,7 @@ from rostra.server.state.ca import Roots
 from rostra.server.state.config_entry import ConfigEntries
 from rostra.server.state.intention import IntentionsFor
 from rostra.server.state.rows import IntentionRow, RootRow, read_row
+from rostra.server.state.site_trust import SITE_ROOT, fingerprint_of
 from rostra.wire.errors import BadRequest, Denied, Internal, NotFound, RostraError, Timeout
 from rostra.wire.targets import Targets
 
@@ -320,7 +321,8 @@ class FollowedProxy:
         return Served(snapshot, encoded, digest, self._holder(answers, leaf), answers.resolved.placement)
 
     def _holder(self, answers: _Answers, leaf: OwnLeaf) -> Holder:
-        return Holder(self.row.id, tuple(sorted(str(key) for key in answers.roots if key)), leaf.root_id)
+        of_sites = [SITE_ROOT + fingerprint_of(root) for site in answers.access.sites for root in site.roots]
+        return Holder(self.row.id, (*sorted(str(key) for key in answers.roots if key), *of_sites), leaf.root_id)
 
     def _snapshot(self, answers: _Answers, leaf: OwnLeaf) -> ProxySnapshot:
         owner, row, merged = self._owner, self.row, answers.resolved.config

@@ -128,6 +128,11 @@ def _say_status(found: CaStatus) -> None:
         say(f"  {alarm}")
     for warning in found.get("Warnings", ()):
         say(f"Warning:  {warning}")
+    for site in found.get("Sites", ()):
+        if site["Refusal"]:
+            say(f"Warning:  {site['Refusal']}")
+        if site["WaitsForUs"]:
+            say(f"Warning:  the rotation of {site['Name']} waits for this datacenter: {site['WaitsForUs']}")
     roots = [
         (one["ID"][:11], one["Role"], one["Key"], one["TrustedUntil"], one["IntermediateEnds"])
         for one in found["Roots"]
@@ -168,7 +173,10 @@ def _how_to_skip(found: CaStatus) -> list[str]:
     if found["Step"] != "distributing":
         return []
     fate = "still accepts new leaf certificates" if found["CrossSigned"] else "is cut off until it has the new root"
-    return [f"To continue without a node: rostra connect ca rotate -resume -force=NODE. That node {fate}."]
+    lines = [f"To continue without a node: rostra connect ca rotate -resume -force=NODE. That node {fate}."]
+    if any(one["Node"].startswith("site:") for one in found["Stragglers"]):
+        lines.append("The same applies to a linked site, with -force=site:NAME.")
+    return lines
 
 
 def _get_status(call: Call) -> CaStatus:
@@ -198,7 +206,7 @@ _EXAMPLES = {
     "csr": ["csr > intermediate.csr"],
     "import": ["import intermediate.pem root.pem"],
 }
-_FORCE = Flag("force", "Do not wait for this node, even if that cuts it off from the mesh.", "texts")
+_FORCE = Flag("force", "Do not wait for this node or for `site:NAME`, even if that cuts it off from the mesh.", "texts")
 COMMANDS = {
     "ca get-config": _command(
         "get-config [options]", "Show the configuration of the mesh CA", _get_config, ALWAYS_JSON

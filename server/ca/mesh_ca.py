@@ -59,6 +59,7 @@ from rostra.server.state.authority import (
     signing_key_name,
 )
 from rostra.server.state.rows import MemberRow, RootRow
+from rostra.server.state.site_trust import SITE_NODE
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Conflict, Denied, RostraError
 from rostra.wire.methods import Done, NoArguments
@@ -437,7 +438,10 @@ class MeshCa:
 
     def _forced(self, args: CaChange) -> tuple[str, ...]:
         for name in args["force"]:
-            if name not in self._node.tables.members.rows:
+            if str(name).startswith(SITE_NODE):
+                if name.removeprefix(SITE_NODE) not in self._node.tables.links.rows:
+                    raise BadRequest(f"force: there is no link for {name[:64]!r}; `rostra connect ca status` has names")
+            elif name not in self._node.tables.members.rows:
                 raise BadRequest(f"force: there is no node {str(name)[:64]!r}; `rostra members` lists them")
         return tuple(sorted(set(args["force"])))
 

@@ -1,7 +1,7 @@
 """Root rotation of the mesh CA, as pure functions from one state of the CA (`Authority`) to the next.
 
     begin   the new root is distributed, but signs nothing yet
-    use     the new root becomes active once all nodes report that they trust it; the previous root stays trusted
+    use     the new root becomes active once all nodes and linked sites trust it; the previous root stays trusted
     drop    a previous root is removed when its last leaf certificate has expired
 
 No step depends on how long another one took, so a network partition only delays a rotation. If an operator's command is
@@ -18,7 +18,9 @@ from typing import NamedTuple
 from rostra.server.ca.issue import SKEW_S, life_of
 from rostra.server.ca.settings import settings_of
 from rostra.server.state.authority import REQUEST_KEY, Authority, BundlesRow, FormerRow, Holder, RotationRow, edition_of
+from rostra.server.state.link import ACCEPTED, ESTABLISHING, FAILING, LinkRow
 from rostra.server.state.rows import MemberRow, RootRow
+from rostra.server.state.site_trust import SITE_NODE, SiteReportRow, fingerprint_of
 from rostra.server.state.tables import Tables
 from rostra.wire.errors import Conflict
 
@@ -30,12 +32,14 @@ RENEWAL_SHARE = 2 / 3
 ALARMS = (("critical", 0.1), ("warning", 0.5))
 CANNOT_SAY = "is not a built-in proxy, and cannot report its certificates"
 _HOLDS_NOTHING = "has not fetched its configuration from its agent: it is not running, or cannot get a leaf certificate"
+A_SITE = "this linked site"
 _NAMED_MAX = 32
 
 
 class Straggler(NamedTuple):
-    """A proxy, application or agent that a rotation waits for. `holder` is its service ID, or "" for the node's
-    agent.
+    """A proxy, application, agent or linked site that a rotation waits for.
+
+    `holder` is a service ID, or "" for the node's agent. For a site, `node` is SITE_NODE followed by the link's name.
     """
 
     node: str
@@ -47,14 +51,17 @@ class Straggler(NamedTuple):
 
 
 class Nodes(NamedTuple):
-    """A copy of the members and their latest trust reports, which a thread may read."""
+    """A copy of the members and of the linked sites, with their latest trust reports, which a thread may read."""
 
     members: tuple[MemberRow, ...]
     bundles: dict[str, BundlesRow]
+    sites: tuple[tuple[LinkRow, SiteReportRow | None], ...] = ()
 
 
 def nodes_of(tables: Tables) -> Nodes:
-    return Nodes(tuple(tables.members.rows.values()), dict(tables.bundles.rows))
+    links = (link for _, link in sorted(tables.links.rows.items()) if link.state in ACCEPTED)
+    sites = tuple((link, tables.site_reports.get(link.name)) for link in links)
+    return Nodes(tuple(tables.members.rows.values()), dict(tables.bundles.rows), sites)
 
 
 class Life(NamedTuple):
@@ -110,6 +117,7 @@ def stragglers(ca: Authority, nodes: Nodes) -> Iterator[Straggler]:
     next one: those that are unreachable, or run a version too old to report their certificates.
     """
     edition, active_id, rotation = edition_of(ca.roots), ca.active.id, ca.rotation
+    yield from _site_stragglers(ca, nodes)
     for member in nodes.members:
         report = nodes.bundles.get(member.name)
         if member.status == "left" or (rotation.next_id and member.name in rotation.forced):
@@ -134,6 +142,28 @@ def stragglers(ca: Authority, nodes: Nodes) -> Iterator[Straggler]:
                 yield Straggler(member.name, holder.name, "does not trust the new root yet")
             elif not rotation.next_id and holder.shows != active_id:
                 yield Straggler(member.name, holder.name, "has no leaf certificate from the active root yet")
+
+
+def _site_stragglers(ca: Authority, nodes: Nodes) -> Iterator[Straggler]:
+    """Yield the linked sites whose proxies may not trust the pending root, or that would delay the next rotation.
+
+    A site that has no bundle of this one is not waited for: its first bundle will have the new root. Once the new root
+    is active, no site is waited for, because the proxies of other sites present no leaves of this one.
+    """
+    next_id = ca.rotation.next_id
+    for link, report in nodes.sites if next_id or len(ca.roots) == 1 else ():
+        name = SITE_NODE + link.name
+        if not (report.has_bundle if report is not None else link.state != ESTABLISHING):
+            continue
+        if next_id and name in ca.rotation.forced:
+            continue
+        if next_id and report is not None and fingerprint_of(ca.roots[next_id].cert_pem) in report.trusts:
+            continue
+        if link.state == FAILING:
+            yield Straggler(name, A_SITE, "cannot be reached")
+        elif next_id:
+            why = f" ({report.waits_for})" if report is not None and report.waits_for else ""
+            yield Straggler(name, A_SITE, f"does not trust the new root yet{why}")
 
 
 def _refuse_to_cut_off(behind: Iterator[Straggler], forced: Collection[str], why: str) -> None:

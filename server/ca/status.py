@@ -13,6 +13,7 @@ from rostra.server.ca.seal_keys import is_sealed
 from rostra.server.ca.settings import provider_config, settings_of
 from rostra.server.state.authority import Authority, Holder, signing_key_name
 from rostra.server.state.rows import RootRow
+from rostra.server.state.site_trust import SiteReportRow
 from rostra.wire.methods.ca import CaHealth
 
 #: Limit on the names in one list.
@@ -36,6 +37,7 @@ class CaStatus(CaHealth):
     Bundles: list[dict[str, object]]
     Stragglers: list[dict[str, str]]
     More: int
+    Sites: list[dict[str, str]]
 
 
 def status_of(ca: Authority, nodes: Nodes, opened: Container[str], now_ms: int) -> CaStatus:
@@ -49,6 +51,7 @@ def status_of(ca: Authority, nodes: Nodes, opened: Container[str], now_ms: int) 
         step = "renewing" if is_awaited else "retiring"
     else:
         step = ""
+    reports = (report or SiteReportRow(link.name) for link, report in nodes.sites)
     return {
         "Provider": settings_of(ca.config).provider,
         "MakesRoots": is_made_here(ca.active),
@@ -61,6 +64,7 @@ def status_of(ca: Authority, nodes: Nodes, opened: Container[str], now_ms: int) 
         "Bundles": _bundles(ca, nodes),
         "Stragglers": [{"Node": one.node, "Holder": one.holder, "Why": one.why} for one in shown],
         "More": max(0, len(behind) - SHOWN_MAX),
+        "Sites": [{"Name": one.site, "Refusal": one.refusal, "WaitsForUs": one.lagging} for one in reports],
     }
 
 

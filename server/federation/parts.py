@@ -30,6 +30,7 @@ from rostra.server.federation.replication.protocol import VERB as REPLICATE
 from rostra.server.federation.requests.inbound import Inbound
 from rostra.server.federation.requests.outbound import Outbound
 from rostra.server.federation.requests.router import Router
+from rostra.server.federation.trust.exchange import TrustExchange
 from rostra.server.node.authorizers import TokenAuthorizers
 from rostra.server.node.forwarding import Spawn
 from rostra.server.node.server_node import ServerNode
@@ -109,6 +110,9 @@ class Federation:
         self.table |= imports.wants.table
         self.tasks["imports"] = imports.run
         self.metrics.append(imports.samples)
+        trust = self.trust = TrustExchange(node, self.connections)
+        self.table |= trust.table
+        self.tasks["trust bundles"] = trust.run
 
     def _add_failover(self, node: ServerNode, peers: Peers, authorizers: TokenAuthorizers | None) -> None:
         connections, replication = self.connections, self.replication

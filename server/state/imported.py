@@ -70,6 +70,7 @@ class ImportStatusRow(NamedTuple):
     is_current: bool = False  # a stream is delivering changes
     withheld: int = 0  # the services of which the exporter sends only some rows or none, because of the quota
     problem: str = ""  # why the imports are incomplete or not current
+    is_stopped: bool = False  # the problem is a refusal or a violation of the protocol, not an outage
 
 
 class WantedRow(NamedTuple):
@@ -156,13 +157,13 @@ class SetImportStatus(ServerCommand):
     confirmed_ms: int = 0
     withheld: int = 0
     problem: str = ""
+    is_stopped: bool = False
 
     def apply(self, tx: Tx) -> None:
         if (old := tx.tables.import_status.get(self.site)) is not None:
             confirmed_ms = self.confirmed_ms or old.confirmed_ms
-            _put_status(
-                tx, ImportStatusRow(self.site, old.stream, confirmed_ms, self.is_current, self.withheld, self.problem)
-            )
+            state = self.is_current, self.withheld, self.problem, self.is_stopped
+            _put_status(tx, ImportStatusRow(self.site, old.stream, confirmed_ms, *state))
 
 
 @dataclass(frozen=True, slots=True)

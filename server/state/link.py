@@ -60,7 +60,7 @@ class LinkRow(NamedTuple):
     primary: str = ""  # the other site's `PrimaryRow`, as it last announced it
     federation_id: str = ""
     epoch: int = 0
-    reason: str = ""  # why the link is not active
+    reason: str = ""  # why the link is not active, or why the mesh does not fully work across it
     since_ms: int = 0  # when `state` last changed
     rtt_us: int = 0  # the round trip time, updated only when it changes considerably; 0: not measured yet
     #: (host, port) that worked when the link was made, such as a NAT's. They are dialled besides `servers`.

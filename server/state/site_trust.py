@@ -6,14 +6,21 @@ omits them and a restore leaves them in place.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import lru_cache
+from hashlib import sha256
 from typing import ClassVar, NamedTuple
 
 from rostra.server.state.link import ACCEPTED
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.transaction import PublicQuery, ServerCommand, Tables, Tx, UnfilteredQuery, View
+from rostra.wire.codec import decode_row
 
 WATCH_KEY = "table:site-trusts"
+#: Among the roots that a proxy trusts (`Holder.trusts`), this prefix and a fingerprint name a root of a linked site.
+#: Among the nodes that a rotation waits for, it is followed by the name of a link.
+SITE_ROOT = SITE_NODE = "site:"
 
 
 class SiteTrustRow(NamedTuple):
@@ -28,14 +35,30 @@ class SiteTrustRow(NamedTuple):
 
 
 class SiteReportRow(NamedTuple):
-    """What a linked site last reported about this site's roots, and why its own bundle was refused, if it was."""
+    """What this site and a linked site have confirmed about each other's roots, which are named by fingerprint."""
 
     site: str
-    #: The IDs of this site's roots that all proxies of the other site trust.
+    refusal: str = ""  # why this site refuses the other's bundle, or a root in it
+    has_bundle: bool = True  # the other site stores this site's bundle
+    trusts: tuple[str, ...] = ()  # this site's roots that all proxies of the other site trust
+    waits_for: str = ""  # why that is not all of them
+    we_trust: tuple[str, ...] = ()  # the other site's roots that all proxies here trust, while it has several
+    we_wait_for: str = ""  # why that is not all of them, as the other site is told
+    lagging: str = ""  # the same with the names of nodes, which a peer is not told
+
+
+class NodeSiteRootsRow(NamedTuple):
+    """A node's latest report of the linked sites' roots that all its proxies trust."""
+
+    node: str
     trusts: tuple[str, ...] = ()
-    #: Why the other site does not confirm the remaining roots.
-    waits_for: str = ""
-    refusal: str = ""
+    behind: str = ""  # the ID of a proxy that lacks a root
+
+
+@lru_cache(512)
+def fingerprint_of(root_pem: str) -> str:
+    """Return the name of a root in reports between sites. It does not depend on the PEM's line breaks."""
+    return sha256("".join(root_pem.split()).encode()).hexdigest()[:32]
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,20 +96,33 @@ class SetSiteTrust(ServerCommand):
 
 @dataclass(frozen=True, slots=True)
 class SetSiteReport(ServerCommand):
-    """Store a `SiteReportRow`, unless the link is no longer accepted."""
+    """Store the `SiteReportRow` with the fields `report`, if the link is accepted and leads to `cluster_id`."""
 
     kind: ClassVar[str] = "site-trust.report"
     since: ClassVar[int] = 5
+    maps: ClassVar[dict[str, type]] = {"report": SiteReportRow}
     site: str
-    trusts: tuple[str, ...] = ()
-    waits_for: str = ""
-    refusal: str = ""
+    cluster_id: str
+    report: Mapping[str, object]
 
     def apply(self, tx: Tx) -> None:
         link = tx.tables.links.get(self.site)
-        if link is not None and link.state in ACCEPTED:
-            row = SiteReportRow(self.site, self.trusts, self.waits_for, self.refusal)
-            tx.put(tx.tables.site_reports, self.site, row)
+        if link is not None and link.state in ACCEPTED and link.cluster_id == self.cluster_id:
+            tx.put(tx.tables.site_reports, self.site, decode_row(SiteReportRow, self.report, "report", site=self.site))
+
+
+@dataclass(frozen=True, slots=True)
+class ReportSiteRoots(ServerCommand):
+    """Store a node's `NodeSiteRootsRow`."""
+
+    kind: ClassVar[str] = "site-trust.node"
+    since: ClassVar[int] = 5
+    node: str
+    trusts: tuple[str, ...] = ()
+    behind: str = ""
+
+    def apply(self, tx: Tx) -> None:
+        tx.put(tx.tables.node_site_roots, self.node, NodeSiteRootsRow(self.node, self.trusts, self.behind))
 
 
 def owner_of(tables: Tables, trust_domain: str) -> str | None:
@@ -104,7 +140,8 @@ def _delete(tx: Tx, site: str) -> None:
 
 def _changed(tx: Tx, site: str) -> None:
     tx.invalidate(WATCH_KEY, site)
-    tx.effect("site-trust-changed", site)
+    for node in sorted(tx.tables.node_site_roots.rows.keys() - tx.tables.members.rows.keys()):
+        tx.delete(tx.tables.node_site_roots, node)
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +160,7 @@ class SiteTrusts(PublicQuery, UnfilteredQuery):
         return row if row is not None and owner_of(view.tables, row.trust_domain) != "" else None
 
 
-class SiteTrustResource(Resource, commands=(SetSiteTrust, SetSiteReport), queries=(SiteTrusts,)):
+class SiteTrustResource(Resource, commands=(SetSiteTrust, SetSiteReport, ReportSiteRoots), queries=(SiteTrusts,)):
     """The trust bundles of linked sites, and their reports about this site's roots."""
 
     def declare(self) -> None:
@@ -132,6 +169,9 @@ class SiteTrustResource(Resource, commands=(SetSiteTrust, SetSiteReport), querie
         )
         self.site_reports: Table[str, SiteReportRow] = Table(
             "site-reports", SiteReportRow, key=lambda row: row.site, stays=True
+        )
+        self.node_site_roots: Table[str, NodeSiteRootsRow] = Table(
+            "node-site-roots", NodeSiteRootsRow, key=lambda row: row.node, stays=True
         )
 
     def forget_trust(self, tx: Tx, site: str) -> None:

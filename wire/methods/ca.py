@@ -55,6 +55,10 @@ TrustReport = TypedDict("TrustReport", {"edition": int, "holders": Sequence[dict
 #: Report which roots the calling node's agent, proxies and services trust. A holder has the fields of `Holder`.
 CA_REPORT_TRUST = Method[TrustReport, Done]("ca.bundles")
 
+SiteRootsReport = TypedDict("SiteRootsReport", {"trusts": Sequence[str], "behind": str})
+#: Report the fingerprints of the linked sites' roots that all proxies of the calling node trust, and one that lags.
+CA_REPORT_SITE_ROOTS = Method[SiteRootsReport, Done]("ca.site-roots")
+
 NodeCertificate = TypedDict(
     "NodeCertificate", {"cert_pem": str, "anchors_pem": str, "trusts_secret": NotRequired[bool]}
 )

@@ -152,7 +152,7 @@ class LinkImporter:
         """Record why the imports are not current. The changing reasons of one outage are not all recorded."""
         site, old = self._site, self._node.tables.import_status.get(self._site)
         if old is not None and (old.is_current or not old.problem or (is_stopped and problem != old.problem)):
-            await self._write(SetImportStatus(site, False, self._confirmed_ms, old.withheld, problem))
+            await self._write(SetImportStatus(site, False, self._confirmed_ms, old.withheld, problem, is_stopped))
             self._logged.warn("imports are stale; keeping the last known ones", key=site, site=site, problem=problem)
 
     async def _write(self, command: Command[None], size_bytes: int = 0) -> None:

@@ -58,7 +58,8 @@ class LinkStatus:
         link, rtt_s = self._link, self._link.rtt_s
         if rtt_s is None or link.card is None:
             return {}
-        wanted: dict[str, object] = {"state": CONFLICT if link.conflict else ACTIVE, "reason": link.conflict}
+        reason = link.conflict or self._mesh_problem(row.name)
+        wanted: dict[str, object] = {"state": CONFLICT if link.conflict else ACTIVE, "reason": reason}
         # A card without the pinned CA is from a server that lags behind. Its CA must never be pinned again.
         if link.is_card_current and set(row.ca_pems) <= set(link.card["ca_pems"]):
             wanted |= link.fields
@@ -68,6 +69,13 @@ class LinkStatus:
         if not row.rtt_us or (is_far and now - self._rtt_at >= every_s):
             wanted["rtt_us"] = rtt_us
         return wanted
+
+    def _mesh_problem(self, name: str) -> str:
+        """Return why the mesh does not fully work across a link that is connected, or ""."""
+        report, imports = self._node.tables.site_reports.get(name), self._node.tables.import_status.get(name)
+        if report is not None and report.refusal:
+            return report.refusal
+        return imports.problem if imports is not None and (imports.is_current or imports.is_stopped) else ""
 
     def _disconnected(self, row: LinkRow, now: float) -> dict[str, object]:
         link = self._link

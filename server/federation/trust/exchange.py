@@ -1,0 +1,199 @@
+"""The leader's duty to store the trust bundles of linked sites, and what each side has confirmed about the other's.
+
+Both travel in the site card, which every connection repeats when it changes. So nothing is lost in a partition.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+from rostra.runtime.log import RateLimited, get
+from rostra.server.ca.node_certificates import bound_member
+from rostra.server.ca.rotation import ROOTS_MAX
+from rostra.server.federation.link.connections import LinkConnections
+from rostra.server.federation.trust.confirmation import confirmed
+from rostra.server.federation.trust.trust_card import KEY, Bundle, bundle_in, confirmation_in, index_in, own_trust_card
+from rostra.server.node.server_node import Effects, ServerNode
+from rostra.server.rpc.arguments import Peer
+from rostra.server.rpc.method import by_node_key, handle, method_table
+from rostra.server.state.link import ACCEPTED, LINKS_MAX, LinkRow
+from rostra.server.state.site_trust import (
+    NodeSiteRootsRow,
+    ReportSiteRoots,
+    SetSiteReport,
+    SetSiteTrust,
+    SiteReportRow,
+    fingerprint_of,
+    owner_of,
+)
+from rostra.wire.caller import Caller
+from rostra.wire.errors import BadRequest, Conflict, RostraError
+from rostra.wire.methods import Done
+from rostra.wire.methods.ca import CA_REPORT_SITE_ROOTS, SiteRootsReport
+
+log = get("site-trust")
+
+#: While there are links, their bundles are checked this often, and at most this often after a card has changed.
+CHECK_S, CHECK_MIN_S = 0.5, 0.1
+#: A card with an older CA is probably from a server that lags. It applies only after this long, as after a recovery.
+OLDER_CARD_S = 10.0
+#: A link may cause this many writes at once, and then one per interval. A new bundle reaches every proxy of this site.
+BUNDLES_BURST, BUNDLE_EVERY_S = 10, 30.0
+REPORTS_BURST, REPORT_EVERY_S = 30, 5.0
+_EFFECTS = frozenset(("link-changed", "adopted", "replaced"))
+
+
+@dataclass(slots=True)
+class _Budget:
+    """A token bucket."""
+
+    burst: int
+    every_s: float
+    _full_at: float = -math.inf
+
+    def take(self, now: float) -> bool:
+        full_at = max(now, self._full_at) + self.every_s
+        if full_at - now > self.burst * self.every_s:
+            return False
+        self._full_at = full_at
+        return True
+
+
+@dataclass(slots=True)
+class _Site:
+    """What the leader remembers about one link."""
+
+    link_index: int
+    card: object = ()  # the last `TrustCard` that was validated
+    bundle: Bundle = field(default_factory=Bundle)
+    ca_index: int = 0
+    older_since: float = math.inf
+    bundles: _Budget = field(default_factory=lambda: _Budget(BUNDLES_BURST, BUNDLE_EVERY_S))
+    reports: _Budget = field(default_factory=lambda: _Budget(REPORTS_BURST, REPORT_EVERY_S))
+
+
+class TrustExchange:
+    """Announces this site's bundle, and records those of the others. Without links, its task only waits."""
+
+    def __init__(self, node: ServerNode, connections: LinkConnections) -> None:
+        self._node, self._connections = node, connections
+        self._sites: dict[str, _Site] = {}
+        self._changed = asyncio.Event()
+        self._have_reported: set[str] = set()  # nodes whose reports are being rate limited
+        self._logged = RateLimited(log, 60.0)
+        self.table = method_table(handle(CA_REPORT_SITE_ROOTS, self._report, by_node_key))
+        connections.card_keys[KEY] = lambda site: own_trust_card(node.tables, site)
+        connections.peer_card_keys.add(KEY)
+        connections.on_card(lambda site, card: self._changed.set())
+        node.subscribe(self._on_effects)
+
+    async def run(self) -> None:
+        node = self._node
+        while True:
+            self._changed.clear()
+            links = [link for link in node.tables.links.rows.values() if link.state in ACCEPTED]
+            self._sites = {link.name: self._site(link) for link in links}
+            for link in links if node.is_leader else ():
+                try:
+                    await self._record(link, self._sites[link.name])
+                except RostraError as e:
+                    log.debug("cannot record a site's trust bundle yet; retrying", site=link.name, reason=e.message)
+                except Exception as e:  # another site's data must never stop this server
+                    self._logged.err("unexpected error in a trust bundle", key=link.name, site=link.name, exc_info=e)
+            await asyncio.sleep(CHECK_MIN_S if links else 0)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(CHECK_S if links else None):
+                    await self._changed.wait()
+
+    def _on_effects(self, effects: Effects) -> None:
+        if any(effect[0] in _EFFECTS for effect in effects):
+            self._changed.set()
+
+    def _site(self, link: LinkRow) -> _Site:
+        known = self._sites.get(link.name)
+        return known if known is not None and known.link_index == link.create_index else _Site(link.create_index)
+
+    async def _record(self, link: LinkRow, site: _Site) -> None:
+        node, wanted = self._node, dict[str, object]()
+        card = self._connections.received_card(link.name)
+        if card is not None and card["cluster_id"] == link.cluster_id and self._is_newest(site, card.get(KEY)):
+            if card.get(KEY) != site.card:
+                site.card, site.bundle = card.get(KEY), bundle_in(card.get(KEY), link, node.datacenter)
+            wanted = {"refusal": await self._record_bundle(link, site), **confirmation_in(site.card)}
+        old = node.tables.site_reports.get(link.name)
+        if old is None and not wanted:
+            return
+        before = old or SiteReportRow(link.name)
+        row = before._replace(**wanted, **await self._own_confirmation(before))  # type: ignore[arg-type]
+        if row != old and site.reports.take(node.clock()):
+            await node.own_write(SetSiteReport(link.name, link.cluster_id, row._asdict()), hold_s=2)
+            if row.refusal and row.refusal != before.refusal:
+                self._logged.warn("refusing the trust bundle of a site", key=link.name, site=link.name, why=row.refusal)
+
+    def _is_newest(self, site: _Site, card: Any) -> bool:
+        now = self._node.clock()
+        if index_in(card) < site.ca_index:
+            site.older_since = min(site.older_since, now)
+            if now - site.older_since < OLDER_CARD_S:
+                return False
+        site.ca_index, site.older_since = index_in(card), math.inf
+        return True
+
+    async def _record_bundle(self, link: LinkRow, site: _Site) -> str:
+        """Store or delete the site's bundle, and return why all or a part of it is refused, or ""."""
+        node, bundle = self._node, site.bundle
+        if bundle.trust_domain and (owner := owner_of(node.tables, bundle.trust_domain)) not in (None, link.name):
+            bundle = Bundle(refusal=_taken(link.name, bundle.trust_domain, owner or ""))
+        old = node.tables.site_trusts.get(link.name)
+        stored = Bundle(old.trust_domain, old.roots, old.our_name_there) if old is not None else Bundle()
+        is_due = stored[:3] != bundle[:3] and site.bundles.take(node.clock())
+        if is_due and await node.own_write(SetSiteTrust(link.name, link.cluster_id, *bundle[:3]), hold_s=2):
+            log.info(
+                "trust bundle of a site changed", site=link.name, domain=bundle.trust_domain, roots=len(bundle.roots)
+            )
+        return bundle.refusal
+
+    async def _own_confirmation(self, before: SiteReportRow) -> dict[str, object]:
+        """Return the fields of `SiteReportRow` for which of the site's roots this site's proxies trust.
+
+        A confirmation is final, because a proxy that starts later gets the current bundle.
+        """
+        tables = self._node.tables
+        trust = tables.site_trusts.get(before.site)
+        if trust is None or len(trust.roots) < 2:
+            return {"we_trust": (), "we_wait_for": "", "lagging": ""}
+        if set(map(fingerprint_of, trust.roots)) == set(before.we_trust):
+            return {}
+        nodes = tuple(tables.members.rows.values()), dict(tables.node_site_roots.rows)
+        return dict(zip(("we_trust", "we_wait_for", "lagging"), await asyncio.to_thread(confirmed, trust, *nodes)))
+
+    async def _report(self, peer: Peer, args: SiteRootsReport, caller: Caller | None) -> Done:
+        """Store a node's report of the linked sites' roots that it trusts, if it differs from the stored one."""
+        node, trusts, behind = self._node, args["trusts"], args["behind"]
+        if len(trusts) > ROOTS_MAX * LINKS_MAX or type(behind) is not str or len(behind) > 128:
+            raise BadRequest("a report has too many roots, or too long a name")
+        name = node.name if peer.local else bound_member(node, peer).name
+        await node.barrier("default")
+        rotating = (row for row in node.tables.site_trusts.rows.values() if len(row.roots) > 1)
+        known = {fingerprint_of(root) for row in rotating for root in row.roots}
+        row = NodeSiteRootsRow(name, tuple(sorted(known.intersection(trusts))), behind if behind.isprintable() else "")
+        if known and node.tables.node_site_roots.get(name) != row:
+            if name in self._have_reported:
+                raise Conflict("at most two reports per second; try again")
+            self._have_reported.add(name)
+            asyncio.get_running_loop().call_later(0.5, self._have_reported.discard, name)
+            await node.own_write(ReportSiteRoots(*row))
+        return ()
+
+
+def _taken(site: str, trust_domain: str, owner: str) -> str:
+    return (
+        f"mesh calls to and from {site} are refused, because it has the same trust domain as"
+        f" {owner or 'this datacenter'} ({trust_domain}), as after a restore of one snapshot or a migration of one"
+        " Consul federation. Set up one of the two as a new cluster without `connect.ca_config.cluster_id`, and restore"
+        " its data with `rostra snapshot restore -keep=ca`"
+    )

@@ -1,0 +1,68 @@
+"""The exchange of trust bundles, and a root rotation that waits for a linked site, with real servers in one process."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rostra.server.ca import mesh_ca
+from rostra.server.run import Server
+from rostra.server.state.link import DeleteLink
+from rostra.server.state.site_trust import SiteTrustRow, SiteTrusts, fingerprint_of
+from rostra.wire.methods.ca import CA_REPORT_SITE_ROOTS, CA_ROTATE, CA_STATUS
+from tests.support.imports import ask
+from tests.support.sites import Sites
+from tests.support.waiting import eventually
+
+SHARED_DOMAIN = {"trust_domain": "11111111-2222-3333-4444-555555555555.consul"}
+
+
+def roots(server: Server) -> list[str]:
+    return sorted(root.cert_pem for root in server.node.tables.roots.rows.values())
+
+
+async def test_rotation_waits_for_a_linked_site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mesh_ca, "LOOK_S", 0.05)
+    async with Sites(tmp_path, {"dc1": 1, "dc2": 1}) as sites:
+        here, there = await sites["dc1"].leading(), await sites["dc2"].leading()
+        operator, agent = sites["dc1"].session(here), sites["dc2"].session(there)
+        await sites.link("dc1", "dc2")
+        await eventually(lambda: ask(there, SiteTrusts()))
+        domain, [first] = here.node.tables.ca.rows[""].trust_domain, roots(here)
+        assert ask(there, SiteTrusts()) == {"dc1": SiteTrustRow("dc1", False, domain, "dc1", (first,), "dc2")}
+
+        async def rotate(step: str, *forced: str) -> None:
+            await operator.call(CA_ROTATE, {"step": step, "force": (*here.node.tables.members.rows, *forced)})
+
+        async def waits_for(text: str) -> bool:
+            status: Any = await operator.call(CA_STATUS, {})
+            return any(one["Node"] == "site:dc2" and text in one["Why"] for one in status["Stragglers"])
+
+        await eventually(lambda: (report := here.node.tables.site_reports.get("dc2")) and report.has_bundle)
+        await rotate("begin")
+        await eventually(lambda: list(ask(there, SiteTrusts())["dc1"].roots) == roots(here))
+        await agent.call(CA_REPORT_SITE_ROOTS, {"trusts": [fingerprint_of(first)], "behind": "web-proxy"})
+        await eventually(lambda: waits_for("web-proxy has not confirmed the root"))
+        assert here.node.tables.rotation.rows[""].next_id
+
+        await eventually(lambda: not there._federation.trust._have_reported)
+        await agent.call(CA_REPORT_SITE_ROOTS, {"trusts": list(map(fingerprint_of, roots(here))), "behind": ""})
+        await eventually(lambda: not here.node.tables.rotation.rows[""].next_id)
+        assert first in ask(there, SiteTrusts())["dc1"].roots
+
+        sites.cut("dc1", "dc2")
+        await rotate("begin")
+        assert await waits_for("does not trust the new root yet")
+        await rotate("resume", "site:dc2")
+        await eventually(lambda: not here.node.tables.rotation.rows[""].next_id)
+        await there.node.own_write(DeleteLink("dc1"))
+        assert not ask(there, SiteTrusts())
+
+
+async def test_bundle_with_our_trust_domain_is_refused_with_a_reason(tmp_path: Path) -> None:
+    async with Sites(tmp_path, {"dc1": 1, "dc2": 1}, {"dc1": SHARED_DOMAIN, "dc2": SHARED_DOMAIN}) as sites:
+        await sites.link("dc1", "dc2")
+        await eventually(lambda: "same trust domain as this datacenter" in sites.row("dc1", "dc2").reason)
+        assert not ask(await sites["dc1"].leading(), SiteTrusts())
