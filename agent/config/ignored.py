@@ -114,7 +114,7 @@ IGNORED: tuple[Ignored, ...] = (
         "primary_gateways_interval reconnect_timeout_wan serf_wan gossip_wan.*"
         " federation_state_anti_entropy_sync_interval -serf-wan-bind",
         "there is no WAN gossip: links between datacenters use the server port"),
-    harmless("peering.*", "peerings use the server port, and imported services cannot be registered by hand"),
+    harmless("peering.test_allow_peer_registrations", "imported services cannot be registered by hand"),
     harmless("retry_max_wan -retry-max-wan", "a server never gives up on another datacenter, and keeps running"),
     unsupported("partition", "there are no admin partitions: this node shares catalog and ACLs with all others",
         _other_than("", "default")),
