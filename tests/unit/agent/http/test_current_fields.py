@@ -53,7 +53,8 @@ async def test_catalog_keeps_a_socket_and_the_newer_fields_of_a_check(api) -> No
         ({"Ports": [{"Port": 1, "Default": True}]}, r"Ports\[0\].Name"),
         ({"SocketPath": "/a", "Port": 1}, "either a socket or an address"),
         ({"SocketPath": "/" + "a" * 107}, "the limit for a socket's path is 107"),
-        (with_upstream(DestinationPeer="eu"), r"Upstreams\[0\].DestinationPeer is not supported: .* gateway"),
+        (with_upstream(DestinationPeer="eu", Datacenter="dc2"), "both destination peer and datacenter"),
+        (with_upstream(DestinationPeer="eu", DestinationType="prepared_query"), "peer for a prepared query"),
         (with_upstream(DestinationPartition="a"), "DestinationPartition is not supported"),
         ({"Proxy": {"AccessLogs": {"Enabled": True}}}, "AccessLogs is not supported: .*proxy-defaults"),
     ],
@@ -75,12 +76,12 @@ def test_centrally_configured_upstream_needs_no_listener() -> None:
 
 def test_file_error_names_the_line_of_the_key(tmp_path) -> None:
     file = tmp_path / "web.hcl"
-    file.write_text('service {\n name = "p"\n proxy {\n  upstreams {\n   destination_peer = "eu"\n  }\n }\n}\n')
+    file.write_text('service {\n name = "p"\n proxy {\n  upstreams {\n   destination_partition = "eu"\n  }\n }\n}\n')
     with pytest.raises(config.ConfigErrors) as caught:
         config.read_definitions(str(file))
     (problem,) = map(str, caught.value.problems)
     assert "web.hcl:5" in problem
-    assert "destination_peer: not supported: there is no cluster peering" in problem
+    assert "destination_partition: not supported: admin partitions" in problem
 
 
 @pytest.mark.parametrize(("fields", "level"), [({}, 2), ({"Ports": PORTS}, 4), ({"SocketPath": "/a"}, 4)])

@@ -86,10 +86,11 @@ def test_a_file_that_the_agent_would_refuse_is_not_written(rostra_cli: Any, cons
     assert (file.read_text(), len(list(tmp_path.iterdir()))) == (before, 2)
 
 
-def test_a_sidecar_keeps_its_mode_and_an_upstream_in_a_peer_is_refused(rostra_cli: Any, consul: Any) -> None:
+def test_a_sidecar_keeps_its_mode_and_the_peer_of_an_upstream(rostra_cli: Any, consul: Any) -> None:
     proxy = {"LocalServicePort": 80, "LocalServiceAddress": "127.0.0.1", "Mode": "transparent", "Expose": {}}
     services = [service("web"), service("web-sidecar-proxy", Kind="connect-proxy", Proxy=proxy)]
     (web,) = json.loads(rostra_cli("migrate", "agent", consul(services, [])).out)["services"]
     assert web["connect"] == {"sidecar_service": {"proxy": {"mode": "transparent"}}}
     proxy["Upstreams"] = [{"DestinationName": "db", "DestinationPeer": "other", "LocalBindPort": 9191}]
-    assert "the upstream db of web is in a peer" in rostra_cli("migrate", "agent", consul(services, [])).err
+    (web,) = json.loads(rostra_cli("migrate", "agent", consul(services, [])).out)["services"]
+    assert web["connect"]["sidecar_service"]["proxy"]["upstreams"][0]["destination_peer"] == "other"

@@ -1,0 +1,233 @@
+"""Upstreams at other sites: targets, their order, identities, server names and gateway modes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from rostra.agent.proxycfg.sites import Sites
+from rostra.agent.proxycfg.upstreams import resolve, with_defaults
+from rostra.connect_proxy.snapshot import Upstream
+from rostra.mesh.chain import Options, chain_part, compile_chain, for_older_agents
+from rostra.mesh.entries import decode, key_of
+from rostra.mesh.kinds.routing import routing_field_of_level_5
+from rostra.server.state.config_entry import ChainEntries, ConfigEntries
+from rostra.server.state.health import ConnectInstances
+from rostra.server.state.imported import (
+    IMPORTED,
+    NOT_EXPORTED,
+    ImportedChain,
+    ImportedGateways,
+    ImportedInstances,
+    ImportedService,
+    ImportedServices,
+)
+from rostra.server.state.link import ACTIVE, FAILING, LinkRow, Links
+from rostra.server.state.mesh_gateway import MeshGateways
+from rostra.server.state.prepared_query import QueriesToRun, QueryRow
+from rostra.server.state.rows import CheckRow, ConfigEntryRow, NodeRow, ServiceRow
+from rostra.server.state.site_trust import SiteTrustRow, SiteTrusts
+
+HERE = Options("dc1", "one.consul", "dc1")
+NEAREST = {"Failover": {"*": {"NearestSites": True}}}
+
+
+def entry(kind: str, name: str = "web", **fields: Any) -> Any:
+    decoded, errors = decode({"Kind": kind, "Name": name, **fields})
+    assert not errors
+    return decoded
+
+
+def instance(address: str, status: str = "passing", **fields: Any) -> Any:
+    service = ServiceRow(node="n", id=address, name="x", address=address, port=1, **fields)
+    return NodeRow("n", "", "", ""), service, (CheckRow("n", "c", "c", status),)
+
+
+class World:
+    """Stands in for a `WatchSet`. dc2 is 80 ms away, dc3 20 ms, and the peer `eu`, whose datacenter is dc1, 50 ms."""
+
+    def __init__(self) -> None:
+        self.results: dict[Any, dict[Any, Any]] = {Links(): {}, SiteTrusts(): {}}
+        self.asked: set[Any] = set()
+        self.put(ConnectInstances("web"), instance("10.1.0.1"))
+        for site, rtt_ms, address in (("dc2", 80, "10.2.0.1"), ("dc3", 20, "10.3.0.1"), ("eu", 50, "10.4.0.1")):
+            datacenter = "dc1" if site == "eu" else site
+            self.results[Links()][site] = LinkRow(site, ACTIVE, rtt_us=rtt_ms * 1000)
+            self.results[SiteTrusts()][site] = SiteTrustRow(site, site == "eu", f"{site}.consul", datacenter, (), "us")
+            self.put(ImportedInstances(site, "web", True), instance(address))
+        self.put(ImportedServices("eu", "web"), ImportedService("eu", "web", IMPORTED, "", True))
+
+    def put(self, query: Any, *rows: Any) -> None:
+        self.results[query] = dict(enumerate(rows))
+
+    def write(self, *entries: Any) -> None:
+        self.put(ChainEntries("web"), *(ConfigEntryRow(for_older_agents(chain_part(one))) for one in entries))
+        for one in entries:
+            self.put(ConfigEntries(*key_of(one)), ConfigEntryRow(one))
+
+    def rows_if_any(self, query: Any) -> dict[Any, Any]:
+        self.asked.add(query)
+        return self.results.get(query, {})
+
+    def is_empty(self, query: Any) -> bool:
+        return not self.rows_if_any(query)
+
+    def each(self, query: Any, make: Any) -> tuple[Any, ...]:
+        return tuple(filter(None, map(make, self.rows_if_any(query).values())))
+
+    def upstream(self, proxy: Any = None, **fields: Any) -> Upstream:
+        watched: Any = self
+        given = {"destination_name": "web", "local_bind_port": 1} | fields
+        proxy = with_defaults({"destination_service_name": "app", "upstreams": (given,)} | (proxy or {}), watched)
+        self.sites = Sites(watched, HERE)
+        found = resolve(proxy["upstreams"][0], watched, HERE, self.sites)
+        assert found is not None
+        return found[0]
+
+    def addresses(self, proxy: Any = None, **fields: Any) -> list[str]:
+        return [one.address for priority in self.upstream(proxy, **fields).priorities for one in priority.endpoints]
+
+
+@pytest.fixture
+def world() -> World:
+    return World()
+
+
+@pytest.fixture
+def gateways(world: World) -> World:
+    wan = {"wan": {"address": "192.0.2.2", "port": 443}}
+    world.put(ImportedGateways("dc2"), instance("10.2.0.9", tagged_addresses=wan), instance("10.2.0.8", "critical"))
+    world.put(MeshGateways(), instance("10.1.0.9"))
+    return world
+
+
+def test_local_upstream_watches_nothing_of_other_sites(world: World) -> None:
+    upstream = world.upstream(mesh_gateway={"mode": "local"})
+    assert (upstream.priorities, len(upstream.endpoints)) == ((), 1)
+    assert not world.asked & {Links(), SiteTrusts(), MeshGateways()}
+
+
+def test_other_datacenter_has_its_own_identity_and_older_proxies_get_no_endpoint(world: World) -> None:
+    upstream = world.upstream(datacenter="dc2")
+    (priority,) = upstream.priorities
+    assert priority.identity == "spiffe://dc2.consul/ns/default/dc/dc2/svc/web"
+    assert (priority.endpoints[0].address, priority.connect_timeout_ms) == ("10.2.0.1", 1500)
+    assert (upstream.endpoints, world.sites.wanted) == ((), {("dc2", "web")})
+
+
+def test_peer_is_called_by_its_own_entries_and_its_name_for_us(world: World) -> None:
+    world.write(entry("service-resolver", Redirect={"Service": "local"}))
+    subsets = {"v2": {"Filter": "Service.Meta.v == 2"}}
+    world.put(
+        ImportedChain("eu", "web"), ConfigEntryRow(entry("service-resolver", DefaultSubset="v2", Subsets=subsets))
+    )
+    world.put(ImportedInstances("eu", "web", True), instance("10.4.0.1"), instance("10.4.0.2", meta={"v": "2"}))
+    world.put(ImportedGateways("eu"), instance("10.4.0.9"))
+    direct, gateway = world.upstream(destination_peer="eu").priorities
+    assert [one.address for one in (*direct.endpoints, *gateway.endpoints)] == ["10.4.0.2", "10.4.0.9"]
+    assert direct.identity == gateway.identity == "spiffe://eu.consul/ns/default/dc/dc1/svc/web"
+    assert gateway.server_name == "v2.web.default.default.us.external.eu.consul"
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"Redirect": {"Datacenter": "dc1"}},
+        {"Redirect": {"Service": "web", "Peer": "other"}},
+        {"Redirect": {"Service": "db"}},
+        {"Failover": {"*": {"Datacenters": ["dc1", "dc2"]}}},
+        {"Failover": {"*": {"Targets": [{"Peer": "other"}, {"Datacenter": "dc2"}, {"Service": "db"}]}}},
+        NEAREST,
+    ],
+)
+def test_entries_of_a_peer_never_lead_away_from_it(world: World, fields: Any) -> None:
+    theirs = entry("service-resolver", **fields), entry("proxy-defaults", "global", NearestSites=True)
+    world.put(ImportedChain("eu", "web"), *map(ConfigEntryRow, theirs))
+    world.put(ConnectInstances("db"), instance("10.1.0.2"))
+    world.write(entry("service-resolver", Failover={"*": {"Targets": [{"Peer": "eu"}]}}))
+    assert set(world.addresses()[1:]) <= {"10.4.0.1"}
+    if "Datacenter" not in str(fields.get("Redirect")) and "Peer" not in str(fields.get("Redirect")):
+        upstream = world.upstream(destination_peer="eu")
+        assert ({one.site for one in upstream.priorities}, upstream.endpoints) == ({"eu"}, ())
+
+
+def test_nearest_sites_are_ordered_by_round_trip_and_those_that_are_down_come_last(world: World) -> None:
+    world.write(entry("service-resolver", **NEAREST))
+    assert world.addresses() == ["10.1.0.1", "10.3.0.1", "10.4.0.1", "10.2.0.1"]
+    assert [one.address for one in world.upstream().endpoints] == ["10.1.0.1"]
+    world.results[Links()]["dc3"] = LinkRow("dc3", FAILING, rtt_us=1)
+    world.put(ImportedServices("eu", "web"), ImportedService("eu", "web", NOT_EXPORTED))
+    assert world.addresses() == ["10.1.0.1", "10.2.0.1", "10.3.0.1"]
+    assert not world.sites.problems
+
+
+def test_default_for_all_services_omits_peers_and_yields_to_a_failover(world: World) -> None:
+    general = entry("proxy-defaults", "global", NearestSites=True)
+    world.write(general)
+    assert world.addresses() == ["10.1.0.1", "10.3.0.1", "10.2.0.1"]
+    world.write(general, entry("service-resolver", Failover={"*": {"Datacenters": ["dc2"]}}))
+    assert world.addresses() == ["10.1.0.1", "10.2.0.1"]
+
+
+def test_prepared_query_fails_over_to_its_datacenters(world: World) -> None:
+    query = QueryRow("id", "q", service="web", nearest_datacenters=1, datacenters=("dc2", "nowhere"))
+    world.results[QueriesToRun()] = {"id": query}
+    found = world.addresses(destination_type="prepared_query", destination_name="q")
+    assert found == ["10.1.0.1", "10.3.0.1", "10.2.0.1"]
+
+
+@pytest.mark.parametrize(
+    ("mode", "address"), [("none", "10.2.0.1"), ("remote", "192.0.2.2"), ("local", "10.1.0.9"), ("", "10.1.0.9")]
+)
+def test_mode_selects_the_endpoints_while_a_far_instance_is_healthy(gateways: World, mode: str, address: str) -> None:
+    assert gateways.addresses(datacenter="dc2", mesh_gateway={"mode": mode}) == [address]
+    gateways.put(ImportedInstances("dc2", "web", True), instance("10.2.0.1", "critical"))
+    assert gateways.addresses(datacenter="dc2", mesh_gateway={"mode": mode}) == []
+
+
+def test_mode_precedence(gateways: World) -> None:
+    gateways.write(entry("proxy-defaults", "global", MeshGateway={"Mode": "none"}))
+    assert gateways.addresses(datacenter="dc2") == ["10.2.0.1"]
+    remote = {"mesh_gateway": {"mode": "remote"}}
+    assert gateways.addresses(remote, datacenter="dc2") == ["192.0.2.2"]
+    assert gateways.addresses(remote, datacenter="dc2", mesh_gateway={"mode": "local"}) == ["10.1.0.9"]
+
+
+@pytest.mark.parametrize(
+    ("fields", "reason"),
+    [
+        ({"datacenter": "dc9"}, "there is no accepted link to dc9"),
+        ({"datacenter": "eu"}, "eu is a peer"),
+        ({"destination_peer": "dc2"}, "dc2 is a federated datacenter"),
+        ({"destination_peer": "eu", "destination_name": "db"}, "eu does not export db"),
+        ({"datacenter": "dc3", "mesh_gateway": {"mode": "remote"}}, "dc3 has no healthy mesh gateway"),
+        ({"datacenter": "dc2", "mesh_gateway": {"mode": "remote"}, "destination_port": "a"}, "a named port"),
+    ],
+)
+def test_unreachable_upstream_has_a_reason_and_no_endpoint(world: World, fields: Any, reason: str) -> None:
+    world.put(ImportedServices("eu", "db"), ImportedService("eu", "db", NOT_EXPORTED, "eu does not export db"))
+    assert reason in world.upstream(**fields).problem
+    assert world.addresses(**fields) == []
+
+
+@pytest.mark.parametrize(
+    ("fields", "error"),
+    [
+        ({"Redirect": {"Peer": "eu"}}, "Redirect.Peer defined without Redirect.Service"),
+        ({"Redirect": {"Service": "a", "Peer": "eu", "Datacenter": "dc2"}}, "Peer cannot be set with Redirect.Datac"),
+        ({"Failover": {"*": {"Targets": [{"Peer": "eu", "ServiceSubset": "a"}]}}}, "Peer cannot be set with"),
+        ({"Failover": {"*": {"Peer": "eu"}}}, "Peer must be set in Targets"),
+    ],
+)
+def test_contradictory_targets_are_refused(fields: Any, error: str) -> None:
+    assert error in str(decode({"Kind": "service-resolver", "Name": "web", **fields}).errors[0])
+
+
+def test_target_at_a_peer_is_never_the_local_service_for_an_older_agent() -> None:
+    resolver = entry("service-resolver", Redirect={"Service": "db", "Peer": "eu"})
+    assert routing_field_of_level_5(resolver) == "Peer"
+    sent = for_older_agents(resolver)
+    assert list(compile_chain("web", {key_of(sent): sent}.get, HERE).chain["Targets"]) == ["db.default.external.eu"]
+    del sent["Redirect"]["Peer"]  # as an older agent reads it
+    assert list(compile_chain("web", {key_of(sent): sent}.get, HERE).chain["Targets"]) == ["db.default.peer--eu"]

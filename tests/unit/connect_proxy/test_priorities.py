@@ -1,0 +1,69 @@
+"""Failover between the priorities of an upstream that leads to other sites."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from random import Random
+from types import SimpleNamespace
+from typing import Any
+
+from rostra.connect_proxy.outbound import ATTEMPTS_MAX, Outbound, OutboundPolicy
+from rostra.connect_proxy.snapshot import Endpoint, Priority, Upstream
+
+
+def priority(site: str, *hosts: str) -> Priority:
+    identity = f"spiffe://{site}.consul/ns/default/dc/{site}/svc/my_db"
+    endpoints = tuple(Endpoint(host, 1) for host in hosts)
+    return Priority(identity, f"my_db.default.{site}.internal.{site}.consul", endpoints, 1500, site)
+
+
+def upstream(*priorities: Priority) -> Upstream:
+    return Upstream("my_db", "127.0.0.1", 1, "dc1", priorities[0].identity, priorities=priorities)
+
+
+def dial(outbound: Outbound, now_s: float, *working: str) -> list[str]:
+    """Make one connection, at which only the hosts `working` respond. Return the hosts that were dialed."""
+    policy, dialed = OutboundPolicy(outbound, lambda: now_s, lambda *_: None), []
+    while (target := policy.target()) is not None:
+        dialed.append(target.host)
+        if target.host in working:
+            policy.succeeded()
+            policy.closed()
+            break
+        policy.failed("timeout")
+    return dialed
+
+
+def test_connection_fails_over_at_once_and_traffic_returns_after_the_backoff() -> None:
+    sites = priority("dc1", "a"), priority("dc2", "g", "h"), priority("dc3", "z")
+    outbound = Outbound(upstream(*sites), "dc1.consul", Random(1).random)
+    assert sorted(dial(outbound, 0, "z")) == ["a", "g", "h", "z"]
+    outbound.update(upstream(sites[1], sites[0], sites[2]), "dc1.consul")
+    assert dial(outbound, 0.1, "z") == ["z"], "a new order keeps the backoff"
+    assert sorted(dial(outbound, 0.1)) == ["a", "g", "h", "z"], "hosts in backoff are the last resort"
+    outbound.update(upstream(*sites), "dc1.consul")
+    assert dial(outbound, 60, "a", "z") == ["a"]
+    assert outbound.connections == 0
+
+
+def test_many_dead_instances_leave_attempts_for_the_next_site() -> None:
+    outbound = Outbound(upstream(priority("dc1", *"abcdefgh"), priority("dc2", "z")), "dc1.consul", Random(1).random)
+    assert dial(outbound, 0, "z")[ATTEMPTS_MAX:] == ["z"]
+
+
+def test_shared_gateway_is_dialed_with_each_site_s_server_name_and_identity() -> None:
+    sites = priority("dc2", "gateway"), priority("dc3", "gateway")
+    policy = OutboundPolicy(Outbound(upstream(*sites), "dc1.consul", Random(1).random), lambda: 0, lambda *_: None)
+    for site, other in (sites, sites[::-1]):
+        target = policy.target()
+        assert target is not None
+        assert (target.server_name, target.identity, target.is_remote) == (site.server_name, site.identity, True)
+        own: Any = SimpleNamespace(uri=site.identity)
+        wrong: Any = SimpleNamespace(uri=other.identity)
+        assert (policy.admit(own), policy.admit(wrong)) == (None, ("wrong_identity",))
+        policy.failed("hung_up")
+
+
+def test_priorities_replace_the_endpoints_for_older_proxies() -> None:
+    both = replace(upstream(priority("dc2", "z")), endpoints=(Endpoint("a", 1),))
+    assert dial(Outbound(both, "dc1.consul", Random(1).random), 0) == ["z"]
