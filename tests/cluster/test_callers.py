@@ -55,6 +55,7 @@ NODE_METHODS = {
         "node.join",
         "node.report",
         "ca.bundles",
+        "ca.site-roots",
         "connections.answer",
         "connections.orders",
         "seal-key.give",

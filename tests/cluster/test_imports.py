@@ -8,21 +8,30 @@ import pytest
 
 from rostra.agent.cluster.cache import Results
 from rostra.agent.cluster.wanted_imports import WantedImports
+from rostra.mesh.chain import Options, compile_chain
 from rostra.runtime.tasks import Tasks
 from rostra.server.federation.imports import importer, wants
+from rostra.server.federation.imports.protocol import VERB, Quota
 from rostra.server.run import Server
 from rostra.server.state.catalog import Deregister
+from rostra.server.state.export_targets import ExportedPeers
+from rostra.server.state.health import ServiceInstances
 from rostra.server.state.imported import (
     IMPORTED,
+    NOT_EXPORTED,
+    OVER_QUOTA,
     UNKNOWN,
+    ImportedChain,
     ImportedGateways,
     ImportedInstances,
     ImportedServices,
     ImportStatuses,
 )
 from rostra.server.state.link import DeleteLink
-from tests.support.imports import ask, register, register_proxy
-from tests.support.sites import Sites
+from rostra.wire.errors import Denied
+from rostra.wire.frames import pack
+from tests.support.imports import ask, export, peer, register, register_proxy, write_entries
+from tests.support.sites import Sites, connections
 from tests.support.waiting import eventually
 
 
@@ -88,3 +97,97 @@ async def test_datacenter_imports_what_its_agents_watch(tmp_path: Path, monkeypa
         await here.node.own_write(DeleteLink("dc2"))
         assert not ask(here, ImportedGateways("dc2"))
         await eventually(lambda: not here.node.tables.imported.rows)
+
+
+async def test_peer_gets_only_what_is_exported(tmp_path: Path) -> None:
+    async with Sites(tmp_path, {"dc1": 1, "dc2": 1}) as sites:
+        here, there = await sites["dc1"].leading(), await sites["dc2"].leading()
+        for name in ("web", "canary", "db"):
+            await register(there, name)
+            await register_proxy(there, name)
+        await register(there, "exit", kind="terminating-gateway")
+        failover = {"Targets": [{"Datacenter": "dc3"}, {"Service": "billing"}, {"Peer": "other"}], "NearestSites": True}
+        await write_entries(
+            there,
+            {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http", "key": "secret"}},
+            {"Kind": "service-defaults", "Name": "web", "Meta": {"key": "secret"}},
+            {
+                "Kind": "service-splitter",
+                "Name": "web",
+                "Splits": [{"Weight": 90}, {"Weight": 10, "Service": "canary"}],
+            },
+            {"Kind": "service-resolver", "Name": "web", "ConnectTimeout": "3s", "Failover": {"*": failover}},
+            {"Kind": "terminating-gateway", "Name": "exit", "Services": [{"Name": "billing"}]},
+        )
+        await peer(sites, "dc1", "dc2")
+        await export(there, "dc1", "web", "consul")
+        await eventually(lambda: states(here) == {"web": IMPORTED})
+
+        entries = {key: row.entry for key, row in ask(here, ImportedChain("dc2", "web")).items()}
+        targets = compile_chain("web", entries.get, Options("dc1", peer="dc2")).chain["Targets"]
+        assert sorted(target["Service"] for target in targets.values()) == ["billing", "canary", "web"]
+        names = ("web", "canary", "billing", "db", "consul")
+        assert [name for name in names if ask(here, ImportedInstances("dc2", name))] == ["web"]
+        assert [name for name in names if ask(here, ImportedInstances("dc2", name, True))] == list(names[:3])
+        assert [name for name in names if ask(there, ExportedPeers(name))] == list(names[:3])
+        [(_, _, [check])] = ask(here, ImportedInstances("dc2", "web")).values()
+        assert (check.id, check.status) == ("web:overall-check", "passing")
+        assert not any(
+            word in row.data for row in here.node.tables.imported.rows.values() for word in (b"secret", b"dc3")
+        )
+        assert not ask(here, ServiceInstances("web"))
+        assert ask(here, ImportedServices("dc2", "db"))["dc2", "db"].state == NOT_EXPORTED
+        assert not ask(here, ImportStatuses())["dc2"].problem
+
+        await export(here, "dc2", "*")  # imports are not exported again
+        await register(here, "own")
+        await eventually(lambda: states(there) == {"own": IMPORTED})
+        await here.node.own_write(Deregister("n1"))
+        await eventually(lambda: not there.node.tables.imported.rows)
+
+        await write_entries(there, {"Kind": "service-splitter", "Name": "web", "Splits": [{"Weight": 100}]})
+        assert not ask(there, ExportedPeers("canary"))
+        await eventually(lambda: not ask(here, ImportedInstances("dc2", "canary", True)))
+        await export(there, "dc1")
+        await eventually(lambda: not here.node.tables.imported.rows)
+
+        stream = connections(here).control("dc2").byte_stream(VERB, tuple(Quota()))
+        await stream.send(pack(("want", ["db"], [])))
+        with pytest.raises(Denied, match="a peer gets only"):
+            await stream.result()
+
+
+async def test_exports_beyond_the_quota_are_withheld_until_there_is_room(tmp_path: Path) -> None:
+    async with Sites(tmp_path, {"dc1": 1, "dc2": 1}) as sites:
+        here, there = await sites["dc1"].leading(), await sites["dc2"].leading()
+        here._federation.imports.quota = Quota(services=2, rows=3)
+        for name, node in (("a", "n1"), ("a", "n2"), ("b", "n1"), ("b", "n2"), ("c", "n1")):
+            await register(there, name, node=node)
+        await export(there, "dc1", "*")
+        await peer(sites, "dc1", "dc2")
+        await eventually(lambda: "more than the quota of a link (2 services" in sites.row("dc1", "dc2").reason)
+        assert states(here) == {"a": IMPORTED, "b": OVER_QUOTA}
+        assert ask(here, ImportedServices("dc2", "c"))["dc2", "c"].state == OVER_QUOTA
+        await register(there, "b", status="warning")  # the rows that fit stay current
+        await eventually(lambda: statuses(here, ImportedInstances("dc2", "b")) == ["warning"])
+
+        await export(there, "dc1", "b", "c")
+        await eventually(lambda: states(here) == {"b": IMPORTED, "c": IMPORTED} and not sites.row("dc1", "dc2").reason)
+        assert len(ask(here, ImportedInstances("dc2", "b"))) == 2
+
+
+async def test_imports_pass_through_a_neighbour_and_outlive_the_leader(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Sites(tmp_path, {"dc1": 3, "dc2": 1}) as sites:
+        leader, there = await sites["dc1"].leading(), await sites["dc2"].leading()
+        monkeypatch.setattr(connections(leader), "control", lambda site: None)
+        await register(there, "web")
+        await export(there, "dc1", "web")
+        await peer(sites, "dc1", "dc2")
+        web = ImportedInstances("dc2", "web")
+        await eventually(lambda: statuses(leader, web) == ["passing"])
+
+        await sites["dc1"].stop(leader.node.name)
+        await register(there, "web", status="critical")
+        await eventually(lambda: all(statuses(one, web) == ["critical"] for one in sites["dc1"].servers.values()))

@@ -14,6 +14,7 @@ from tests.support.acl_cluster import AclCluster
 #: Nodes of other versions call these. Add new names, but never rename or remove one.
 WIRE_NAMES = """
     link.view
+    imports.want ca.site-roots
     override.offered primary.follow primary.hand-over primary.position primary.promote primary.switch
     replication.behind replication.catch-up replication.confirmed replication.status
     link.accept link.establish link.establish-configured link.join link.join-configured link.remove link.token

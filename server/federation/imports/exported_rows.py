@@ -29,7 +29,7 @@ SERVICE_FIELDS = (
 )
 MESH_GATEWAY = "mesh-gateway"
 #: The fields with which an entry sends calls to other sites. Their values mean nothing at the importer.
-SITE_FIELDS = ("Datacenter", "Datacenters", "Peer", "SamenessGroup")
+SITE_FIELDS = ("Datacenter", "Datacenters", "Peer", "SamenessGroup", "NearestSites")
 #: The fields whose keys are chosen by users, and so may look like one of SITE_FIELDS.
 FREE_FORM_FIELDS = ("RequestHeaders", "ResponseHeaders", "Subsets", "Meta")
 _VIRTUAL_ADDRESS = "consul-virtual"
