@@ -50,6 +50,10 @@ class Origin(NamedTuple):
 
 
 HERE = Origin()
+#: The site of a trust domain to which there is no link.
+UNLINKED = Origin("?", is_peer=True)
+#: Why a source is denied if no intention was consulted.
+NOT_EXPORTED, NOT_LINKED = "not exported", "not linked"
 
 
 class Intention(Protocol):
@@ -84,6 +88,13 @@ def precedence(source: str, destination: str) -> int:
 def spelled(winner: Intention | None) -> str:
     """Describe the deciding intention for the flow log."""
     return f"{qualified(winner.peer, winner.source)} => {winner.destination}" if winner else "default"
+
+
+def deciding_rule(source: str, destination: str, intentions: Iterable[Intention], origin: Origin) -> str:
+    """Describe for the flow log what decides about a source."""
+    if origin.is_shut_out:
+        return NOT_LINKED if origin == UNLINKED else NOT_EXPORTED
+    return spelled(decide(source, destination, intentions, False, origin).winner)
 
 
 def qualified(site: str, service: str) -> str:

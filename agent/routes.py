@@ -26,7 +26,7 @@ from rostra.agent.api import (
     ui_summary,
 )
 from rostra.agent.api.agent import dns, info, members, metrics, monitor, reload, services
-from rostra.agent.api.connect import ca, connections, envoy, flows, intention_check, intentions, leaf
+from rostra.agent.api.connect import ca, connections, envoy, flows, intention_check, intentions, leaf, source_sites
 from rostra.agent.api.operator import (
     audit,
     cluster_ca,
@@ -62,6 +62,7 @@ _MODULES = (
     health_guard,
     info,
     intention_check,
+    source_sites,
     intentions,
     join_token,
     keyring,

@@ -23,11 +23,12 @@ from typing import Any, NamedTuple, Self
 from urllib.parse import quote
 
 from rostra.acl.identity import BadIdentity, ServiceIdentity, parse
+from rostra.acl.intention import qualified
 from rostra.connect.callers import Callers
 from rostra.connect_proxy.outbound import ATTEMPTS_MAX
 from rostra.connect_proxy.snapshot import Leaf
 from rostra.connect_proxy.source import AgentClient, AgentError
-from rostra.connect_proxy.tls import TlsError, parse_certificate, tls_context
+from rostra.connect_proxy.tls import TlsError, parse_certificate, tls_context, trust_also
 from rostra.runtime.client_settings import address_from, choose_token
 from rostra.runtime.inputs import InputError
 
@@ -44,7 +45,7 @@ class Refused(ConnectionError):
 
 
 class _Credentials(NamedTuple):
-    made_of: tuple[Leaf, tuple[str, ...]]
+    made_of: tuple[Leaf, tuple[str, ...], tuple[str, ...]]  # the leaf, the roots, and the anchors of other sites
     identity: ServiceIdentity
     server: ssl.SSLContext
     client: ssl.SSLContext
@@ -92,12 +93,15 @@ class Service:
         return self._now.server if server_side else self._now.client
 
     def authorize(self, connection: ssl.SSLSocket | ssl.SSLObject) -> str:
-        """Return the name of the calling service. Raises Refused unless the intentions allow it."""
+        """Return the name of the calling service. Raises Refused unless the intentions allow it.
+
+        The name of a caller from a linked site is `peer:SITE/SERVICE`.
+        """
         peer = _identity(connection)
         told = self._ask(_AUTHORIZE, {"Target": self.name, "ClientCertURI": peer.uri})
         if told["Authorized"] is not True:
             raise Refused(f"{peer.service} may not call {self.name}: {told['Reason']}")
-        return peer.service
+        return qualified(told.get("SourcePeer", ""), peer.service)
 
     def verify(self, connection: ssl.SSLSocket | ssl.SSLObject, upstream: str) -> None:
         """Raise Refused unless the server at the other end is the service `upstream`."""
@@ -200,14 +204,22 @@ class Service:
     def _fetch(self, known: _Credentials | None) -> _Credentials:
         leaf = self._ask(f"/v1/agent/connect/ca/leaf/{quote(self.name, safe='')}")
         roots = tuple(root["RootCert"] for root in self._ask("/v1/agent/connect/ca/roots")["Roots"])
-        made_of = Leaf(leaf["CertPEM"], leaf["PrivateKeyPEM"]), roots
+        made_of = Leaf(leaf["CertPEM"], leaf["PrivateKeyPEM"]), roots, self._anchors(known)
         if known is not None and known.made_of == made_of:
             return known
-        server = tls_context(ssl.PROTOCOL_TLS_SERVER, *made_of)
+        server = tls_context(ssl.PROTOCOL_TLS_SERVER, *made_of[:2])
+        trust_also(server, made_of[2])
         server.sni_callback = lambda connection, *_: setattr(connection, "context", self._now.server)
         return _Credentials(
-            made_of, _service(leaf["ServiceURI"]), server, tls_context(ssl.PROTOCOL_TLS_CLIENT, *made_of)
+            made_of, _service(leaf["ServiceURI"]), server, tls_context(ssl.PROTOCOL_TLS_CLIENT, *made_of[:2])
         )
+
+    def _anchors(self, known: _Credentials | None) -> tuple[str, ...]:
+        """Return the roots of linked sites, each constrained to its own trust domain. An older agent has none."""
+        try:
+            return tuple(self._request("/v1/agent/connect/ca/site-roots", None)["Anchors"])
+        except AgentError:
+            return known.made_of[2] if known else ()
 
     def _ask(self, path: str, body: object = None) -> Any:
         try:

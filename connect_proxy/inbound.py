@@ -22,8 +22,6 @@ _DECISIONS_KEPT_MAX: Final = 4096
 #: The lowest precedence of an intention whose destination is the service itself rather than '*'.
 _EXACT_DESTINATION: Final = 7
 _UNIDENTIFIED: Final = Edge()
-NOT_EXPORTED: Final = "not exported"
-NOT_LINKED: Final = "not linked"
 #: A caller's service, and the trust domain of its site. The trust domain is "" for this site.
 Source = tuple[str, str]
 
@@ -72,14 +70,14 @@ def decide(snapshot: ProxySnapshot, source: str, trust_domain: str = "") -> Deci
     if trust_domain:
         site = next((site for site in snapshot.sites if site.trust_domain == trust_domain), None)
         if site is None:
-            return Decision(False, refusal=NOT_LINKED)
+            return Decision(False, refusal=intention.NOT_LINKED)
         origin = intention.Origin(site.name, site.is_peer, site.name in snapshot.exported_to)
     named = (rule for rule in (*snapshot.intentions, *snapshot.peer_intentions) if rule.source in those)
     rules = [_with_destination(rule, here) for rule in named if intention.applies(rule, origin)]
     decision = intention.decide(source, here, rules, snapshot.default_allow, origin)
     winner = decision.winner
     if not isinstance(winner, Rule):
-        return Decision(decision.allowed, origin=origin, refusal=NOT_EXPORTED * origin.is_shut_out)
+        return Decision(decision.allowed, origin=origin, refusal=intention.NOT_EXPORTED * origin.is_shut_out)
     return Decision(decision.allowed, winner, tuple(rule for rule in rules if rule is not winner), origin=origin)
 
 

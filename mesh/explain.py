@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 
-from rostra.acl.intention import precedence
+from rostra.acl.intention import precedence, spelled, split_source
 from rostra.acl.permission import HttpIntention, HttpRequest, Verdict, decide_request, written_action
 from rostra.mesh.fields import Json
 from rostra.mesh.plan import Policy
@@ -14,21 +14,30 @@ def explain_call(policy: Policy, source: str, destination: str, request: HttpReq
     """Return the decision, its reasons, and how to change it. `request` matters only for an L7 intention."""
     fitting, ruling = policy.fitting(source, destination), policy.ruling(source, destination)
     winner, overruled = _spelled(fitting[0]) if fitting else "none", fitting[1:]
-    if deny := policy.local_deny(source, destination):
+    site, origin = split_source(source)[0], policy.origin(source)
+    if origin is None:
+        allowed, reasons = False, [f"no site is linked as {site}, or its roots have not arrived yet"]
+        change = "check the link with `rostra link list` or `rostra peering list`"
+    elif origin.is_shut_out:
+        allowed, reasons = False, [f"{destination} is not exported to the peer {site}, so no intention applies"]
+        change = shlex.join(["rostra", "services", "export", f"-name={destination}", f"-consumer-peers={site}"])
+    elif deny := policy.local_deny(source, destination):
         winner, overruled = f"{deny} (local deny)", fitting
         allowed, reasons = False, ["a local deny wins over every intention in this datacenter"]
         change = shlex.join(["rostra", "link", "unblock", *deny.split(" => ", 1)])
     elif isinstance(ruling, bool):
         allowed, (reasons, change) = ruling, _of_connection(source, destination, fitting, ruling)
+        if origin.is_peer and not (fitting and fitting[0].peer):
+            reasons.append(f"only an intention with Peer = {site} can allow a service of that peer")
     else:
-        verdict = decide_request(source, destination, request, fitting, policy.default_allow)
+        verdict = decide_request(source, destination, request, [ruling], policy.default(source))
         allowed, (reasons, change) = verdict.allowed, _of_request(ruling, request, verdict)
     return {
         "Allowed": allowed,
         "Winner": winner,
         "Because": reasons,
         "Overruled": [_spelled(one) for one in overruled],
-        "Default": "allow" if policy.default_allow else "deny",
+        "Default": "allow" if policy.default(source) else "deny",
         "Change": change,
     }
 
@@ -38,7 +47,8 @@ def _of_connection(source: str, destination: str, fitting: list[HttpIntention], 
     if fitting and (fitting[0].permissions or fitting[0].jwt):
         why = f"the intention has L7 rules, but {destination} uses tcp, so all connections are denied"
         return [why], f'set Protocol = "http" in the service-defaults of {destination}'
-    is_exact = bool(fitting) and precedence(*fitting[0][:2]) == precedence(source, destination)
+    site, service = split_source(source)
+    is_exact = any(one.peer == site and precedence(*one[:2]) == precedence(service, destination) for one in fitting)
     flags = ["-deny" if allowed else "-allow", *(["-replace"] if is_exact else ())]
     why = "the most specific intention applies" if fitting else "no intention matches, so the default policy applies"
     return [why], shlex.join(["rostra", "intention", "create", *flags, source, destination])
@@ -61,4 +71,4 @@ def _of_request(winner: HttpIntention, request: HttpRequest, verdict: Verdict) -
 
 def _spelled(one: HttpIntention) -> str:
     action = written_action(one.action, one.permissions, one.jwt) or f"{len(one.permissions)} permissions"
-    return f"{one.source} => {one.destination} ({action}), precedence {precedence(one.source, one.destination)}"
+    return f"{spelled(one)} ({action}), precedence {precedence(one.source, one.destination)}"

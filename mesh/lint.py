@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from rostra.acl.intention import ANY
+from rostra.acl.intention import ANY, qualified, split_source
 from rostra.acl.permission import plain_path
 from rostra.mesh.chain import protocol_of
 from rostra.mesh.entries import INTENTIONS, EntryKey, Find, services_of
@@ -72,14 +72,16 @@ def _intentions(entry: Json, find: Find) -> Iterator[LintWarning]:
     name, sources = entry["Name"], entry["Sources"]
     is_http = protocol_of(name, find)[0] in HTTP_PROTOCOLS
     general = (find((INTENTIONS, ANY)) or {}).get("Sources", ()) if name != ANY else ()
-    banned = {one["Name"] for one in general if one["Action"] == "deny"} - {one["Name"] for one in sources}
+    banned = {_source(one) for one in general if one["Action"] == "deny"} - {*map(_source, sources)}
     yield from unnameable(name, ("Name",))
     for i, source in enumerate(sources):
         at, permissions = ("Sources", i), source.get("Permissions", ())
         yield from unnameable(source["Name"], at)
         if source["Name"] == ANY and source.get("Action") == "allow" and "JWT" not in entry:
-            yield LintWarning("widening", f"every service may call {'every other' if name == ANY else name}", at)
-            for other in sorted(banned):
+            site = source.get("Peer", "")
+            who = f"every service of {site}" if site else "every service"
+            yield LintWarning("widening", f"{who} may call {'every other' if name == ANY else name}", at)
+            for other in sorted(one for one in banned if split_source(one)[0] == site):
                 yield LintWarning("shadowed", f"it overrules {other} => * (deny)", at)
         if not is_http and source.get("Action") != "deny" and (permissions or "JWT" in entry):
             yield LintWarning(
@@ -90,6 +92,10 @@ def _intentions(entry: Json, find: Find) -> Iterator[LintWarning]:
         if "OpenConnections" in source and source.get("Action") == "allow":
             yield LintWarning("never-matches", "OpenConnections applies only to a deny intention", at)
         yield from _unreachable([*map(_match_of, permissions)], (*at, "Permissions"))
+
+
+def _source(source: Json) -> str:
+    return qualified(source.get("Peer", ""), source["Name"])
 
 
 def _match_of(permission: Json) -> Json:
@@ -109,11 +115,15 @@ def _left_to_default(entry: Json, find: Find, *, is_known: bool) -> Iterator[Lin
     name, everything = entry["Name"], _Demands.of({})
     if protocol_of(name, find)[0] not in HTTP_PROTOCOLS:
         return
-    general = {one["Name"]: one.get("Action") for one in (find((INTENTIONS, ANY)) or {}).get("Sources", ())}
-    own = {one["Name"]: one.get("Action") for one in entry["Sources"]}
+    general = {_source(one): one.get("Action") for one in (find((INTENTIONS, ANY)) or {}).get("Sources", ())}
+    own = {_source(one): one.get("Action") for one in entry["Sources"]}
     for i, source in enumerate(entry["Sources"]):
         permissions = source.get("Permissions", ())
-        if not permissions or any(_Demands.of(_match_of(one)).covers(everything) for one in permissions):
+        if (
+            not permissions
+            or "Peer" in source
+            or any(_Demands.of(_match_of(one)).covers(everything) for one in permissions)
+        ):
             continue
         overruled = _overruled_deny(source["Name"], name, own, general)
         if overruled or (is_known and all(one["Action"] == "allow" for one in permissions)):

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from itertools import islice, product
 from typing import NamedTuple
 
-from rostra.acl.intention import ANY, decide
+from rostra.acl.intention import ANY, HERE, Origin, applies, decide, qualified, split_source
 from rostra.acl.permission import HttpIntention, HttpRequest, decide_request
 from rostra.mesh.chain import protocol_of
 from rostra.mesh.entries import INTENTIONS, EntryKey
@@ -38,7 +38,9 @@ class Effect(NamedTuple):
     requests: str = ""
 
     def __str__(self) -> str:
-        source, destination = (name if name != ANY else "(any other)" for name in self[:2])
+        site, service = split_source(self.source)
+        source, destination = (name if name != ANY else "(any other)" for name in (service, self.destination))
+        source = qualified(site, source)
         return f"{source} => {destination}{': ' if self.requests else ''}{self.requests}"
 
 
@@ -46,6 +48,9 @@ class Policy:
     """The intentions of a set of entries, and the local denies that win over them.
 
     `local_denies` maps each (source, destination) that is denied to the local deny that causes it, as "SRC => DST".
+
+    A source at another site is written `peer:NAME/service`. `origins` has what is known about those sites, with None
+    for one that is not linked. Any other site is taken for a peer to which every destination is exported.
     """
 
     def __init__(
@@ -53,24 +58,45 @@ class Policy:
         entries: Mapping[EntryKey, Json],
         default_allow: bool,
         local_denies: Mapping[tuple[str, str], str] | None = None,
+        origins: Mapping[str, Origin | None] | None = None,
     ) -> None:
+        self._origins = origins or {}
         self._local_denies = {(pair[0], pair[1].lower()): deny for pair, deny in (local_denies or {}).items()}
         self._find, self.default_allow = entries.get, default_allow
-        #: By destination in lower case, then by source.
+        #: By destination in lower case, then by source. A local source named like a peer's can never match.
         self.of: dict[str, dict[str, HttpIntention]] = {
-            name: {one.source: one for one in intentions_of(entry)}
+            name: {
+                qualified(one.peer, one.source): one for one in intentions_of(entry) if not split_source(one.source)[0]
+            }
             for (kind, name), entry in entries.items()
             if kind == INTENTIONS
         }
 
+    def origin(self, source: str) -> Origin | None:
+        """Return the site of a source, or None if it is known not to be linked."""
+        site = split_source(source)[0]
+        return self._origins.get(site, Origin(site, True, True)) if site else HERE
+
+    def default(self, source: str) -> bool:
+        """Return the default policy for a source."""
+        origin = self.origin(source)
+        return origin is not None and origin.default(self.default_allow)
+
     def fitting(self, source: str, destination: str) -> list[HttpIntention]:
-        """Return the intentions that match this pair, highest precedence first."""
-        pairs = dict.fromkeys(product((destination.lower(), ANY), (source, ANY)))
-        return [found for to, of in pairs if (found := self.of.get(to, {}).get(of))]
+        """Return the intentions that match this pair: first the one that decides, and then by precedence."""
+        (site, service), origin = split_source(source), self.origin(source)
+        if origin is None or origin.is_shut_out:
+            return []
+        pairs = dict.fromkeys(product((destination.lower(), ANY), (source, service, qualified(site, ANY), ANY)))
+        found = [one for to, of in pairs if (one := self.of.get(to, {}).get(of)) and applies(one, origin)]
+        if not site:
+            return found
+        winner = decide(service, destination, found, False, origin).winner
+        return [one.for_origin(origin) for one in sorted(found, key=lambda one: one is not winner)]
 
     def local_deny(self, source: str, destination: str) -> str:
         """Return the local deny that matches this pair, as "SRC => DST", or "" if there is none."""
-        pairs = product((source, ANY), (destination.lower(), ANY)) if self._local_denies else ()
+        pairs = product((split_source(source)[1], ANY), (destination.lower(), ANY)) if self._local_denies else ()
         return next((self._local_denies[pair] for pair in pairs if pair in self._local_denies), "")
 
     def speaks_http(self, destination: str) -> bool:
@@ -80,10 +106,11 @@ class Policy:
         """Return the decision for all of the pair's traffic, or the L7 intention that decides per request."""
         if self.local_deny(source, destination):
             return False
-        allowed, winner = decide(source, destination, self.fitting(source, destination), self.default_allow)
-        if isinstance(winner, HttpIntention) and (winner.permissions or winner.jwt) and self.speaks_http(destination):
-            return winner._replace(source=source, destination=destination)
-        return allowed
+        for winner in self.fitting(source, destination)[:1]:
+            if winner.has_http_rules and self.speaks_http(destination):
+                return HttpIntention(source, destination, winner.action, winner.permissions, winner.jwt)
+            return winner.action == "allow"
+        return self.default(source)
 
 
 def plan(before: Policy, after: Policy) -> Iterator[Effect]:
@@ -95,15 +122,37 @@ def plan(before: Policy, after: Policy) -> Iterator[Effect]:
         old, new = before.of.get(destination, {}), after.of.get(destination, {})
         # A rule for all sources of this destination overrules each rule for all destinations.
         sources = {ANY, *old, *new, *(general if old.get(ANY) != new.get(ANY) else moved)}
-        for source in sorted(sources):
+        named = {*old, *new, *general}
+        for source in sorted(sources | _at_sites(named)):
             rulings = before.ruling(source, destination), after.ruling(source, destination)
-            if rulings[0] != rulings[1]:
-                for outcome, requests in _differences(*rulings, after.default_allow):
+            if rulings[0] != rulings[1] and not _is_implied(before, after, source, destination, named):
+                for outcome, requests in _differences(*rulings, after.default(source)):
                     yield Effect(source, destination, outcome, requests)
                 # The built-in proxy denies all connections that need an L7 decision.
                 if True in rulings and False not in rulings:
                     outcome = "allowed" if rulings[1] is True else "denied"
                     yield Effect(source, destination, outcome, "all connections, at the built-in proxy")
+
+
+def _at_sites(named: set[str]) -> set[str]:
+    """Return the sources to compare at each site that `named` mentions: its own, the unqualified ones, and `*`."""
+    split = [split_source(name) for name in named]
+    sites, services = {site for site, _ in split if site}, {ANY, *(service for site, service in split if not site)}
+    return {qualified(*one) for one in (*product(sites, services), *(one for one in split if one[0]))}
+
+
+def _is_implied(before: Policy, after: Policy, source: str, destination: str, named: set[str]) -> bool:
+    """Return whether no intention names this source of another site, and it is treated like that site's `*`."""
+    site, service = split_source(source)
+    if not site or service == ANY or source in named:
+        return False
+    others = qualified(site, ANY)
+
+    def rules(policy: Policy, name: str) -> object:
+        ruling = policy.ruling(name, destination)
+        return ruling if isinstance(ruling, bool) else (ruling.permissions, ruling.jwt)
+
+    return all(rules(policy, source) == rules(policy, others) for policy in (before, after))
 
 
 def _differences(

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from rostra.acl.intention import ANY, spelled
+from rostra.acl.intention import ANY, spelled, split_source
 from rostra.acl.permission import HttpIntention, HttpRequest, decide_request, plain_path
 from rostra.mesh import paths
 from rostra.mesh.entries import INTENTIONS
@@ -55,7 +55,7 @@ def judged(policy: Policy, flow: Flow) -> tuple[str, str]:
     def allows(favoured: str) -> bool:
         those = tuple(one for one, fits in known if fits or (fits is None and one["Action"] == favoured))
         intentions = [HttpIntention(*flow[1:3], "deny", those)] if those else []
-        return decide_request(*flow[1:3], request, intentions, policy.default_allow).allowed
+        return decide_request(*flow[1:3], request, intentions, policy.default(flow.source)).allowed
 
     if not allows("allow"):
         return DENIED, rule
@@ -87,7 +87,8 @@ def suggest(rows: Iterable[Json], present: Policy, entries: dict[str, Json]) -> 
     """
     seen: dict[str, dict[str, list[Json]]] = {}
     for row in rows:
-        if row["Decision"] == ALLOWED and row["Source"] not in (UNKNOWN, OTHERS) and can_be_service(row["Source"]):
+        service = split_source(row["Source"])[1]
+        if row["Decision"] == ALLOWED and row["Source"] not in (UNKNOWN, OTHERS) and can_be_service(service):
             seen.setdefault(row["Destination"], {}).setdefault(row["Source"], []).append(row)
     for destination, sources in sorted(seen.items()):
         found = []
@@ -101,12 +102,13 @@ def suggest(rows: Iterable[Json], present: Policy, entries: dict[str, Json]) -> 
             if not permissions and present.speaks_http(destination):
                 permissions = _permissions(its)
                 is_wide = not permissions or any(one["HTTP"].get("PathPrefix") == "/" for one in permissions)
-                if permissions and present.default_allow:
+                if permissions and present.default(source):
                     permissions.append({"Action": "deny", "HTTP": {"PathPrefix": "/"}})
             calls, last = sum(row["Requests"] for row in its), max(row["Last"] for row in its)
             about = f"{'RARE: ' * (calls < RARE)}{'WIDE, any path: ' * is_wide}{calls} calls, the last on {last[:10]}"
             rule: Json = {"Permissions": permissions} if permissions else {"Action": "allow"}
-            found.append({"Name": source, "Description": about} | rule)
+            site, service = split_source(source)
+            found.append({"Name": service, **({"Peer": site} if site else {}), "Description": about} | rule)
         kept = {key: value for key, value in entries.get(destination, {}).items() if key != "Sources"}
         yield {"Kind": INTENTIONS, "Name": destination} | kept | {"Sources": [*found, {"Name": ANY, "Action": "deny"}]}
 

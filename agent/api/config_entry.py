@@ -11,6 +11,7 @@ import json
 import re
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from functools import cache
 from typing import Any
@@ -57,8 +58,9 @@ from rostra.mesh.lint import ONLY_TCP, remarks
 from rostra.runtime import filter as filters
 from rostra.runtime.filter import Fields, Kind
 from rostra.server.state.ca import Roots
-from rostra.server.state.config_entry import ChainEntries, ChangeEntries, ConfigEntries
+from rostra.server.state.config_entry import ALSO, ChainEntries, ChangeEntries, ConfigEntries, has_peer_sources
 from rostra.server.state.health import ConnectInstances
+from rostra.server.state.peer_intention import PeerIntentions
 from rostra.server.state.protocols import Query
 from rostra.server.state.rows import ConfigEntryRow, read_row
 from rostra.server.state.site_trust import SiteTrustRow, SiteTrusts
@@ -116,7 +118,7 @@ async def read(request: Request, agent: Agent) -> Response:
     """Lists the entries of `KIND`, or reads the entry `KIND/NAME`."""
     kind, _, name = request.params["entry"].partition("/")
     try:
-        query = ConfigEntries(kind_named(kind).name, name)
+        query = ConfigEntries(kind_named(kind).name, name, with_peers=kind == INTENTIONS)
     except BadRequest as error:
         raise HttpError(500, error.message) from None
     headers = None
@@ -141,7 +143,7 @@ async def put(request: Request, agent: Agent) -> Response:
     """
     entry, faults = await entry_in(request, _body(request))
     _refuse(faults)
-    done = await write(agent.servers, ChangeEntries((entry,), cas=_cas(request, title(entry))), request.caller)
+    done = await _change(request, agent, ChangeEntries((entry,), cas=_cas(request, title(entry))))
     return json_response(done, headers=await warnings_header(request, agent, entry) if done else None)
 
 
@@ -153,7 +155,7 @@ async def delete(request: Request, agent: Agent) -> Response:
         raise HttpError(404, "Must provide both a kind and name to delete")
     kind_named(kind)
     cas = _cas(request, named)
-    done = await write(agent.servers, ChangeEntries(deletes=(named,), cas=cas), request.caller)
+    done = await _change(request, agent, ChangeEntries(deletes=(named,), cas=cas))
     return json_response(done if cas else {})
 
 
@@ -172,8 +174,19 @@ async def apply(request: Request, agent: Agent) -> Response:
     """
     command = await changes_in(request)
     check_arguments(encode_value(command)[1])  # a server disconnects an agent that sends an oversized command
-    done = command == ChangeEntries() or await write(agent.servers, command, request.caller)
+    done = command == ChangeEntries() or await _change(request, agent, command)
     return json_response({"Applied": done, "Warnings": await _warnings(request, agent, command.writes) if done else []})
+
+
+async def _change(request: Request, agent: Agent, command: ChangeEntries) -> bool:
+    """Send the command. If its entries have, or had, sources with a `Peer`, it replaces those too."""
+    titles = {named.lower() for named in (*map(title, command.writes), *command.deletes, *(command.cas or ()))}
+    has_peers = any(map(has_peer_sources, command.writes))
+    if not has_peers and any(named.startswith(f"{INTENTIONS}/") for named in titles):
+        with suppress(BadRequest):  # the servers are too old to have any
+            stored = (await agent.results.fetch(PeerIntentions(), token=request.token)).rows
+            has_peers = any("/".join(key) in titles for key in stored)
+    return await write(agent.servers, replace(command, peer_sources=ALSO * has_peers), request.caller)
 
 
 async def changes_in(request: Request) -> ChangeEntries:

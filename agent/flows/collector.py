@@ -18,6 +18,7 @@ from itertools import islice, zip_longest
 from pathlib import Path
 from typing import Any, TypeVar
 
+from rostra.acl.intention import HERE
 from rostra.agent.cluster.interface import Servers
 from rostra.agent.definitions.proxy_kinds import PROXIES
 from rostra.agent.envoy.instances import Envoys
@@ -165,7 +166,12 @@ class FlowCollector:
     def _served(self) -> Iterator[tuple[str, Served]]:
         for view in (fed.view for feed in self._envoys.feeds for fed in feed.proxies.values() if fed.view):
             for one in (view.traffic.own, *(linked.inbound for linked in view.traffic.linked)):
-                yield one.service.lower(), Served("tcp" if one.protocol == "tcp" else "http", one.intentions)
+                protocol = "tcp" if one.protocol == "tcp" else "http"
+                origins = {site.trust_domain: one.origin(site.trust_domain) for site in one.sites}
+                yield (
+                    one.service.lower(),
+                    Served(protocol, one.intentions, origins | {view.snapshot.trust_domain: HERE}),
+                )
 
     async def _listen(self) -> None:
         while True:

@@ -13,8 +13,8 @@ from functools import lru_cache
 from typing import NamedTuple
 from urllib.parse import unquote
 
-from rostra.acl.identity import BadIdentity, ServiceIdentity, parse
-from rostra.acl.intention import Intention, decide, spelled
+from rostra.acl.identity import BadIdentity, ServiceIdentity, parse, trust_domain_of
+from rostra.acl.intention import HERE, UNLINKED, Intention, Origin, deciding_rule, qualified
 from rostra.mesh.flows import ALLOWED, DENIED, DESTINATION, NAME_CHARS_MAX, SOURCE, UNKNOWN, Counts, Flow
 from rostra.mesh.kinds.parts import METHODS
 from rostra.mesh.paths import CHARS_MAX, class_of
@@ -35,6 +35,7 @@ class Served(NamedTuple):
 
     protocol: str = "tcp"
     intentions: tuple[Intention, ...] = ()
+    origins: Mapping[str, Origin] = {}  # by trust domain, ours included
 
 
 class Lines:
@@ -85,15 +86,21 @@ class Lines:
             return Flow(DESTINATION, UNKNOWN, service, protocol, outcome, ALLOWED, "permissive", False, port=int(port))
         if kind == "handshake":
             refused = _REFUSED.search(detail)
-            peer, service, is_denied = _service_of(refused[1]) if refused else "", self._named_by(service), True
+            uri = refused[1] if refused else ""
+            peer, service, is_denied = _service_of(uri), self._named_by(service), True
             protocol = self.services.get(service, Served()).protocol
             if service and not refused and re.search("SAN.match", detail):  # Envoy 1.36 does not log the refused peer
                 return Flow(DESTINATION, UNKNOWN, service, protocol, "failed", DENIED, "the handshake", port=int(port))
         if not (peer and service):
             return None
-        rule = spelled(decide(peer, service, self.services.get(service, Served()).intentions, False).winner)
+        served = self.services.get(service, Served())
+        origin = served.origins.get(trust_domain_of(uri), UNLINKED) if served.origins else HERE
+        rule = deciding_rule(peer, service, served.intentions, origin)
+        peer = qualified(origin.site, peer)[:NAME_CHARS_MAX]
         if is_denied and kind != "request":
             outcome = "failed"
+        elif origin.is_shut_out and status.startswith("403"):
+            is_denied = True
         elif is_denied:
             rule = "default" if detail.startswith("no intention") else unquote(detail)[: 3 * NAME_CHARS_MAX]
         return Flow(

@@ -5,6 +5,7 @@ A cluster without links watches only the empty list of trust bundles.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -17,7 +18,7 @@ from rostra.mesh.kinds.intentions import intentions_of
 from rostra.runtime.tls.anchors import pooled_anchors
 from rostra.server.state.export_targets import ExportedPeers
 from rostra.server.state.peer_intention import PeerIntentions
-from rostra.server.state.rows import ConfigEntryRow, read_row
+from rostra.server.state.rows import ConfigEntryRow, RootRow, read_row
 from rostra.server.state.site_trust import SiteTrustRow, SiteTrusts
 
 
@@ -60,6 +61,11 @@ def site_access(watched: WatchSet, service: str) -> SiteAccess:
 def peer_intentions_of(row: Row) -> list[HttpIntention]:
     """Return the intentions in one row of `PeerIntentions`."""
     return intentions_of(read_row(ConfigEntryRow, row).entry)
+
+
+def issuers_of(roots: Iterable[RootRow]) -> tuple[str, ...]:
+    """Return the certificates of this site's roots and intermediates."""
+    return tuple(pem for root in roots for pem in (root.cert_pem, *root.intermediates_pem))
 
 
 @lru_cache(4)

@@ -31,7 +31,7 @@ from rostra.agent.proxycfg.leaf import Leaves
 from rostra.agent.proxycfg.placement import Placement, Step, step_of
 from rostra.agent.proxycfg.proxy_commands import ProxyCommands
 from rostra.agent.proxycfg.revocation import Revocations
-from rostra.agent.proxycfg.site_access import SiteAccess, anchors_of, site_access
+from rostra.agent.proxycfg.site_access import SiteAccess, anchors_of, issuers_of, site_access
 from rostra.agent.proxycfg.sites import Sites
 from rostra.agent.proxycfg.upstreams import Instance, entries_in, resolve, upstreams_of, whole_in, with_defaults
 from rostra.agent.proxycfg.watch_set import WatchSet
@@ -333,7 +333,6 @@ class FollowedProxy:
         roots = [read_row(RootRow, root) for key, root in sorted(answers.roots.items()) if key != ""]
         address = listener_address(row._replace(proxy={"config": merged}), owner.bind_address)
         local_ms = whole_in(merged, "local_connect_timeout_ms", most=CONNECT_TIMEOUT_MS_MAX)
-        issuers = tuple(pem for root in roots for pem in (root.cert_pem, *root.intermediates_pem))
         return ProxySnapshot(
             proxy_id=row.id,
             service=self._destination,
@@ -361,7 +360,7 @@ class FollowedProxy:
             public_handover=answers.resolved.public_handover,
             envoy_user_id=user_ids()[0] if any(step.order for step in answers.resolved.placement.values()) else 0,
             sites=answers.access.sites,
-            site_anchors=anchors_of(issuers, answers.access.sites),
+            site_anchors=anchors_of(issuers_of(roots), answers.access.sites),
             peer_intentions=answers.access.rules,
             exported_to=answers.access.exported_to,
         )

@@ -15,11 +15,11 @@ from urllib.parse import unquote
 
 import orjson
 
-from rostra.acl.intention import decide, spelled
+from rostra.acl.intention import HERE, UNLINKED, Origin, deciding_rule, qualified
 from rostra.agent.telemetry.control_spans import new_id
 from rostra.agent.telemetry.formats import Span
 from rostra.agent.xds.telemetry import GRPC_FAILURES
-from rostra.agent.xds.traffic import Traffic
+from rostra.agent.xds.traffic import Inbound, Traffic
 from rostra.mesh import log_format
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.parts import METHODS
@@ -28,6 +28,7 @@ from rostra.wire.durations import MILLISECOND
 
 _KEYS = sorted([*log_format.KEYS, *log_format.OWN_KEYS])
 _METHODS = frozenset(METHODS.split())
+_DOMAIN = re.compile("spiffe://([^/]+)/")
 _SERVICE = re.compile(r"spiffe://[\w.-]+/ns/default/dc/[\w-]+/svc/([^\s,\]]+)")
 #: Envoy's response flags for the built-in proxy's failure reasons. Any other failure is UF.
 _FLAGS = {"no_endpoint": "UH", "no_local_application": "UH", "denied": "-"}
@@ -51,14 +52,17 @@ def of_envoy(told: Json, traffic: Traffic) -> Json:
     service, status = traffic.own.service, told["response_code"]
     trace, span, parent, flag = (told["span"] or "---").split("-")
     source, (destination, subset) = service, map(unquote, (told["target"] or "/").split("/"))
+    origin = HERE
     if told["direction"] == "inbound":
         source, destination = _service(told["peer"] or told["handshake"]), _service(told["own"]) or service
+    judges = (traffic.own, *(linked.inbound for linked in traffic.linked))
+    judge = next((one for one in judges if one.service.lower() == destination.lower()), None)
+    if source and judge and told["direction"] == "inbound":
+        origin = _origin(told, judge)
     if source and (told["handshake"] or "rbac_access_denied" in (told["connection_termination_details"] or "")):
-        judges = (traffic.own, *(linked.inbound for linked in traffic.linked))
-        rules = next((one.intentions for one in judges if one.service.lower() == destination.lower()), ())
-        winner = decide(source, destination, rules, False).winner
+        rule = deciding_rule(source, destination, judge.intentions if judge else (), origin)
         is_denied = told["direction"] == "inbound" and "SAN" in (told["handshake"] or "SAN")
-        told["denied_by"] = spelled(winner) if is_denied else None
+        told["denied_by"] = rule if is_denied else None
     grpc = None if told["grpc"] is None else int(told["grpc"])
     if told["protocol"]:
         error = (not 0 < status < 500 and f"{status} {told['response_code_details']}") or ""
@@ -68,7 +72,7 @@ def of_envoy(told: Json, traffic: Traffic) -> Json:
     return told | {
         "service": service,
         "engine": "envoy",
-        "source": source or None,
+        "source": qualified(origin.site, source) or None,
         "destination": destination or None,
         "subset": subset or None,
         "trace_id": trace or None,
@@ -167,6 +171,13 @@ def as_line(record: Json, logs: Json) -> bytes:
 
 
 _decoded = lru_cache(4)(json.loads)
+
+
+def _origin(told: Json, judge: Inbound) -> Origin:
+    """Return the site of an inbound record's caller. A refused handshake does not show our own trust domain."""
+    theirs, ours = (_DOMAIN.search(text or "") for text in (told["peer"] or told["handshake"], told["own"]))
+    origin = judge.origin(theirs[1]) if theirs else HERE
+    return HERE if origin == UNLINKED and not (ours and theirs and ours[1] != theirs[1]) else origin
 
 
 def _service(text: str | None) -> str:

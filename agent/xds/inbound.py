@@ -46,13 +46,13 @@ def filters(compiled: Compiled, inbound: Inbound, name: str, action: Json) -> li
 
 
 def _of_requests(compiled: Compiled, inbound: Inbound, name: str, action: Json) -> Json:
-    config, http = inbound.config, compiled.own.mesh.get("HTTP", {})
+    config, http, domain = inbound.config, compiled.own.mesh.get("HTTP", {}), compiled.own.trust_domain
     action = action | {
         "timeout": duration(config.get("local_request_timeout_ms", 0) * MILLISECOND),
         "idle_timeout": duration(config.get("local_idle_timeout_ms", 0) * MILLISECOND),
     }
-    host = routes.host(name, limits.with_faults(inbound, {"match": {"prefix": "/"}, "route": action}))
-    host["typed_per_filter_config"] = rbac.of_requests(compiled, inbound) | limits.rates(inbound)
+    host = routes.host(name, limits.with_faults(inbound, {"match": {"prefix": "/"}, "route": action}, domain))
+    host["typed_per_filter_config"] = rbac.of_requests(compiled, inbound) | limits.rates(inbound, domain)
     named = compiled.add(ROUTES, name, {"virtual_hosts": [host], "request_headers_to_remove": [*limits.OWN_HEADERS]})
     tells = "SanitizeXForwardedClientCert" not in http
     plain = http.get("Incoming", {}).get("RequestNormalization", {})

@@ -8,6 +8,7 @@ the request.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator
 from datetime import datetime
 
@@ -40,7 +41,7 @@ def http_filters() -> list[Json]:
     return [one | {"disabled": True} for one in (extension(_RATE, stat_prefix="rate_limit"), extension(_FAULT))]
 
 
-def with_faults(inbound: Inbound, route: Json) -> Iterator[Json]:
+def with_faults(inbound: Inbound, route: Json, trust_domain: str = "") -> Iterator[Json]:
     """Yield a route for each injected fault, and then the catch-all `route` itself."""
     entry = inbound.entry("fault-injection")
     for fault in entry.get("Faults", ()):
@@ -51,11 +52,11 @@ def with_faults(inbound: Inbound, route: Json) -> Iterator[Json]:
             abort="Abort" in fault and {"http_status": fault["Abort"], "percentage": some_of},
         )
         its = {"match": shapes.route_match(http_match(fault)), "typed_per_filter_config": per_route(_FAULT, **effects)}
-        yield shapes.narrowed(route | its, until, *([] if ANY in sources else [_from(sources)]))
+        yield shapes.narrowed(route | its, until, *([] if ANY in sources else [_from(sources, inbound, trust_domain)]))
     yield route
 
 
-def rates(inbound: Inbound) -> Json:
+def rates(inbound: Inbound, trust_domain: str = "") -> Json:
     """Return a virtual host's rate limit config. A request needs a token from every bucket that it matches."""
     entry = inbound.entry("rate-limit")
     together = entry.get("InstanceLevel") or inbound.entry("service-defaults").get("RateLimits", {}).get(
@@ -65,7 +66,7 @@ def rates(inbound: Inbound) -> Json:
     named = [source["Name"] for source in entry.get("Sources", ())]
     for source in entry.get("Sources", ()):
         is_any = source["Name"] == ANY
-        who = _holds([_from(named if is_any else [source["Name"]])], not is_any)
+        who = _holds([_from(named if is_any else [source["Name"]], inbound, trust_domain)], not is_any)
         buckets += [(conditions, rate, is_any) for conditions, rate in _buckets(source, [who])]
     if not buckets:
         return {}
@@ -112,6 +113,11 @@ def _holds(tests: list[Json], wanted: bool) -> Json:
     return {"header_value_match": {"descriptor_value": "-", "headers": tests, "expect_match": wanted}}
 
 
-def _from(services: Iterable[str]) -> Json:
+def _from(services: Iterable[str], inbound: Inbound, trust_domain: str) -> Json:
+    """Match the named services of our `trust_domain` and of federated datacenters. Never match a peer's services."""
+    begin = ""
+    if trust_domain and any(site.is_peer for site in inbound.sites):
+        domains = (trust_domain, *(site.trust_domain for site in inbound.sites if not site.is_peer))
+        begin = f"spiffe://(?:{'|'.join(map(re.escape, domains))})/"
     ends = "|".join(rf".*\Q{source_suffix(name)}\E" for name in services if can_be_service(name))
-    return {"name": SOURCE, "string_match": shapes.regex(ends or "nobody")}
+    return {"name": SOURCE, "string_match": shapes.regex(f"{begin}(?:{ends})" if begin and ends else ends or "nobody")}

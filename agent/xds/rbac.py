@@ -191,7 +191,7 @@ def _connects(default_allow: bool, one: HttpIntention | None) -> bool:
 
 
 def _origin(inbound: Inbound, site: Site | None) -> Origin:
-    return Origin(site.name, site.is_peer, site.name in inbound.exported_to) if site else HERE
+    return inbound.origin(site.trust_domain) if site else HERE
 
 
 def _passes(own: Own, inbound: Inbound, origin: Origin) -> dict[str, bool]:

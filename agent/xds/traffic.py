@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from rostra.acl.intention import UNLINKED, Origin
 from rostra.acl.permission import HttpIntention
 from rostra.connect_proxy.snapshot import Address, Endpoint, Leaf, Site
 from rostra.mesh.entries import EntryKey
@@ -84,6 +85,11 @@ class Inbound(NamedTuple):
     @property
     def protocol(self) -> str:
         return str(self.config.get("protocol", "tcp"))
+
+    def origin(self, trust_domain: str) -> Origin:
+        """Return the site that has this trust domain, which must not be ours."""
+        site = next((site for site in self.sites if site.trust_domain == trust_domain), None)
+        return Origin(site.name, site.is_peer, site.name in self.exported_to) if site else UNLINKED
 
     def entry(self, kind: str) -> Json:
         """Return the service's own config entry of this kind, or {}."""

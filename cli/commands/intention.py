@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Any
 
-from rostra.acl.intention import LOCAL_DENY, is_local_deny
+from rostra.acl.intention import LOCAL_DENY, is_local_deny, qualified, split_source
 from rostra.cli.api import ApiError, Client, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands import intention_check, mesh_flows
@@ -29,7 +29,7 @@ def _create(call: Call) -> None:
     if call["allow"] and call["deny"]:
         raise Failed("Only one of -allow or -deny may be specified.")
     for wanted in _wanted(call):
-        source, destination = wanted["SourceName"], wanted["DestinationName"]
+        source, destination = _source(wanted), wanted["DestinationName"]
         title = f"{source} => {destination} ({_action(wanted)})"
         with failing(f'Error creating intention "{title}"'):
             old = _find(call.client, source, destination)
@@ -50,9 +50,11 @@ def _wanted(call: Call) -> list[dict[str, Any]]:
         return [_from_file(name) for name in call.args]
     if len(call.args) != 2:
         raise Failed("Error: Must specify two arguments: source and destination")
+    peer, source = split_source(call.args[0])
     return [
         {
-            "SourceName": call.args[0],
+            "SourceName": source,
+            **({"SourcePeer": peer} if peer else {}),
             "DestinationName": call.args[1],
             "SourceType": "consul",
             "Action": "deny" if call["deny"] else "allow",
@@ -72,6 +74,7 @@ def _from_file(name: str) -> dict[str, Any]:
     if not isinstance(found, dict):
         raise Failed(f"Error: {name}: expected an object with SourceName, DestinationName and Action")
     known = {"sourcename": "SourceName", "destinationname": "DestinationName", "action": "Action", "meta": "Meta"}
+    known["sourcepeer"] = "SourcePeer"
     intention = {known.get(str(key).lower(), str(key)): value for key, value in found.items()}
     for key in ("SourceName", "DestinationName"):
         if not intention.get(key):
@@ -88,11 +91,11 @@ def _get(call: Call) -> None:
     found = _named(call, "intention get [options] SRC DST | ID")
     if call.print_if_json(found):
         return
-    rows = [("Source", found["SourceName"]), ("Destination", found["DestinationName"])]
+    rows = [("Source", _source(found)), ("Destination", found["DestinationName"])]
     rows += [(name, found[name]) for name in ("Action", "ID", "Description", "OpenConnections") if found.get(name)]
     rows += [(f"Permissions[{i}]", json.dumps(one)) for i, one in enumerate(found.get("Permissions") or ())]
     rows += [(f"Meta[{key}]", value) for key, value in sorted((found.get("Meta") or {}).items())]
-    if found.get("CreatedAt"):
+    if found.get("CreatedAt") and not found.get("SourcePeer"):
         rows.append(("Created At", _rfc850(found["CreatedAt"])))
     width = max(len(name) for name, _value in rows) + 2
     for name, value in rows:
@@ -122,7 +125,7 @@ def _match(call: Call) -> None:
     if call.print_if_json(rows):
         return
     for row in rows:
-        say(f"{row['SourceName']} => {row['DestinationName']} ({_action(row)})")
+        say(f"{_source(row)} => {row['DestinationName']} ({_action(row)})")
 
 
 def _delete(call: Call) -> None:
@@ -133,7 +136,7 @@ def _delete(call: Call) -> None:
         if by_id or not _knows_exact(call.client):
             call.client.put(path("connect", "intentions", found["ID"]), method="DELETE")
         else:
-            query = {"source": found["SourceName"], "destination": found["DestinationName"]}
+            query = {"source": _source(found), "destination": found["DestinationName"]}
             call.client.put(_EXACT, None, query, method="DELETE")
     say("Intention deleted.")
 
@@ -153,7 +156,7 @@ def _list(call: Call) -> None:
         return
     table = [["ID", "Source", "Action", "Destination", "Precedence"]]
     for row in found:
-        names = row["SourceName"], _action(row), row["DestinationName"]
+        names = _source(row), _action(row), row["DestinationName"]
         table.append([row.get("ID") or "", *names, str(row.get("Precedence", ""))])
     say(columns(table))
 
@@ -182,11 +185,11 @@ def _find(client: Client, source: str, destination: str) -> dict[str, Any] | Non
         if not _is_old(e):
             raise
     rows = client.get(_LIST) or []
-    return next((r for r in rows if (r["SourceName"], r["DestinationName"]) == (source, destination)), None)
+    return next((r for r in rows if (_source(r), r["DestinationName"]) == (source, destination)), None)
 
 
 def _write(client: Client, wanted: Mapping[str, str], old: Mapping[str, str] | None) -> None:
-    query = {"source": wanted["SourceName"], "destination": wanted["DestinationName"]}
+    query = {"source": _source(wanted), "destination": wanted["DestinationName"]}
     try:
         for warning in client.put(_EXACT, wanted, query).warnings:
             note(f"Warning: {warning}")
@@ -216,6 +219,10 @@ def _is_source(first: str) -> bool:
 
 def _is_old(error: ApiError) -> bool:
     return error.code in (400, 500) and "UUID must be" in error.text
+
+
+def _source(row: Mapping[str, Any]) -> str:
+    return qualified(row.get("SourcePeer") or "", row["SourceName"])
 
 
 def _action(row: dict[str, Any]) -> str:
@@ -251,6 +258,7 @@ COMMANDS = {
         http_flags="server",
         second_is_data=_is_source,
         second_is_name=True,
+        text="Write a source at a peer or federated datacenter as `peer:NAME/SERVICE`.",
         example="rostra intention create web db\nrostra intention create reports db -deny",
     ),
     "get": Command(

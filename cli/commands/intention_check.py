@@ -6,7 +6,7 @@ import base64
 from collections.abc import Iterator
 from typing import Any
 
-from rostra.acl.intention import ANY, LOCAL_DENY, is_local_deny
+from rostra.acl.intention import ANY, LOCAL_DENY, Origin, is_local_deny, split_source
 from rostra.acl.permission import HttpRequest
 from rostra.cli import findings
 from rostra.cli.api import Client, path
@@ -35,7 +35,8 @@ def _explain(call: Call) -> int:
         keys = [(INTENTIONS, destination), (INTENTIONS, ANY), ("service-defaults", destination), GLOBAL]
         entries = {key_of(one): decoded(one) for key in keys if (one := call.client.find(path("config", *key)))}
         matched = call.client.get(path("connect", "intentions", "match"), {"by": "destination", "name": destination})
-        policy = Policy(entries, default_allows(call.client), _local_denies(matched.get(destination)))
+        origins = _origin(call.client, source, destination)
+        policy = Policy(entries, default_allows(call.client), _local_denies(matched.get(destination)), origins)
         request = _request(call, providers_of(entries.get((INTENTIONS, destination.lower()), {})))
     response = explain_call(policy, source, destination, request)
     allowed = response.pop("Allowed")
@@ -47,6 +48,16 @@ def _explain(call: Call) -> int:
     if not isinstance(policy.ruling(source, destination), bool):
         note(f"Warning: {ONLY_TCP}")
     return 0 if allowed else 1
+
+
+def _origin(client: Client, source: str, destination: str) -> dict[str, Origin | None]:
+    """Return what the agent knows about the site of a source `peer:NAME/service`, as `Policy` takes it."""
+    site = split_source(source)[0]
+    if not site:
+        return {}
+    told = client.get(path("connect", "intentions", "check"), {"source": source, "destination": destination})
+    found = told.get("Site", {})
+    return {site: Origin(site, found["IsPeer"], found["IsExported"]) if found.get("IsLinked") else None}
 
 
 def _request(call: Call, providers: set[str]) -> HttpRequest:
@@ -90,6 +101,11 @@ def _local_denies(intentions: list[Json] | None) -> dict[tuple[str, str], str]:
     }
 
 
+def federated_origins(client: Client) -> dict[str, Origin]:
+    """Return the other datacenters of the federation, as `Policy` takes them. The agent lists its own first."""
+    return {name: Origin(name) for name in client.get(path("catalog", "datacenters"))[1:]}
+
+
 def default_allows(client: Client) -> bool:
     answer = client.request("GET", path("config", INTENTIONS, ANY))
     if "X-Rostra-Default-Intention" not in answer.headers:
@@ -118,6 +134,7 @@ def _plan(call: Call) -> int:
     call = Call({**call.flags, "force": True}, call.args)  # a plan writes nothing, so skip the ownership checks
     wanted, default_allow = files.entries, call["default"] == "allow"
     denies: dict[tuple[str, str], str] = {}
+    origins: dict[str, Origin] = {}
     if call["against"]:
         before, after = read_files(call["against"]).entries, wanted
     elif call["snapshot"]:
@@ -128,11 +145,12 @@ def _plan(call: Call) -> int:
             before, _ = read_cluster(call.client, (INTENTIONS, "service-defaults", GLOBAL[0]))
             default_allow = default_allow if call["default"] else default_allows(call.client)
             denies = _local_denies(call.client.get(path("connect", "intentions")))
+            origins = federated_origins(call.client)
         after = applied(call, wanted, before)
     for deny in sorted(set(denies.values())):
         note(f"Warning: the local deny {deny} wins over these files in this datacenter, but not in others")
     found = []
-    for effect in plan(Policy(before, default_allow, denies), Policy(after, default_allow, denies)):
+    for effect in plan(*(Policy(entries, default_allow, denies, origins) for entries in (before, after))):
         file = files.written.get((INTENTIONS, effect.destination))
         rule = "may-differ" if effect.outcome == "changed" else f"newly-{effect.outcome}"
         more = {name.capitalize(): value for name, value in effect._asdict().items()}

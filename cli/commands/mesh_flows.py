@@ -14,7 +14,7 @@ from urllib.parse import quote
 
 from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag
-from rostra.cli.commands.intention_check import default_allows
+from rostra.cli.commands.intention_check import default_allows, federated_origins
 from rostra.cli.entry_files import read_cluster, read_files
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import as_json, clear_screen, columns, flush, joined, note, say
@@ -208,7 +208,8 @@ def _suggest(call: Call) -> None:
         )
     present, _ = read_cluster(call.client, (INTENTIONS, "service-defaults", GLOBAL[0]))
     intentions = {name: entry for (kind, name), entry in present.items() if kind == INTENTIONS}
-    found = list(replay.suggest(rows, Policy(present, default_allows(call.client)), intentions))
+    policy = Policy(present, default_allows(call.client), origins=federated_origins(call.client))
+    found = list(replay.suggest(rows, policy, intentions))
     if not found:
         raise Failed(f"no allowed traffic was counted in the last {call['since']}, so there is nothing to learn from")
     if len(found) > 1 and not call["out"]:

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-from rostra.acl.intention import ANY, KEEP, precedence
+from rostra.acl.intention import ANY, KEEP, precedence, qualified
 from rostra.acl.permission import HttpIntention, connection_action
 from rostra.mesh.fields import Cursor, Duration, Field, Json, Many, Table, Text, Unread
 from rostra.mesh.kinds import parts
@@ -33,6 +33,12 @@ def intentions_of(entry: Json) -> list[HttpIntention]:
             one = one._replace(peer=source["Peer"], drain_ms=drain_ms(source.get("OpenConnections", "")))
         found.append(one)
     return found
+
+
+def with_sources(entry: Json | None, *, of_peers: bool) -> Json | None:
+    """Return a service-intentions entry with only the sources that have, or lack, a `Peer`. None if there are none."""
+    sources = tuple(one for one in (entry or {}).get("Sources", ()) if ("Peer" in one) == of_peers)
+    return entry | {"Sources": sources} if entry and sources else None
 
 
 def providers_of(entry: Json) -> set[str]:
@@ -88,13 +94,18 @@ def _source(source: Json) -> Iterator[str]:
         yield "Action must be omitted if Permissions are specified" if given else _NO_ACTION
 
 
+def _peer(name: str) -> Iterator[str]:
+    if not re.fullmatch(r"[A-Za-z0-9_.-]{1,64}", name):
+        yield "Peer must be the name of one peer or linked datacenter, without a wildcard"
+
+
 def _intentions(entry: Json) -> Iterator[str]:
     seen = set()
     for i, source in enumerate(entry.get("Sources", ())):
-        name = source.get("Name", "")
-        if name and name.lower() in seen:
-            yield f'Sources[{i}] defines "{name}" more than once'
-        seen.add(name.lower())
+        peer, name = source.get("Peer", ""), source.get("Name", "")
+        if name and (peer, name.lower()) in seen:
+            yield f'Sources[{i}] defines "{qualified(peer, name)}" more than once'
+        seen.add((peer, name.lower()))
         if entry.get("Name") == ANY and "Permissions" in source:
             yield f"Sources[{i}].Permissions cannot be specified on intentions with wildcarded destinations"
     if entry.get("Name") == ANY and "JWT" in entry:
@@ -132,7 +143,14 @@ _PERMISSION = Table(
 _LEGACY = ("LegacyID", "LegacyMeta", "LegacyCreateTime", "LegacyUpdateTime")
 SOURCE = Table(
     needed("Name", NAME, "A service, or `*`."),
-    *parts.ELSEWHERE,
+    Field(
+        "Peer",
+        NAME,
+        "The peer or federated datacenter that the source is at. Default: this federation.",
+        "1.13",
+        rule=_peer,
+    ),
+    *(field for field in parts.ELSEWHERE if field.name != "Peer"),
     Field("Action", _ACTION, "Allow or deny all traffic from this source."),
     Field(
         "Permissions",
@@ -168,7 +186,9 @@ INTENTIONS = Kind(
 def ranked(shown: Json) -> Json:
     """Add `Precedence` to each source of a rendered entry, and sort the sources by it, highest first."""
     sources = [source | {"Precedence": precedence(source["Name"], shown["Name"])} for source in shown["Sources"]]
-    return shown | {"Sources": sorted(sources, key=lambda source: (-source["Precedence"], source["Name"]))}
+    return shown | {
+        "Sources": sorted(sources, key=lambda source: (-source["Precedence"], source.get("Peer", ""), source["Name"]))
+    }
 
 
 # -- jwt-provider -----------------------------------------------------------------------------------------------------

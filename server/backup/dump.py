@@ -193,6 +193,9 @@ class DumpReader:
         elif table == "config-entries":
             sources = _ANY_SOURCES if row[0].get("Kind") == INTENTIONS else {}
             problems = _of_entry(row[0] | sources)
+        elif table == "peer-intentions":
+            is_of_peers = row[0].get("Kind") == INTENTIONS and all("Peer" in one for one in row[0]["Sources"])
+            problems = _of_entry(row[0]) if is_of_peers else ["a source has no Peer"]
         elif table == "autopilot":
             problems = SetAutopilot(*row[:6]).problems()
         elif table == "guard":

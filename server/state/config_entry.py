@@ -2,7 +2,8 @@
 
 One command writes and deletes any number of entries, and is refused as a whole if the resulting entries would be
 inconsistent. A service-intentions entry is assembled when it is read: its `Sources` come from the intentions table
-(`intention.py`), and only its other fields are stored here.
+(`intention.py`), and only its other fields are stored here. The sources with a `Peer` come from a third table
+(`peer_intention.py`), and are read and written only by requests that ask for them.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
-from typing import ClassVar, NamedTuple
+from typing import Annotated, ClassVar, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.permission import written_action
@@ -20,22 +21,27 @@ from rostra.mesh.entries import GLOBAL, INTENTIONS, KINDS, EntryKey, decode, key
 from rostra.mesh.fields import ERRORS_MAX, Json, repeated
 from rostra.mesh.gateways import API, GATEWAYS, OF_GATEWAYS, ROUTES, conditions, field_of_level_4, parents, references
 from rostra.mesh.graph import contradictions, needs
-from rostra.mesh.kinds.intentions import drain_ms, open_connections
+from rostra.mesh.kinds.intentions import drain_ms, open_connections, with_sources
 from rostra.mesh.kinds.parts import is_name
 from rostra.mesh.kinds.routing import routing_field_of_level_5
 from rostra.server.state.intention import DeleteIntention, SetIntention, invalidate_entry
 from rostra.server.state.normalize import canonical
+from rostra.server.state.peer_intention import WATCH_KEY as OF_PEERS
+from rostra.server.state.peer_intention import peer_entry_row, set_peer_entry
 from rostra.server.state.primary import followed
 from rostra.server.state.resource import Resource, Table, add, take
 from rostra.server.state.rows import ConfigEntryRow, IntentionRow
 from rostra.server.state.transaction import Leader, PublicQuery, Tables, Tx, UnfilteredQuery, View, watch_key_index
 from rostra.wire.errors import BadRequest, Conflict
+from rostra.wire.feature_level import Since
 
 #: The watch key of all gateway entries. It is invalidated without a row key: one entry can bind or unbind others.
 OF_ALL_GATEWAYS = "table:gateways"
 #: The watch key of everything that decides which services a peer may call. It is invalidated without a row key.
 EXPORTS_KEY = "table:exports"
 ROUTING_KINDS = ("service-router", "service-splitter", "service-resolver")
+#: The values of `ChangeEntries.peer_sources`.
+ALSO, ONLY = "also", "only"
 _WITH_STATUS = (API, *ROUTES)
 
 
@@ -51,7 +57,8 @@ class ChangeEntries:
     """Write and delete config entries atomically. The result is False if a compare-and-set fails.
 
     `deletes` are `kind/name`. `cas` maps `kind/name` to the ModifyIndex that the entry must have, or 0 if it must not
-    exist.
+    exist. `peer_sources` says whether the sources with a `Peer` are replaced too (`ALSO`), or nothing else is (`ONLY`).
+    By default they are kept, because an older agent cannot see them, nor a follower those of its primary.
     """
 
     kind: ClassVar[str] = "config.change"
@@ -59,6 +66,7 @@ class ChangeEntries:
     writes: tuple[dict[str, object], ...] = ()
     deletes: tuple[str, ...] = ()
     cas: dict[str, int] | None = None
+    peer_sources: Annotated[str, Since(5)] = ""
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         """Return True if the caller may write all the entries.
@@ -81,6 +89,7 @@ class ChangeEntries:
             raise BadRequest(f"{kind}/{name} is named twice")
         for kind, _ in keys:
             kind_named(kind)
+        self._check_peer_sources(writes, keys)
         for entry in writes:
             if (field := field_of_level_4(entry)) and leader.tables.level < 4:
                 raise Conflict(
@@ -94,19 +103,66 @@ class ChangeEntries:
                 )
         return replace(self, writes=writes)
 
+    def _check_peer_sources(self, writes: Iterable[Json], keys: Iterable[EntryKey]) -> None:
+        if self.peer_sources not in ("", ALSO, ONLY):
+            raise BadRequest(f"peer_sources must be {ALSO} or {ONLY}")
+        if self.peer_sources == ONLY and any(kind != INTENTIONS for kind, _ in keys):
+            raise BadRequest(f"only {INTENTIONS} entries have sources with a Peer")
+        if not self.peer_sources and any(map(has_peer_sources, writes)):
+            raise BadRequest("an entry has sources with a Peer, but the command does not replace them")
+
+    def split(self, tables: Tables) -> tuple[ChangeEntries | None, ChangeEntries]:
+        """Return a follower's write in two parts: what the primary owns, and the sources with a `Peer`.
+
+        The first part is None if the follower's copy shows that it would change nothing.
+        """
+        own_writes = tuple(entry for entry in self.writes if entry.get("Kind") == INTENTIONS)
+        writes, deletes = [entry for entry in self.writes if entry not in own_writes], [*self.deletes]
+        for entry in map(checked, own_writes):
+            local = with_sources(entry, of_peers=False)
+            old = entry_row(tables, key_of(entry))
+            if local is None:
+                deletes.append("/".join(key_of(entry)))
+            elif old is None or not _is_same(old.entry, local):
+                writes.append(local)
+        deletes = [title for title in deletes if _key(title)[0] != INTENTIONS or entry_row(tables, _key(title))]
+        rows = {title: entry_row(tables, _key(title)) for title in self.cas or ()}
+        cas = self.cas or {}
+        own_cas = {title: cas[title] for title, row in rows.items() if row is None and _key(title)[0] == INTENTIONS}
+        shared_cas = cas | dict.fromkeys(own_cas, 0)
+        is_current = all(shared_cas[title] == (row.modify_index if row else 0) for title, row in rows.items())
+        shared = ChangeEntries(tuple(writes), tuple(deletes), shared_cas or None)
+        own_deletes = tuple(title for title in self.deletes if _key(title)[0] == INTENTIONS)
+        own = ChangeEntries(own_writes, own_deletes, own_cas or None, ONLY)
+        return shared if writes or deletes or not is_current else None, own
+
+    def _row(self, tables: Tables, key: EntryKey) -> ConfigEntryRow | None:
+        if self.peer_sources == ONLY:
+            return peer_entry_row(tables, key[1])
+        return (whole_entry_row if self.peer_sources else entry_row)(tables, key)
+
+    def _store(self, tx: Tx, key: EntryKey, entry: Json | None) -> None:
+        if key[0] != INTENTIONS:
+            _set(tx, key, entry)
+            return
+        if self.peer_sources != ONLY:
+            _set_intentions(tx, key, with_sources(entry, of_peers=False))
+        if self.peer_sources:
+            set_peer_entry(tx, key[1], with_sources(entry, of_peers=True))
+
     def apply(self, tx: Tx) -> bool:
         tables = tx.tables
         for title, index in (self.cas or {}).items():
-            row = entry_row(tables, _key(title))
+            row = self._row(tables, _key(title))
             if index != (row.modify_index if row else 0):
                 return False
         wanted = dict.fromkeys(map(_key, self.deletes)) | {key_of(entry): canonical(entry) for entry in self.writes}
         changes = []
         for key, entry in wanted.items():
-            old = entry_row(tables, key)
+            old = self._row(tables, key)
             if (before := old.entry if old else None) != entry:
                 changes.append((before, entry))
-                (_set_intentions if key[0] == INTENTIONS else _set)(tx, key, entry)
+                self._store(tx, key, entry)
         found = contradictions(changes, partial(find_entry, tables), partial(_users, tables), _datacenter(tables))
         if problems := lines(islice(found, ERRORS_MAX)):
             raise BadRequest(problems)
@@ -120,6 +176,8 @@ class ConfigEntries:
     kind: ClassVar[str] = "config.list"
     of_kind: str
     name: str = ""
+    #: Include the sources of service-intentions that have a `Peer`. Older agents never ask for them.
+    with_peers: bool = False
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         return not self.name or (self.of_kind in KINDS and KINDS[self.of_kind].may_read(can, self.name))
@@ -128,18 +186,21 @@ class ConfigEntries:
         kind, name = self.of_kind, self.name.lower()
         if kind in _WITH_STATUS:
             view.reads(OF_ALL_GATEWAYS)
+        if self.with_peers:
+            view.reads(OF_PEERS)
         if name:
             view.reads(f"intention:{name}" if kind == INTENTIONS else f"config:{name}")
             return [(kind, name)]
         if kind == INTENTIONS:
             view.reads("table:intentions")
-            return [(kind, destination) for destination in sorted(view.tables.intentions_for)]
+            of_peers = view.tables.peer_intentions.rows if self.with_peers else ()
+            return [(kind, destination) for destination in sorted({*view.tables.intentions_for, *of_peers})]
         view.reads(f"table:{kind}")
         return list(view.tables.entries_of_kind.get(kind, ()))
 
     def row(self, view: View, key: EntryKey) -> ConfigEntryRow | None:
         is_meant = key[0] == self.of_kind and self.name.lower() in ("", key[1])
-        row = entry_row(view.tables, key) if is_meant else None
+        row = (whole_entry_row if self.with_peers else entry_row)(view.tables, key) if is_meant else None
         if row is None or key[0] not in _WITH_STATUS:
             return row
         found = conditions(row.entry, partial(find_entry, view.tables), entries_of(view.tables, "tcp-route"))
@@ -262,6 +323,29 @@ def entry_row(tables: Tables, key: EntryKey) -> ConfigEntryRow | None:
     return ConfigEntryRow(head | {"Sources": tuple(map(source_of, intentions))}, created, modified)
 
 
+def whole_entry_row(tables: Tables, key: EntryKey) -> ConfigEntryRow | None:
+    """Return `entry_row`, with the sources that have a `Peer` added to a service-intentions entry.
+
+    At a follower, an entry with other sources keeps the primary's ModifyIndex, with which `?cas` is compared.
+    """
+    row, of_peers = entry_row(tables, key), peer_entry_row(tables, key[1]) if key[0] == INTENTIONS else None
+    if row is None or of_peers is None:
+        return row or of_peers
+    entry = row.entry | {"Sources": (*row.entry["Sources"], *of_peers.entry["Sources"])}
+    modified = row.modify_index if followed(tables) else max(row.modify_index, of_peers.modify_index)
+    return ConfigEntryRow(entry, row.create_index, modified)
+
+
+def has_peer_sources(entry: Json) -> bool:
+    return entry["Kind"] == INTENTIONS and with_sources(entry, of_peers=True) is not None
+
+
+def _is_same(stored: Json, given: Json) -> bool:
+    """Return whether two service-intentions entries differ at most in the order of their sources."""
+    ordered: Json = canonical(given | {"Sources": tuple(sorted(given["Sources"], key=lambda one: one["Name"]))})
+    return stored == ordered
+
+
 def find_entry(tables: Tables, key: EntryKey) -> Json | None:
     """Return an entry as it is stored, or None. A stored service-intentions entry has no `Sources`."""
     row = tables.entries.get(key)
@@ -280,8 +364,11 @@ def gateway_named(tables: Tables, name: str) -> Json | None:
 
 def all_entries(tables: Tables) -> dict[EntryKey, Json]:
     """Return all entries as the API shows them: service-intentions entries include their `Sources`."""
-    keys = [*tables.entries.rows, *((INTENTIONS, destination) for destination in tables.intentions_for)]
-    return {key: row.entry for key in keys if (row := entry_row(tables, key))}
+    keys = [
+        *tables.entries.rows,
+        *((INTENTIONS, name) for name in (*tables.intentions_for, *tables.peer_intentions.rows)),
+    ]
+    return {key: row.entry for key in keys if (row := whole_entry_row(tables, key))}
 
 
 def source_of(row: IntentionRow) -> Json:
@@ -350,8 +437,8 @@ def _users(tables: Tables, key: EntryKey) -> Iterable[EntryKey]:
     # A provider is seldom deleted, so no index is kept for this.
     asking = {row.destination.lower() for row in tables.intentions.rows.values() if row.permissions}
     asking |= {name for (kind, name), row in tables.entries.rows.items() if kind == INTENTIONS and "JWT" in row.entry}
-    rows = (entry_row(tables, (INTENTIONS, name)) for name in sorted(asking))
-    return [key_of(row.entry) for row in rows if row and key in needs(row.entry)]
+    rows = [entry_row(tables, (INTENTIONS, name)) for name in asking] + [*tables.peer_intentions.rows.values()]
+    return sorted({key_of(row.entry) for row in rows if row and key in needs(row.entry)})
 
 
 def _datacenter(tables: Tables) -> str:

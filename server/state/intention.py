@@ -20,6 +20,7 @@ from rostra.mesh.kinds.intentions import SOURCES_MAX, open_connections
 from rostra.server.state.effective_intention import effective, with_local_denies
 from rostra.server.state.normalize import canonical
 from rostra.server.state.peer_intention import WATCH_KEY as OF_PEERS
+from rostra.server.state.peer_intention import as_intention_row, peer_keys
 from rostra.server.state.resource import Pair, Resource, Table, add, move, take
 from rostra.server.state.rows import IntentionRow
 from rostra.server.state.transaction import Leader, PublicQuery, Tables, Tx, UnfilteredQuery, View
@@ -30,6 +31,8 @@ from rostra.wire.feature_level import Since
 DUPLICATE = "duplicate intention found:"
 #: The size allowed for a source's field names and its action.
 _SOURCE_CHARS = 32
+#: The key of a query's row: (source, destination), followed by the peer if the intention has one.
+_Key = tuple[str, ...]
 
 
 @dataclass(slots=True)
@@ -127,6 +130,7 @@ class SetIntention:
     def apply(self, tx: Tx) -> str:
         for problem in (*self.problems(), *missing_providers(self.entry, tx.tables.entries.get)):
             raise BadRequest(problem)
+        _keep_head(tx, self.destination.lower())
         made, tables = self.put(tx), tx.tables
         if self.permissions:  # a destination's intentions are shown as one entry
             size = tables.intention_sizes[self.destination.lower()]
@@ -212,10 +216,14 @@ class Intentions(PublicQuery):
     pair: tuple[str, str] | None = None
     #: Only the intentions of this source, in any case, and of "*".
     source: str = ""
+    #: Add the intentions with a `Peer`, under the keys (source, destination, peer). Older agents never ask for them.
+    with_peers: bool = False
 
-    def keys(self, view: View) -> list[Pair]:
+    def keys(self, view: View) -> list[_Key]:
         view.reads("table:intentions")
-        tables = view.tables
+        return [*self._local_keys(view.tables), *_peer_keys(view, self.with_peers, None)]
+
+    def _local_keys(self, tables: Tables) -> list[Pair]:
         if self.id:
             return list(tables.intentions_by_id.get(self.id, ()))
         if self.pair:
@@ -225,8 +233,8 @@ class Intentions(PublicQuery):
             return with_local_denies(tables, stored)
         return with_local_denies(tables, tables.intentions.order or ())
 
-    def row(self, view: View, key: Pair) -> IntentionRow | None:
-        row = view.tables.intentions.get(key) if self.id or self.pair else effective(view.tables, key)
+    def row(self, view: View, key: _Key) -> IntentionRow | None:
+        row = view.tables.intentions.get((key[0], key[1])) if self.id or self.pair else _row(view.tables, key)
         return row if row is not None and self._selects(row) else None
 
     def _selects(self, row: IntentionRow) -> bool:
@@ -236,7 +244,7 @@ class Intentions(PublicQuery):
             return (row.source.lower(), row.destination.lower()) == (self.pair[0].lower(), self.pair[1].lower())
         return not self.source or row.source.lower() in _or_any(self.source)
 
-    def visible(self, can: Authorizer, key: Pair, row: IntentionRow) -> bool:
+    def visible(self, can: Authorizer, key: _Key, row: IntentionRow) -> bool:
         return can.intention_read(row.destination)
 
 
@@ -251,11 +259,12 @@ class IntentionsFor(UnfilteredQuery):
     kind: ClassVar[str] = "intention.match"
     destination: str
     source: str = ""
+    with_peers: bool = False  # as in `Intentions`
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         return can.intention_read(self.destination)
 
-    def keys(self, view: View) -> list[Pair]:
+    def keys(self, view: View) -> list[_Key]:
         found: list[Pair] = []
         for destination in sorted(_or_any(self.destination)):
             view.reads("intention:" + destination)
@@ -264,12 +273,24 @@ class IntentionsFor(UnfilteredQuery):
                     found += view.tables.intentions_like(source, destination)
             else:
                 found += view.tables.intentions_for.get(destination, ())
-        return with_local_denies(view.tables, found, _or_any(self.destination))
+        names = sorted(_or_any(self.destination))
+        return [*with_local_denies(view.tables, found, names), *_peer_keys(view, self.with_peers, names)]
 
-    def row(self, view: View, key: Pair) -> IntentionRow | None:
+    def row(self, view: View, key: _Key) -> IntentionRow | None:
         if self.source and key[0].lower() not in _or_any(self.source):
             return None
-        return effective(view.tables, key) if key[1].lower() in _or_any(self.destination) else None
+        return _row(view.tables, key) if key[1].lower() in _or_any(self.destination) else None
+
+
+def _peer_keys(view: View, are_wanted: bool, destinations: list[str] | None) -> list[_Key]:
+    if not are_wanted:
+        return []
+    view.reads(OF_PEERS)
+    return peer_keys(view.tables, destinations)
+
+
+def _row(tables: Tables, key: _Key) -> IntentionRow | None:
+    return as_intention_row(tables, key) if len(key) > 2 else effective(tables, (key[0], key[1]))
 
 
 def _or_any(name: str) -> set[str]:
@@ -347,11 +368,19 @@ def invalidate_intention(tx: Tx, destination: str, *pairs: Pair) -> None:
         tx.invalidate("intention:" + destination, key)
         tx.invalidate("table:intentions", key)
     if destination in tx.tables.peer_intentions.rows:  # they share the entry's JWT requirement
-        tx.invalidate(OF_PEERS, (INTENTIONS, destination))
+        tx.invalidate(OF_PEERS)
     for source, denied in tx.tables.denies.order or ():
         if denied == ANY:  # the rows that such a deny adds depend on the destination's intentions
             tx.invalidate("intention:" + destination, (source, destination))
             tx.invalidate("table:intentions", (source, destination))
+
+
+def _keep_head(tx: Tx, destination: str) -> None:
+    """Store the fields of an entry that so far has only peers' sources, so that its `JWT` covers a first local one."""
+    row = tx.tables.peer_intentions.get(destination)
+    if row is not None and destination not in tx.tables.intentions_for:
+        head = {name: value for name, value in row.entry.items() if name != "Sources"}
+        tx.put(tx.tables.entries, (INTENTIONS, destination), row._replace(entry=head))
 
 
 def _touch(tx: Tx, key: Pair) -> None:

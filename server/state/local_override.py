@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
-from rostra.acl.intention import ANY
+from rostra.acl.intention import ANY, split_source
 from rostra.server.state.acl import ANONYMOUS, begun, permissions_changed
 from rostra.server.state.resource import Pair, Resource, Table
 from rostra.server.state.transaction import PublicQuery, ServerCommand, Tables, Tx, View
@@ -178,6 +178,8 @@ def name_problem(name: str) -> str:
         return f"must be printable text of 1 to {SERVICE_BYTES_MAX} bytes"
     if ANY in name and name != ANY:
         return "must be a whole service name or '*'"
+    if split_source(name)[0]:
+        return "must not name a site: a local deny applies to all sites, and `rostra intention create -deny` to one"
     return ""
 
 

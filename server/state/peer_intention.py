@@ -7,20 +7,24 @@ each site writes its own. One row holds a destination's entry with only those so
 
 from __future__ import annotations
 
+from bisect import bisect_left
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import ClassVar
 
 from rostra.acl.authorizer import Authorizer
-from rostra.acl.intention import ANY
+from rostra.acl.intention import ANY, precedence
 from rostra.mesh.entries import INTENTIONS, EntryKey, decode, lines
 from rostra.mesh.fields import Json
 from rostra.mesh.graph import missing_providers
+from rostra.mesh.kinds.intentions import intentions_of
 from rostra.server.state.normalize import canonical
 from rostra.server.state.resource import Resource, Table
-from rostra.server.state.rows import ConfigEntryRow
+from rostra.server.state.rows import ConfigEntryRow, IntentionRow
 from rostra.server.state.transaction import Leader, Tables, Tx, View
 from rostra.wire.errors import BadRequest
 
+#: It is invalidated without a row key, because queries of several shapes read it.
 WATCH_KEY = "table:peer-intentions"
 
 
@@ -53,8 +57,9 @@ class SetPeerIntention:
 
     def _entry(self, tables: Tables) -> Json:
         old = peer_entry_row(tables, self.destination.lower())
-        entry: Json = old.entry if old else {"Kind": INTENTIONS, "Name": self.destination, "Sources": ()}
-        others = (one for one in entry["Sources"] if _key(one) != _key(self.source))
+        old = old or tables.entries.get((INTENTIONS, self.destination.lower()))
+        entry: Json = old.entry if old else {"Kind": INTENTIONS, "Name": self.destination}
+        others = (one for one in entry.get("Sources", ()) if _key(one) != _key(self.source))
         return entry | {"Sources": (*others, self.source)}
 
 
@@ -114,10 +119,41 @@ class PeerIntentionResource(Resource, commands=(SetPeerIntention, DeletePeerInte
 def peer_entry_row(tables: Tables, destination: str) -> ConfigEntryRow | None:
     """Return the entry of a lower-case destination with only its peers' sources, or None if it has none.
 
-    If the destination has other sources too, the entry's remaining fields, such as `JWT`, are those stored with them.
+    If the destination has other sources too, the fields stored with them, such as `JWT`, apply to all sources.
     """
     row, head = tables.peer_intentions.get(destination), tables.entries.get((INTENTIONS, destination))
-    return row._replace(entry=head.entry | {"Sources": row.entry["Sources"]}) if row and head else row
+    return row._replace(entry=row.entry | head.entry) if row and head else row
+
+
+def peer_keys(tables: Tables, destinations: Iterable[str] | None = None) -> list[tuple[str, ...]]:
+    """Return (source, destination, peer) of the peer intentions of these lower-case destinations, or of all."""
+    table = tables.peer_intentions
+    rows = filter(None, map(table.get, (table.order or ()) if destinations is None else destinations))
+    return [(one["Name"], row.entry["Name"], one["Peer"]) for row in rows for one in row.entry["Sources"]]
+
+
+def as_intention_row(tables: Tables, key: tuple[str, ...]) -> IntentionRow | None:
+    """Return the peer intention with a key from `peer_keys`, or None. Only the key names the peer."""
+    (name, destination, peer), row = key, peer_entry_row(tables, key[1].lower())
+    if row is None:
+        return None
+    sources = row.entry["Sources"]
+    at = bisect_left(sources, (peer, name.lower()), key=_key)
+    if at == len(sources) or (sources[at]["Peer"], sources[at]["Name"]) != (peer, name):
+        return None
+    (one,) = intentions_of(row.entry | {"Sources": (sources[at],)})
+    return IntentionRow(
+        name,
+        destination,
+        one.action,
+        description=sources[at].get("Description", ""),
+        precedence=precedence(name, destination),
+        create_index=row.create_index,
+        modify_index=row.modify_index,
+        permissions=one.permissions,
+        jwt=one.jwt,
+        drain_ms=one.drain_ms,
+    )
 
 
 def set_peer_entry(tx: Tx, destination: str, entry: Json | None) -> None:
@@ -132,7 +168,7 @@ def set_peer_entry(tx: Tx, destination: str, entry: Json | None) -> None:
         if old is not None and old.entry == entry:
             return
         tx.put(table, name, ConfigEntryRow(entry, old.create_index if old else tx.index, tx.index))
-    tx.invalidate(WATCH_KEY, (INTENTIONS, name))
+    tx.invalidate(WATCH_KEY)
 
 
 def _key(source: Json) -> tuple[str, str]:

@@ -13,7 +13,7 @@ from rostra.server.state.acl import (
     SetToken,
     TokenRow,
 )
-from rostra.server.state.config_entry import ChangeEntries
+from rostra.server.state.config_entry import ONLY, ChangeEntries
 from rostra.server.state.intention import DeleteIntention, SetIntention
 from rostra.server.state.link import ACCEPTED
 from rostra.server.state.primary import followed, has_reached_primary
@@ -54,6 +54,8 @@ def is_for_primary(command: object, tables: Tables) -> bool:
             return not (command.token.get("is_local") is True if old is None else old.is_local)
         case DeleteToken():
             return (old := tables.tokens.get(command.accessor)) is not None and not is_own_token(tables, old)
+        case ChangeEntries() if command.peer_sources == ONLY:
+            return False
         case ChangeEntries():
             kinds = [entry.get("Kind") for entry in command.writes]
             kinds += [title.partition("/")[0] for title in (*command.deletes, *(command.cas or ()))]

@@ -11,8 +11,10 @@ import time
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from rostra.acl.intention import Origin
 from rostra.agent.api.config_entry import changes_in
 from rostra.agent.api.connect.intention_check import local_denies
+from rostra.agent.api.connect.source_sites import linked_sites
 from rostra.agent.cluster.interface import Row
 from rostra.agent.context import Agent
 from rostra.agent.flows.flow_log import Answer
@@ -75,7 +77,9 @@ async def simulate(request: Request, agent: Agent) -> Response:
     """
     question, command = FlowQuery.read((_since_s(request, "14d"), replay.BY)), await changes_in(request)
     kinds = INTENTIONS, "service-defaults", GLOBAL[0]
-    stored = [dict((await agent.results.fetch(ConfigEntries(kind), token=request.token)).rows) for kind in kinds]
+    queries = [ConfigEntries(kind, with_peers=kind == INTENTIONS) for kind in kinds]
+    stored = [dict((await agent.results.fetch(query, token=request.token)).rows) for query in queries]
+    origins = {site.name: Origin(site.name) for site in await linked_sites(request, agent) if not site.is_peer}
     denies = await local_denies(request, agent, Intentions())
     found = await _of_all_hosts(request, agent, question)
 
@@ -84,7 +88,9 @@ async def simulate(request: Request, agent: Agent) -> Response:
         gone = {named.lower() for named in command.deletes}
         after = {key: entry for key, entry in before.items() if "/".join(key) not in gone}
         after |= {key_of(entry): entry for entry in command.writes}
-        policies = (Policy(entries, agent.config.intentions_default_allow, denies) for entries in (before, after))
+        policies = (
+            Policy(entries, agent.config.intentions_default_allow, denies, origins) for entries in (before, after)
+        )
         for change, (calls, last_ms) in sorted(replay.simulate(found.tallies, *policies).items()):
             named = {name.capitalize(): value for name, value in change._asdict().items()}
             yield named | {"Requests": calls, "Last": min(last_ms, int(found.now_s * 1000))}

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from rostra.acl.intention import LOCAL_DENY, is_local_deny
+from rostra.acl.intention import LOCAL_DENY, is_local_deny, split_source
 from rostra.acl.permission import HttpRequest
 from rostra.agent.api.config_entry import entry_in
+from rostra.agent.api.connect.source_sites import origin_of
 from rostra.agent.context import Agent
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.permissions import at_servers
@@ -37,12 +38,14 @@ async def explain(request: Request, agent: Agent) -> Response:
         raise BadRequest(
             f"specify the call with ?source= and ?destination=; a parameter has up to {_CHARS_MAX} characters"
         )
+    site, service = split_source(source)
     entries = await _entries(request, agent, destination)
     if request.method == "POST":
         draft = await _draft(request)
         entries[key_of(draft)] = draft
-    denies = await local_denies(request, agent, IntentionsFor(destination, source))
-    policy = Policy(entries, await agent.intentions_default_allow(), denies)
+    denies = await local_denies(request, agent, IntentionsFor(destination, service))
+    origin = await origin_of(request, agent, site, destination)
+    policy = Policy(entries, await agent.intentions_default_allow(), denies, {site: origin})
     call = HttpRequest(method.upper() or "GET", path or "/", {}, {})
     return json_response(explain_call(policy, source, destination, call))
 
@@ -75,7 +78,8 @@ async def _draft(request: Request) -> Json:
 async def _entries(request: Request, agent: Agent, destination: str) -> dict[EntryKey, Json]:
     """Return all configuration entries that affect whether calls to the destination are allowed."""
     found: dict[EntryKey, Json] = {}
-    for query in (ConfigEntries(INTENTIONS, destination), ConfigEntries(INTENTIONS, "*"), ChainEntries(destination)):
+    own, general = (ConfigEntries(INTENTIONS, name, with_peers=True) for name in (destination, "*"))
+    for query in (own, general, ChainEntries(destination)):
         found |= entries_in((await agent.results.fetch(query, token=request.token)).rows)
     return found
 

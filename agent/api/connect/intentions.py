@@ -1,7 +1,7 @@
 """`/v1/connect/` and `/v1/agent/connect/ca/roots`: the mesh CA's roots, and intentions.
 
 An intention is identified by (source, destination); IDs exist only for older clients. The precedence of intentions is
-implemented in `acl.intention`.
+implemented in `acl.intention`. A source at a linked site is written `peer:NAME/service`. Its intentions have no IDs.
 """
 
 from __future__ import annotations
@@ -12,9 +12,13 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
+import orjson
+
 from rostra.acl.authorizer import Authorizer
-from rostra.acl.intention import ANY, decide
+from rostra.acl.intention import ANY, Origin, applies, decide, is_local_deny, qualified, split_source
+from rostra.acl.permission import HttpIntention
 from rostra.agent.api.config_entry import as_header, entry_in, warnings_header
+from rostra.agent.api.connect.source_sites import decide_for_site, linked_sites
 from rostra.agent.cluster.cache import Rendering
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.context import Agent
@@ -30,10 +34,11 @@ from rostra.agent.http.routing import Request, Response, Route, dump_json, json_
 from rostra.agent.views.api_json import INTENTION_FIELDS, Shape, as_array, as_object, intention_json, root_json
 from rostra.mesh.entries import INTENTIONS, decode
 from rostra.mesh.fields import Table
-from rostra.mesh.kinds.intentions import drain_ms
+from rostra.mesh.kinds.intentions import drain_ms, open_connections
 from rostra.mesh.lint import unnameable
 from rostra.server.state.ca import CaConfig, Roots
 from rostra.server.state.intention import DUPLICATE, DeleteIntention, Intentions, IntentionsFor, SetIntention, duplicate
+from rostra.server.state.peer_intention import DeletePeerIntention, SetPeerIntention
 from rostra.server.state.rows import IntentionRow, RootRow, read_row
 from rostra.wire.errors import BadRequest, Conflict, NoLeader, Timeout
 
@@ -124,6 +129,14 @@ async def ca_configuration(request: Request, agent: Agent) -> Response:
 # -- intentions --------------------------------------------------------------------------------------------------------
 
 
+def _peer(key: Key) -> str:
+    return str(key[2]) if len(key) > 2 else ""
+
+
+def _show_intention(key: Key, row: Row) -> dict[str, object]:
+    return intention_json(row) | {"SourcePeer": key[2]} if _peer(key) else intention_json(row)
+
+
 def _dump_ranked(key: Key, shown: dict[str, Any]) -> bytes:
     # Each fragment starts with the rank and both names, so that `join` can sort and group. Names may hold any text.
     names = (shown[of].encode().replace(b"\0", b"") for of in ("SourceName", "DestinationName"))
@@ -136,7 +149,7 @@ def _ranked(parts: list[bytes]) -> list[list[bytes]]:
 
 
 _RANKED = Shape(
-    lambda key, row: intention_json(row),
+    _show_intention,
     dump=_dump_ranked,
     join=lambda parts: as_array([f[3] for f in _ranked(parts)]),
     fields=INTENTION_FIELDS,
@@ -145,7 +158,7 @@ _RANKED = Shape(
 
 async def list_intentions(request: Request, agent: Agent) -> Response:
     """Lists the intentions, highest precedence first."""
-    return await answer(request, agent, Intentions(), _RANKED.all)
+    return await answer(request, agent, Intentions(with_peers=True), _RANKED.all)
 
 
 async def create(request: Request, agent: Agent) -> Response:
@@ -200,33 +213,54 @@ async def delete_by_id(request: Request, agent: Agent) -> Response:
 
 async def read_exact(request: Request, agent: Agent) -> Response:
     """Reads the intention with exactly this source and destination."""
-    source, destination = _pair(request)
-    pair = (source.lower(), destination.lower())
+    peer, source, destination = _call(request)
+    pair = (source.lower(), destination.lower(), peer)
     view = _RANKED.view(
         "exact",
         pair,
-        keep=lambda key, row: (key[0].lower(), key[1].lower()) == pair,
+        keep=lambda key, row: (key[0].lower(), key[1].lower(), _peer(key)) == pair,
         join=lambda parts: _ranked(parts)[0][3] if parts else b"",
     )
-    response = await answer(request, agent, IntentionsFor(destination, source), view, missing_is_404=True)
+    query = IntentionsFor(destination, source, with_peers=bool(peer))
+    response = await answer(request, agent, query, view, missing_is_404=True)
     if response.status == 404:
         response.body, response.fast_path = b"Intention not found", None
     return response
 
 
 async def put_exact(request: Request, agent: Agent) -> Response:
-    """Creates or replaces the intention with this source and destination."""
-    pair = _pair(request)
+    """Creates or replaces the intention with this source and destination.
+
+    Beyond Consul: the source may be `peer:NAME/service`. Consul takes such a source only in a configuration entry.
+    """
+    peer, source, destination = _call(request)
+    pair = source, destination
     try:
-        given, _ = await _parse(request)
+        given, _ = await _parse(request, peer)
     except BadRequest as e:
         raise BadRequest(f"Failed to decode request body: {_problem(e)}") from None
-    given = replace(given, source=given.source or pair[0], destination=given.destination or pair[1])
+    given = replace(
+        given, source=given.source.removeprefix(qualified(peer, "")) or source, destination=given.destination or pair[1]
+    )
     if (given.source, given.destination) != pair:
         raise BadRequest("SourceName and DestinationName must be those of ?source= and ?destination=")
+    if peer:
+        return await _set_of_peer(request, agent, peer, given)
     await _set(request, agent, given)
     await _delete_replaced(request, agent, given, await _of_pair(request, agent, pair))
     return json_response(True, headers=await _warnings(request, agent, given))
+
+
+async def _set_of_peer(request: Request, agent: Agent, peer: str, given: SetIntention) -> Response:
+    if given.meta:
+        raise _refused("Meta cannot be set on an intention with a SourcePeer: set it on the service-intentions entry")
+    source = {"Name": given.source, "Peer": peer, "Action": given.action, "Permissions": given.permissions}
+    source |= {"Description": given.description, "OpenConnections": open_connections(given.drain_ms)}
+    entry, faults = decode({"Kind": INTENTIONS, "Name": given.destination, "Sources": (source,)})
+    if faults:
+        raise _refused(*(str(fault).replace("Sources[0].", "") for fault in faults))
+    await write(agent.servers, SetPeerIntention(given.destination, entry["Sources"][0]), request.caller)
+    return json_response(True, headers=await warnings_header(request, agent, entry))
 
 
 async def _warnings(request: Request, agent: Agent, given: SetIntention) -> dict[str, str]:
@@ -244,7 +278,10 @@ async def _warnings(request: Request, agent: Agent, given: SetIntention) -> dict
 
 async def delete_exact(request: Request, agent: Agent) -> Response:
     """Deletes the intention with exactly this source and destination."""
-    pair = _pair(request)
+    peer, source, destination = _call(request)
+    if peer:
+        return json_response(await write(agent.servers, DeletePeerIntention(peer, source, destination), request.caller))
+    pair = source, destination
     there = await _of_pair(request, agent, pair)
     return await _delete(request, agent, [(row.source, row.destination) for row in there] or [pair])
 
@@ -287,42 +324,85 @@ async def match(request: Request, agent: Agent) -> Response:
         raise HttpError(500, "required query parameter 'name' not set")
     for name in names:
         _name("name", name)
-    asked: Intentions | IntentionsFor = Intentions()
+    asked: Intentions | IntentionsFor = Intentions(with_peers=True)
     if len(names) == 1:
         name = _name("name", names[0])
-        asked = IntentionsFor(name) if by == "destination" else Intentions(source=name)
+        of_source = Intentions(source=split_source(name)[1], with_peers=True)
+        asked = IntentionsFor(name, with_peers=True) if by == "destination" else of_source
     if not isinstance(asked, IntentionsFor):  # servers filter these silently, which would hide denies
         await check_permissions(request, agent, _reads_named_intentions)
-    return await answer(request, agent, asked, _matched(names, by), cacheable=True)
+    if by == "destination":
+        return await answer(request, agent, asked, _matched(names), cacheable=True)
+    sites = {split_source(_name("name", name))[0] for name in names}
+    peers = {site.name: site.is_peer for site in await linked_sites(request, agent)} if any(sites) else {}
+    origins = tuple(Origin(site, peers.get(site, bool(site)), True) for site in sorted(sites))
+    response = await answer(request, agent, asked, _matched_sources(names, origins), cacheable=True)
+    if any(sites):
+        response.fast_path = None  # the body also depends on the kinds of the links
+    return response
 
 
 def _reads_named_intentions(can: Authorizer, request: Request, agent: Agent) -> bool:
-    return all(can.intention_read(_name("name", name)) for name in request.query.all("name"))
+    return all(can.intention_read(split_source(_name("name", name))[1]) for name in request.query.all("name"))
 
 
-def _matched(names: list[str], by: str) -> Rendering:
-    side = 0 if by == "source" else 1
+def _matched(names: list[str]) -> Rendering:
+    """Return the rendering of the intentions that can apply to each destination."""
     folded = {name: _name("name", name).lower() for name in sorted(set(names))}
     wanted = {*folded.values(), ANY}
 
     def join(parts: list[bytes]) -> bytes:
         groups: list[bytes] = []
-        ranked = [(f[1 + side].decode().lower(), f[3]) for f in _ranked(parts)]
+        ranked = [(f[2].decode().lower(), f[3]) for f in _ranked(parts)]
         for name, lower in folded.items():
             found = [shown for named, shown in ranked if named in (lower, ANY)]
             groups.append(dump_json(name) + b":" + (as_array(found) if found else b"null"))
         return as_object(groups)
 
-    return _RANKED.view(by, *folded, keep=lambda key, row: key[side].lower() in wanted, join=join)
+    return _RANKED.view("destination", *folded, keep=lambda key, row: key[1].lower() in wanted, join=join)
+
+
+def _matched_sources(names: list[str], origins: tuple[Origin, ...]) -> Rendering:
+    """Return the rendering of the intentions that can apply to each source. `origins` has the sources' sites."""
+    by_site = {origin.site: origin for origin in origins}
+    sources = {name: split_source(_name("name", name)) for name in sorted(set(names))}
+    wanted = {ANY, *(service.lower() for _, service in sources.values())}
+
+    def is_for(encoded: bytes, origin: Origin) -> bool:
+        if not origin.site and b'"SourcePeer":' not in encoded:
+            return True
+        shown = orjson.loads(encoded)
+        one = HttpIntention(shown["SourceName"], "", shown["Action"], peer=shown.get("SourcePeer", ""))
+        return applies(one._replace(is_local_deny=is_local_deny(one.action, shown["Meta"])), origin)
+
+    def join(parts: list[bytes]) -> bytes:
+        groups: list[bytes] = []
+        ranked = [(f[1].decode().lower(), f[3]) for f in _ranked(parts)]
+        for name, (site, service) in sources.items():
+            found = [one for named, one in ranked if named in (service.lower(), ANY) and is_for(one, by_site[site])]
+            groups.append(dump_json(name) + b":" + (as_array(found) if found else b"null"))
+        return as_object(groups)
+
+    return _RANKED.view("source", origins, *sources, keep=lambda key, row: key[0].lower() in wanted, join=join)
 
 
 async def check(request: Request, agent: Agent) -> Response:
-    """Reports whether one service may connect to another."""
-    source, destination = _pair(request)
+    """Reports whether one service may connect to another.
+
+    Beyond Consul: for a source `peer:NAME/service`, `Site` says whether that site is linked, is a peer, and has the
+    destination exported to it.
+    """
+    peer, source, destination = _call(request)
     source_type = request.query.get("source-type", "consul") or "consul"
     if source_type != "consul":
         raise HttpError(500, f'unsupported SourceType: "{source_type}"')
     options = read_options(request, agent)
+    if peer:
+        default_allow = await agent.intentions_default_allow()
+        allowed, _, origin = await decide_for_site(request, agent, peer, source, destination, default_allow)
+        _, is_peer, is_exported = origin or Origin()
+        site = {"IsLinked": origin is not None, "IsPeer": is_peer, "IsExported": is_exported}
+        return json_response({"Allowed": allowed, "Site": site})
     query = IntentionsFor(destination, source)
     entry, barrier = await agent.results.fetch_with_barrier(query, mode=options.mode, token=request.token)
     rows = [read_row(IntentionRow, row) for row in entry.rows.values()]
@@ -330,14 +410,15 @@ async def check(request: Request, agent: Agent) -> Response:
     return json_response({"Allowed": decision.allowed}, headers=age_headers(barrier))
 
 
-def _pair(request: Request) -> tuple[str, str]:
+def _call(request: Request) -> tuple[str, str, str]:
+    """Return the source's site or "", the source's service, and the destination that the request's parameters name."""
     pair = []
     for name in ("source", "destination"):
         value = request.query.get(name)
         if not value:
             raise HttpError(500, f"required query parameter '{name}' not set")
         pair.append(_name(name, value))
-    return pair[0], pair[1]
+    return *split_source(pair[0]), pair[1]
 
 
 def _name(label: str, value: str) -> str:
@@ -364,7 +445,7 @@ def _intention_id(request: Request) -> str:
 _INTENTION = Table(
     fields(types.TEXT, "id description source_ns source_name destination_ns destination_name source_type action"),
     fields(types.TEXT, "open_connections"),
-    fields(types.PEER, "source_peer"),
+    fields(types.TEXT, "source_peer"),
     fields(types.PARTITION, "source_partition destination_partition"),
     fields(types.TEXT_MAP, "meta"),
     fields(types.UNREAD, "permissions jwt"),
@@ -373,9 +454,17 @@ _INTENTION = Table(
 _NAME_CHARS_MAX, _VALUE_CHARS_MAX, _META_MAX = 128, 512, 64
 
 
-async def _parse(request: Request) -> tuple[SetIntention, str]:
-    """Return the intention that the body describes, and the ID in it. Raises BadRequest."""
+async def _parse(request: Request, peer: str = "") -> tuple[SetIntention, str]:
+    """Return the intention that the body describes, and the ID in it. Raises BadRequest.
+
+    The body's `SourcePeer` must be empty or equal to `peer`.
+    """
     body = read_body(request, _INTENTION)
+    if body["source_peer"] not in ("", peer):
+        raise _refused(
+            "SourcePeer needs a service-intentions entry, or PUT /v1/connect/intentions/exact?source=peer:NAME/SERVICE"
+            " with the same peer"
+        )
     if body["source_type"] not in ("", "consul"):
         raise _refused("SourceType must be set to 'consul'")
     for name in ("source_ns", "destination_ns"):

@@ -9,8 +9,10 @@ from __future__ import annotations
 import json
 
 from rostra.acl.authorizer import DENIED
-from rostra.acl.identity import BadIdentity, ServiceIdentity, parse
-from rostra.acl.intention import Intention, decide
+from rostra.acl.identity import BadIdentity, ServiceIdentity, is_ambiguous, is_of_datacenter, parse
+from rostra.acl.intention import Intention, decide, precedence, qualified
+from rostra.acl.permission import HttpIntention
+from rostra.agent.api.connect.source_sites import decide_for_site, linked_sites
 from rostra.agent.context import Agent
 from rostra.agent.definitions import types
 from rostra.agent.definitions.schema import fields
@@ -50,7 +52,11 @@ _AUTHORIZE = Table(fields(types.TEXT, "target client_cert_uri"), fields(types.UN
 
 
 async def authorize(request: Request, agent: Agent) -> Response:
-    """Reports whether the holder of a certificate may connect to `Target`, for services without a sidecar."""
+    """Reports whether the holder of a certificate may connect to `Target`, for services without a sidecar.
+
+    Beyond Consul: for a caller from a linked site, `SourcePeer` names that site. The service must have verified the
+    certificate as `/v1/agent/connect/ca/site-roots` describes, because this route sees only its URI.
+    """
     try:
         body = read_body(request, _AUTHORIZE)
         target, uri = body["target"], body["client_cert_uri"]
@@ -67,24 +73,41 @@ async def authorize(request: Request, agent: Agent) -> Response:
     if not isinstance(client, ServiceIdentity):
         raise BadRequest("Bad request: ClientCertURI not a valid Service identifier")
     trust = (await agent.results.fetch(Roots(), token=request.token)).rows.get("", ("", ""))
-    if trust[0] and client.trust_domain != trust[0]:
+    is_local, default_allow = not trust[0] or client.trust_domain == trust[0], agent.config.intentions_default_allow
+    sites = await linked_sites(request, agent) if not is_local or "@" in uri else []
+    site = next((site for site in sites if site.trust_domain == client.trust_domain), None)
+    if is_ambiguous(uri, (site.trust_domain for site in sites)):
+        return json_response({"Authorized": False, "Reason": "Identity names two trust domains"})
+    if is_local:
+        rows = (await agent.results.fetch(IntentionsFor(target, client.service), token=request.token)).rows
+        intentions = [read_row(IntentionRow, row) for row in rows.values()]
+        return json_response(_verdict(*decide(client.service, target, intentions, default_allow)))
+    if site is None:
         reason = f"Identity from an external trust domain: {client.trust_domain}"
-        return json_response({"Authorized": False, "Reason": reason})
-    rows = (await agent.results.fetch(IntentionsFor(target, client.service), token=request.token)).rows
-    intentions: list[Intention] = [read_row(IntentionRow, row) for row in rows.values()]
-    decision = decide(client.service, target, intentions, agent.config.intentions_default_allow)
-    if isinstance(decision.winner, IntentionRow):
-        i = decision.winner
-        what = "L7 intention" if i.permissions or i.jwt else "intention"
-        reason = (
-            f"Matched {what}: {i.action.upper()} default/{i.source} => default/{i.destination} "
-            f"(ID: {i.id}, Precedence: {i.precedence})"
-        )
+    elif not is_of_datacenter(client, site.datacenter):
+        reason = f"Identity names another datacenter or namespace than those of {site.name}"
     else:
-        reason = f"No intention matches, access is {'allowed' if decision.allowed else 'denied'} by default"
-    drain_ms = decision.winner.drain_ms if isinstance(decision.winner, IntentionRow) else 0
-    drain = {"DrainMs": drain_ms} if drain_ms and not decision.allowed else {}
-    return json_response({"Authorized": decision.allowed, "Reason": reason} | drain)
+        allowed, winner, origin = await decide_for_site(
+            request, agent, site.name, client.service, target, default_allow
+        )
+        if origin is not None and not origin.is_shut_out:
+            return json_response(_verdict(allowed, winner) | {"SourcePeer": site.name})
+        reason = f"{target} is not exported to {site.name}"
+    return json_response({"Authorized": False, "Reason": reason})
+
+
+def _verdict(allowed: bool, winner: Intention | None) -> dict[str, object]:
+    if not isinstance(winner, IntentionRow | HttpIntention):
+        reason = f"No intention matches, access is {'allowed' if allowed else 'denied'} by default"
+        return {"Authorized": allowed, "Reason": reason}
+    source = qualified(winner.peer, winner.source) if winner.peer else f"default/{winner.source}"
+    named = f"ID: {winner.id}, " if isinstance(winner, IntentionRow) else ""
+    reason = (
+        f"Matched {'L7 intention' if winner.has_http_rules else 'intention'}: {winner.action.upper()} {source} =>"
+        f" default/{winner.destination} ({named}Precedence: {precedence(winner.source, winner.destination)})"
+    )
+    drain = {"DrainMs": winner.drain_ms} if winner.drain_ms and not allowed else {}
+    return {"Authorized": allowed, "Reason": reason} | drain
 
 
 async def proxy(request: Request, agent: Agent) -> Response:

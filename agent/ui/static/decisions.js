@@ -6,6 +6,15 @@ import { useLive } from "./api.js";
 /** The action of an intention that has permissions. */
 export const L7 = "L7 permissions";
 
+/** The name of an item of `Sources`. A source at another site is `peer:SITE/SERVICE`. */
+export const nameOf = (source) => (source.Peer ? `peer:${source.Peer}/${source.Name}` : source.Name);
+
+/** The `Peer` and `Name` of a source, from the result of `nameOf`. */
+export function sourceOf(name) {
+  const [, Peer, Name] = /^peer:([^/]+)\/(.*)$/.exec(name) ?? [];
+  return Peer ? { Peer, Name } : { Name: name };
+}
+
 const keyOf = (source, destination) => `${source}\n${destination}`.toLowerCase();
 
 /**
@@ -17,12 +26,16 @@ export function useIntentions() {
   const otherwise = entries.headers?.get("X-Rostra-Default-Intention");
   const found = useMemo(() => {
     const rows = entries.data?.flatMap((entry) => entry.Sources.map((one) => (
-      { ...one, Source: one.Name, Destination: entry.Name, Action: one.Action || L7, needsJwt: Boolean(entry.JWT) }
+      { ...one, Source: nameOf(one), Destination: entry.Name, Action: one.Action || L7, needsJwt: Boolean(entry.JWT) }
     )));
     const byPair = new Map(rows?.map((row) => [keyOf(row.Source, row.Destination), row]));
     const exact = (from, to) => byPair.get(keyOf(from, to));
-    const winner = (from, to) => exact(from, to) ?? exact("*", to) ?? exact(from, "*") ?? exact("*", "*");
-    const holds = (from, to) => winner(from, to)?.Action ?? otherwise;
+    function winner(from, to) {
+      const any = nameOf({ ...sourceOf(from), Name: "*" });
+      return exact(from, to) ?? exact(any, to) ?? exact(from, "*") ?? exact(any, "*");
+    }
+    // Without an intention that names its site, the decision about a source depends on the kind of the link.
+    const holds = (from, to) => winner(from, to)?.Action ?? (sourceOf(from).Peer ? undefined : otherwise);
     function decision(from, to) {
       if (from.startsWith("(") || to.startsWith("(")) return undefined; // "(unknown)" and "(others)" are no services
       return winner(from, to)?.needsJwt && holds(from, to) === "allow" ? "JWT required" : holds(from, to);

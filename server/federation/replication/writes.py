@@ -19,10 +19,12 @@ from rostra.server.node.forwarding import RETRY_S, Origin
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.acl import DeleteToken, SetToken
 from rostra.server.state.commands import COMMAND_VOCABULARY
+from rostra.server.state.config_entry import ChangeEntries
 from rostra.server.state.primary import followed, has_reached_primary
 from rostra.server.state.primary_owned import OWNED_KINDS, is_for_primary
 from rostra.wire.caller import Caller
-from rostra.wire.errors import Denied, NoLeader, RostraError
+from rostra.wire.codec import encode_value
+from rostra.wire.errors import Denied, NoLeader, RostraError, Timeout
 from rostra.wire.methods.acl import ACL_LOGOUT
 
 #: How long a write that the primary has applied waits for the local copy. After that it succeeds anyway.
@@ -51,6 +53,8 @@ class PrimaryWrites:
         command, tables = COMMAND_VOCABULARY.decode(kind, args), self._node.tables
         if self._is_applied_here(origin) or not (is_for_primary(command, tables) or self._is_unknown_token(command)):
             return None
+        if isinstance(command, ChangeEntries) and command.peer_sources:
+            return partial(self._write_in_parts, origin, command, caller, sender)
         return partial(self._write, origin, kind, args, caller, command, sender)
 
     async def log_out(self, caller: Caller) -> None:
@@ -68,6 +72,23 @@ class PrimaryWrites:
         if not (isinstance(command, DeleteToken) or (isinstance(command, SetToken) and command.exists)):
             return False
         return command.accessor not in self._node.tables.tokens.rows
+
+    async def _write_in_parts(self, origin: Origin, command: ChangeEntries, caller: Caller, sender: str) -> object:
+        """Write the primary's part of some entries there, and then their sources with a `Peer` here."""
+        node = self._node
+        await node.barrier("default")
+        shared, own = command.split(node.tables)
+        if shared is not None and not await self._write(origin, *encode_value(shared), caller, shared, sender):
+            return False
+        try:
+            actor = sender or node.name
+            return await node.write(origin, *encode_value(own), actor=actor, source=caller.address, caller=caller)
+        except NoLeader as e:
+            if shared is None:
+                raise
+            raise Timeout(
+                f"the sources with a Peer were not written, but the rest was: try again ({e.message})"
+            ) from None
 
     async def _write(
         self, origin: Origin, kind: str, args: dict[str, object], caller: Caller, command: object, sender: str

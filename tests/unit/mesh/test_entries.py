@@ -71,7 +71,7 @@ BY_PATH = {"Name": "a", "Permissions": [{"Action": "allow", "HTTP": {"PathExact"
         ("service-defaults", {"protocol": "tcp", "Protocol": "http"}, "Protocol is given twice"),
         ("service-defaults", {"UpstreamConfig": {"Overrides": [{}]}}, "Name is required"),
         ("proxy-defaults", {}, 'only "global" is supported'),
-        ("service-intentions", {"Sources": [ALLOWED | {"Peer": "other"}]}, "there is no peering"),
+        ("service-intentions", {"Sources": [ALLOWED | {"Peer": "*"}]}, "without a wildcard"),
         ("service-intentions", {"Sources": [ALLOWED | {"Namespace": "other"}]}, "enterprise feature"),
         (
             "service-intentions",

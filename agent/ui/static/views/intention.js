@@ -11,7 +11,7 @@ import {
 import { isRemote } from "../sites.js";
 import { Table } from "../table.js";
 import { Gaps, LOCAL_ONLY } from "../traffic.js";
-import { L7 } from "../decisions.js";
+import { L7, nameOf, sourceOf } from "../decisions.js";
 import { Permissions, emptyPath, newPermission } from "./permissions.js";
 
 const CHANGES = [
@@ -51,7 +51,7 @@ function permissionFor({ method = "GET", path = "/" }) {
 
 function firstForm(base, old, allows, request) {
   // An intention about requests gets one more permission. A plain allow would open all that it keeps closed.
-  const given = (old ?? base.Sources.find((one) => one.Name === "*"))?.Permissions;
+  const given = (old ?? base.Sources.find((one) => nameOf(one) === "*"))?.Permissions;
   const permissions = given && allows ? [permissionFor(request), ...given] : given;
   return {
     action: permissions ? L7 : allows ? "allow" : (old?.Action ?? "allow"),
@@ -62,8 +62,8 @@ function firstForm(base, old, allows, request) {
 
 /** {entry} as the form would make it, or {error}. */
 function drafted(base, source, form) {
-  const at = base.Sources.findIndex((one) => one.Name === source);
-  const { Action, Permissions, ...kept } = base.Sources[at] ?? { Name: source };
+  const at = base.Sources.findIndex((one) => nameOf(one) === source);
+  const { Action, Permissions, ...kept } = base.Sources[at] ?? sourceOf(source);
   if (form.action === "remove") return { entry: { ...base, Sources: base.Sources.toSpliced(at, 1) } };
   const error = form.action === L7 && (form.error ?? emptyPath(form.permissions));
   if (error) return { error };
@@ -74,7 +74,7 @@ function drafted(base, source, form) {
 
 function Draft({ source, destination, request = {}, allows, stored, reload, done }) {
   const [base] = useState(stored);
-  const old = base.Sources.find((one) => one.Name === source);
+  const old = base.Sources.find((one) => nameOf(one) === source);
   const [form, setForm] = useState({ method: "GET", path: "/", ...request, ...firstForm(base, old, allows, request) });
   const bound = (name) => ({ value: form[name], set: (value) => setForm((was) => ({ ...was, [name]: value })) });
   const { entry, error } = drafted(base, source, form);

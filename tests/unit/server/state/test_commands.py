@@ -49,6 +49,8 @@ EDGE = {
     "override.deny",
     "override.undeny",
     "intention.delete",
+    "peer-intention.set",
+    "peer-intention.delete",
     "operator.autopilot",
     "guard.set",
     "guard.release",

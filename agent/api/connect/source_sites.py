@@ -1,0 +1,97 @@
+"""The sites from which calls may come: their trust bundles as a route, and their status for routes that authorize."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import orjson
+
+from rostra.acl.intention import HERE, Intention, Origin, decide
+from rostra.agent.cluster.interface import Key, Row
+from rostra.agent.context import Agent
+from rostra.agent.http.parameters import read_parameters
+from rostra.agent.http.permissions import at_servers
+from rostra.agent.http.reads import answer
+from rostra.agent.http.routing import Request, Response, Route, dump_json
+from rostra.agent.proxycfg.site_access import anchors_of, issuers_of, peer_intentions_of, site_of
+from rostra.agent.views.api_json import Shape
+from rostra.connect_proxy.snapshot import Site, write
+from rostra.server.state.ca import Roots
+from rostra.server.state.export_targets import ExportedPeers
+from rostra.server.state.intention import IntentionsFor
+from rostra.server.state.peer_intention import PeerIntentions
+from rostra.server.state.protocols import Query
+from rostra.server.state.rows import IntentionRow, RootRow, read_row
+from rostra.server.state.site_trust import SiteTrusts
+from rostra.wire.errors import BadRequest
+
+_SITE = Shape(lambda key, row: write(site_of(row)))
+
+
+class SiteDecision(NamedTuple):
+    """The decision about a source at another site. `origin` is None if no such site is linked."""
+
+    allowed: bool
+    winner: Intention | None
+    origin: Origin | None
+
+
+async def site_roots(request: Request, agent: Agent) -> Response:
+    """Returns the trust bundles of the linked sites, for services without a sidecar.
+
+    Beyond Consul: each site has its own trust domain. To accept callers from other sites, trust `Anchors` besides the
+    local roots: they are the sites' roots with name constraints. Never add a site's `Roots` to a common store, because
+    that site could then sign any identity. Use them only to verify a server of that site's trust domain.
+    """
+    roots = (await agent.results.fetch(Roots(), mode="stale", token=request.token)).rows
+    issuers = issuers_of(read_row(RootRow, row) for key, row in sorted(roots.items()) if key)
+
+    def join(parts: list[bytes]) -> bytes:
+        sites = tuple(Site.read(orjson.loads(part)) for part in parts)
+        return dump_json({"Sites": [*map(write, sites)], "Anchors": anchors_of(issuers, sites)})
+
+    response = await answer(request, agent, SiteTrusts(), _SITE.view(issuers, join=join), always_cached=True)
+    response.fast_path = None  # the body also depends on the local roots
+    return response
+
+
+async def rows_if_supported(request: Request, agent: Agent, query: Query[object]) -> Mapping[Key, Row]:
+    """Return the rows of a query about other sites, or none if the servers are too old to have links."""
+    try:
+        return (await agent.results.fetch(query, token=request.token)).rows
+    except BadRequest:
+        return {}
+
+
+async def linked_sites(request: Request, agent: Agent) -> list[Site]:
+    """Return the linked sites whose trust bundles are known."""
+    return [*map(site_of, (await rows_if_supported(request, agent, SiteTrusts())).values())]
+
+
+async def origin_of(request: Request, agent: Agent, name: str, destination: str) -> Origin | None:
+    """Return the status of the site `name` for calls to `destination`, or None if it is not linked."""
+    if not name:
+        return HERE
+    site = next((site for site in await linked_sites(request, agent) if site.name == name), None)
+    if site is None:
+        return None
+    is_exported = site.is_peer and name in await rows_if_supported(request, agent, ExportedPeers(destination))
+    return Origin(name, site.is_peer, is_exported)
+
+
+async def decide_for_site(
+    request: Request, agent: Agent, site: str, source: str, destination: str, default_allow: bool
+) -> SiteDecision:
+    """Decide whether the service `source` of another site may connect to `destination`."""
+    rows = (await agent.results.fetch(IntentionsFor(destination, source), token=request.token)).rows
+    origin = await origin_of(request, agent, site, destination)
+    if origin is None:
+        return SiteDecision(False, None, None)
+    intentions: list[Intention] = [read_row(IntentionRow, row) for row in rows.values()]
+    for row in (await rows_if_supported(request, agent, PeerIntentions(destination))).values():
+        intentions += peer_intentions_of(row)
+    return SiteDecision(*decide(source, destination, intentions, default_allow, origin), origin)
+
+
+ROUTES = (Route("GET", "/v1/agent/connect/ca/site-roots", site_roots, at_servers, query=read_parameters()),)
