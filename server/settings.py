@@ -49,6 +49,7 @@ class ServerSettings:
     allow_auto_encrypt: bool = False
     node_networks: tuple[str, ...] = ()  # CIDRs from which nodes may connect; empty allows all
     wan_networks: tuple[str, ...] = ()  # the same for servers of other datacenters
+    links_through_gateways: bool = False  # `connect.enable_mesh_gateway_wan_federation`
     first_autopilot: dict[str, Any] | None = None  # fields of `SetAutopilot`, for a cluster that has none yet
     first_entries: str = ""  # configuration entries, as JSON
     log_level: str = "info"

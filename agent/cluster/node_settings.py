@@ -73,6 +73,7 @@ def server_settings(config: Config) -> dict[str, object]:
         "allow_auto_encrypt": config.allow_auto_encrypt,
         "node_networks": list(config.node_networks),
         "wan_networks": list(config.wan_networks),
+        "links_through_gateways": config.links_through_gateways,
         "first_autopilot": _first_autopilot(config),
         "first_entries": config.first_entries.reveal(),
         "log_level": config.log_level,

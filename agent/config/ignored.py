@@ -108,8 +108,6 @@ IGNORED: tuple[Ignored, ...] = (
     # Other datacenters, and Consul Enterprise
     harmless("acl.enable_token_replication enable_acl_replication",
         "a datacenter that follows a primary always replicates its global tokens"),
-    unsupported("primary_gateways connect.enable_mesh_gateway_wan_federation -primary-gateway",
-        "links do not go through mesh gateways: use `retry_join_wan` or `link_token`; one reachable side is enough"),
     harmless(
         "primary_gateways_interval reconnect_timeout_wan serf_wan gossip_wan.*"
         " federation_state_anti_entropy_sync_interval -serf-wan-bind",

@@ -199,9 +199,10 @@ def _settle_federation(found: LoadState) -> None:
         rule = f"must be the name of a datacenter: only a-z, 0-9, - and _, {DATACENTER_CHARS_MAX} at most"
         found.malformed(*found.origin("primary_datacenter"), rule)
     if not v["server"]:
-        for name in ("retry_join_wan", "start_join_wan", "link_token"):
+        for name in ("retry_join_wan", "start_join_wan", "link_token", "primary_gateways", "links_through_gateways"):
             if name in found.origins:
                 found.unused[found.origins[name][1]] = None
+    v["retry_join_wan"], v["primary_gateways"] = (*v["retry_join_wan"], *v["primary_gateways"]), ()
     _settle_joins(found, "retry_join_wan", "join_wan_sources")
 
 

@@ -291,6 +291,10 @@ class Config:
         "On a server: a server of another datacenter to link with, in any form of -retry-join. Repeatable.")
     start_join_wan: tuple[str, ...] = setting((), START_JOINS, "start_join_wan", "join-wan",
         "Like -retry-join-wan, for addresses only. The agent keeps running if none responds. Repeatable.")
+    primary_gateways: tuple[str, ...] = setting((), RETRY_JOINS, "primary_gateways", "primary-gateway",
+        "On a server: HOST:PORT of a mesh gateway of the primary. It is added to -retry-join-wan. Repeatable.")
+    links_through_gateways: bool = setting(False, QUOTABLE_SWITCH, "connect.enable_mesh_gateway_wan_federation", "",
+        "On a server: links to other datacenters use only mesh gateways, instead of trying the servers first.")
     retry_interval_wan_s: float = setting(30.0, duration_up_to(86_400, 30), "retry_interval_wan", "retry-interval-wan",
         "Time between attempts to link with other datacenters.")
     wan_port: int = setting(8302, OPTIONAL_PORT, "ports.serf_wan", "serf-wan-port",

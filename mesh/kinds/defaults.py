@@ -242,8 +242,8 @@ MESH = Kind(
     Field("HTTP", _HTTP, "Settings for HTTP services.", "1.12"),
     Field(
         "Peering",
-        Table(Field("PeerThroughMeshGateways", SWITCH, "Route server traffic through mesh gateways.")),
-        "Cluster peering settings. They have no effect.",
+        Table(Field("PeerThroughMeshGateways", SWITCH, "Links to peers use only mesh gateways.")),
+        "Cluster peering settings.",
         "1.14",
     ),
     since="1.10",

@@ -31,6 +31,7 @@ from rostra.runtime import inputs
 from rostra.runtime.tls.enrolment_ca import JOIN_NAME, LAPSED_S, split_pem
 from rostra.runtime.tls.group import GROUP
 from rostra.runtime.tls.transport import Buffers, TlsLayer
+from rostra.wire.link_routing import PROXY_HEADER_BYTES_MAX, parse_proxy_header
 from rostra.wire.scheduler import get_scheduler
 
 NODE_URI = "rostra://node/"
@@ -409,6 +410,7 @@ class Handshakes:
         group: asyncio.Lock | None = None,
         *,
         select: Callable[[bytes], ssl.SSLContext | None] = lambda client_hello: None,
+        forwarded: Callable[[str], None] | None = None,
     ) -> None:
         """Complete the TLS handshake on an accepted socket, and then attach a new `protocol()` to the connection.
 
@@ -416,7 +418,8 @@ class Handshakes:
         those from one host, queue for a handshake slot one at a time, so a large group cannot starve the others. If too
         many connections are pending, a connection of the largest group is evicted.
 
-        `select` gets the peer's first TLS record, and may return a context to use instead of the listener's.
+        `select` gets the peer's first TLS record, and may return a context to use instead of the listener's. With
+        `forwarded`, a PROXY header may precede that record, and `forwarded` gets the source address that it claims.
         """
         loop = asyncio.get_running_loop()
         if len(self._pending) >= self._strangers_max:
@@ -426,7 +429,7 @@ class Handshakes:
                 self._pending[accepted] = limit
                 if group is not None:
                     self._groups[accepted] = group
-                context = select(await _first_record(accepted))
+                context = select(await _client_hello(accepted, forwarded))
                 left_s = (limit.when() or 0.0) - loop.time()
                 async with group or contextlib.nullcontext():
                     await self._places.acquire()
@@ -472,6 +475,21 @@ async def yield_to_established() -> None:
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(GIVE_WAY_S):
             await get_scheduler().yield_to_waiting()
+
+
+async def _client_hello(accepted: socket.socket, forwarded: Callable[[str], None] | None) -> bytes:
+    """Return the first TLS record. With `forwarded`, first consume a PROXY header, which must arrive in one piece."""
+    try:
+        return await _first_record(accepted)
+    except NotTls:
+        if forwarded is None:
+            raise
+        header = parse_proxy_header(accepted.recv(PROXY_HEADER_BYTES_MAX, socket.MSG_PEEK))
+        if header is None:
+            raise
+    accepted.recv(header[1])
+    forwarded(header[0])
+    return await _first_record(accepted)
 
 
 async def _first_record(accepted: socket.socket) -> bytes:

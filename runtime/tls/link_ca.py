@@ -22,9 +22,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 
 from rostra.runtime.inputs import in_memory
 from rostra.runtime.tls.enrolment_ca import CA_USES, key_usage, pem
+from rostra.wire.link_routing import LINK_SUFFIX
 
 CA_CHARS_MAX = 1024
-_SUFFIX = ".link.rostra"
 _LABEL_CHARS = 32
 _VALID_FROM = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _VALID_UNTIL = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
@@ -100,7 +100,7 @@ def link_context(credentials_pem: str, pinned: Sequence[str], *, is_server: bool
 
 def server_name(datacenter: str, cluster_id: str) -> str:
     """Return the TLS server name (SNI) that a site sends when it dials, so that the other site can select its CA."""
-    return hashlib.sha256(f"{datacenter} {cluster_id}".encode()).hexdigest()[:_LABEL_CHARS] + _SUFFIX
+    return hashlib.sha256(f"{datacenter} {cluster_id}".encode()).hexdigest()[:_LABEL_CHARS] + LINK_SUFFIX
 
 
 def server_name_in(client_hello: bytes) -> str:
@@ -109,5 +109,5 @@ def server_name_in(client_hello: bytes) -> str:
     The name only selects a context, and the handshake then authenticates the peer, so a search suffices. The SNI
     callback of the `ssl` module runs too late to change whether a client certificate is required.
     """
-    at = client_hello.find(_SUFFIX.encode(), _LABEL_CHARS)
-    return client_hello[at - _LABEL_CHARS : at].decode("latin-1") + _SUFFIX if at >= 0 else ""
+    at = client_hello.find(LINK_SUFFIX.encode(), _LABEL_CHARS)
+    return client_hello[at - _LABEL_CHARS : at].decode("latin-1") + LINK_SUFFIX if at >= 0 else ""

@@ -11,7 +11,7 @@ its user ID. The peer's first message, its hello, names the connection's protoco
 
 Servers of other datacenters use the same TCP port. A link has its own TLS contexts, which the ClientHello selects, so a
 link certificate never reaches the protocols above. `server/federation/` serves links, and registers the protocols with
-which another site asks for one.
+which another site asks for one. Both may arrive through a mesh gateway, and nothing else may.
 
 Any other connection is closed with a rate-limited log line. Nothing that a peer sends may crash this process or exhaust
 its memory.
@@ -60,6 +60,7 @@ from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError
 from rostra.wire.feature_level import level_in, version_in
 from rostra.wire.frames import PEER_FRAME_BYTES_MAX, RPC_FRAME_BYTES_MAX
+from rostra.wire.link_routing import may_have_link_name
 from rostra.wire.rpc import (
     Served,
     check_hello,
@@ -91,6 +92,9 @@ class LinkListener(Protocol):
     @property
     def is_in_use(self) -> bool:
         """True if this site has or had a link, so that servers of other sites may try to connect."""
+
+    def is_gateway(self, address: str) -> bool:
+        """Return whether a mesh gateway of this site has this address."""
 
     def select(self, client_hello: bytes) -> tuple[ssl.SSLContext, Serve] | None:
         """Return the TLS context and the handler of a link's connection, or None for any other ClientHello."""
@@ -137,6 +141,8 @@ class Endpoint:
         self._site_protocols = site_protocols or {}  # for nodes of other clusters; each handler authorizes its peer
         self._links = links
         self._networks = self._wan_networks = Networks()
+        self._has_wan_networks = False
+        self._through_gateways = asyncio.Lock()  # one group of handshakes, so that outsiders cannot starve the agents
         self._rejects = RateLimited(log, 10.0)
         #: Counters of connections that were rejected during the handshake, and dropped later for misbehaviour.
         self.rejected = self.dropped = 0
@@ -170,16 +176,20 @@ class Endpoint:
         self._sockets.append(listener)
         servers, others, outsiders = Handshakes(context), Handshakes(context), Handshakes(context)
         self._networks, self._wan_networks = Networks(networks), Networks(wan_networks)
+        self._has_wan_networks = bool(wan_networks)
 
         async def serve(accepted: socket.socket, address: str) -> None:
             if address in self._networks:
                 await self._tls(accepted, address, servers if has_server(address) else others)
-            elif address in self._wan_networks and (wan_networks or (self._links and self._links.is_in_use)):
+            elif self._admits_outsider(address):
                 await self._tls(accepted, address, outsiders)
             else:
                 raise PermissionError(OUTSIDE)
 
         self._spawn(self._accept(listener, serve))
+
+    def _admits_outsider(self, address: str) -> bool:
+        return address in self._wan_networks and (self._has_wan_networks or bool(self._links and self._links.is_in_use))
 
     def listen_unix(self, path: Path) -> None:
         listener = listen_locally(path)
@@ -261,16 +271,28 @@ class Endpoint:
     async def _tls(self, accepted: socket.socket, address: str, handshakes: Handshakes) -> None:
         connection, first = self._expecting(address)
         serve_link: Serve | None = None
+        is_gateway, is_of_a_site = bool(self._links and self._links.is_gateway(address)), False
+
+        def forwarded(source: str) -> None:
+            """Judge the connection by its source. Only a gateway's claim is believed."""
+            nonlocal address, is_of_a_site
+            address, is_of_a_site = source if is_gateway else address, True
+            if address not in self._wan_networks:
+                raise PermissionError(f"{OUTSIDE_WAN}: it comes through a mesh gateway, from {address}")
+            if address not in self._networks and not self._admits_outsider(address):
+                raise PermissionError(f"{OUTSIDE}: it comes through a mesh gateway, from {address}")
 
         def select(client_hello: bytes) -> ssl.SSLContext | None:
-            nonlocal serve_link
+            nonlocal serve_link, is_of_a_site
+            is_of_a_site = is_of_a_site or may_have_link_name(client_hello)
             context, serve_link = (self._links and self._links.select(client_hello)) or (None, None)
             if serve_link is not None and address not in self._wan_networks:
                 raise PermissionError(OUTSIDE_WAN)
             return context
 
         try:
-            await handshakes.handshake(accepted, lambda: connection, select=select)
+            group = self._through_gateways if is_gateway else None
+            await handshakes.handshake(accepted, lambda: connection, group, select=select, forwarded=forwarded)
         except BaseException as e:
             connection.abort("no TLS")  # break the reference cycle through its callbacks
             if serve_link is not None and isinstance(e, ssl.SSLCertVerificationError):
@@ -300,7 +322,7 @@ class Endpoint:
             ca_key=peer_ca_key(ssl_object),
             join_token=peer_join_token(ssl_object),
         )
-        await self._greet(connection, first, peer)
+        await self._greet(connection, first, peer, self._serve_site if is_of_a_site else None)
 
     async def _local(self, accepted: socket.socket, address: str) -> None:
         pid, uid, _ = struct.unpack("3i", accepted.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
@@ -371,6 +393,12 @@ class Endpoint:
             del first  # break the cycle future -> exception -> traceback -> this frame
 
     # -- what a connection is for -----------------------------------------------------------------------------
+
+    async def _serve_site(self, connection: FrameConnection, peer: Peer, message: dict[str, object]) -> None:
+        """Serve a connection that may have come through a mesh gateway, and so from outside the allowed networks."""
+        if str(message.get("protocol")) not in self._site_protocols:
+            raise Denied("only links between datacenters may pass through a mesh gateway")
+        await self._serve(connection, peer, message)
 
     async def _serve(self, connection: FrameConnection, peer: Peer, message: dict[str, object]) -> None:
         """Check what all protocols over node TLS have in common, and serve the one that the hello names."""

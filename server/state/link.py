@@ -68,6 +68,9 @@ class LinkRow(NamedTuple):
     create_index: int = 0
     modify_index: int = 0
     peer_datacenter: str = ""  # what a peer calls its datacenter; it may be this site's name, or another peer's
+    #: (host, port) of the other site's mesh gateways, followed by a few that it has stopped announcing.
+    gateways: tuple[tuple[str, int], ...] = ()
+    gateways_only: bool = False  # the other site asks not to dial `servers`
 
     @property
     def is_peer(self) -> bool:

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from rostra.runtime.log import RateLimited, get
 from rostra.server.federation.admission.linking import admit_link
 from rostra.server.federation.link.connections import LinkConnections
-from rostra.server.federation.link.site_card import SiteCard, link_fields
+from rostra.server.federation.link.site_card import GATEWAYS_MAX, SiteCard, link_fields
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.link import ACCEPTED, ACTIVE, FAILING, LINKS_MAX, PENDING, LinkRow
 from rostra.server.state.link_admission import BY_PRIMARY, BY_WAN, AdmitLink
@@ -135,6 +135,7 @@ def _card_of(row: LinkRow) -> SiteCard:
         level=row.level,
         ca_pems=row.ca_pems,
         servers=row.servers,
+        gateways=row.gateways[:GATEWAYS_MAX],
         primary=row.primary,
         federation_id=row.federation_id,
         epoch=row.epoch,

@@ -35,6 +35,7 @@ from rostra.wire.address import host_port
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError, from_wire
 from rostra.wire.frames import pack, unpack_first
+from rostra.wire.link_routing import LINK_REQUEST_NAME
 from rostra.wire.rpc import check_hello, hello
 
 log = get("link")
@@ -137,7 +138,7 @@ async def reach(
     try:
         try:
             async with asyncio.timeout(DIAL_S):
-                shown = peer_key_hash(await connection.dial(host, port, context))
+                shown = peer_key_hash(await connection.dial(host, port, context, LINK_REQUEST_NAME))
                 if keys and not shown.startswith(tuple(keys)):
                     raise NoLeader(f"{where} is not one of the servers that the link token names")
                 connection.send(greeter.hello(PROTOCOL, shown, proves_secret=not keys))

@@ -154,7 +154,9 @@ class Linking:
         await node.own_write(SetLinkToken(name, token_id, ca_pem, expires_ms, reason))
         return {"token": token.encode(), "expires_ms": expires_ms}
 
-    async def new_token(self, invited: str, ttl_ms: int, given: Sequence[tuple[str, int]]) -> LinkToken:
+    async def new_token(
+        self, invited: str, ttl_ms: int, given: Sequence[tuple[str, int]], *, is_peer: bool = False
+    ) -> LinkToken:
         """Return a token with a new secret, which is not stored yet. It leads to the `given` addresses, if any."""
         node = self._node
         if len(given) > ADDRESSES_MAX:
@@ -162,13 +164,27 @@ class Linking:
         addresses = [_address(host, port) for host, port in given]
         await self.ready()
         await self._connections.card()  # creates the link CA, after which each server records its WAN address
-        addresses = addresses or await self._own_addresses()
+        addresses = addresses or await self._default_addresses(is_peer)
         keys = tuple(server.key_hash for server in (node.raft.members if node.raft is not None else ()))
         if not 0 < ttl_ms <= TTL_MAX_MS:
             raise BadRequest("the TTL of a link token must be positive, and 30 days at most")
         secret, expires_ms = secrets.token_bytes(SECRET_BYTES), node.wall_ms() + int(ttl_ms)
         places = tuple(addresses[:ADDRESSES_MAX])
         return LinkToken(secret, node.datacenter, node.cluster_id, invited, expires_ms, places, keys[:KEYS_MAX])
+
+    async def _default_addresses(self, is_peer: bool) -> list[tuple[str, int]]:
+        """Return the addresses of this site's gateways, and of its servers unless links use only gateways."""
+        gateways = list((await self._connections.card())["gateways"])
+        if not self._connections.uses_only_gateways(is_peer=is_peer):
+            servers = await self._own_addresses()
+            return servers[:1] + gateways[:2] + servers[1:] + gateways[2:]
+        if not gateways:
+            setting = "PeerThroughMeshGateways" if is_peer else "connect.enable_mesh_gateway_wan_federation"
+            raise Conflict(
+                f"{setting} is set, but {self._node.datacenter} has no mesh gateway that other sites can reach:"
+                " register one, give an address, or create the token at the other site"
+            )
+        return gateways
 
     async def _own_addresses(self) -> list[tuple[str, int]]:
         """Return the WAN addresses of this site's servers, beginning with this one's."""

@@ -89,7 +89,7 @@ class Peering:
     async def _generate_token(self, peer: Peer, args: PeeringTokenRequest, caller: Caller | None) -> str:
         name, meta = _name(args), _meta(args["meta"])
         await self._ready()
-        token = await self._linking.new_token(_ANYONE, TTL_MAX_MS, args["addresses"])
+        token = await self._linking.new_token(_ANYONE, TTL_MAX_MS, args["addresses"], is_peer=True)
         token_id, ca_pem = await asyncio.to_thread(token_ca, token.secret)
         until = show_time(token.expires_ms / 1000)
         reason = f"its peering token is valid until {until}: run `rostra peering establish` in the other cluster"

@@ -18,8 +18,9 @@ from rostra.server.federation.link.dialer import Dialer
 from rostra.server.federation.link.handshake import CONFIRM_S, LinkHandshakes
 from rostra.server.federation.link.link_status import LinkStatus
 from rostra.server.federation.link.live_link import LinkHooks, LiveLink, Signal
+from rostra.server.federation.link.own_gateways import peers_through_gateways
 from rostra.server.federation.link.own_site import OwnSite
-from rostra.server.federation.link.site_card import CARD_BYTES_MAX, SiteCard, card_for_peer
+from rostra.server.federation.link.site_card import CARD_BYTES_MAX, GATEWAYS_ONLY, SiteCard, card_for_peer
 from rostra.server.federation.metrics import Sample
 from rostra.server.node.forwarding import Spawn
 from rostra.server.node.server_node import Effects, ServerNode
@@ -57,6 +58,9 @@ class LinkConnections:
         self.card_keys: dict[str, Callable[[str], object]] = {}
         #: The keys of `verbs` and of `card_keys` that apply to peers too. No other is served, sent or received.
         self.peer_verbs, self.peer_card_keys = {"ping", "dc"}, set[str]()
+        self._federates_through_gateways = settings.links_through_gateways
+        self.card_keys[GATEWAYS_ONLY] = self._prefers_gateways
+        self.peer_card_keys.add(GATEWAYS_ONLY)
         self._card_hooks: list[Callable[[str, dict[str, Any]], None]] = []
         self._links: dict[str, LiveLink] = {}
         self._statuses: dict[str, LinkStatus] = {}
@@ -127,6 +131,14 @@ class LinkConnections:
         """Return this site's card, and create the link CA on first use. Raises RostraError."""
         await self._site.create()
         return self._site.card()
+
+    def uses_only_gateways(self, *, is_peer: bool) -> bool:
+        """Return whether the links to peers, or those to federated datacenters, are configured to use mesh gateways."""
+        return peers_through_gateways(self._node.tables) if is_peer else self._federates_through_gateways
+
+    def _prefers_gateways(self, name: str) -> bool:
+        row = self._node.tables.links.get(name)
+        return row is not None and self.uses_only_gateways(is_peer=row.is_peer)
 
     def received_card(self, datacenter: str) -> dict[str, Any] | None:
         """Return the latest card that any server of this site has received from a site, even if it is unreachable now.
@@ -202,7 +214,7 @@ class LinkConnections:
         for key in [key for key in self._tasks if key not in wanted]:
             self._tasks.pop(key).cancel()
         for link, server_id in [key for key in wanted if key not in self._tasks]:
-            dialer = Dialer(self._node, link, self.handshakes, self._terminate)
+            dialer = Dialer(self._node, link, self.handshakes, self._terminate, self._prefers_gateways)
             self._tasks[link, server_id] = self._spawn(
                 self._follow_view(link, server_id) if server_id else dialer.run()
             )

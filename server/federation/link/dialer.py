@@ -31,7 +31,11 @@ _Pair = tuple[Channel, Channel]
 
 
 class Dialer:
-    """Dials the servers of one link. `terminate(row)` is called if the other site confirms that it has removed it."""
+    """Dials the servers of one link, directly or through the other site's mesh gateways.
+
+    `terminate(row)` is called if the other site confirms that it has removed the link. `prefers_gateways(name)` tells
+    whether this site is configured to dial only gateways.
+    """
 
     def __init__(
         self,
@@ -39,7 +43,9 @@ class Dialer:
         link: LiveLink,
         handshakes: LinkHandshakes,
         terminate: Callable[[LinkRow], Awaitable[None]],
+        prefers_gateways: Callable[[str], bool],
     ) -> None:
+        self._prefers_gateways = prefers_gateways
         self._node, self._link, self._handshakes, self._terminate = node, link, handshakes, terminate
         self._worked: tuple[str, int] | None = None
 
@@ -62,13 +68,15 @@ class Dialer:
         row, raft = self._link.row, self._node.raft
         names = sorted(member.name for member in raft.members) if raft is not None else []
         position = names.index(self._node.name) if self._node.name in names else 0
-        announced = [(host, port) for _, host, port, _ in row.servers]
-        first = position % len(announced) if announced else 0
-        announced = announced[first:] + announced[:first]
-        # An address from the making of the link comes second, because announced ones may all be behind a NAT.
-        others = [address for address in row.addresses if address not in announced]
-        targets = announced[:1] + others + announced[1:]
-        return sorted(targets, key=lambda target: target != self._worked)
+        servers = _rotated([(host, port) for _, host, port, _ in row.servers], position)
+        gateways = _rotated(list(row.gateways), position)
+        others = [address for address in row.addresses if address not in servers]
+        if gateways and (row.gateways_only or self._prefers_gateways(row.name)):
+            targets = gateways + others
+        else:
+            # The servers may all be behind a NAT, so a gateway and the addresses from the making of the link are next.
+            targets = servers[:1] + gateways[:1] + others + gateways[1:] + servers[1:]
+        return sorted(dict.fromkeys(targets), key=lambda target: target != self._worked)
 
     async def _round(self) -> _Pair | None:
         """Try each address once, and return the pair of connections to the first server that accepts."""
@@ -116,10 +124,18 @@ class Dialer:
         _close(pair, pair[0].reason or pair[1].reason)
 
     async def _with_leader(self) -> _Pair | None:
-        for target in self._targets()[1:]:
+        targets = self._targets()
+        if self._worked in self._link.row.gateways:
+            targets.append(targets[0])  # the same gateway may choose another server
+        for target in targets[1:]:
             with suppress(NoLeader):
                 return await self._pair(target, needs_leader=True)
         return None
+
+
+def _rotated(addresses: list[tuple[str, int]], position: int) -> list[tuple[str, int]]:
+    first = position % len(addresses) if addresses else 0
+    return addresses[first:] + addresses[:first]
 
 
 def _close(pair: _Pair, reason: str) -> None:

@@ -17,6 +17,7 @@ from rostra.runtime.tls.contexts import explain
 from rostra.runtime.tls.link_ca import server_name, server_name_in
 from rostra.server.federation.link.channel import Channel
 from rostra.server.federation.link.live_link import LiveLink
+from rostra.server.federation.link.own_gateways import is_gateway_host
 from rostra.server.federation.link.own_site import OwnSite
 from rostra.server.federation.link.site_card import level_problem
 from rostra.server.node.server_node import ServerNode
@@ -142,6 +143,9 @@ class LinkHandshakes:
     @property
     def is_in_use(self) -> bool:
         return self._site.has_ca
+
+    def is_gateway(self, address: str) -> bool:
+        return is_gateway_host(self._node.tables, address)
 
     def select(self, client_hello: bytes) -> tuple[ssl.SSLContext, Serve] | None:
         if not self._site.has_ca or not (name := server_name_in(client_hello)):

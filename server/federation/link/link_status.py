@@ -21,6 +21,9 @@ LOWER_RTT_EVERY_S = 2.0
 RTT_SHARE, RTT_STEP_US = 0.25, 5000
 #: A link may cause this many writes at once, and then one per interval, whatever the other site announces.
 WRITES_BURST, WRITE_EVERY_S = 20, 5.0
+#: This many gateways are remembered after the other site has withdrawn them. Gateways deregister one by one when a site
+#: shuts down, and the link must find whichever returns first.
+WITHDRAWN_GATEWAYS_MAX = 3
 
 
 class LinkStatus:
@@ -63,6 +66,8 @@ class LinkStatus:
         # A card without the pinned CA is from a server that lags behind. Its CA must never be pinned again.
         if link.is_card_current and set(row.ca_pems) <= set(link.card["ca_pems"]):
             wanted |= link.fields
+            withdrawn = [one for one in row.gateways if one not in link.fields["gateways"]]
+            wanted["gateways"] = (*link.fields["gateways"], *withdrawn[:WITHDRAWN_GATEWAYS_MAX])
         rtt_us = max(1, round(rtt_s * 1e6))
         is_far = abs(rtt_us - row.rtt_us) > max(RTT_STEP_US, RTT_SHARE * row.rtt_us)
         every_s = RTT_EVERY_S if rtt_us > row.rtt_us else LOWER_RTT_EVERY_S

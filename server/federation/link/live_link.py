@@ -152,7 +152,7 @@ class LiveLink:
             for channel in list(self.channels):
                 channel.close(f"reconnecting with the new link CA of {self.name}")
         self.refresh()
-        if (row.servers, row.addresses, row.state) != (before.servers, before.addresses, before.state):
+        if any(getattr(row, one) != getattr(before, one) for one in ("servers", "gateways", "addresses", "state")):
             self.signal.fire()
 
     def close(self, *, is_removed: bool = False) -> None:

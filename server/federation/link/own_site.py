@@ -6,6 +6,7 @@ import ssl
 
 from rostra.runtime.log import get
 from rostra.runtime.tls.link_ca import create_link_ca, issue_link_certificate, link_context
+from rostra.server.federation.link.own_gateways import gateway_addresses
 from rostra.server.federation.link.site_card import SiteCard
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.cluster_ca import hash_of, trust_of
@@ -39,6 +40,7 @@ class OwnSite:
             "level": tables.level,
             "ca_pems": tables.link_ca.rows[""].lineage,
             "servers": self._servers(),
+            "gateways": gateway_addresses(tables),
             "primary": primary.datacenter,
             "federation_id": primary.federation_id,
             "epoch": primary.epoch,

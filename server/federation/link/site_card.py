@@ -19,6 +19,10 @@ from rostra.wire.feature_level import LEVEL, VERSION_CHARS_MAX
 CARD_BYTES_MAX = 256 << 10
 #: Linked sites may be this many feature levels apart.
 LEVELS_APART_MAX = 1
+#: The limit on the mesh gateways that a site announces as addresses of its links.
+GATEWAYS_MAX = 8
+#: The optional key of a card with which a site asks to be dialled only through its gateways.
+GATEWAYS_ONLY = "gateways_only"
 
 _DATACENTER = re.compile(rf"[a-z0-9_-]{{1,{DATACENTER_CHARS_MAX}}}")
 _ID = re.compile(r"[A-Za-z0-9_.-]{1,64}")
@@ -33,6 +37,7 @@ class SiteCard(TypedDict):
     level: int  # the cluster's feature level
     ca_pems: tuple[str, ...]  # the link CA and its predecessors, newest first
     servers: tuple[LinkServer, ...]
+    gateways: tuple[tuple[str, int], ...]  # the WAN addresses of its mesh gateways
     primary: str  # this and the next two are the site's `PrimaryRow`
     federation_id: str
     epoch: int
@@ -63,11 +68,14 @@ def link_fields(card: object) -> dict[str, object]:
         raise _invalid("ca_pems")
     if not is_link_ca(lineage[0]):
         raise _invalid("ca_pems")
+    gateways = tuple(map(_gateway, _items(card, "gateways", GATEWAYS_MAX))) if "gateways" in card else ()
     return {
         "cluster_id": _text(card, "cluster_id", _ID),
         "level": _number(card, "level", 1 << 16),
         "ca_pems": lineage[:1],
         "servers": tuple(map(_server, _items(card, "servers", MEMBERS_MAX))),
+        "gateways": gateways,
+        "gateways_only": bool(gateways) and card.get(GATEWAYS_ONLY) is True,
         "primary": "" if card.get("primary") == "" else _text(card, "primary", _DATACENTER),
         "federation_id": "" if card.get("federation_id") == "" else _text(card, "federation_id", _ID),
         "epoch": _number(card, "epoch", 1 << 48),
@@ -90,13 +98,25 @@ def level_problem(datacenter: str, its_level: int, our_level: int) -> str:
     )
 
 
+def is_host(host: str) -> bool:
+    """Return whether a card may have this host name or IP address."""
+    return bool(_HOST_NAME.fullmatch(host)) or (host.isascii() and is_address(host))
+
+
+def _gateway(gateway: Any) -> tuple[str, int]:
+    if type(gateway) not in (tuple, list) or list(map(type, gateway[:2])) != [str, int]:
+        raise _invalid("gateways")
+    if not (is_host(gateway[0]) and 0 < gateway[1] < 65536):
+        raise _invalid("gateways")
+    return gateway[0], gateway[1]
+
+
 def _server(server: Any) -> LinkServer:
     if type(server) not in (tuple, list) or list(map(type, server[:4])) != [str, str, int, str]:
         raise _invalid("servers")
     name, host, port, version = server[:4]
-    is_host = _HOST_NAME.fullmatch(host) or (host.isascii() and is_address(host))
     is_version = len(version) <= VERSION_CHARS_MAX and version.isprintable()
-    if not (is_node_name(name) and is_host and 0 < port < 65536 and is_version):
+    if not (is_node_name(name) and is_host(host) and 0 < port < 65536 and is_version):
         raise _invalid("servers")
     return name, host, port, version
 

@@ -276,7 +276,7 @@ def test_allowed_networks_without_the_nodes_own_address_get_a_warning():
     ("text", "status"),
     [
         ('partition = "team"', HEALTHY),
-        ('primary_gateways = ["10.0.0.1"]', HEALTHY),
+        ('segment = "a"', HEALTHY),
         ("ui = true ui_config { enabled = false }", HEALTHY),
         ('dns_config { recursor_timeout = "60s" }', HEALTHY),
         ('acl { default_policy = "deny" }', FAULT),

@@ -24,7 +24,7 @@ def check(rostra_cli, tmp_path):
 def test_each_key_gets_a_result_even_if_others_are_refused(check, tmp_path):
     text = f"""node_name = "second"
 raft_protocol = 3
-primary_gateways = ["10.0.0.1"]
+segment = "a"
 acl {{ tokens {{ agent = "{SECRET}" }} }}
 ports {{ htp = 1, dns = "x" }}
 service {{ name = "web" }}
@@ -37,21 +37,21 @@ service {{ name = "web" }}
         ("node_name", "overridden"),
         ("node_name", "applied"),
         ("raft_protocol", "ignored"),
-        ("primary_gateways", "unsupported"),
+        ("segment", "unsupported"),
         ("acl.tokens.agent", "applied"),
         ("ports.htp", "refused"),
         ("ports.dns", "refused"),
         ("service", "applied"),
     ]
     assert (found[3]["Where"], found[3]["Detail"]) == (f"{tmp_path}/b.hcl:1:1", SETTINGS["node_name"].help)
-    assert found[5]["Detail"] == IGNORED_BY_NAME["primary_gateways"].reason
+    assert found[5]["Detail"] == IGNORED_BY_NAME["segment"].reason
     assert (done.status, SECRET in done.out) == (2, False)
 
 
 @pytest.mark.parametrize(
     ("text", "status", "summary"),
     [
-        ("raft_protocol = 3\nprimary_gateways = []", 0, "Rostra accepts these files: 3 applied, 2 ignored"),
+        ('raft_protocol = 3\nreconnect_timeout_wan = "72h"', 0, "Rostra accepts these files: 3 applied, 2 ignored"),
         ('segment = "a"', 2, "Rostra accepts these files: 3 applied, 1 unsupported"),
         ('partition = "other"', 2, "Rostra accepts these files: 3 applied, 1 unsupported"),
         ("bootstrap = true", 2, "Rostra does not start with these files: 3 applied, 1 refused"),
