@@ -270,7 +270,7 @@ def _encode_node(node: str, datacenter: str, zone: Labels) -> bytes:
 
 @lru_cache(maxsize=64)
 def _encode_suffix(keyword: str, datacenter: str, zone: Labels) -> bytes:
-    return encode_name((keyword, datacenter, *zone))
+    return encode_name((keyword, datacenter, *zone) if datacenter else (keyword, *zone))
 
 
 def _host_or_none(host: str) -> bytes | None:

@@ -7,6 +7,7 @@ otherwise conclude that nothing exists below them (RFC 8020).
 
 A name may have any datacenter: the resolver knows which ones exist. `web.service.all.datacenters.consul` names all of
 them. That suffix has two labels, so it cannot be the name of a datacenter, and it is a valid host name.
+`web.service.east.peer.consul` names the peer `east`, whose `Lookup.datacenter` is `east.peer` for the same reason.
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ from typing import NamedTuple
 TYPE_SRV = 33
 #: `Lookup.datacenter` of a name for all datacenters.
 ALL = "*"
+#: A peer's name with this suffix takes the place of a datacenter's name.
+PEER = ".peer"
 
 Labels = tuple[str, ...]
 
@@ -86,6 +89,8 @@ def _parse_inside(labels: Labels, qtype: int, zone: Labels, datacenter: str) -> 
         label = labels[at]
         if labels[at + 1 : at + 2] == ("port",) and datacenter != "port":
             continue  # the name of a port may be a keyword
+        if labels[at + 1 : at + 2] == ("peer",) and at and labels[at - 1] in _KEYWORDS:
+            continue  # so may the name of a peer
         if label in _KEYWORDS:
             keyword, parts, suffix = label, labels[:at], labels[at + 1 :]
             break
@@ -98,7 +103,7 @@ def _parse_inside(labels: Labels, qtype: int, zone: Labels, datacenter: str) -> 
         # one.
         tails = (labels, labels[1:]) if labels[0] == "_tcp" else (labels, ("default", *labels), (datacenter, *labels))
         named = [_parse_suffix(tail, datacenter)[0] for tail in tails]
-        if datacenter in named or labels == ("datacenters",):
+        if datacenter in named or labels in (("datacenters",), ("peer",)):
             return Lookup(Kind.EMPTY, zone=zone)
         other = next(filter(None, named), "")
         return Lookup(Kind.EMPTY, datacenter=other, zone=zone) if other else unknown
@@ -109,6 +114,8 @@ def _parse_inside(labels: Labels, qtype: int, zone: Labels, datacenter: str) -> 
     if keyword == "addr":
         return _parse_address(parts, where, zone)
     if where == ALL and keyword not in ("service", "connect", "ingress"):
+        return unknown
+    if where.endswith(PEER) and keyword not in ("service", "connect", "node"):
         return unknown
     if not parts or (parts == ("_tcp",) and keyword in ("service", "query")):
         return Lookup(Kind.EMPTY, datacenter="" if where == datacenter else where, zone=zone)
@@ -127,8 +134,8 @@ def _parse_inside(labels: Labels, qtype: int, zone: Labels, datacenter: str) -> 
 def _parse_suffix(suffix: Labels, default: str) -> tuple[str | None, str]:
     """Parse the labels between a keyword such as `service` and the domain into (datacenter, port name).
 
-    The labels are either a single datacenter, or any of the pairs `DC.dc` (or `all.datacenters`), `NAME.port`,
-    `default.ns` and `default.ap`, each at most once. Return (None, "") if they are invalid.
+    The labels are either a single datacenter, or any of the pairs `DC.dc` (or `all.datacenters` or `NAME.peer`),
+    `NAME.port`, `default.ns` and `default.ap`, each at most once. Return (None, "") if they are invalid.
     """
     if len(suffix) <= 1:
         return suffix[0] if suffix else default, ""
@@ -138,6 +145,8 @@ def _parse_suffix(suffix: Labels, default: str) -> tuple[str | None, str]:
     if named.get("datacenters") == "all" and "dc" not in named:
         del named["datacenters"]
         default = ALL
+    elif "peer" in named and "dc" not in named:
+        default = named.pop("peer") + PEER
     where, port = named.pop("dc", default), named.pop("port", "")
     if any(key not in ("ns", "ap") or value != "default" for key, value in named.items()):
         return None, ""

@@ -25,6 +25,7 @@ from rostra.agent.http.all_datacenters import answer_all, refuse_with_all
 from rostra.agent.http.datacenter import ALL_DATACENTERS, DC_IGNORED, in_datacenter
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.parameters import parameters, read_body, read_parameters
+from rostra.agent.http.peer_reads import asked_of
 from rostra.agent.http.permissions import anybody, at_servers
 from rostra.agent.http.reads import answer, compile_filter, read_options
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
@@ -118,10 +119,10 @@ async def services(request: Request, agent: Agent) -> Response:
         refuse_with_all(request, "filter", "node-meta", "explain")
         return await answer_all(request, agent, ServiceNames(), _NAME.all, _merge_names)
     metas = request.query.all("node-meta")
-    if request.query.get("filter"):
+    if request.query.get("filter") or (metas and request.query.get("peer")):
         return await _filtered_services(request, agent, metas)
     response = await answer(request, agent, ServiceNames(), _NAME.all, cacheable=True)
-    if metas and not request.query.get("peer"):
+    if metas:
         options = read_options(request, agent)
         all_nodes = await agent.results.fetch(Nodes(), mode=options.mode, token=request.token)
         found: dict[str, set[str]] = {}
@@ -152,13 +153,13 @@ def _merge_names(bodies: Sequence[bytes]) -> bytes:
 async def _filtered_services(request: Request, agent: Agent, metas: list[str]) -> Response:
     """Return the names and tags of the instances that `?filter` and `?node-meta` select."""
     is_meant = compile_filter(request, CATALOG_SERVICE_FIELDS)
-    lists = await read_lists(request, agent, Services(), Nodes(), watch=True)
+    lists = await read_lists(request, agent, *(asked_of(request, agent, of()) for of in (Services, Nodes)), watch=True)
     instances, all_nodes = (entry.rows for entry in lists.entries)
     allowed = names_with(metas, all_nodes) if metas else all_nodes
     found: dict[str, set[str]] = {}
-    async for _, row in in_turns(instances):
-        instance = read_row(ServiceRow, row)
-        if instance.node in allowed and is_meant(catalog_service_json(all_nodes[instance.node], row)):
+    async for key, row in in_turns(instances):
+        instance, node = read_row(ServiceRow, row), key[0]
+        if node in allowed and is_meant(catalog_service_json(all_nodes[node], row)):
             found.setdefault(instance.name, set()).update(instance.tags)
     if not request.query.flag("explain"):
         return Response(200, orjson.dumps({name: sorted(tags) for name, tags in sorted(found.items())}), lists.headers)

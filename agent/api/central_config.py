@@ -33,7 +33,7 @@ async def answer_services(
     With that parameter, proxy-defaults and service-defaults are merged into each proxy, and a blocking query also
     returns when one of these configuration entries changes. Entries that the token may not read are not merged.
     """
-    if not request.query.has("merge-central-config"):
+    if not request.query.has("merge-central-config") or request.query.get("peer"):
         return await answer(request, agent, query, view, cacheable=cacheable)
     options = read_options(request, agent)
     entries, indexes = await _entries_for(request, agent, query, options.mode)

@@ -18,6 +18,7 @@ from rostra.agent.context import Agent
 from rostra.agent.http.all_datacenters import answer_all
 from rostra.agent.http.datacenter import ALL_DATACENTERS
 from rostra.agent.http.parameters import read_parameters
+from rostra.agent.http.peer_reads import asked_of
 from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.reads import ReadOptions, answer, read_options
 from rostra.agent.http.routing import Request, Response, Route, dump_json
@@ -122,7 +123,7 @@ async def _state_on_nodes(request: Request, agent: Agent, wanted: str, metas: li
     options = read_options(request, agent)
     if options.index:
         asked = asyncio.ensure_future(_checks_of(request, agent, wanted, metas, options))
-        other = asyncio.ensure_future(_nodes_changed(agent, options.index, request.token))
+        other = asyncio.ensure_future(_nodes_changed(request, agent, options.index))
         try:
             await asyncio.wait((asked, other), return_when=asyncio.FIRST_COMPLETED)
             if asked.done():
@@ -134,7 +135,7 @@ async def _state_on_nodes(request: Request, agent: Agent, wanted: str, metas: li
 
 
 async def _checks_of(request: Request, agent: Agent, wanted: str, metas: list[str], options: ReadOptions) -> Response:
-    nodes = await agent.results.fetch(Nodes(), mode=options.mode, token=request.token)
+    nodes = await agent.results.fetch(asked_of(request, agent, Nodes()), mode=options.mode, token=request.token)
     on_node = Among(names_with(metas, nodes.rows), tuple(metas))
     view = _CHECK.view(wanted, on_node, rules=(on_node,) if wanted == "any" else (on_node, InState(wanted)))
     response = await answer(request, agent, Checks(), view, options=options)
@@ -149,8 +150,8 @@ def names_with(metas: list[str], nodes: Mapping[Key, Row]) -> frozenset[Key]:
     return frozenset(name for name, row in nodes.items() if not wanted.against(name, row))
 
 
-async def _nodes_changed(agent: Agent, index: int, token: str) -> None:
-    live = agent.results.live(Nodes(), token=token)
+async def _nodes_changed(request: Request, agent: Agent, index: int) -> None:
+    live = agent.results.live(asked_of(request, agent, Nodes()), token=request.token)
     while not await live.ready(60.0) or live.index <= index:
         await live.wait_change(live.version, 60.0)
 

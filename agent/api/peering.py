@@ -22,7 +22,8 @@ from rostra.agent.http.routing import Request, Response, Route, dump_json, json_
 from rostra.agent.views.api_json import Json, Shape, rfc3339
 from rostra.mesh.fields import Table
 from rostra.runtime.tls.link_ca import server_name
-from rostra.server.state.exports import Exports
+from rostra.server.state.config_entry import ROUTING_KINDS, ConfigEntries
+from rostra.server.state.exports import NEVER_EXPORTED, Exports
 from rostra.server.state.imported import IMPORTED, ImportedService, ImportedServices
 from rostra.server.state.link import LinkRow
 from rostra.server.state.link_peering import PeeringRow, Peerings
@@ -130,11 +131,12 @@ async def exported_services(request: Request, agent: Agent) -> Response:
 
 
 async def _list_exports(request: Request, agent: Agent) -> Response:
-    lists = await read_lists(request, agent, Exports(), watch=True)
+    lists = await read_lists(request, agent, Exports(), *map(ConfigEntries, ROUTING_KINDS), watch=True)
     rows: dict[Any, Any] = dict(lists.entries[0].rows)
     listed = rows.pop("", ())
     of_all = {peer for name, peers in listed if name == "*" for peer in peers}
-    found = {name.lower(): (name, set(of_all)) for name in rows}
+    routed = (key[1] for entries in lists.entries[1:] for key in entries.rows if key[1] != NEVER_EXPORTED)
+    found = {name.lower(): (name, set(of_all)) for name in (*routed, *rows)}
     for name, peers in listed:
         if name != "*":
             found.setdefault(name.lower(), (name, set()))[1].update(peers)

@@ -12,6 +12,7 @@ import random
 import re
 import uuid
 from dataclasses import replace
+from itertools import zip_longest
 from typing import Any, NamedTuple
 
 from rostra.agent.cluster.cache import Live, Rendering, RowSet
@@ -36,8 +37,10 @@ from rostra.agent.http.site_read import SiteRead, condition_headers, read_site
 from rostra.agent.views.api_json import Shape, as_array, guard_header, instance_json
 from rostra.agent.views.link_problem import link_problem
 from rostra.agent.views.near import CLIENTS_NODE, OWN_NODE, apart, nearest_first, nearness, pieces_in
+from rostra.agent.views.peers import with_peer_name
 from rostra.agent.views.prepared_query import check, chooser, definitions_in, failover_order
 from rostra.agent.views.translate import translated
+from rostra.dns.name import PEER
 from rostra.mesh.fields import Many, Table
 from rostra.runtime.flags import BOOLEANS
 from rostra.server.state.catalog import Nodes
@@ -50,7 +53,7 @@ from rostra.wire.errors import BadRequest
 _NOT_FOUND = "Query not found"
 _NAME, _ADDRESS = NodeRow._fields.index("name"), NodeRow._fields.index("address")
 
-_TARGET = Table(fields(types.TEXT, "datacenter"), fields(types.PEER, "peer"), fields(types.PARTITION, "partition"))
+_TARGET = Table(fields(types.TEXT, "datacenter peer"), fields(types.PARTITION, "partition"))
 _FAILOVER = Table(
     fields(types.WHOLE, "nearest_n"), fields(types.TEXTS, "datacenters"), fields(Many(_TARGET), "targets")
 )
@@ -151,6 +154,10 @@ def _checked(body: dict[str, Any]) -> dict[str, object]:
         if failover.get("nearest_n") or failover.get("datacenters"):
             raise HttpError(500, "Invalid prepared query: Targets cannot be populated with NearestN or Datacenters")
         found |= {"has_targets": True, "datacenters": tuple(target.get("datacenter") or "" for target in targets)}
+        if any(target.get("peer") and target.get("datacenter") for target in targets):
+            raise HttpError(500, "Invalid prepared query: a target cannot have both Peer and Datacenter")
+        if any(target.get("peer") for target in targets):
+            found["peers"] = tuple(target.get("peer") or "" for target in targets)
     found = {name: value for name, value in found.items() if value is not None}
     found["session"] = found.get("session", "").lower()
     try:
@@ -163,7 +170,9 @@ def _checked(body: dict[str, Any]) -> dict[str, object]:
 def _failover_json(q: QueryRow) -> dict[str, object]:
     if not q.has_targets:
         return {"NearestN": q.nearest_datacenters, "Datacenters": q.datacenters}
-    targets = [{"Peer": "", "Datacenter": name} for name in q.datacenters or ()]
+    targets = [
+        {"Peer": peer, "Datacenter": name} for name, peer in zip_longest(q.datacenters or (), q.peers, fillvalue="")
+    ]
     return {"NearestN": 0, "Datacenters": None, "Targets": targets}
 
 
@@ -233,6 +242,8 @@ async def execute(request: Request, agent: Agent) -> Response:
     chosen = await nearest_first(pieces, order)
     head = {"Service": query.service if request.can.service_read(query.service) else ""}
     tail = {"DNS": {"TTL": query.dns_ttl}, "Datacenter": read.datacenter, "Failovers": len(tried) - 1}
+    if read.datacenter.endswith(PEER):
+        tail |= {"Datacenter": "", "PeerName": read.datacenter.removesuffix(PEER)}
     tail |= _about(options, barrier)
     body = dump_json(head)[:-1] + b',"Nodes":' + as_array(chosen[: limit or None]) + b"," + dump_json(tail)[1:]
     headers = {
@@ -257,7 +268,7 @@ async def _fail_over(
     home = agent.home
     others = [name for name in (home.datacenter, *home.datacenters.names()) if name != agent.datacenter]
     tried: list[_Selected] = []
-    for name in failover_order(query, others):
+    for name in failover_order(query, others, () if agent.is_remote else home.datacenters.peers()):
         read = await read_site(home, name, instances, options, request.token)
         tried.append(await _select(agent, read, instances, view))
         if tried[-1].body and read.is_current:
@@ -268,7 +279,9 @@ async def _fail_over(
 async def _select(agent: Agent, read: SiteRead, instances: Query[object], view: Rendering) -> _Selected:
     if read.rows is None:
         return _Selected(read, b"")
-    if agent.config.translate_wan_addrs and read.datacenter != agent.home.datacenter:
+    if read.datacenter.endswith(PEER):
+        view = with_peer_name(view, read.datacenter.removesuffix(PEER))
+    elif agent.config.translate_wan_addrs and read.datacenter != agent.home.datacenter:
         view = translated(instances, view)
     rendered, _ = await read.rows.render(apart(view))
     return _Selected(read, rendered.body)

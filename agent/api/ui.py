@@ -38,6 +38,7 @@ from rostra.server.state.catalog import Nodes, NodeServices, Services, mesh_dest
 from rostra.server.state.gateway import GatewayServices
 from rostra.server.state.health import Checks, NodeChecks
 from rostra.server.state.intention import Intentions
+from rostra.server.state.peer_catalog import PeerQuery
 from rostra.server.state.protocols import Query
 from rostra.server.state.rows import CheckRow, ServiceRow, read_row
 from rostra.wire.scheduler import get_scheduler
@@ -193,7 +194,7 @@ async def read_lists(request: Request, agent: Agent, *queries: Query[object], wa
         found = await asyncio.gather(*map(read, queries))  # a link has no barriers: these reads all reflect `index`
     oldest = max((barrier for _, barrier in found), key=lambda barrier: barrier.age_s or 0.0)
     headers = {"Content-Type": JSON_TYPE} | consistency_headers(options.mode, index, oldest)
-    if request.query.get("peer"):  # there are no peers, so the result is empty
+    if request.query.get("peer") and not all(isinstance(query, PeerQuery) for query in queries):  # never local rows
         return Lists([RowSet() for _ in found], headers)
     return Lists(
         [entry for entry, _ in found], headers | acl_filtered_header(request, any(entry.hides for entry, _ in found))

@@ -18,7 +18,7 @@ from rostra.agent.cluster.interface import Barrier, Mode, R, ReadAnswer, Servers
 from rostra.agent.cluster.remote_results import RemoteResults
 from rostra.agent.cluster.server_link import ServerLink
 from rostra.agent.cluster.server_requests import ServerRequests
-from rostra.server.state.link import ACTIVE, LinkRow, Links, by_round_trip
+from rostra.server.state.link import ACCEPTED, ACTIVE, LinkRow, Links, by_round_trip
 from rostra.server.state.protocols import Query
 from rostra.server.state.rows import read_row
 from rostra.wire.caller import Caller
@@ -93,6 +93,15 @@ class Datacenters:
     def names(self) -> list[str]:
         """Return the datacenters that clients can name, nearest first. Unreachable ones are included."""
         return self._names
+
+    def peers(self) -> list[str]:
+        """Return the established peerings, including unreachable ones."""
+        return [name for name, row in self._links.items() if row.is_peer and row.state in ACCEPTED]
+
+    @property
+    def has_links(self) -> bool:
+        """False if the server is too old to have links, or to know the queries that depend on them."""
+        return self._link is not None and (self._live is not None or not self._link.connected)
 
     @property
     def is_ready(self) -> bool:

@@ -83,7 +83,7 @@ MEANINGS = {
     "step": "the rotation step: `begin`, `pause`, `resume`, `rollback` or `finish`",
     "order": "ID of the last command that the proxy has carried out",
     "passing": "only instances whose checks all pass, including the node's checks",
-    "peer": "name of a peer cluster; there are none, so the result is empty",
+    "peer": "read what this peer exports, instead of the local catalog; see [above](#peers)",
     "pem": "return PEM instead of JSON",
     "policy": "only objects that have the policy with this ID",
     "pretty": "indent the JSON",

@@ -22,11 +22,14 @@ from rostra.agent.cluster.interface import Barrier, Mode
 from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.explain import explained, with_source
+from rostra.agent.http.peer_reads import asked_of, peer_of, read_import_age_s
 from rostra.agent.http.routing import JSON_TYPE, Request, Response
 from rostra.agent.views.api_json import filtered
 from rostra.agent.views.near import OF_NODES, apart, nearest_first, nearness, pieces_in
+from rostra.agent.views.peers import with_peer_name
 from rostra.agent.views.translate import translated
 from rostra.runtime.filter import Fields, Test, compiled, conditions
+from rostra.server.state.peer_catalog import PeerQuery
 from rostra.server.state.protocols import Query
 from rostra.server.state.session import SessionInfo
 from rostra.server.state.transaction import UnfilteredQuery
@@ -144,13 +147,15 @@ async def answer(
     - `adapt`: a function that transforms `view` after `?filter` has been applied.
     """
     options = options or read_options(request, agent)
-    is_explained, near = False, ""
+    is_explained, near, peer = False, "", ""
     if options is not _PLAIN:
+        if peer := peer_of(request, agent):
+            query, view = asked_of(request, agent, query), with_peer_name(view, peer)
         plain, (view, is_explained) = view, as_asked(request, view)
         if agent.is_remote and agent.config.translate_wan_addrs and not is_explained:
             view = translated(query, plain, view)
         near = request.query.get("near") if type(query) in OF_NODES else ""
-        if request.query.get("peer"):  # no row is a peer's
+        if peer and not isinstance(query, PeerQuery):  # peers export no such rows
             view = replace(view, key=(view.key, "peer"), shape=None, encode=lambda key, row: b"", keep=None)
     if adapt is not None:
         view = adapt(view)
@@ -185,6 +190,10 @@ async def answer(
     out = consistency_headers(asked_mode, index, barrier) | acl_filtered_header(request, source.hides)
     if not isinstance(query, UnfilteredQuery):
         out |= anonymous(request, agent)
+    if peer and isinstance(query, PeerQuery):
+        if import_age_s := await read_import_age_s(agent, peer, options.mode, is_cached=cached):
+            out["Age"] = str(int(import_age_s))
+        fast_path = None if import_age_s or cached else fast_path
     if hit is not None:
         out["X-Cache"] = "HIT" if hit else "MISS"
         if hit:

@@ -14,9 +14,12 @@ from weakref import WeakSet
 from rostra.agent.cluster.cache import Results, RowSet
 from rostra.agent.cluster.interface import Barrier, Mode
 from rostra.agent.context import Agent
+from rostra.agent.http.peer_reads import read_import_age_s
 from rostra.agent.http.reads import ReadOptions, read_barrier
 from rostra.agent.views.link_problem import link_problem, printable
+from rostra.agent.views.peers import of_peer
 from rostra.dns.datacenters import SILENT, UNREACHABLE
+from rostra.dns.name import PEER
 from rostra.server.state.protocols import Query
 from rostra.wire.errors import NoLeader, RostraError
 
@@ -50,7 +53,12 @@ class SiteRead:
 
 
 async def read_site(home: Agent, name: str, query: Query[object], options: ReadOptions, token: str) -> SiteRead:
-    """Run `query` in the datacenter `name`. Last known rows are returned only for `?stale` and `?cached`."""
+    """Run `query` in the datacenter `name`. Last known rows are returned only for `?stale` and `?cached`.
+
+    A name with the suffix `PEER` reads this site's copy of what that peer exports, however old it is.
+    """
+    if name.endswith(PEER):
+        return await _read_peer(home, name, query, options, token)
     results = results_of(home, name)
     if results is None:
         return SiteRead(name, problem="it is not linked")
@@ -70,6 +78,19 @@ async def read_site(home: Agent, name: str, query: Query[object], options: ReadO
     except RostraError as e:
         found = SiteRead(name, problem=printable(e.message), error=e)
     return found if found.is_current else replace(found, problem=problem or found.problem or UNREACHABLE)
+
+
+async def _read_peer(home: Agent, name: str, query: Query[object], options: ReadOptions, token: str) -> SiteRead:
+    peer = name.removesuffix(PEER)
+    if (imported := of_peer(query, peer)) is None:
+        return SiteRead(name, problem="peers export no such data")
+    try:
+        found = await _read(home, SiteRead(name), home.results, imported, options, token)
+        age_s = await read_import_age_s(home, peer, options.mode, is_cached=options.cached)
+    except RostraError as e:
+        return SiteRead(name, problem=printable(e.message), error=e)
+    found = replace(found, age_s=age_s or found.age_s)
+    return found if found.is_current else replace(found, problem=link_problem(home.datacenters, peer) or UNREACHABLE)
 
 
 def results_of(home: Agent, name: str) -> Results | None:

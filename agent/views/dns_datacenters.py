@@ -13,6 +13,7 @@ from typing import Protocol
 
 from rostra.agent.cluster.datacenters import Datacenters, Site
 from rostra.agent.views.link_problem import link_problem
+from rostra.dns.name import PEER
 from rostra.dns.source import Source
 
 _POLL_S = 0.1
@@ -23,15 +24,24 @@ class ClosableSource(Source, Protocol):
 
 
 class DnsDatacenters:
-    """The datacenter `name`, whose catalog is `own`, and those linked to it. `open_source` starts a site's watches."""
+    """The datacenter `name`, whose catalog is `own`, and the sites linked to it.
+
+    `open_source` starts the watches of a datacenter, and `open_peer` those of a peer's imports.
+    """
 
     age_s = 0.0
 
     def __init__(
-        self, datacenters: Datacenters, name: str, own: Source, open_source: Callable[[Site], ClosableSource]
+        self,
+        datacenters: Datacenters,
+        name: str,
+        own: Source,
+        open_source: Callable[[Site], ClosableSource],
+        open_peer: Callable[[str], ClosableSource],
     ) -> None:
         self._datacenters, self._name, self._own, self._open_source = datacenters, name, own, open_source
         self._sources: dict[str, tuple[Site, ClosableSource]] = {}
+        self._open_peer, self._peers = open_peer, dict[str, ClosableSource]()
         self._by_lower: dict[str, str] = {}
         self._remove = datacenters.on_change(self._follow)  # before any callback of the resolver
         self._follow()
@@ -62,6 +72,8 @@ class DnsDatacenters:
         return [self._name, *self._datacenters.names()]
 
     def source(self, name: str) -> Source | None:
+        if name.endswith(PEER):
+            return self._peer(name.removesuffix(PEER))
         name = self._by_lower.get(name.lower(), "")
         if name == self._name:
             return self._own
@@ -72,7 +84,14 @@ class DnsDatacenters:
             self._sources[name] = site, self._open_source(site)
         return self._sources[name][1]
 
+    def _peer(self, name: str) -> Source | None:
+        if name not in self._peers and name in self._datacenters.peers():
+            self._peers[name] = self._open_peer(name)
+        return self._peers.get(name)
+
     def problem(self, name: str) -> str:
+        if name.endswith(PEER):
+            return link_problem(self._datacenters, name.removesuffix(PEER))
         return link_problem(self._datacenters, self._by_lower.get(name.lower(), ""))
 
     def close(self) -> None:
@@ -80,6 +99,8 @@ class DnsDatacenters:
         for _, source in self._sources.values():
             source.close()
         self._sources.clear()
+        while self._peers:
+            self._peers.popitem()[1].close()
 
     def _follow(self) -> None:
         """Close the catalogs of datacenters that were removed, or replaced by another cluster of the same name."""
@@ -88,3 +109,5 @@ class DnsDatacenters:
             if self._datacenters.known_site(name) is not site:
                 del self._sources[name]
                 source.close()
+        for name in self._peers.keys() - self._datacenters.peers():
+            self._peers.pop(name).close()

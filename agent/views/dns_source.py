@@ -14,15 +14,17 @@ import random
 import socket
 from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, cast
 from weakref import WeakKeyDictionary
 
 from rostra.agent.cluster.datacenters import Datacenters, Site
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.definitions.definition import SIDECAR_SUFFIX
 from rostra.agent.views.dns_datacenters import DnsDatacenters
+from rostra.agent.views.dns_peer import AgedLive
 from rostra.agent.views.link_problem import printable
 from rostra.agent.views.near import CLIENTS_NODE, OWN_NODE, Nearness
+from rostra.agent.views.peers import of_peer
 from rostra.agent.views.prepared_query import chooser, definitions_in, failover_order
 from rostra.agent.views.translate import tagged_addresses, wan_address, wan_service
 from rostra.dns.answer import DnsConfig
@@ -33,6 +35,7 @@ from rostra.server.state.catalog import BARE_SERVICE_NAMES, Nodes, ServiceAddres
 from rostra.server.state.coordinate import Coordinates
 from rostra.server.state.gateway import GatewayInstances
 from rostra.server.state.health import ConnectInstances, ServiceInstances
+from rostra.server.state.imported import ImportStatuses
 from rostra.server.state.prepared_query import QueriesToRun, QueryRow
 from rostra.server.state.protocols import Query
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow, read_row
@@ -102,20 +105,30 @@ class CatalogSource:
         self._node = node
         self._token = token
         self.prepare: Callable[[str, Sequence[Instance]], None] = _nothing
-        self._names = results.live(BARE_SERVICE_NAMES, token=token)
+        self._names = self._watch(BARE_SERVICE_NAMES)
         self._spelling = _Spelling(self._names)
         self._nodes: _Nodes | None = None
         self._removers = [self._names.on_change(_nothing)]  # a listener keeps the watch from expiring
 
+    def _watch(self, query: Query[object]) -> Live[object]:
+        return self._results.live(query, token=self._token)
+
     @property
     def datacenters(self) -> DnsDatacenters:
         if self._datacenters is None:
-            self._datacenters = DnsDatacenters(self._links, self._place.datacenter, self, self._open_site)
+            self._datacenters = DnsDatacenters(
+                self._links, self._place.datacenter, self, self._open_site, self._open_peer
+            )
             self._removers.append(self._datacenters.close)
         return self._datacenters
 
     def _open_site(self, site: Site) -> CatalogSource:
         source = _RemoteSource(site, self._token, self._translates)
+        source.prepare = self.prepare
+        return source
+
+    def _open_peer(self, name: str) -> CatalogSource:
+        source = _PeerSource(self._results, name, self._token)
         source.prepare = self.prepare
         return source
 
@@ -133,7 +146,7 @@ class CatalogSource:
         return self._nodes or self._watch_nodes()
 
     def _watch_nodes(self) -> _Nodes:
-        self._nodes = _Nodes(self._results.live(Nodes(), token=self._token), self._place)
+        self._nodes = _Nodes(self._watch(Nodes()), self._place)
         self._removers.append(self._nodes.on_change(_nothing))
         return self._nodes
 
@@ -183,7 +196,7 @@ class CatalogSource:
 
     @property
     def queries(self) -> QueriesView:
-        return _Queries(self._results, self._node, self._token, lambda: self.nodes)
+        return _Queries(self._results, self._node, self._token, lambda: self.nodes, self._links.peers)
 
     def connect(self, name: str) -> _Service | None:
         return self._of_mesh(name, ConnectInstances(name))
@@ -197,7 +210,7 @@ class CatalogSource:
     def _of_mesh(self, name: str, query: Query[object]) -> _Service | None:
         if not (self._is_listed(name) or self._may_exist(name)):
             return None
-        return _Service(self._results.live(query, token=self._token), self._place)
+        return _Service(self._watch(query), self._place)
 
     def _may_exist(self, name: str) -> bool:
         """Return whether to watch a service that the list of services does not have."""
@@ -211,7 +224,7 @@ class CatalogSource:
         if not (self._spelling.all_of(name) or self._may_exist(name)):
             return None
         # The query is case-insensitive too, so one watch covers every spelling.
-        live = self._results.live(ServiceInstances(name), token=self._token)
+        live = self._watch(ServiceInstances(name))
         return _Service(live, self._place, lambda instances: self.prepare(name, instances))
 
 
@@ -247,8 +260,23 @@ class _RemoteSource(CatalogSource):
         return name in self._unlisted
 
 
+class _PeerSource(CatalogSource):
+    """The services that a peer exports, from this site's copy."""
+
+    def __init__(self, results: Results, peer: str, token: str) -> None:
+        self._peer = peer
+        super().__init__(results, token=token)
+        self._place = Place("", is_remote=True)
+
+    def _watch(self, query: Query[object]) -> Live[object]:
+        imported = of_peer(query, self._peer)
+        assert imported is not None  # `dns.name` parses no other names for peers
+        statuses = self._results.live(ImportStatuses())
+        return cast("Live[object]", AgedLive(super()._watch(imported), statuses, self._peer))
+
+
 class Place(NamedTuple):
-    """The datacenter that rows come from. If `is_translated`, DNS returns their WAN addresses."""
+    """The datacenter that rows come from, or "" for a peer. If `is_translated`, DNS returns their WAN addresses."""
 
     datacenter: str
     is_remote: bool = False
@@ -412,9 +440,12 @@ class _Addresses(_Watched):
 class _Queries(_Watched):
     """The prepared queries, as the DNS resolver looks them up."""
 
-    def __init__(self, results: Results, node: str, token: str, nodes: Callable[[], _Nodes]) -> None:
+    def __init__(
+        self, results: Results, node: str, token: str, nodes: Callable[[], _Nodes], peers: Callable[[], Sequence[str]]
+    ) -> None:
         super().__init__(results.live(QueriesToRun(), token=token))
         self._results, self._node, self._token, self._nodes = results, node, token, nodes
+        self._peers = peers
         self._distances_of, self._distances = -1, dict[str, Nearness]()
 
     def find(self, name: str, client: Subnet | None = None) -> PreparedQuery | None:
@@ -422,7 +453,7 @@ class _Queries(_Watched):
             row = definitions_in(self._live).find(name)
         except BadRequest:  # the id of a template
             return None
-        return None if row is None else _Query(row, lambda node: self._nearness(node, client))
+        return None if row is None else _Query(row, lambda node: self._nearness(node, client), self._peers)
 
     def _nearness(self, node: str, client: Subnet | None) -> Nearness:
         """Return the estimated round-trip times from `node` to the other nodes.
@@ -448,15 +479,15 @@ class _Queries(_Watched):
 class _Query:
     """One prepared query, with its template rendered."""
 
-    def __init__(self, row: QueryRow, nearness: Callable[[str], Nearness]) -> None:
+    def __init__(self, row: QueryRow, nearness: Callable[[str], Nearness], peers: Callable[[], Sequence[str]]) -> None:
         self.service, self.is_connect, self.is_ordered = row.service.lower(), row.connect, bool(row.near)
         self.is_for_client = row.near == CLIENTS_NODE
         self.ttl_s = _ttl_s(row.dns_ttl)
         self.has_failover = bool(row.nearest_datacenters or row.datacenters)
-        self._row, self._nearness = row, nearness
+        self._row, self._nearness, self._peers = row, nearness, peers
 
     def failover(self, others: Sequence[str]) -> Sequence[str]:
-        return failover_order(self._row, others)
+        return failover_order(self._row, others, self._peers())
 
     def choose(self, instances: Sequence[Instance]) -> Sequence[Instance]:
         chooses = chooser(self._row)
@@ -535,6 +566,8 @@ def make_instance(row: Row, place: Place) -> Instance:
         # As in Consul, the SRV target of a translated node is its address and not its name.
         address = wan.address or wan_address(node.address, node.tagged_addresses)
         service = wan._replace(address=address if wan.address or address != lan else "")
+    if not place.datacenter:  # as in Consul, the SRV target of a peer's instance is always its address
+        service = service._replace(address=service.address or node.address)
     return Instance(
         node.name,
         place.of(node),

@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
+from itertools import zip_longest
 from weakref import WeakKeyDictionary
 
 from rostra.agent.cluster.cache import RowSet
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.definitions.definition import meta_problem
+from rostra.dns.name import PEER
 from rostra.server.state.prepared_query import TEMPLATE, QueryRow
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow, read_row
 from rostra.wire.durations import parse_duration
@@ -204,6 +206,7 @@ def _with_texts(query: QueryRow, change: Callable[[str, str], str]) -> QueryRow:
         tags=listed("Service.Tags", query.tags),
         ignore_check_ids=listed("Service.IgnoreCheckIDs", query.ignore_check_ids),
         datacenters=listed("Service.Failover.Datacenters", query.datacenters),
+        peers=listed("Service.Failover.Targets", query.peers) or (),
         node_meta=mapped("Service.NodeMeta", query.node_meta),
         service_meta=mapped("Service.ServiceMeta", query.service_meta),
     )
@@ -212,12 +215,14 @@ def _with_texts(query: QueryRow, change: Callable[[str, str], str]) -> QueryRow:
 # -- instances ---------------------------------------------------------------------------------------------------------
 
 
-def failover_order(query: QueryRow, others: Sequence[str]) -> list[str]:
+def failover_order(query: QueryRow, others: Sequence[str], peers: Sequence[str] = ()) -> list[str]:
     """Return the datacenters to try in turn if the query's own has no instance: the nearest, then the listed ones.
 
-    `others` are the other known datacenters, nearest first. Unknown and repeated names are skipped.
+    `others` are the other known datacenters, nearest first. Unknown and repeated names are skipped. `peers` are
+    those of the query's own datacenter, and appear in the result with the suffix `PEER`.
     """
-    listed = (name for name in query.datacenters or () if name in others)
+    targets = zip_longest(query.datacenters or (), query.peers, fillvalue="")
+    listed = (peer + PEER if peer else name for name, peer in targets if (peer in peers if peer else name in others))
     return list(dict.fromkeys((*others[: max(0, query.nearest_datacenters)], *listed)))
 
 

@@ -64,7 +64,8 @@ def _execute(call: Call) -> None:
         response = call.client.get(path("query", _name(call), "execute"), query)
     found = response["Nodes"]
     if found and response.get("Failovers"):
-        note(f"The query failed over: these instances are in datacenter {response['Datacenter']}")
+        where = f"peer {response['PeerName']}" if response.get("PeerName") else f"datacenter {response['Datacenter']}"
+        note(f"The query failed over: these instances are in {where}")
     if call.print_if_json(found):
         return
     if not found:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
-from rostra.server.state.config_entry import find_entry
+from rostra.server.state.config_entry import ROUTING_KINDS, entries_of, find_entry
 from rostra.server.state.resource import Resource
 from rostra.server.state.transaction import Tables, UnfilteredQuery, View
 
@@ -42,7 +42,8 @@ def exported_services(tables: Tables, peer: str) -> list[str]:
     """Return the sorted names of the services that are exported to `peer`, with "*" expanded."""
     exported, listed = exported_to(tables, peer), (name for name, _ in _listed(tables))
     registered = (name for name in tables.service_name_order if _is_ordinary(tables, name)) if exported.is_all else ()
-    spelled = {name.lower(): name for name in (*listed, *registered) if name != "*" and exported.has(name)}
+    routed = (entry["Name"] for entry in entries_of(tables, *ROUTING_KINDS)) if exported.is_all else ()
+    spelled = {name.lower(): name for name in (*listed, *routed, *registered) if name != "*" and exported.has(name)}
     return sorted(spelled.values())
 
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple, cast
 from zlib import crc32
 
 import msgpack
@@ -138,12 +138,14 @@ class StoreImports(ServerCommand):
         for place in self.deleted:
             if (old := tx.delete(table, (self.site, *place))) is not None:
                 _invalidate(tx, old, is_added_or_removed=True)
+                tx.tables.invalidate_peer_queries(tx, old, None)
         for fields in self.rows:
             key = (self.site, *fields[:4])
             old = table.get(key)
             row = ImportedRow(self.site, *fields, old.create_index if old else tx.index, tx.index)
             tx.put(table, key, row)
             _invalidate(tx, row, is_added_or_removed=old is None)
+            tx.tables.invalidate_peer_queries(tx, old, row)
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,13 +229,13 @@ def _shown(row: ImportStatusRow) -> ImportStatus:
 
 def _invalidate(tx: Tx, row: ImportedRow, *, is_added_or_removed: bool) -> None:
     if row.part != STATE:
-        tx.invalidate(_watch_key(row[:3]), (row.first, row.second))
+        tx.invalidate(watch_key_of(row[:3]), (row.first, row.second))
     is_first_or_last = is_added_or_removed and len(tx.tables.imported_in.get(row[:3], ())) <= 1
     if row.part == STATE or (row.part == CONNECT and is_first_or_last):
         tx.invalidate(SERVICES_KEY, (row.site, row.name))
 
 
-def _watch_key(names: tuple[str, ...]) -> str:
+def watch_key_of(names: tuple[str, ...]) -> str:
     return f"import:{crc32('/'.join(names).encode()) % _WATCH_KEYS}"
 
 
@@ -257,7 +259,7 @@ class ImportedInstances(PublicQuery):
         return _keys(view, self._topic())
 
     def row(self, view: View, key: Pair) -> Instance | None:
-        return _instance(_row(view, self._topic(), key))
+        return instance_of(_row(view, self._topic(), key))
 
     def visible(self, can: Authorizer, key: Pair, row: Instance) -> bool:
         return can.service_read(self.service) and sees_instance(can, row)
@@ -277,7 +279,7 @@ class ImportedGateways(PublicQuery):
         return _keys(view, (self.site, GATEWAYS, ""))
 
     def row(self, view: View, key: Pair) -> Instance | None:
-        return _instance(_row(view, (self.site, GATEWAYS, ""), key))
+        return instance_of(_row(view, (self.site, GATEWAYS, ""), key))
 
     def visible(self, can: Authorizer, key: Pair, row: Instance) -> bool:
         return sees_instance(can, row)
@@ -374,8 +376,8 @@ def _reason(state: str, site: str, service: str) -> str:
 
 
 def _keys(view: View, topic: Topic) -> list[Pair]:
-    view.reads(_watch_key(topic[:1]))
-    view.reads(_watch_key(topic))
+    view.reads(watch_key_of(topic[:1]))
+    view.reads(watch_key_of(topic))
     return list(view.tables.imported_in.get(topic, ())) if topic[0] in view.tables.import_status.rows else []
 
 
@@ -383,7 +385,7 @@ def _row(view: View, topic: Topic, key: Pair) -> ImportedRow | None:
     return view.tables.imported.get((*topic, *key)) if topic[0] in view.tables.import_status.rows else None
 
 
-def _instance(row: ImportedRow | None) -> Instance | None:
+def instance_of(row: ImportedRow | None) -> Instance | None:
     if row is None:
         return None
     node_fields, service_fields, status, is_in_maintenance = _unpack(row.data)
@@ -438,12 +440,13 @@ class ImportResource(
         for name in list(self.wanted_of.get(site, ())):
             tx.delete(self.wanted_imports, (site, name))
         if tx.delete(self.import_status, site) is not None:
-            tx.invalidate(_watch_key((site,)))
+            tx.invalidate(watch_key_of((site,)))
         tx.invalidate(STATUS_KEY)
 
     def _imported_changed(self, key: tuple[str, ...], old: ImportedRow | None, new: ImportedRow | None) -> None:
         site, part, name, first, second = key
         topic, usage = (site, part, name), self.import_usage
+        cast("Tables", self).index_import(key, old, new)
         if part != STATE:
             usage[site, "bytes"] += (len(new.data) if new else 0) - (len(old.data) if old else 0)
         usage[site, "services" if part == STATE else "rows"] += (new is not None) - (old is not None)

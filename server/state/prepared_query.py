@@ -45,6 +45,8 @@ class QueryRow(NamedTuple):
     create_index: int = 0
     modify_index: int = 0
     has_targets: Annotated[bool, Since(4)] = False  # `datacenters` were given as `Failover.Targets`, and are shown so
+    #: For each item of `datacenters`, the peer that the target names instead, or "". Empty if no target is a peer.
+    peers: Annotated[tuple[str, ...], Since(5)] = ()
 
 
 @dataclass(frozen=True, slots=True)

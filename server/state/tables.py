@@ -32,6 +32,7 @@ from rostra.server.state.local_override import LocalOverrideResource
 from rostra.server.state.lock import LockResource
 from rostra.server.state.mesh_gateway import MeshGatewayResource
 from rostra.server.state.operator import OperatorResource
+from rostra.server.state.peer_catalog import PeerCatalogResource
 from rostra.server.state.peer_intention import PeerIntentionResource
 from rostra.server.state.prepared_query import QueryResource
 from rostra.server.state.primary import PrimaryResource
@@ -81,6 +82,7 @@ class Tables(
     LocalOverrideResource,
     PromotionResource,
     ImportResource,
+    PeerCatalogResource,
     ExportTargetResource,
     SiteTrustResource,
     PeerIntentionResource,

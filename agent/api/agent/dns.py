@@ -23,7 +23,7 @@ from rostra.agent.views.row_filters import Passing, Reason, about_check
 from rostra.dns.answer import AnswerPlan, DnsConfig, plan_query, plan_service, select_instances
 from rostra.dns.datacenters import SiteInstances
 from rostra.dns.message import encode_host, encode_query, labels_of
-from rostra.dns.name import ALL, Kind, Lookup, parse_name
+from rostra.dns.name import ALL, PEER, Kind, Lookup, parse_name
 from rostra.dns.resolver import Forward, Resolver, Wait
 from rostra.dns.source import Instance, Source
 from rostra.dns.text import read_reply, type_of
@@ -146,6 +146,9 @@ def _meaning(lookup: Lookup, source: CatalogSource, is_local: bool) -> str:
         return meaning
     if lookup.datacenter == ALL:
         return f"{meaning} in all datacenters"
+    if (peer := lookup.datacenter.removesuffix(PEER)) != lookup.datacenter:
+        is_known = source.datacenters.source(lookup.datacenter) is not None
+        return f"{meaning} that the peer {peer} exports" if is_known else f"no such name: there is no peering {peer}"
     if source.datacenters.source(lookup.datacenter) is None:
         return f"no such name: {lookup.datacenter} is neither this datacenter nor a linked one"
     return f"{meaning} in the datacenter {lookup.datacenter}"
@@ -224,6 +227,8 @@ async def _candidates_in(
     for site in sites:
         is_remote = site.datacenter.lower() != agent.datacenter.lower()
         place = Place(site.datacenter, is_remote, is_remote and agent.config.translate_wan_addrs)
+        if site.datacenter.endswith(PEER):
+            place = Place("", is_remote=True)
         instead = chosen.datacenter if chosen is not None and chosen is not site else ""
         found = await _candidates(asked, [instance.row for instance in site.instances], place, beside, instead)
         told += [{"Datacenter": site.datacenter, **one} for one in found]
