@@ -13,6 +13,8 @@ from rostra.mesh.fields import Json
 from rostra.mesh.hosts import Host
 
 INGRESS, TERMINATING, API = GATEWAYS = ("ingress-gateway", "terminating-gateway", "api-gateway")
+#: The gateway between sites. Unlike those above, it has no config entry and no certificate.
+MESH = "mesh-gateway"
 ROUTES = ("http-route", "tcp-route")
 #: The entry kinds that configure gateways.
 OF_GATEWAYS = (*GATEWAYS, *ROUTES, "inline-certificate", "file-system-certificate", "jwt-provider")

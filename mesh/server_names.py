@@ -6,6 +6,9 @@ The names are Consul's, with the trust domain of the destination's site:
     [SUBSET.]SERVICE.default.default.IMPORTER.external.TRUST-DOMAIN    exported to a peer
 
 IMPORTER is the exporter's name for the peer that calls. A server name only selects a route. It proves nothing.
+
+To reach a named port through a gateway, a caller appends a dot and the port's own server name (`port_server_name` in
+`connect_proxy/snapshot.py`). The gateway routes by the whole name, and the sidecar reads only the port's part.
 """
 
 from __future__ import annotations

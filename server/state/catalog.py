@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from typing import Annotated, Any, ClassVar, TypeVar
 
 from rostra.acl.authorizer import Authorizer
+from rostra.mesh.gateways import MESH, TERMINATING
 from rostra.server.state.coordinate import forget_coordinate
 from rostra.server.state.health_guard_decision import check_changed, forget_loss
 from rostra.server.state.lock import Ending
@@ -64,7 +65,8 @@ class Register:
         Changing a node needs node:write. If the node ID belongs to a node of another name, node:write on that node is
         needed too. Changing a service or its checks needs service:write on the service's old and new names. Writing a
         built-in check, such as serfHealth, needs node:write. The exceptions are a service's own maintenance check and
-        its own check for proxy problems.
+        its own check for proxy problems. A mesh gateway attracts the traffic of all services, so it also needs
+        mesh:write.
         """
         node = tables.node_name(self.node)
         if (self._changes_node(tables.nodes.get(node)) or self._names_node_checks()) and not can.node_write(node):
@@ -77,6 +79,8 @@ class Register:
         if self.service is not None:
             names.add(str(self.service.get("name") or ""))
             ids.add(str(self.service.get("id") or self.service.get("name") or ""))
+            if self.service.get("kind") == MESH and not can.mesh_write():
+                return False
             proxy = self.service.get("proxy")
             if self.service.get("kind") == "connect-proxy" and isinstance(proxy, dict):
                 names.add(str(proxy.get("destination_service_name") or ""))  # the service that it proxies
@@ -327,7 +331,9 @@ class NodeServices(PublicQuery):
 #: From this feature level on, a change invalidates `table:services`. All servers must do the same.
 SERVICES_SINCE = 3
 #: The kind of a mesh gateway, the watch key of all of them, and the feature level from which that key is invalidated.
-MESH_GATEWAY, MESH_GATEWAYS_KEY, MESH_GATEWAYS_SINCE = "mesh-gateway", "table:mesh-gateways", 5
+MESH_GATEWAY, MESH_GATEWAYS_KEY, MESH_GATEWAYS_SINCE = MESH, "table:mesh-gateways", 5
+#: The watch key of all instances to which a mesh gateway passes connections. It needs the same feature level.
+MESH_INSTANCES_KEY = "table:mesh-instances"
 
 
 @dataclass(frozen=True, slots=True)
@@ -676,6 +682,8 @@ def invalidate_instance(tx: Tx, row: ServiceRow) -> None:
         tx.invalidate("connect:" + destination.lower(), key)
     if row.kind == MESH_GATEWAY and tx.tables.level >= MESH_GATEWAYS_SINCE:
         tx.invalidate(MESH_GATEWAYS_KEY, key)
+    if (destination or row.kind == TERMINATING) and tx.tables.level >= MESH_GATEWAYS_SINCE:
+        tx.invalidate(MESH_INSTANCES_KEY, key)
 
 
 def invalidate_service(tx: Tx, row: ServiceRow) -> None:

@@ -1,15 +1,25 @@
-"""The query for this datacenter's mesh gateways, whatever their service names are."""
+"""Queries about mesh gateways: this site's gateways, and the instances and exports by which a gateway routes.
+
+Each query covers all services, so that the number of a gateway's watches does not grow with the catalog.
+"""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.catalog import MESH_GATEWAY, MESH_GATEWAYS_KEY, MESH_GATEWAYS_SINCE
 from rostra.server.state.health import Instance, ServiceInstances, sees_instance
 from rostra.server.state.resource import Pair, Resource
 from rostra.server.state.transaction import PublicQuery, View
+from rostra.mesh.gateways import TERMINATING
+from rostra.server.state.catalog import MESH_INSTANCES_KEY, mesh_destination
+from rostra.server.state.config_entry import EXPORTS_KEY, ROUTING_KINDS, find_entry
+from rostra.server.state.export_targets import exported_names, local_targets
+from rostra.server.state.link import ACCEPTED, WATCH_KEY
+from rostra.server.state.rows import ServiceRow
+from rostra.server.state.transaction import Tables, UnfilteredQuery
 from rostra.wire.errors import Conflict
 
 
@@ -20,9 +30,7 @@ class MeshGateways(PublicQuery):
     kind: ClassVar[str] = "gateway.mesh"
 
     def keys(self, view: View) -> list[Pair]:
-        if view.tables.level < MESH_GATEWAYS_SINCE:
-            raise Conflict("not yet: a server of the cluster is of an older version (rostra operator feature list)")
-        view.reads(MESH_GATEWAYS_KEY)
+        _reads(view, MESH_GATEWAYS_KEY)
         return list(view.tables.mesh_gateways.get(MESH_GATEWAY, ()))
 
     def row(self, view: View, key: Pair) -> Instance | None:
@@ -33,7 +41,74 @@ class MeshGateways(PublicQuery):
         return sees_instance(can, row)
 
 
-class MeshGatewayResource(Resource, queries=(MeshGateways,)):
+@dataclass(frozen=True, slots=True)
+class MeshInstances(PublicQuery):
+    """Query {(node, service id): Instance} of all sidecars, native instances and terminating gateways."""
+
+    kind: ClassVar[str] = "mesh-gateway.instances"
+
+    def keys(self, view: View) -> list[Pair]:
+        _reads(view, MESH_INSTANCES_KEY)
+        return sorted(key for key, row in view.tables.services.rows.items() if _is_in_mesh(row))
+
+    def row(self, view: View, key: Pair) -> Instance | None:
+        service = view.tables.services.get(key)
+        return ServiceInstances(service.name).row(view, key) if service and _is_in_mesh(service) else None
+
+    def visible(self, can: Authorizer, key: Pair, row: Instance) -> bool:
+        return sees_instance(can, row)
+
+
+def _is_in_mesh(row: ServiceRow) -> bool:
+    return row.kind == TERMINATING or bool(mesh_destination(row))
+
+
+def _reads(view: View, watch_key: str) -> None:
+    if view.tables.level < MESH_GATEWAYS_SINCE:
+        raise Conflict("not yet: a server of the cluster is of an older version (rostra operator feature list)")
+    view.reads(watch_key)
+
+
+class SiteExportsRow(NamedTuple):
+    """What a linked site may call through a mesh gateway."""
+
+    site: str
+    is_datacenter: bool  # it may call every service
+    names: tuple[str, ...]  # the services that are exported to it, in lower case; "*" is every service
+
+
+@dataclass(frozen=True, slots=True)
+class SiteExports(UnfilteredQuery):
+    """Query {site: SiteExportsRow} of the accepted links, and where the chains of exported services lead.
+
+    Each exported service with a router, splitter or resolver adds the row {("targets", name): its chain's services}.
+    These rows are separate so that a server compiles the chains in slices, and once for all sites.
+    """
+
+    kind: ClassVar[str] = "mesh-gateway.exports"
+
+    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+        return can.mesh_read() or can.service_read_all("")
+
+    def keys(self, view: View) -> list[str | Pair]:
+        view.reads(EXPORTS_KEY)
+        view.reads(WATCH_KEY)
+        tables, entry = view.tables, find_entry(view.tables, ("exported-services", "default")) or {}
+        names = sorted({service["Name"].lower() for service in entry.get("Services", ())})
+        routed = [name for name in names if any(find_entry(tables, (kind, name)) for kind in ROUTING_KINDS)]
+        return [*(tables.links.order or ()), *(("targets", name) for name in routed)]
+
+    def row(self, view: View, key: str | Pair) -> tuple[object, ...] | None:
+        tables = view.tables
+        if not isinstance(key, str):
+            return tuple(sorted(local_targets(tables, key[1]))) if tables.links.rows else None
+        link = tables.links.get(key)
+        if link is None or link.state not in ACCEPTED:
+            return None
+        return SiteExportsRow(key, link.is_datacenter, tuple(sorted(exported_names(tables, key))))
+
+
+class MeshGatewayResource(Resource, queries=(MeshGateways, MeshInstances, SiteExports)):
     """It has no table: the catalog keeps the index of mesh gateways."""
 
     def declare(self) -> None:
