@@ -14,10 +14,11 @@ import resource
 import signal
 import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from typing import TYPE_CHECKING
 
 from rostra.connect_proxy.admin import serve_admin
 from rostra.connect_proxy.hot_restart import tell
@@ -31,12 +32,16 @@ from rostra.runtime.escape import escape
 from rostra.runtime.flags import BOOLEANS, take_flags
 from rostra.runtime.inputs import InputError, read_secret
 
+if TYPE_CHECKING:
+    from rostra.connect_proxy.gateway.serve import Gateway
+
 USAGE = """Usage: rostra connect proxy [options]
 
   Runs the built-in proxy of the service mesh for one service.
 
   -sidecar-for=ID         run the sidecar of the local service with this ID (CONNECT_SIDECAR_FOR)
   -proxy-id=ID            proxy with this ID (CONNECT_PROXY_ID)
+  -mesh-gateway           the proxy with that ID is a mesh gateway
   -http-addr=URL          the local agent: http://host:port, https://host:port or unix:///path
                           (CONSUL_HTTP_ADDR; default http://127.0.0.1:8500)
   -ca-file=FILE           CA certificates for an HTTPS agent (CONSUL_CACERT); -ca-path=DIRECTORY (CONSUL_CAPATH)
@@ -66,6 +71,7 @@ _TLS = {
     "client_key": "CONSUL_CLIENT_KEY",
     "tls_server_name": "CONSUL_TLS_SERVER_NAME",
 }
+_SWITCHES = ("h", "help", "register", "log-json", "stale", "mesh-gateway")
 _FDS_WANTED = 1024
 
 
@@ -79,6 +85,7 @@ class Options:
 
     sidecar_for: str = ""
     proxy_id: str = ""
+    mesh_gateway: bool = False
     http_addr: str = ""
     ca_file: str = ""
     ca_path: str = ""
@@ -117,7 +124,7 @@ def parse_options(argv: Sequence[str], env: dict[str, str]) -> Options:
     if env.get("CONSUL_HTTP_SSL", "").lower() in ("1", "true") and "://" not in options.http_addr:
         options.http_addr = "https://" + options.http_addr
     words = list(argv)
-    for name, value in take_flags(words, lambda name: name in ("h", "help", "register", "log-json", "stale")):
+    for name, value in take_flags(words, _SWITCHES.__contains__):
         attribute = "help" if name == "h" else name.replace("-", "_")
         if attribute not in Options.__slots__ or "_" in name:
             raise UsageError(f"flag provided but not defined: -{name}")
@@ -160,6 +167,10 @@ def _check(options: Options) -> None:
         raise UsageError("give one of -sidecar-for, -proxy-id and -service")
     if not options.service and (options.upstream or options.listen or options.service_addr):
         raise UsageError("-upstream, -listen and -service-addr belong to -service; a registered proxy has its own")
+    if options.mesh_gateway and not options.proxy_id:
+        raise UsageError("-mesh-gateway needs -proxy-id, the ID of a registered service of the kind mesh-gateway")
+    if options.mesh_gateway and options.idle_timeout:
+        raise UsageError("-idle-timeout does not apply to a mesh gateway: set it at the sidecars")
     if options.register and not options.listen:
         raise UsageError("-register needs -service, -listen and -service-addr")
     if options.handshake_timeout <= 0 or options.idle_timeout < 0 or options.max_connections < 0:
@@ -178,14 +189,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         core_dumps.disable()
         log = Log(options.log_level, as_json=options.log_json)
         _raise_fd_limit(log)
-        limits = Limits(options.max_connections, options.handshake_timeout, options.idle_timeout)
-        succeeded = partial(tell, options.succeeds, signal.SIGUSR2) if options.succeeds else None
-        proxy: Proxy | SharedProxies
-        if options.shared:
-            proxy, source = SharedProxies(options.shared, log, limits, partial(_client, options), succeeded), None
-        else:
-            proxy = Proxy(log, limits, succeeded=succeeded)
-            source = _source(options, log, proxy)
+        proxy, source = _build(options, log)
     except (UsageError, AgentError, InputError, OSError) as error:
         print(escape(f"rostra connect proxy: {error}"), file=sys.stderr)
         return 1
@@ -224,6 +228,32 @@ def main(argv: Sequence[str] | None = None) -> int:
     return 0
 
 
+def _build(options: Options, log: Log) -> tuple[Proxy | SharedProxies | Gateway, Source | None]:
+    """Return what this process serves, and the source of its configuration unless it has its own."""
+    limits = Limits(options.max_connections, options.handshake_timeout, options.idle_timeout)
+    succeeded = partial(tell, options.succeeds, signal.SIGUSR2) if options.succeeds else None
+    if options.shared:
+        return SharedProxies(options.shared, log, limits, partial(_client, options), succeeded), None
+    if options.mesh_gateway:
+        from rostra.connect_proxy.gateway.serve import Gateway
+        from rostra.connect_proxy.gateway.source import GatewaySource
+
+        gateway, client = Gateway(log, limits, succeeded=succeeded), _client(options, options.token)
+        return gateway, GatewaySource(client, gateway, options.proxy_id, _token_reader(options))
+    proxy = Proxy(log, limits, succeeded=succeeded)
+    return proxy, _source(options, log, proxy)
+
+
+def _token_reader(options: Options) -> Callable[[], str] | None:
+    def read_token() -> str:
+        try:
+            return read_secret(options.token_file)
+        except InputError as error:
+            raise OSError(errno.EINVAL, str(error)) from None
+
+    return read_token if options.token_file else None
+
+
 def _client(options: Options, token: str) -> AgentClient:
     return AgentClient(options.http_addr, token, **{name: getattr(options, name) for name in _TLS})
 
@@ -231,13 +261,6 @@ def _client(options: Options, token: str) -> AgentClient:
 def _source(options: Options, log: Log, proxy: Proxy) -> Source:
     if options.snapshot:
         return FileSource(options.snapshot, log, proxy.post_snapshot)
-
-    def read_token() -> str:
-        try:
-            return read_secret(options.token_file)
-        except InputError as error:
-            raise OSError(errno.EINVAL, str(error)) from None
-
     client = _client(options, options.token)
     if options.service:
         from rostra.connect_proxy.adhoc import AdHocSource, parse_ad_hoc
@@ -254,7 +277,7 @@ def _source(options: Options, log: Log, proxy: Proxy) -> Source:
         proxy.post_snapshot,
         proxy_id=options.proxy_id,
         sidecar_for=options.sidecar_for,
-        read_token=read_token if options.token_file else None,
+        read_token=_token_reader(options),
         obey=proxy.obey,
         uses=proxy.uses,
     )

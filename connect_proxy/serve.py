@@ -22,7 +22,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from rostra.connect_proxy import unix
 from rostra.connect_proxy.flows import Flows
@@ -371,6 +371,10 @@ class Proxy:
         """Return whether a hot restart is in progress, so that the predecessor still has the ports."""
         return self._succeeded is not None
 
+    @property
+    def envoy_user_id(self) -> int:
+        return self.snapshot.envoy_user_id if self.snapshot else os.geteuid()
+
     def _share_ports(self, is_shared: bool) -> None:
         for listener in self._listeners.values():
             listener.share(is_shared)
@@ -532,11 +536,34 @@ class Proxy:
                 link.marked_bytes = -moved if link.marked_bytes == moved else moved
 
 
+class ListenerOwner(Protocol):
+    """The interface through which a listener uses its sidecar or mesh gateway."""
+
+    log: Log
+    loop: Loop
+
+    @property
+    def envoy_user_id(self) -> int: ...
+
+    @property
+    def is_succeeding(self) -> bool: ...
+
+    def listening(self) -> None: ...
+
+    def has_room(self) -> bool: ...
+
+
 class Listener:
     """One listening socket. If its port is in use, the listener logs that once and retries until the port is free."""
 
     def __init__(
-        self, proxy: Proxy, key: tuple[str, Address], accept: Accept, fix: str, stats: ConnectionStats, handover: str
+        self,
+        proxy: ListenerOwner,
+        key: tuple[str, Address],
+        accept: Accept,
+        fix: str,
+        stats: ConnectionStats,
+        handover: str,
     ) -> None:
         """Start listening. The listener's connections are counted in `stats`.
 
@@ -581,9 +608,8 @@ class Listener:
                         take_all(self._socket)
 
     def _share_with_envoy(self, sock: socket.socket) -> None:
-        snapshot = self._proxy.snapshot
         with suppress(OSError):  # then the port changes hands with a short gap
-            give_to(sock, snapshot.envoy_user_id if self.handover and snapshot else os.geteuid())
+            give_to(sock, self._proxy.envoy_user_id if self.handover else os.geteuid())
         share(sock, bool(self.handover) or self._proxy.is_succeeding)
 
     def _open(self) -> None:

@@ -279,6 +279,12 @@ def port_server_name(name: str) -> str:
     return "p" + hashlib.sha256(name.lower().encode()).hexdigest()[:32] + PORT_SUFFIX
 
 
+def port_name_in(server_name: str) -> str:
+    """Return the SNI of the named port with which `server_name` ends, or "". Labels before it are for mesh gateways."""
+    is_port = server_name.endswith(PORT_SUFFIX)
+    return server_name.removesuffix(PORT_SUFFIX).rpartition(".")[2] + PORT_SUFFIX if is_port else ""
+
+
 @dataclass(frozen=True, slots=True)
 class Leaf(Part):
     """The proxy's leaf certificate and private key. The key is left out of `repr`."""

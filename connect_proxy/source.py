@@ -310,13 +310,9 @@ class AgentSource(Source):
         if not new_hash or new_hash != self._hash:
             self._is_unresolved = False
             try:
-                snapshot = with_addresses(ProxySnapshot.from_json(answer.tail), self._resolve, self._refused)
+                self._used_hash = new_hash if self._apply(answer.tail) else self._used_hash
             except SnapshotError as error:
                 raise AgentError(f"the agent's snapshot cannot be used: {error}") from None
-            self._use(snapshot)
-            self._is_closed = snapshot.is_closed
-            try:
-                self._used_hash = new_hash if self._uses(snapshot) else self._used_hash
             except Empty:
                 return  # the loop is busy or gone: fetch this snapshot again
         self._hash = "" if self._is_unresolved else new_hash  # so it fetches and resolves again
@@ -333,6 +329,13 @@ class AgentSource(Source):
             time.sleep(1.0)
         elif time.monotonic() - asked_at < 0.05:
             time.sleep(0.05 if self._hash else 1.0)  # an agent that never blocks must not make us spin
+
+    def _apply(self, document: bytes | bytearray) -> bool:
+        """Pass a snapshot to the proxy, and return whether the proxy uses it. Raises SnapshotError or queue.Empty."""
+        snapshot = with_addresses(ProxySnapshot.from_json(document), self._resolve, self._refused)
+        self._use(snapshot)
+        self._is_closed = snapshot.is_closed
+        return self._uses(snapshot)
 
     def _expect_ok(self, answer: Response) -> None:
         if answer.status == 200:

@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from rostra.acl.identity import is_ambiguous, trust_domain_of
-from rostra.connect_proxy.snapshot import PORT_SUFFIX, Leaf, Site
+from rostra.connect_proxy.snapshot import Leaf, Site, port_name_in
 from rostra.runtime.tls.group import GROUP
 
 #: Extra room that `decrypt` needs beyond the bytes just fed, because part of a record may already be buffered.
@@ -344,8 +344,8 @@ def _load_leaf(context: ssl.SSLContext, leaf: Leaf) -> None:
 def _read_server_name(
     is_required: bool, port_names: MutableMapping[object, str], channel: object, name: str | None, context: object
 ) -> int | None:
-    if name and name.endswith(PORT_SUFFIX):
-        port_names[channel] = name
+    if name and (port_name := port_name_in(name)):
+        port_names[channel] = port_name
     return None if name or not is_required else ssl.ALERT_DESCRIPTION_UNRECOGNIZED_NAME
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
+from ipaddress import ip_network
 from typing import Any
 
 from rostra.mesh.fields import Cursor, Decoder, Field, Json, Many, Number, Opaque, Table, Text, Type
@@ -40,6 +41,14 @@ def _host_port(text: str) -> Iterator[str]:
     found = re.fullmatch(r"(?:|localhost|[0-9]+(?:\.[0-9]+){3}|\[[0-9a-fA-F:]+\]):([0-9]{1,5})", text)
     if found is None or int(found[1]) > 65535:
         yield f'"{text[:64]}" is not an IP address with a port'
+
+
+def _networks(networks: list[str]) -> Iterator[str]:
+    for text in networks:
+        try:
+            ip_network(text, strict=False)
+        except ValueError:
+            yield f'"{text[:64]}" is not a network such as 10.0.0.0/8'
 
 
 def _tags(tags: list[str]) -> Iterator[str]:
@@ -78,6 +87,7 @@ PROXY = Table(
     *_fields(Number(1, 8192), "max_request_headers_kb"),
     *_fields(_BALANCE, "balance_inbound_connections"),
     *_fields(Opaque(), "envoy_gateway_bind_addresses"),
+    Field("local_networks", Many(NAME), "", rule=_networks),
     *_fields(_OBJECTS, "envoy_public_listener_json envoy_listener_tracing_json envoy_local_cluster_json"),
     *_AT_START,
 )

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 
 from rostra.agent.checks import kinds
 from rostra.agent.checks.check import CRITICAL, Result
-from rostra.agent.checks.spec import SIDECAR_LISTENING, CheckSpec
+from rostra.agent.checks.spec import GATEWAY_LISTENING, SIDECAR_LISTENING, CheckSpec
 
 FIRST_RUN_WITHIN_S = 0.5
 FIRST_PAUSE_S = 0.25
@@ -52,7 +52,8 @@ async def run_periodically(
         if is_down:
             pause_s *= 2
         else:
-            pause_s = FIRST_PAUSE_S if spec.name == SIDECAR_LISTENING and not kind.runs_programs else spec.interval_s
+            is_of_proxy = spec.name in (SIDECAR_LISTENING, GATEWAY_LISTENING)
+            pause_s = FIRST_PAUSE_S if is_of_proxy and not kind.runs_programs else spec.interval_s
         await asyncio.sleep(max(0.0, due - loop.time()))
 
 

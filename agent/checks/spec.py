@@ -12,6 +12,7 @@ TIMEOUT_DEFAULT_S = 10.0
 OUTPUT_BYTES_MAX = 4096
 #: The name of a sidecar's default TCP check.
 SIDECAR_LISTENING = "Connect Sidecar Listening"
+GATEWAY_LISTENING = "Mesh Gateway Listening"
 
 
 @dataclass(frozen=True, slots=True)

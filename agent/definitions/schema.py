@@ -160,7 +160,7 @@ _COMMON = (
     *fields(types.TEXT, "service", in_files=False),  # the catalog's alias of `name`
     *fields(
         types.TEXT,
-        kind="`connect-proxy`, `api-gateway`, `ingress-gateway` or `terminating-gateway`",
+        kind="`connect-proxy`, `api-gateway`, `ingress-gateway`, `terminating-gateway` or `mesh-gateway`",
         address="address of the instance; default: the node's address",
         token="ACL token used to register it in the catalog",  # noqa: S106
         partition="accepted, but has no effect",

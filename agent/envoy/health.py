@@ -20,6 +20,7 @@ from rostra.agent.envoy.instances import Envoys
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.connect_proxy.snapshot import Leaf
 from rostra.mesh.fields import Json
+from rostra.mesh.gateways import MESH
 from rostra.runtime import log as _log
 from rostra.runtime.wall_clock import show_time
 from rostra.server.state.rows import ServiceRow
@@ -106,7 +107,9 @@ def problems_of(envoys: Envoys, proxy_id: str) -> Iterator[str]:
         yield f"{envoys.lack}. Until then {relayed if envoys.runs_builtin(proxy_id) else 'it is closed'}"
     elif envoys.needs_envoy(proxy_id):
         yield "Envoy is not running or has not connected: see the log of the agent or of rostra-proxies.service"
-    elif (row := envoys.proxy(proxy_id)) and row.kind != SIDECAR:
+    elif (row := envoys.proxy(proxy_id)) and row.kind == MESH:
+        yield from _of_mesh_gateway(envoys, proxy_id)
+    elif row and row.kind != SIDECAR:
         yield "no Envoy has connected for this gateway: start one with `rostra connect envoy`"
     if followed := envoys.configs.followed(proxy_id):
         yield from followed.problems
@@ -115,6 +118,18 @@ def problems_of(envoys: Envoys, proxy_id: str) -> Iterator[str]:
     for name, ends in certificate_ends(envoys, proxy_id):
         if ends - time.time() < ALARM_S:
             yield f"{name} {'expired' if ends < time.time() else 'expires'} at {show_time(ends)}: replace it"
+
+
+def _of_mesh_gateway(envoys: Envoys, proxy_id: str) -> Iterator[str]:
+    gateways = envoys.configs.gateways
+    if proxy_id in gateways.failures:
+        yield f"its configuration cannot be built: {gateways.failures[proxy_id]}"
+    elif proxy_id in gateways.by_id:
+        yield from gateways.by_id[proxy_id].followed.problems()
+    elif envoys.runs_builtin(proxy_id):
+        yield "the gateway's process has not connected: see the log of the agent or of rostra-proxies.service"
+    else:
+        yield "no process has connected for this gateway: start one with `rostra connect envoy -gateway=mesh`"
 
 
 def _with_user(envoys: Envoys, proxy_id: str, problem: str) -> str:

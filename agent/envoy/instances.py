@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING
 
 from rostra.acl.authorizer import EVERYTHING
 from rostra.agent.cluster.authorizers import Known
-from rostra.agent.definitions.proxy_kinds import PROXIES, SIDECAR
+from rostra.agent.definitions.proxy_kinds import BUILTIN, PROXIES, SIDECAR
 from rostra.agent.envoy.admin import ADMIN_SOCKET, ADS_SOCKET
 from rostra.agent.envoy.handover import Handover
 from rostra.agent.proxycfg.placement import Placement, Step, wanted_by
@@ -248,7 +248,7 @@ class Envoys:
 
     def runs_builtin(self, proxy_id: str) -> bool:
         one = self._divided.get(proxy_id)
-        if one is None or one.row.kind != SIDECAR or proxy_id in self.feeds.values():
+        if one is None or one.row.kind not in BUILTIN or proxy_id in self.feeds.values():
             return False
         return bool(self.lack or (one.division and one.division.has_builtin) or one.handover.needs_builtin)
 

@@ -12,11 +12,12 @@ from dataclasses import dataclass, field
 
 from rostra.agent.cluster.tokens import Tokens
 from rostra.agent.config import Config
-from rostra.agent.definitions.proxy_kinds import SIDECAR
+from rostra.agent.definitions.proxy_kinds import BUILTIN
 from rostra.agent.envoy.instances import Envoys
 from rostra.agent.proxies.supervisor import ProxiesUnit, ProxyProcesses, Wanted
 from rostra.agent.registration.local import LocalAgent
 from rostra.agent.registration.proxy_choice import wants_supervision
+from rostra.mesh.gateways import MESH
 
 
 @dataclass(eq=False)
@@ -74,10 +75,12 @@ class Sidecars:
             return
         for proxy_id in [*self._builtin, *self.local.services] if proxy_ids is None else proxy_ids:
             service = self.local.services.get(proxy_id)
-            is_sidecar = service is not None and service.row.kind == SIDECAR
-            if service and is_sidecar and (envoys.runs_builtin(proxy_id) if envoys else wants_supervision(service)):
+            can_run = service is not None and service.row.kind in BUILTIN
+            if service and can_run and (envoys.runs_builtin(proxy_id) if envoys else wants_supervision(service)):
                 self._builtin[proxy_id] = self.tokens.of_service(service.token, from_file=bool(service.from_file))
             else:
                 self._builtin.pop(proxy_id, None)
         of_envoy = envoys.processes() if envoys else {}
-        self.processes.follow(Wanted(self.http_addr, self.log_level, dict(self._builtin), self.is_shared, of_envoy))
+        services, sidecars = self.local.services, dict(self._builtin)
+        gateways = {i: sidecars.pop(i) for i in self._builtin if i in services and services[i].row.kind == MESH}
+        self.processes.follow(Wanted(self.http_addr, self.log_level, sidecars, self.is_shared, of_envoy, gateways))

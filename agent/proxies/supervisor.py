@@ -49,10 +49,12 @@ class Wanted:
     tokens: dict[str, str] = field(default_factory=dict, repr=False)  # by proxy id
     is_shared: bool = False
     envoys: dict[str, dict[str, Any]] = field(default_factory=dict)  # by name, see envoy/process.py
+    #: The tokens of mesh gateways, by proxy ID. Each has its own process, because untrusted clients can overload it.
+    gateways: dict[str, str] = field(default_factory=dict, repr=False)
 
     def by_process(self) -> dict[str, str]:
         """Return the content of each process's token file, by proxy ID."""
-        return {SHARED: json.dumps(self.tokens)} if self.is_shared and self.tokens else self.tokens
+        return ({SHARED: json.dumps(self.tokens)} if self.is_shared and self.tokens else self.tokens) | self.gateways
 
 
 @dataclass(slots=True, eq=False)
@@ -88,13 +90,15 @@ class ProxyProcesses:
         A new agent address or log level applies only to processes that start later. A new token is written to the token
         file of the running process, which rereads that file when the agent refuses its old token.
         """
-        self._wanted, self._secrets = wanted, wanted.by_process()
+        secrets = wanted.by_process()
+        kept = secrets.keys() - (wanted.gateways.keys() ^ self._wanted.gateways.keys())  # and of the same kind
+        self._wanted, self._secrets = wanted, secrets
         for running, proxy_id in self._all():
-            if proxy_id in self._secrets:
+            if proxy_id in kept:
                 self._tell_token(proxy_id, running)
             elif running.task is not None:
                 running.task.cancel()
-        for proxy_id in self._running.keys() - self._secrets.keys():
+        for proxy_id in self._running.keys() - kept:
             del self._running[proxy_id]
         for proxy_id in self._secrets.keys() - self._running.keys():
             self._begin(proxy_id)
@@ -161,13 +165,18 @@ class ProxyProcesses:
             self._tell_token(proxy_id, running)
             which = ["-shared"] if proxy_id == SHARED else ["-proxy-id", proxy_id, "-token-file"]
             argv = [*self.command, *which, f"/dev/fd/{running.token_fd}", "-http-addr", self._wanted.http_addr]
+            if is_gateway := proxy_id in self._wanted.gateways:
+                argv.append("-mesh-gateway")
             if self._wanted.log_level:
                 argv += ["-log-level", self._wanted.log_level]
             if running.succeeds is not None and running.succeeds.child is not None:
                 argv += ["-succeeds", str(running.succeeds.child.pid)]
             async with child_process(argv, STOP_WITHIN_S, (running.token_fd,)) as child:
                 running.child = child
-                log.info("sidecar proxy started", proxy=proxy_id or "all", pid=child.pid)
+                if is_gateway:
+                    log.info("mesh gateway started", proxy=proxy_id, pid=child.pid)
+                else:
+                    log.info("sidecar proxy started", proxy=proxy_id or "all", pid=child.pid)
                 try:
                     status = await child.wait()
                 finally:
@@ -308,7 +317,8 @@ def read_wanted(data: bytes) -> Wanted:
         found: dict[str, Any] = json.loads(data)
         tokens = {str(proxy_id): str(token) for proxy_id, token in found["tokens"].items()}
         is_shared, envoys = found.get("is_shared") is True, dict(found.get("envoys", {}))
-        return Wanted(str(found["http_addr"]), str(found["log_level"]), tokens, is_shared, envoys)
+        gateways = {str(proxy_id): str(token) for proxy_id, token in found.get("gateways", {}).items()}
+        return Wanted(str(found["http_addr"]), str(found["log_level"]), tokens, is_shared, envoys, gateways)
     except (ValueError, KeyError, TypeError, AttributeError) as e:
         raise BadRequest(
             f"{FILE} in the data directory is damaged ({e!r}): restart the agent, which rewrites it"

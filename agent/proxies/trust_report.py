@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator
 from rostra.agent.context import Agent
 from rostra.agent.definitions.proxy_kinds import SIDECAR
 from rostra.agent.registration.proxy_choice import wants_supervision
+from rostra.mesh.gateways import MESH
 from rostra.runtime import log as _log
 from rostra.server.state.authority import HOLDERS_MAX, Holder, edition_of
 from rostra.server.state.ca import Roots
@@ -61,6 +62,8 @@ def proxy_holders(agent: Agent) -> Iterator[Holder]:
             continue  # it never terminates TLS
         if service_id in agent.proxies.revocations.closed:
             continue  # it has no connections, and gets the current roots when it reopens
+        if service.row.kind == MESH:
+            continue  # it verifies no certificates
         feed = agent.envoys.feed_of(service_id)
         if has_envoy := feed or agent.envoys.name_of(service_id):
             yield ((feed and feed.proxies[service_id].held) or Holder(""))._replace(name=service_id[:128])

@@ -20,6 +20,7 @@ from rostra.agent.cluster.authorizers import Known
 from rostra.agent.cluster.interface import Row
 from rostra.agent.definitions.definition import SIDECAR_SUFFIX, listener_address
 from rostra.agent.definitions.proxy_kinds import SIDECAR
+from rostra.agent.proxycfg.gateway_binds import binds_of
 from rostra.agent.proxycfg.locality import Located, by_priority
 from rostra.agent.proxycfg.placement import Step, step_of
 from rostra.agent.proxycfg.site_access import site_access
@@ -51,7 +52,6 @@ from rostra.mesh.chain import Options, protocol_of
 from rostra.mesh.entries import GLOBAL
 from rostra.mesh.fields import Json, Table
 from rostra.mesh.kinds.parts import LIMITS, can_be_service
-from rostra.mesh.merge import snake
 from rostra.mesh.virtual import OUTBOUND_PORT, virtual_address
 from rostra.server.state.authority import Holder
 from rostra.server.state.catalog import BARE_SERVICE_NAMES
@@ -426,14 +426,7 @@ class EnvoyProxy(FollowedProxy):
     # -- gateways -------------------------------------------------------------------------------------------------
 
     def _binds(self, config: Json) -> tuple[Address, ...]:
-        row = self.row
-        given = [*config.get("envoy_gateway_bind_addresses", {}).values()]
-        given += row.tagged_addresses.values() if "envoy_gateway_bind_tagged_addresses" in config else ()
-        pairs = [(str(one.get("address")), whole_in(one, "port")) for one in map(snake, given) if isinstance(one, dict)]
-        if "envoy_gateway_no_default_bind" not in config:
-            host = listener_address(row._replace(proxy={"config": config}), self._owner.bind_address)
-            pairs.append((host, config.get("bind_port") or row.port))
-        return tuple(Address(*pair) for pair in dict.fromkeys(pairs))
+        return binds_of(self.row, config, self._owner.bind_address)
 
     def _of_ingress(self) -> Iterator[Json]:
         """Yield a gateway's services as upstreams. If a service is listed twice, the limits of the first

@@ -28,6 +28,7 @@ from rostra.agent.proxycfg.closed_snapshot import Closer
 from rostra.agent.proxycfg.import_requests import ImportRequests
 from rostra.agent.proxycfg.leaf import Leaf as OwnLeaf
 from rostra.agent.proxycfg.leaf import Leaves
+from rostra.agent.proxycfg.mesh_gateway import BuiltinGateways
 from rostra.agent.proxycfg.placement import Placement, Step, step_of
 from rostra.agent.proxycfg.proxy_commands import ProxyCommands
 from rostra.agent.proxycfg.revocation import Revocations
@@ -393,6 +394,7 @@ class ProxyConfigs:
     def __post_init__(self) -> None:
         self.revocations = Revocations(self._local, self.tokens, self.leaves.watches)
         self.closer = Closer(self.revocations)
+        self.gateways = BuiltinGateways(self)
         self.tasks = Tasks("agent.proxycfg")
 
     async def start(self) -> None:
@@ -403,6 +405,7 @@ class ProxyConfigs:
 
     async def stop(self) -> None:
         self._stopped = True
+        self.gateways.stop()
         if self._remover is not None:
             self._remover()
         for proxy in self._proxies.values():
@@ -497,7 +500,7 @@ class ProxyConfigs:
 
     def commands(self, proxy_id: str) -> ProxyCommands | None:
         """Return the proxy's command queue, or None if no process has requested its snapshot."""
-        proxy = self._proxies.get(proxy_id)
+        proxy = self._proxies.get(proxy_id) or self.gateways.by_id.get(proxy_id)
         return proxy.commands if proxy is not None else None
 
     def telemetry_of(self, proxy_id: str) -> tuple[str, Policy]:
@@ -543,6 +546,7 @@ class ProxyConfigs:
         """End the watches of each of `proxy_ids` that was deregistered, or whose registration has changed."""
         for proxy_id in proxy_ids:
             self.revocations.compare(proxy_id)
+            self.gateways.compare(proxy_id)
             service = self._local.services.get(proxy_id)
             if service is None:
                 self._sent.pop(proxy_id, None)
@@ -554,6 +558,7 @@ class ProxyConfigs:
     def _end_closed(self) -> None:
         for proxy_id in self.revocations.closed:
             self._end(proxy_id)
+            self.gateways.end(proxy_id)
 
     def _end(self, proxy_id: str) -> None:
         proxy = self._proxies.pop(proxy_id, None)

@@ -35,6 +35,7 @@ from rostra.agent.definitions.definition import (
     listener_address,
     parse_check,
     parse_service,
+    with_gateway_check,
     with_ip_addresses,
 )
 from rostra.agent.definitions.proxy_limits import refuse_beyond_limits
@@ -43,12 +44,14 @@ from rostra.agent.registration.changes import ChangeFeed
 from rostra.agent.registration.check_runner import CheckRunner
 from rostra.agent.registration.inventory import Inventory, upstream_listeners
 from rostra.agent.registration.local_files import read_kept
+from rostra.agent.registration.proxy_choice import wants_supervision
 from rostra.agent.registration.registered import Change, LocalCheck, LocalService, maintenance_row, proxy_problem_check
 from rostra.agent.registration.rights import authorize_registration
 from rostra.agent.registration.sidecar_ports import SidecarPorts, port_is_busy_here
 from rostra.agent.registration.sockets import refuse_sockets
 from rostra.agent.registration.store import RegistrationStore
 from rostra.mesh.fields import Json
+from rostra.mesh.gateways import MESH
 from rostra.runtime import log as _log
 from rostra.runtime.tasks import Tasks
 from rostra.server.state.catalog import is_reserved
@@ -235,6 +238,8 @@ class LocalAgent:
 
         Return [(service, "")], followed by (sidecar, the service's ID) if there is a sidecar.
         """
+        if wanted.row.kind == MESH and not wanted.checks and wants_supervision(LocalService(wanted.row)):
+            wanted = with_gateway_check(wanted, self.bind_address)
         parts = [(wanted, "")]
         if wanted.sidecar is not None:
             parts.append((self._complete_sidecar(wanted.sidecar), wanted.row.id))

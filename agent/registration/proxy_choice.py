@@ -1,7 +1,8 @@
 """Choose the proxy for each listener: Envoy for HTTP protocols, the built-in proxy for all others. Pure.
 
-A sidecar may therefore run both, and changing one upstream's protocol closes no connections to the others. Gateways and
-transparent proxies use only Envoy. `proxy.config.engine` forces one proxy for a whole sidecar.
+A sidecar may therefore run both, and changing one upstream's protocol closes no connections to the others. Mesh
+gateways use only the built-in proxy; other gateways and transparent proxies use only Envoy. `proxy.config.engine`
+forces one proxy for a whole sidecar.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from typing import NamedTuple
 from rostra.agent.definitions.proxy_kinds import SIDECAR
 from rostra.agent.registration.registered import LocalService
 from rostra.mesh.fields import Json
-from rostra.mesh.gateways import GATEWAYS
+from rostra.mesh.gateways import GATEWAYS, MESH
 from rostra.mesh.kinds.parts import HTTP_PROTOCOLS
 from rostra.mesh.proxy_config import AT_START, PROXY, is_escape_hatch, usable
 from rostra.server.state.rows import ServiceRow
@@ -36,9 +37,8 @@ class ProxyChoice(NamedTuple):
 def wants_supervision(service: LocalService) -> bool:
     """Return whether the agent runs this proxy's processes. Nomad runs the proxies of its own tasks."""
     row = service.row
-    is_ours = (row.kind in GATEWAYS or (row.kind == SIDECAR and service.sidecar_of)) and not row.id.startswith(
-        NOMAD_PREFIX
-    )
+    is_proxy = row.kind in (*GATEWAYS, MESH) or (row.kind == SIDECAR and service.sidecar_of)
+    is_ours = is_proxy and not row.id.startswith(NOMAD_PREFIX)
     return bool(is_ours) and _config(row.proxy or {}).get("supervise", True) not in (False, "false")
 
 
@@ -85,6 +85,8 @@ def divide(kind: str, proxy: Json, takes_hatches: bool, can_run_envoy: bool = Tr
     at_start = {
         key: config[key] for key in sorted(AT_START & config.keys()) if takes_hatches or not is_escape_hatch(key)
     }
+    if kind == MESH:
+        return ProxyChoice(at_start=at_start)
     return ProxyChoice(not all(envoys), any(envoys) or exposes, kind != SIDECAR or has_hatch, at_start)
 
 

@@ -8,6 +8,7 @@ from rostra.acl.authorizer import DENIED, Authorizer
 from rostra.agent.checks import kinds
 from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.registration.inventory import Inventory
+from rostra.mesh.gateways import MESH
 from rostra.server.state.catalog import mesh_destination
 from rostra.server.state.rows import ServiceRow
 from rostra.wire.errors import Denied
@@ -27,6 +28,8 @@ def authorize_registration(
     its own name and that name. The error names only services from the request. A script check runs as the agent's user,
     and therefore needs `agent:write`.
     """
+    if any(row.kind == MESH for row in services) and not can.mesh_write():
+        raise Denied(f"{DENIED}: Missing mesh:write, which a mesh gateway needs because it attracts all sites' traffic")
     new = {row.id: row.name for row in services}
     names = {*new.values(), *(mesh_destination(row) or row.name for row in services)}
     names |= {found.row.name for service_id in new for found in present.services_like(service_id)}

@@ -41,7 +41,8 @@ def add_public(
         name = named.server_name.partition(".")[0]
         action = {"cluster": _add_local(compiled, f"local_app_{name}", Address(local.host, named.port), settings)}
         filters = inbound.filters(compiled, own, f"public_listener_{name}", action)
-        chains.append(secured | {"filter_chain_match": {"server_names": [named.server_name]}, "filters": filters})
+        names = [named.server_name, f"*.{named.server_name}"]  # the second has come through a mesh gateway
+        chains.append(secured | {"filter_chain_match": {"server_names": names}, "filters": filters})
     if ports:  # close connections to an unknown named port
         chains.append({"filter_chain_match": {"server_names": ["*" + PORT_SUFFIX]}, "filters": []})
     if (own.entries.get(GLOBAL, {}) | own.entry("service-defaults")).get("MutualTLSMode") == "permissive":

@@ -394,7 +394,8 @@ def invalidate_queries(tx: Tx, key: EntryKey) -> None:
     tx.invalidate(f"table:{key[0]}", key)
     if key[0] in OF_GATEWAYS:
         tx.invalidate(OF_ALL_GATEWAYS)
-    if tx.tables.links.rows and key[0] in (*ROUTING_KINDS, "exported-services"):
+    has_gateway = tx.tables.mesh_gateways and tx.tables.level >= 5
+    if (tx.tables.links.rows or has_gateway) and key[0] in (*ROUTING_KINDS, "exported-services"):
         tx.invalidate(EXPORTS_KEY)
 
 

@@ -9,17 +9,22 @@ from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
-from rostra.server.state.catalog import MESH_GATEWAY, MESH_GATEWAYS_KEY, MESH_GATEWAYS_SINCE
-from rostra.server.state.health import Instance, ServiceInstances, sees_instance
-from rostra.server.state.resource import Pair, Resource
-from rostra.server.state.transaction import PublicQuery, View
 from rostra.mesh.gateways import TERMINATING
-from rostra.server.state.catalog import MESH_INSTANCES_KEY, mesh_destination
+from rostra.server.state.catalog import (
+    MESH_GATEWAY,
+    MESH_GATEWAYS_KEY,
+    MESH_GATEWAYS_SINCE,
+    MESH_INSTANCES_KEY,
+    mesh_destination,
+)
 from rostra.server.state.config_entry import EXPORTS_KEY, ROUTING_KINDS, find_entry
-from rostra.server.state.export_targets import exported_names, local_targets
+from rostra.server.state.export_targets import local_targets
+from rostra.server.state.exports import exported_to
+from rostra.server.state.health import Instance, ServiceInstances, sees_instance
 from rostra.server.state.link import ACCEPTED, WATCH_KEY
+from rostra.server.state.resource import Pair, Resource
 from rostra.server.state.rows import ServiceRow
-from rostra.server.state.transaction import Tables, UnfilteredQuery
+from rostra.server.state.transaction import PublicQuery, Tables, UnfilteredQuery, View
 from rostra.wire.errors import Conflict
 
 
@@ -101,11 +106,12 @@ class SiteExports(UnfilteredQuery):
     def row(self, view: View, key: str | Pair) -> tuple[object, ...] | None:
         tables = view.tables
         if not isinstance(key, str):
-            return tuple(sorted(local_targets(tables, key[1]))) if tables.links.rows else None
+            return tuple(sorted(local_targets(tables, key[1])))
         link = tables.links.get(key)
         if link is None or link.state not in ACCEPTED:
             return None
-        return SiteExportsRow(key, link.is_datacenter, tuple(sorted(exported_names(tables, key))))
+        exported = exported_to(tables, key)
+        return SiteExportsRow(key, link.is_datacenter, ("*",) if exported.is_all else tuple(sorted(exported.names)))
 
 
 class MeshGatewayResource(Resource, queries=(MeshGateways, MeshInstances, SiteExports)):

@@ -23,6 +23,7 @@ from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.proxycfg.closed_snapshot import CLOSED_HASH, closed_snapshot
 from rostra.agent.views.api_json import rfc3339
 from rostra.mesh.fields import Many, Table
+from rostra.mesh.gateways import MESH
 from rostra.server.state.ca import Roots
 from rostra.server.state.intention import IntentionsFor
 from rostra.server.state.rows import IntentionRow, read_row
@@ -121,7 +122,12 @@ async def proxy(request: Request, agent: Agent) -> Response:
     if last_order is not None:
         agent.proxies.revocations.accepted(proxy_id, request.token)
     agent.proxies.acknowledge(proxy_id, request.query.get("uses", known))
-    served = await agent.proxies.wait(proxy_id, known, blocking_wait_s(request, agent) if known else 10.0, last_order)
+    wait_s, service = blocking_wait_s(request, agent) if known else 10.0, agent.local.services.get(proxy_id)
+    served = await (
+        agent.proxies.gateways.wait(service, known, wait_s, last_order)
+        if service is not None and service.row.kind == MESH
+        else agent.proxies.wait(proxy_id, known, wait_s, last_order)
+    )
     headers = {"Content-Type": "application/json", "X-Consul-ContentHash": served.hash}
     if (orders := agent.proxies.commands(proxy_id)) and (order := orders.take(last_order)):
         headers["X-Rostra-Order"] = json.dumps(order)

@@ -1,0 +1,183 @@
+"""Compute where a mesh gateway sends each server name, for both the built-in gateway and Envoy.
+
+`destinations` covers this site's services with a fixed number of watches. `routes` adds one watch for each linked site.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from ipaddress import ip_address
+from typing import NamedTuple
+
+from rostra.agent.cluster.interface import Key, Row
+from rostra.agent.proxycfg.gateway_endpoints import gateway_of
+from rostra.agent.proxycfg.site_access import sites_of
+from rostra.agent.proxycfg.upstreams import Subset, endpoint_of, entries_in
+from rostra.agent.proxycfg.watch_set import WatchSet
+from rostra.connect_proxy.gateway.snapshot import NAMES_MAX, SERVICES, SITE, Destination, Route, destination_key
+from rostra.connect_proxy.snapshot import ENDPOINTS_MAX, NAME_CHARS_MAX, Endpoint, port_server_name
+from rostra.mesh.gateways import TERMINATING
+from rostra.mesh.server_names import external_name, internal_name
+from rostra.server.state.catalog import BARE_SERVICE_NAMES, Nodes, mesh_destination
+from rostra.server.state.config_entry import ConfigEntries
+from rostra.server.state.exports import NEVER_EXPORTED
+from rostra.server.state.imported import ImportedGateways
+from rostra.server.state.mesh_gateway import MeshInstances, SiteExports, SiteExportsRow
+from rostra.server.state.rows import NodeRow, ServiceRow, read_row
+
+#: The limit on the size of a gateway's destinations as JSON, which must fit into a snapshot with its other parts.
+DESTINATIONS_BYTES_MAX = 6 << 20
+_LOOPBACK = ("127.0.0.0/8", "::1")
+_UNNAMED = ("", "")
+
+
+class Destinations(NamedTuple):
+    """This site's destinations by `destination_key`, how many services did not fit, and its instances' addresses."""
+
+    by_key: dict[str, Destination]
+    left_out: int
+    addresses: frozenset[str]
+
+
+class _Member(NamedTuple):
+    """One instance. `name` is its service in lower case, or the name of its terminating gateway."""
+
+    name: str
+    is_terminating: bool
+    address: str
+    #: For each subset and named port that it belongs to: its endpoint, or None if it is unhealthy.
+    endpoints: dict[tuple[str, str], Endpoint | None]
+
+
+@dataclass(frozen=True)
+class _Members:
+    """A callable that converts a row of `MeshInstances`. It is equal to another one while the subsets are equal."""
+
+    subsets: Mapping[str, Mapping[str, Subset]]  # by service and name
+
+    def __hash__(self) -> int:
+        return len(self.subsets)
+
+    def __call__(self, row: Row) -> _Member | None:
+        service = read_row(ServiceRow, row[1])
+        address = _canonical(service.address)
+        if service.kind == TERMINATING:
+            return _Member(service.name.lower(), True, address, {_UNNAMED: endpoint_of(row)})
+        name = mesh_destination(service).lower()
+        try:
+            named = [port_server_name(one["name"]) for one in (service.proxy or {}).get("local_service_ports", ())]
+        except (TypeError, KeyError, AttributeError):  # a hostile agent can register a row of any shape
+            return None
+        endpoints = {
+            (subset_name, port): subset.endpoint(row) if subset.selects(row) else None
+            for subset_name, subset in {"": Subset(), **self.subsets.get(name, {})}.items()
+            for port in ("", *named)
+        }
+        return _Member(name, False, address, endpoints)
+
+
+def destinations(watched: WatchSet, previous: Mapping[str, Destination]) -> Destinations:
+    """Return this site's destinations. Unchanged ones are the objects in `previous`. Call this within `gather`."""
+    resolvers = entries_in(watched.rows(ConfigEntries("service-resolver")))
+    subsets = {
+        name: {subset.lower(): Subset.of(given) for subset, given in entry["Subsets"].items()}
+        for (_, name), entry in resolvers.items()
+        if "Subsets" in entry
+    }
+    members = watched.each(MeshInstances(), _Members(subsets))
+    inside: dict[str, dict[tuple[str, str], list[Endpoint]]] = {}
+    terminating: dict[str, dict[tuple[str, str], list[Endpoint]]] = {}
+    for member in members:
+        its = (terminating if member.is_terminating else inside).setdefault(member.name, {})
+        for variant, endpoint in member.endpoints.items():
+            its.setdefault(variant, []).extend([endpoint] if endpoint else ())
+    for service, endpoints in _outside(watched, terminating).items():  # such a gateway applies subsets itself
+        inside.setdefault(service, {(subset, ""): endpoints for subset in ("", *subsets.get(service, ()))})
+    found, room, left_out = dict[str, Destination](), DESTINATIONS_BYTES_MAX, 0
+    for service, variants in inside.items():
+        if service == NEVER_EXPORTED or not (service.isascii() and service.isprintable()) or len(service) > 200:
+            continue  # no server name can name it
+        size = sum(2 * len(service) + 140 + sum(len(e.address) + 44 for e in those) for those in variants.values())
+        if size > room:
+            left_out += 1
+            continue
+        room -= size
+        for (subset, port), those in variants.items():
+            labels = f"{subset}.{service}" if subset else service
+            if subset and labels in inside:
+                continue  # a service of that name comes first
+            key, kept = destination_key(labels, port), tuple(those[:ENDPOINTS_MAX])
+            known = previous.get(key)
+            is_same = known is not None and (known.service, known.endpoints) == (service, kept)
+            found[key] = known if known is not None and is_same else Destination(service, kept)
+    return Destinations(found, left_out, frozenset(member.address for member in members if member.address))
+
+
+def _outside(
+    watched: WatchSet, gateways: Mapping[str, Mapping[tuple[str, str], list[Endpoint]]]
+) -> dict[str, list[Endpoint]]:
+    """Return the endpoints of the terminating gateways that lead to each service."""
+    found: dict[str, list[Endpoint]] = {}
+    for (_, gateway), entry in entries_in(watched.rows(ConfigEntries(TERMINATING))).items() if gateways else ():
+        names = {service["Name"].lower() for service in entry.get("Services", ())}
+        if "*" in names:
+            names = names - {"*"} | {str(name).lower() for name in watched.rows(BARE_SERVICE_NAMES)}
+        for name in sorted(names) if gateway in gateways else ():
+            found.setdefault(name, []).extend(gateways[gateway][_UNNAMED])
+    return found
+
+
+def routes(watched: WatchSet, datacenter: str, trust_domain: str) -> tuple[Route, ...]:
+    """Return the routes to this site's services and to other sites. Call this within `watched.gather`."""
+    to_sites = (
+        Route(site.trust_domain.lower(), SITE, site.name, watched.each(ImportedGateways(site.name), _wan_endpoint))
+        for site in sites_of(watched)
+    )
+    return (*_to_services(watched.rows(SiteExports()), datacenter, trust_domain), *to_sites)
+
+
+def _to_services(rows: Mapping[Key, Row], datacenter: str, trust_domain: str) -> Iterator[Route]:
+    """Yield the routes to this site's services.
+
+    A server name proves nothing, so a peer could send the names that are meant for federated datacenters. A site whose
+    links are all peers therefore has no route for those.
+    """
+    links = [read_row(SiteExportsRow, row) for key, row in sorted(rows.items(), key=str) if isinstance(key, str)]
+    if not links or any(link.is_datacenter for link in links):
+        yield Route(_suffix(internal_name("", "", datacenter, trust_domain)), SERVICES, exported=("*",))
+    for link in links:
+        names = {*link.names, *(target for name in link.names for target in rows.get(("targets", name), ()))}
+        exported = tuple(sorted(one for one in names if len(one) <= NAME_CHARS_MAX and one.isprintable()))
+        if exported or not link.is_datacenter:
+            suffix = _suffix(external_name("", "", link.site, trust_domain))
+            yield Route(suffix, SERVICES, link.site, exported=exported[:NAMES_MAX])
+
+
+def _suffix(server_name: str) -> str:
+    return server_name.removeprefix(".").lower()
+
+
+def _wan_endpoint(row: Row) -> Endpoint | None:
+    gateway = gateway_of(row)
+    return gateway.wan if gateway is not None and gateway.is_healthy else None
+
+
+def local_sources(watched: WatchSet, of_instances: frozenset[str]) -> tuple[str, ...]:
+    """Return loopback and the addresses of this site's nodes and mesh instances. Call this within `watched.gather`."""
+    of_nodes = (address for addresses in watched.each(Nodes(), _addresses_of) for address in addresses)
+    return (*_LOOPBACK, *sorted(of_instances.union(of_nodes) - {""}))[:NAMES_MAX]
+
+
+def _addresses_of(row: Row) -> tuple[str, ...]:
+    node = read_row(NodeRow, row)
+    lan = (address for tag, address in node.tagged_addresses.items() if tag.startswith("lan"))
+    return tuple(map(_canonical, (node.address, *lan)))
+
+
+def _canonical(address: str) -> str:
+    """Return an IP address as a socket reports it, or "" for anything else."""
+    with suppress(ValueError):
+        return str(ip_address(address)).partition("%")[0]
+    return ""

@@ -1,0 +1,236 @@
+"""One connection through the gateway: read its ClientHello, connect to an endpoint, and relay.
+
+    READING ─ClientHello→ CONNECTING ─ClientHello sent→ WAITING ─first byte of the reply→ RELAYING → CLOSED
+
+Until an endpoint has replied, the client has seen nothing of it. So an endpoint that fails in CONNECTING or WAITING is
+replaced by another, which gets the same ClientHello.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import select
+import socket
+import struct
+from contextlib import suppress
+from enum import Enum
+from typing import Final, Protocol
+
+from rostra.connect_proxy.balance import Balancer, Target
+from rostra.connect_proxy.gateway.hello import HELLO_BYTES_MAX, UNRECOGNIZED_NAME, BadHello, Hello, HelloReader
+from rostra.connect_proxy.gateway.liveness import CHECK_S, is_dead, keep_alive
+from rostra.connect_proxy.gateway.pump import Buffers, Pump
+from rostra.connect_proxy.gateway.routes import Found
+from rostra.connect_proxy.loop import Loop
+from rostra.connect_proxy.relay import family_of
+from rostra.connect_proxy.snapshot import Endpoint
+
+ATTEMPTS_MAX: Final = 4
+_GONE: Final = select.EPOLLHUP | select.EPOLLERR
+_RESET: Final = struct.pack("ii", 1, 0)  # SO_LINGER: close() sends RST
+
+
+class State(Enum):
+    """The states of a connection."""
+
+    READING = "reading"
+    CONNECTING = "connecting"
+    WAITING = "waiting"
+    RELAYING = "relaying"
+    CLOSED = "closed"
+
+
+class Owner(Protocol):
+    """The interface through which a connection uses its gateway (`serve.Gateway`)."""
+
+    loop: Loop
+    buffers: Buffers
+    handshake_timeout_s: float
+    connect_timeout_s: float
+
+    def route(self, connection: Connection) -> Found | str:
+        """Return where the connection goes, or the reason why it is refused."""
+
+    def address_of(self, endpoint: Endpoint) -> str:
+        """Return the endpoint's IP address. Raises OSError if it has none that may be dialed."""
+
+    def endpoint_failed(self, connection: Connection, endpoint: Endpoint, reason: str) -> None: ...
+
+    def connection_closed(self, connection: Connection, reason: str) -> None: ...
+
+
+class Connection:
+    """A client's socket, and the socket to its destination. The event loop calls it when one of them is ready."""
+
+    def __init__(self, owner: Owner, client: socket.socket, host: str) -> None:
+        self._owner, self._client, self.host = owner, client, host
+        self.state = State.READING
+        self.hello = Hello("", b"")
+        self.found: Found | None = None
+        self.deadline_s = 0.0
+        self._reader = HelloReader()
+        self._server: socket.socket | None = None
+        self._unsent = b""  # of the ClientHello
+        self._tried: list[Target] = []
+        self._target: Target | None = None
+        self._pumps: tuple[Pump, ...] = ()
+
+    def start(self) -> None:
+        self._owner.loop.expect(self, self._owner.handshake_timeout_s)
+        self._owner.loop.add(self._client.fileno(), self._on_client)
+
+    @property
+    def moved(self) -> tuple[int, int]:
+        """Return the bytes relayed from the client, and to it."""
+        return (self._pumps[0].moved, self._pumps[1].moved) if self._pumps else (0, 0)
+
+    def expired(self) -> None:
+        """Handle the deadline of the current state. The loop calls this."""
+        if self.state is State.READING:
+            self.close("hello_timeout")
+        elif self._server is None or self.state is not State.RELAYING:
+            self._failed("timeout")
+        elif is_dead(self._client) or is_dead(self._server):
+            self.close("dead")
+        else:
+            self._owner.loop.expect(self, CHECK_S)
+
+    def close(self, reason: str) -> None:
+        """Close both sockets. A connection that was still relaying is reset, so that neither side takes it as ended."""
+        if self.state is State.CLOSED:
+            return
+        is_reset, self.state = self.state is State.RELAYING and reason != "done", State.CLOSED
+        self._owner.loop.relieve(self)
+        for pump in self._pumps:
+            pump.stop()
+        for sock in (self._client, self._server) if is_reset else ():
+            if sock is not None:
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+        self._drop_server()
+        self._owner.loop.forget(self._client.fileno())
+        self._client.close()
+        self._owner.connection_closed(self, reason)
+
+    # -- the client's ClientHello -------------------------------------------------------------------------------------
+
+    def _on_client(self, mask: int) -> None:
+        if self.state is State.READING:
+            self._read_hello()
+        elif self.state is State.RELAYING:
+            self._pumps[0].on_event(mask)
+        elif mask & _GONE:
+            self.close("client_left")
+
+    def _read_hello(self) -> None:
+        reader, hello = self._reader, None
+        try:
+            while hello is None:
+                if not (data := self._client.recv(HELLO_BYTES_MAX - len(reader.received))):
+                    raise ConnectionResetError
+                hello = reader.feed(data)
+        except BlockingIOError:
+            return
+        except OSError:
+            self.close("truncated_hello" if reader.received else "no_data")  # a TCP health check sends no data
+            return
+        except BadHello as error:
+            self.close(str(error))
+            return
+        self.hello = hello
+        found = self._owner.route(self)
+        if isinstance(found, str):
+            with suppress(OSError):
+                self._client.send(UNRECOGNIZED_NAME)
+            self.close(found)
+            return
+        self.found = found
+        self._dial()
+
+    # -- the destination ----------------------------------------------------------------------------------------------
+
+    @property
+    def _balancer(self) -> Balancer:
+        assert self.found is not None
+        return self.found.cluster.balancer
+
+    def _dial(self) -> None:
+        owner, balancer = self._owner, self._balancer
+        target = self._target = balancer.pick(owner.loop.now, self._tried) if len(self._tried) < ATTEMPTS_MAX else None
+        if target is None:
+            self.close("endpoints_failed" if self._tried else "no_endpoint")
+            return
+        self._tried.append(target)
+        self.state, self._unsent = State.CONNECTING, bytes(self._reader.received)
+        try:
+            address = owner.address_of(target.endpoint)
+            sock = self._server = socket.socket(family_of(address, ""), socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+            keep_alive(sock)
+            if (code := sock.connect_ex((address, target.endpoint.port))) not in (0, errno.EINPROGRESS):
+                raise OSError(code, os.strerror(code))
+        except OSError as error:
+            self._failed(error.strerror or str(error))
+            return
+        owner.loop.add(sock.fileno(), self._on_server)
+        owner.loop.expect(self, owner.connect_timeout_s)
+
+    def _on_server(self, mask: int) -> None:
+        if self.state is State.RELAYING:
+            self._pumps[1].on_event(mask)
+            return
+        assert self._server is not None
+        try:
+            if self._unsent:  # this also reports a failed connect
+                self._unsent = self._unsent[self._server.send(self._unsent) :]
+            if self.state is State.CONNECTING:
+                self.state = State.WAITING
+                self._owner.loop.expect(self, self._owner.handshake_timeout_s)
+            if self._unsent or mask == select.EPOLLOUT:
+                return
+            if not self._server.recv(1, socket.MSG_PEEK):
+                raise ConnectionResetError(errno.ECONNRESET, "closed without a reply")
+        except BlockingIOError:
+            return
+        except OSError as error:
+            self._failed(error.strerror or str(error))
+            return
+        self._balancer.succeeded(self._tried[-1])
+        self._relay(self._server)
+
+    def _failed(self, reason: str) -> None:
+        """Try the next endpoint. One that accepted and then closed is not avoided: the client may be the cause."""
+        target = self._tried[-1]
+        if self.state is State.CONNECTING or reason == "timeout":
+            self._balancer.failed(target, self._owner.loop.now)
+        self._owner.endpoint_failed(self, target.endpoint, reason)
+        self._drop_server()
+        self._dial()
+
+    def _drop_server(self) -> None:
+        if self._server is not None:
+            self._owner.loop.forget(self._server.fileno())
+            self._server.close()
+        if self._target is not None:
+            self._balancer.released(self._target)
+        self._server = self._target = None
+
+    # -- relaying -----------------------------------------------------------------------------------------------------
+
+    def _relay(self, server: socket.socket) -> None:
+        loop, buffers, client = self._owner.loop, self._owner.buffers, self._client
+        keep_alive(client)
+        up, down = self._pumps = (
+            Pump(loop, buffers, client, server, self._pump_ended),
+            Pump(loop, buffers, server, client, self._pump_ended),
+        )
+        up.reverse, down.reverse, up.moved = down, up, len(self._reader.received)
+        self.state, self._reader = State.RELAYING, HelloReader()
+        loop.expect(self, CHECK_S)
+        down.run()
+        up.run()
+
+    def _pump_ended(self, is_broken: bool) -> None:
+        if is_broken:
+            self.close("reset")
+        elif all(pump.is_done for pump in self._pumps):
+            self.close("done")

@@ -1,0 +1,257 @@
+"""The running mesh gateway: its listeners, connections and counters, and how a new snapshot changes them.
+
+Everything runs on one thread. A new snapshot closes only the open connections whose link or export has ended.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import random
+import socket
+from collections import Counter, defaultdict
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import asdict
+from functools import lru_cache, partial
+from queue import SimpleQueue
+from typing import Any, Final
+
+from rostra.connect_proxy.gateway.connection import Connection
+from rostra.connect_proxy.gateway.host_names import HostNames
+from rostra.connect_proxy.gateway.pump import Buffers
+from rostra.connect_proxy.gateway.routes import NOT_EXPORTED, NOT_LOCAL, OUTBOUND, Found, RouteTable, Traffic
+from rostra.connect_proxy.gateway.snapshot import CONNECT_TIMEOUT_MS, GatewaySnapshot
+from rostra.connect_proxy.hot_restart import HANDSHAKES_S, RETIRED_S_MAX
+from rostra.connect_proxy.log import Log
+from rostra.connect_proxy.loop import Loop
+from rostra.connect_proxy.serve import HANDSHAKES_MAX, Limits, Listener, connections_allowed
+from rostra.connect_proxy.session import ConnectionStats
+from rostra.connect_proxy.snapshot import Address, Endpoint
+from rostra.connect_proxy.stats import of_process
+from rostra.wire.targets import Targets
+
+_OBEY_S: Final = 2.0
+_HINTS: Final = {
+    NOT_EXPORTED: "add the service to the entry exported-services",
+    NOT_LOCAL: "if the client belongs to this site, add its network to the gateway's proxy.config.local_networks",
+}
+
+
+class Gateway:
+    """All listeners and connections of one mesh gateway, with the same lifecycle methods as `serve.Proxy`."""
+
+    envoy_user_id = 0  # its listeners never move to Envoy
+
+    def __init__(self, log: Log, limits: Limits, *, succeeded: Callable[[], None] | None = None) -> None:
+        """Create a gateway. In a hot restart, `succeeded` is called once, when it listens on all its ports."""
+        self.log, self.loop, self.buffers = log, Loop(self._fault), Buffers()
+        self.snapshot: GatewaySnapshot | None = None
+        self.handshake_timeout_s, self.connect_timeout_s = limits.handshake_timeout_s, CONNECT_TIMEOUT_MS / 1000
+        self._connections_max = limits.connections_max or connections_allowed()
+        self._succeeded = succeeded
+        self._table = RouteTable(random.random)
+        self._host_names = HostNames(log)
+        self._listeners: dict[Address, Listener] = {}
+        self._unrouted: dict[Connection, None] = {}  # oldest first
+        self._routed: set[Connection] = set()
+        self._forwarded: set[bytes] = set()  # the random bytes of each open connection to another site
+        self._traffic: defaultdict[tuple[str, str], Traffic] = defaultdict(Traffic)  # by direction and site
+        self._refused: Counter[str] = Counter()
+        self._closed: Counter[str] = Counter()
+        self._is_retired = False
+
+    # -- the life of the gateway --------------------------------------------------------------------------------------
+
+    def run(self) -> None:
+        """Serve until `stop`, then close everything."""
+        try:
+            self.loop.run()
+        finally:
+            self._close_listeners()
+            for connection in (*self._unrouted, *self._routed):
+                connection.close("stopping")
+            self._host_names.stop()
+            self.buffers.close()
+            self.loop.close()
+
+    def stop(self) -> None:
+        """Stop the loop. Safe to call from any thread or a signal handler."""
+        self.loop.stop()
+
+    def share_ports(self) -> None:
+        """Allow a successor process to listen on our ports. Safe to call from a signal handler."""
+        self.loop.post(partial(self._share_ports, True))
+
+    def retire(self) -> None:
+        """Drain and exit, because a successor has taken over. Safe to call from a signal handler."""
+        self.loop.post(self._retire)
+
+    def use(self, snapshot: GatewaySnapshot) -> None:
+        """Apply a snapshot, from another thread than the loop's. Raises queue.Empty if the loop does not respond."""
+        self._on_loop(partial(self.apply, snapshot))
+
+    def obey(self, order: dict[str, Any]) -> dict[str, object]:
+        """Return the report for a command from the agent, from another thread than the loop's. Raises queue.Empty."""
+        return {"Numbers": json.dumps(self._on_loop(self.numbers))} if "Numbers" in order else {"Connections": []}
+
+    def _on_loop(self, call: Callable[[], object]) -> object:
+        answer: SimpleQueue[object] = SimpleQueue()
+        self.loop.post(lambda: answer.put(call()))
+        return answer.get(timeout=_OBEY_S)
+
+    def numbers(self) -> dict[str, dict[str, int]]:
+        """Return the counters: of the process (""), by reason ("refused", "closed"), and by "DIRECTION SITE"."""
+        rows = {key: asdict(traffic) | {"open": 0} for key, traffic in list(self._traffic.items())}
+        for connection in list(self._routed):
+            if connection.found and (row := rows.get((connection.found.direction, connection.found.site))):
+                sent, received = connection.moved
+                row |= {"open": row["open"] + 1, "sent": row["sent"] + sent, "received": row["received"] + received}
+        named = {" ".join(key): row for key, row in rows.items()}
+        return named | {"": of_process(1), "refused": dict(self._refused), "closed": dict(self._closed)}
+
+    def stats(self) -> dict[str, object]:
+        """Return counters and current state. From another thread, the sums are approximate."""
+        listeners = [listener.bound for listener in list(self._listeners.values())]
+        return {"proxy_id": self.snapshot.proxy_id if self.snapshot else "", "listeners": listeners, **self.numbers()}
+
+    def _fault(self, error: Exception, culprit: Callable[..., None] | None) -> None:
+        """Handle a bug in a callback: log it and close only the affected connection."""
+        self.log.limited("error", "internal error", type(error).__name__, error=repr(error))
+        if isinstance(connection := getattr(culprit, "__self__", None), Connection):
+            with suppress(Exception):
+                connection.close("internal")
+
+    # -- configuration and listeners ----------------------------------------------------------------------------------
+
+    def apply(self, snapshot: GatewaySnapshot) -> None:
+        old, self.snapshot = self.snapshot, snapshot
+        self.connect_timeout_s = snapshot.connect_timeout_ms / 1000
+        self._host_names.follow(snapshot.host_names)
+        if snapshot.is_closed:
+            fix = "`rostra proxy status` names the token and says what to do"
+            self.log.warn("proxy closed: its token is refused", connections=len(self._routed), fix=fix)
+        if self._table.update(snapshot):
+            self._close_revoked()
+        for address in self._listeners.keys() - snapshot.listeners:
+            self._listeners.pop(address).close()
+            self.log.info("listener closed", listener="gateway", address=address)
+        for address in () if self._is_retired else snapshot.listeners:
+            if address not in self._listeners:
+                key, fix = ("gateway", address), "the gateway's port"
+                self._listeners[address] = Listener(self, key, self._accept, fix, ConnectionStats(), "")
+        self.listening()
+        if old is None:
+            self.log.info("ready", proxy=snapshot.proxy_id, destinations=len(snapshot.destinations))
+
+    def _close_revoked(self) -> None:
+        allows = self._table.still_allows
+        revoked = [one for one in self._routed if one.found and not allows(one.hello.server_name, one.found)]
+        for name, count in Counter(one.hello.server_name for one in revoked).items():
+            self.log.limited("warn", "connections closed: export or link ended", "", name=name, connections=count)
+        for connection in revoked:
+            connection.close("revoked")
+
+    def listening(self) -> None:
+        """Complete a hot restart once all listeners are bound."""
+        if self._succeeded is not None and all(listener.bound for listener in self._listeners.values()):
+            succeeded, self._succeeded = self._succeeded, None
+            self._share_ports(False)
+            succeeded()
+
+    @property
+    def is_succeeding(self) -> bool:
+        return self._succeeded is not None
+
+    def _share_ports(self, is_shared: bool) -> None:
+        for listener in self._listeners.values():
+            listener.share(is_shared)
+
+    def _retire(self) -> None:
+        self._is_retired = True
+        self.log.info("another process has taken over", connections=len(self._routed))
+        self.loop.call_later(HANDSHAKES_S, self._close_listeners)
+        self.loop.call_later(RETIRED_S_MAX, self.stop)
+
+    def _close_listeners(self) -> None:
+        while self._listeners:
+            self._listeners.popitem()[1].close()
+        self._stop_if_drained()
+
+    def _stop_if_drained(self) -> None:
+        if self._is_retired and not (self._listeners or self._unrouted or self._routed):
+            self.stop()
+
+    # -- connections --------------------------------------------------------------------------------------------------
+
+    def has_room(self) -> bool:
+        """Return whether another connection may be accepted. It may evict the oldest that has sent no ClientHello."""
+        is_full = len(self._unrouted) + len(self._routed) >= self._connections_max
+        if self._unrouted and (is_full or len(self._unrouted) >= HANDSHAKES_MAX):
+            next(iter(self._unrouted)).close("too_many_handshakes")
+        elif is_full:
+            self._refused["over_limit"] += 1
+            self.log.limited("warn", "connection refused: limit reached", "", limit=self._connections_max)
+            return False
+        return True
+
+    def _accept(self, sock: socket.socket, host: str) -> None:
+        connection = Connection(self, sock, host)
+        self._unrouted[connection] = None
+        connection.start()
+
+    def route(self, connection: Connection) -> Found | str:
+        name, handshake = connection.hello
+        found = self._table.find(name, connection.host) if name else "no_server_name"
+        if isinstance(found, str):
+            return found
+        if found.direction == OUTBOUND:
+            if handshake in self._forwarded:
+                return "loop"  # the other site's gateway address leads back here
+            self._forwarded.add(handshake)
+        del self._unrouted[connection]
+        self._routed.add(connection)
+        self._traffic[found.direction, found.site].connections += 1
+        return found
+
+    def address_of(self, endpoint: Endpoint) -> str:
+        address = self._host_names.address_of(endpoint.address)
+        if refusal := _refusal(self.snapshot.targets if self.snapshot else (), address):
+            raise OSError(errno.EACCES, refusal)
+        return address
+
+    def endpoint_failed(self, connection: Connection, endpoint: Endpoint, reason: str) -> None:
+        if (found := connection.found) is not None:
+            self._traffic[found.direction, found.site].dials_failed += 1
+            at, to = Address(endpoint.address, endpoint.port), found.cluster.name
+            self.log.limited("warn", "endpoint failed", str(at), upstream=to, address=at, reason=reason)
+
+    def connection_closed(self, connection: Connection, reason: str) -> None:
+        self._unrouted.pop(connection, None)
+        self._routed.discard(connection)
+        if (found := connection.found) is not None:
+            self._count_closed(connection, found, reason)
+        elif reason not in ("no_data", "stopping"):
+            self._refused[reason] += 1
+            about = {"client": connection.host, "name": connection.hello.server_name or "-"}
+            hint = {"fix": _HINTS[reason]} if reason in _HINTS else {}
+            self.log.limited("warn", "connection refused", reason, reason=reason, **about, **hint)
+        self._stop_if_drained()
+
+    def _count_closed(self, connection: Connection, found: Found, reason: str) -> None:
+        traffic, (sent, received), to = self._traffic[found.direction, found.site], connection.moved, found.cluster.name
+        traffic.sent += sent
+        traffic.received += received
+        self._closed[reason] += 1
+        if found.direction == OUTBOUND:
+            self._forwarded.discard(connection.hello.random)
+        if reason == "no_endpoint":
+            traffic.no_endpoint += 1
+            self.log.limited("warn", "no endpoint", to, upstream=to)
+        elif reason == "dead":
+            self.log.limited("warn", "connection closed: no response", to, client=connection.host, upstream=to)
+
+
+@lru_cache(maxsize=16_384)
+def _refusal(networks: tuple[str, ...], address: str) -> str:
+    return Targets(networks).refusal(address)
