@@ -402,7 +402,7 @@ class EnvoyProxy(FollowedProxy):
         found = {}
         for node in (node for node in chain["Nodes"].values() if "Resolver" in node):
             is_near = (general | node["Resolver"]).get("PrioritizeByLocality", {}).get("Mode") == "failover"
-            routes = {route.id: route for route in node.get("Routes", ())}
+            routes = {route.id: route for route in node.get("SiteRoutes", ())}
             for key in targets_of(node):
                 if key in routes and routes[key].site:
                     found[key] = by_priority((0, one) for one in endpoints_of(routes[key], watched))

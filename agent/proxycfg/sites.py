@@ -1,7 +1,7 @@
 """Extend a discovery chain to other sites: which sites a resolver node leads to, in which order, and by which way.
 
 A *route* is one way to reach one target: directly, or through mesh gateways. A resolver node that can lead to another
-site gets the key "Routes", with all its routes in order of priority. Other nodes stay as they were compiled, and cost
+site gets the key "SiteRoutes", with all its routes by priority. Other nodes stay as they were compiled, and cost
 no watch. Every query here reads this site's own copy of the other sites' data, so no snapshot waits for another site.
 """
 
@@ -53,11 +53,11 @@ class Sites:
         self.wanted: set[tuple[str, str]] = set()
 
     def extended(self, chain: Json) -> tuple[Json, list[str]]:
-        """Return the chain with "Routes" in each resolver node that can lead to another site, and its problems."""
+        """Return the chain with "SiteRoutes" in each resolver node that can lead to another site, and its problems."""
         self._problems = []
         chain = self._redirected(chain)
         routed = {
-            name: node | {"Routes": routes}
+            name: node | {"SiteRoutes": routes}
             for name, node in chain["Nodes"].items()
             if "Resolver" in node and (routes := self._routes(chain, node["Resolver"]))
         }

@@ -280,7 +280,7 @@ def resolve(
         healthy = ((t, found) for t in targets if t["Datacenter"] == here.datacenter if (found := _of(t, watched)))
         target, instances = next(healthy, (targets[0], ()))
         identity = ServiceIdentity(here.trust_domain, here.datacenter, target["Service"]).uri
-        priorities = tuple(_priority(route, watched) for route in node.get("Routes", ()))
+        priorities = tuple(_priority(route, watched) for route in node.get("SiteRoutes", ()))
     except (BadIdentity, BadRequest) as error:
         _limited.warn("upstream is not a valid mesh service", key=name, upstream=name, error=str(error))
         return None

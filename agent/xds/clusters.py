@@ -50,8 +50,8 @@ _EJECTION = {
 
 def targets_of(node: Json) -> list[str]:
     """Return the keys of a resolver node's endpoints: its own target and then its failover targets, or its routes."""
-    if "Routes" in node:
-        return [route.id for route in node["Routes"]]
+    if "SiteRoutes" in node:
+        return [route.id for route in node["SiteRoutes"]]
     return [node["Resolver"]["Target"], *node["Resolver"].get("Failover", {}).get("Targets", ())]
 
 
@@ -64,7 +64,7 @@ def healthy(outbound: Outbound, resolver: str) -> int:
 def add_resolver(compiled: Compiled, outbound: Outbound, resolver: str) -> str:
     """Add the cluster of a resolver node (an aggregate cluster if it has failover), and return its name."""
     node = outbound.chain["Nodes"][resolver]
-    if "Routes" in node:
+    if "SiteRoutes" in node:
         return _add_routes(compiled, outbound, node)
     targets = [outbound.chain["Targets"][target] for target in targets_of(node)]
     name: str = _customized(outbound, targets[0]) + targets[0]["Name"]
@@ -114,7 +114,7 @@ def _add_routes(compiled: Compiled, outbound: Outbound, node: Json) -> str:
     limits, mark = outbound.config.get("limits", {}), blake2b(name.encode(), digest_size=4).hexdigest()
     breakers = _breakers(limits, _RETRIES_MIN if "retry_budget_percent" in limits else remote.RETRIES_MIN)
     members = []
-    for route in node["Routes"]:
+    for route in node["SiteRoutes"]:
         each: Json = {"connect_timeout": duration(route.connect_timeout_ns)} | breakers
         each |= speaking(protocol, _POOLED_AT_FIRST_S if outbound.is_new else _POOLED_S, remote.pings(route))
         each |= balancing(node.get("LoadBalancer", {}), outbound.config) | remote.keepalive(route, protocol)
@@ -122,7 +122,7 @@ def _add_routes(compiled: Compiled, outbound: Outbound, node: Json) -> str:
         each |= flows.of_target(compiled.own, route.target) | tls.to_mesh(
             compiled.own, route.server_name, route.identity
         )
-        member = f"failover-target~{mark}~{route.id}" if len(node["Routes"]) > 1 else name
+        member = f"failover-target~{mark}~{route.id}" if len(node["SiteRoutes"]) > 1 else name
         members.append(add_cluster(compiled, member, outbound.endpoints.get(route.id, ()), each))
     if len(members) == 1:
         return members[0]

@@ -96,7 +96,7 @@ def of_step(compiled: Compiled, step: Step, legs: list[Leg]) -> list[Json]:
     is_grpc = legs[0].outbound.chain["Protocol"] == "grpc"
     timeouts = (holder.get("RequestTimeout") for holder in (to, *(leg.node["Resolver"] for leg in legs)))
     timeout_ns = next(filter(None, timeouts), 0 if is_grpc else REQUEST_TIMEOUT_NS)  # gRPC has deadlines
-    crosses = any("Routes" in leg.node for leg in legs)
+    crosses = any("SiteRoutes" in leg.node for leg in legs)
     action = _clusters(compiled, legs) | some(
         timeout=duration(timeout_ns),
         idle_timeout=("IdleTimeout" in to or timeout_ns > _IDLE_NS) and duration(to.get("IdleTimeout", timeout_ns)),
@@ -144,7 +144,7 @@ def of_connections(compiled: Compiled, outbound: Outbound) -> Json:
     return shapes.tcp_proxy(
         stat_of(compiled, outbound),
         cluster,
-        **(remote.CONNECT_ATTEMPTS if "Routes" in outbound.chain["Nodes"][start] else {"max_connect_attempts": 4}),
+        **(remote.CONNECT_ATTEMPTS if "SiteRoutes" in outbound.chain["Nodes"][start] else {"max_connect_attempts": 4}),
         hash_policy=hashed,
         **flows.of_connections(compiled.own),
     )
