@@ -32,7 +32,7 @@ def local_targets(tables: Tables, service: str) -> set[str]:
 
 @dataclass(frozen=True, slots=True)
 class ExportedPeers(UnfilteredQuery):
-    """Query {site: True} of the linked sites to which `service` is exported, or an exported service's chain leads.
+    """Query {site: (site,)} of the linked sites to which `service` is exported, or an exported service's chain leads.
 
     A service's proxy refuses the callers of any other peer, whatever the intentions say. A federated datacenter needs
     no export.
@@ -49,14 +49,13 @@ class ExportedPeers(UnfilteredQuery):
         view.reads(WATCH_KEY)
         return list(view.tables.links.order or ())
 
-    def row(self, view: View, key: str) -> bool | None:
+    def row(self, view: View, key: str) -> tuple[str] | None:
         tables, name, link = view.tables, self.service.lower(), view.tables.links.get(key)
         if link is None or link.state not in ACCEPTED or name == NEVER_EXPORTED:
             return None
         exported = exported_to(tables, key)
-        if exported.has(name):
-            return True
-        return any(exported.has(one) and name in local_targets(tables, one) for one in _routed_to(tables, name)) or None
+        callers = (one for one in _routed_to(tables, name) if exported.has(one))
+        return (key,) if exported.has(name) or any(name in local_targets(tables, one) for one in callers) else None
 
 
 def _routed_to(tables: Tables, service: str) -> Iterator[str]:

@@ -56,17 +56,16 @@ async def site_roots(request: Request, agent: Agent) -> Response:
     return response
 
 
-async def rows_if_supported(request: Request, agent: Agent, query: Query[object]) -> Mapping[Key, Row]:
-    """Return the rows of a query about other sites, or none if the servers are too old to have links."""
-    try:
-        return (await agent.results.fetch(query, token=request.token)).rows
-    except BadRequest:
-        return {}
+async def _rows(request: Request, agent: Agent, query: Query[object]) -> Mapping[Key, Row]:
+    return (await agent.results.fetch(query, token=request.token)).rows
 
 
 async def linked_sites(request: Request, agent: Agent) -> list[Site]:
     """Return the linked sites whose trust bundles are known."""
-    return [*map(site_of, (await rows_if_supported(request, agent, SiteTrusts())).values())]
+    try:
+        return [*map(site_of, (await _rows(request, agent, SiteTrusts())).values())]
+    except BadRequest:  # the servers are too old to have links
+        return []
 
 
 async def origin_of(request: Request, agent: Agent, name: str, destination: str) -> Origin | None:
@@ -76,7 +75,7 @@ async def origin_of(request: Request, agent: Agent, name: str, destination: str)
     site = next((site for site in await linked_sites(request, agent) if site.name == name), None)
     if site is None:
         return None
-    is_exported = site.is_peer and name in await rows_if_supported(request, agent, ExportedPeers(destination))
+    is_exported = site.is_peer and name in await _rows(request, agent, ExportedPeers(destination))
     return Origin(name, site.is_peer, is_exported)
 
 
@@ -84,12 +83,12 @@ async def decide_for_site(
     request: Request, agent: Agent, site: str, source: str, destination: str, default_allow: bool
 ) -> SiteDecision:
     """Decide whether the service `source` of another site may connect to `destination`."""
-    rows = (await agent.results.fetch(IntentionsFor(destination, source), token=request.token)).rows
+    rows = await _rows(request, agent, IntentionsFor(destination, source))
     origin = await origin_of(request, agent, site, destination)
     if origin is None:
         return SiteDecision(False, None, None)
     intentions: list[Intention] = [read_row(IntentionRow, row) for row in rows.values()]
-    for row in (await rows_if_supported(request, agent, PeerIntentions(destination))).values():
+    for row in (await _rows(request, agent, PeerIntentions(destination))).values():
         intentions += peer_intentions_of(row)
     return SiteDecision(*decide(source, destination, intentions, default_allow, origin), origin)
 
