@@ -72,9 +72,9 @@ class Sites:
 
     @cached_property
     def _sites(self) -> dict[str, _Site]:
-        """Return the sites whose identities can be verified: nearest first, but those whose link is down last."""
+        """Return the sites whose identities can be verified, nearest first."""
         trusts = self._watched.rows_if_any(SiteTrusts()) if self._links else {}
-        links = sorted(self._links.values(), key=lambda one: (one.state != ACTIVE, one.rtt_us or math.inf, one.name))
+        links = sorted(self._links.values(), key=lambda one: (one.rtt_us or math.inf, one.name))
         return {one.name: _Site(one, read_row(SiteTrustRow, trusts[one.name])) for one in links if one.name in trusts}
 
     # -- which targets --------------------------------------------------------------------------------------------
@@ -115,7 +115,12 @@ class Sites:
         targets = [found for one in (*named, *others) for found in self._resolved(one, "Peer" in chain)]
         unique = {(self._site_of(one), one["Service"], one.get("ServiceSubset")): one for one in targets}
         timeout_ns = parse_duration(resolver["ConnectTimeout"])
-        routes = [route for one in sorted(unique.values(), key=self._is_down) for route in self._ways(one, timeout_ns)]
+        # A timeout does not depend on the state of links, because Envoy rebuilds a cluster whose timeout changes.
+        remote = dict.fromkeys(site for site, *_ in unique if site)
+        timeouts = {site: _timeout_ns(timeout_ns, self._links.get(site), rank) for rank, site in enumerate(remote)}
+        timeouts[""] = _timeout_ns(timeout_ns, None, 0)
+        ordered = sorted(unique.values(), key=lambda one: self._is_down(self._site_of(one)))
+        routes = [route for one in ordered for route in self._ways(one, timeouts[self._site_of(one)])]
         return tuple(routes[:PRIORITIES_MAX]) or (_closed(named[0], self._site_of(named[0]), self._here),)
 
     def _resolved(self, target: Json, is_resolved: bool) -> list[Json]:
@@ -138,7 +143,8 @@ class Sites:
             return []
         names = [self._here.datacenter] if self._site_of(target) else []
         names += [name for name, site in self._sites.items() if takes_part(site)]
-        return [self._moved(target, name, settings["MeshGateway"]) for name in names[:NEAREST_MAX]]
+        chosen = sorted(names, key=self._is_down)[:NEAREST_MAX]
+        return [self._moved(target, name, settings["MeshGateway"]) for name in names if name in chosen]
 
     def _of_query(self, target: Json) -> list[Json]:
         query = target.get("Query")
@@ -162,8 +168,8 @@ class Sites:
             target.get("Peer") or ("" if target["Datacenter"] == self._here.datacenter else target["Datacenter"])
         )
 
-    def _is_down(self, target: Json) -> bool:
-        link = self._links.get(self._site_of(target))
+    def _is_down(self, site: str) -> bool:
+        link = self._links.get(site)
         return link is not None and link.state != ACTIVE
 
     def _imported(self, site: str, target: Json) -> ImportedService | None:
@@ -206,7 +212,7 @@ class Sites:
         has_own_name = "Port" in target or "External" in target
         direct = target["SNI"] if has_own_name else internal_name(service, subset, datacenter, domain)
         cluster = internal_name(service, subset, name or datacenter, domain)
-        route = Route(target, name, "", identity, direct, cluster, _timeout_ns(timeout_ns, site))
+        route = Route(target, name, "", identity, direct, cluster, timeout_ns)
         for via in self._modes(target, name) if site is not None else ("",):
             if via and site is not None and site.trust.is_peer:
                 route = route._replace(server_name=external_name(service, subset, site.trust.our_name_there, domain))
@@ -257,12 +263,14 @@ def _needs_direct(target: Json) -> str:
     return "a named port" if "Port" in target else "the ExternalSNI" if "External" in target else ""
 
 
-def _timeout_ns(configured_ns: int, site: _Site | None) -> int:
-    """Return a route's connect timeout. By default it is 1 s plus four round trips, rounded up to half a second.
+def _timeout_ns(configured_ns: int, link: LinkRow | None, rank: int) -> int:
+    """Return the connect timeout at a site. `rank` counts the other sites, besides this one, that are tried before it.
 
-    The requests that arrive while a dead site is dialed all wait this long, and are then retried together.
+    By default it is 1.5 s plus four round trips, rounded up to half a second. The requests that arrive while a dead
+    site is dialed all wait this long, and then connect to the next site together. That site therefore gets twice the
+    time, up to the usual timeout.
     """
     if configured_ns != CONNECT_TIMEOUT_NS:
         return configured_ns
-    halves = max(1, math.ceil(4 * (site.link.rtt_us if site else 0) / 500_000))
-    return min(configured_ns, (1000 + 500 * halves) * MILLISECOND)
+    halves = max(1, math.ceil(4 * (link.rtt_us if link else 0) / 500_000))
+    return min(configured_ns, (1500 + 500 * halves) * MILLISECOND << rank)

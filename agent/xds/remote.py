@@ -11,6 +11,7 @@ import socket
 from rostra.agent.xds.shapes import duration
 from rostra.agent.xds.traffic import Route
 from rostra.mesh.fields import Json
+from rostra.wire.durations import SECOND
 
 #: Enough for a request to fail at the local hosts and at another site's gateways before it reaches a third site.
 NUM_RETRIES = 8
@@ -56,4 +57,4 @@ def keepalive(route: Route, protocol: str) -> Json:
 
 def pings(route: Route) -> Json:
     """Return the HTTP/2 keepalive of a route. Unlike TCP's, it passes through mesh gateways."""
-    return {"interval": "1s", "timeout": duration(2 * route.connect_timeout_ns)} if route.site else {}
+    return {"interval": "1s", "timeout": duration(route.connect_timeout_ns + SECOND)} if route.site else {}

@@ -112,7 +112,7 @@ def test_other_datacenter_has_its_own_identity_and_older_proxies_get_no_endpoint
     upstream = world.upstream(datacenter="dc2")
     (priority,) = upstream.priorities
     assert priority.identity == "spiffe://dc2.consul/ns/default/dc/dc2/svc/web"
-    assert (priority.endpoints[0].address, priority.connect_timeout_ms) == ("10.2.0.1", 1500)
+    assert (priority.endpoints[0].address, priority.connect_timeout_ms) == ("10.2.0.1", 2000)
     assert (upstream.endpoints, world.sites.wanted) == ((), {("dc2", "web")})
 
 
@@ -156,6 +156,7 @@ def test_nearest_sites_are_ordered_by_round_trip_and_those_that_are_down_come_la
     world.write(entry("service-resolver", **NEAREST))
     assert world.addresses() == ["10.1.0.1", "10.3.0.1", "10.4.0.1", "10.2.0.1"]
     assert [one.address for one in world.upstream().endpoints] == ["10.1.0.1"]
+    assert [one.connect_timeout_ms for one in world.upstream().priorities] == [2000, 2000, 4000, 5000]
     world.results[Links()]["dc3"] = LinkRow("dc3", FAILING, rtt_us=1)
     world.put(ImportedServices("eu", "web"), ImportedService("eu", "web", NOT_EXPORTED))
     assert world.addresses() == ["10.1.0.1", "10.2.0.1", "10.3.0.1"]
