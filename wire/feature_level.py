@@ -26,6 +26,7 @@ from typing import Any
 #:    Checks that follow a session. A prepared query's `Failover.Targets`. `Defaults` and `TLS` of an api-gateway, and
 #:    `Limits` and `TLS` of a tcp-route's service. The recovery key, and recovery data in saved snapshots.
 #: 5: links to other datacenters, and following a primary.
+#:    Imported services, and the trust bundles of linked sites.
 LEVEL = 5
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass
+from heapq import nsmallest
 from itertools import islice
 from typing import Any, ClassVar, NamedTuple, cast
 from zlib import crc32
@@ -179,7 +180,7 @@ class PurgeImports(ServerCommand):
     def apply(self, tx: Tx) -> None:
         tables = tx.tables
         if self.site not in tables.import_status.rows:
-            topics = sorted(tables.imported_of.get(self.site, ()))
+            topics = nsmallest(PART_ROWS, tables.imported_of.get(self.site, ()))
             for key in list(islice(((*one, *key) for one in topics for key in tables.imported_in[one]), PART_ROWS)):
                 tx.delete(tables.imported, key)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -27,9 +28,12 @@ from rostra.server.state.imported import (
     ImportedServices,
     ImportStatuses,
 )
-from rostra.server.state.link import DeleteLink
-from rostra.wire.errors import Denied
+from rostra.server.state.link import DeleteLink, SetLink
+from rostra.wire.caller import Caller
+from rostra.wire.errors import BadRequest, Conflict, Denied
 from rostra.wire.frames import pack
+from rostra.wire.methods.imports import IMPORTS_WANT
+from tests.support.authorizers import Only
 from tests.support.imports import ask, export, peer, register, register_proxy, write_entries
 from tests.support.sites import Sites, connections
 from tests.support.waiting import eventually
@@ -191,3 +195,22 @@ async def test_imports_pass_through_a_neighbour_and_outlive_the_leader(
         await sites["dc1"].stop(leader.node.name)
         await register(there, "web", status="critical")
         await eventually(lambda: all(statuses(one, web) == ["critical"] for one in sites["dc1"].servers.values()))
+
+
+async def test_wanting_a_service_needs_permission_to_read_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Sites(tmp_path, {"dc1": 1}) as sites:
+        here = await sites["dc1"].leading()
+        await here.node.own_write(SetLink("dc2", {"cluster_id": "two"}))
+        monkeypatch.setattr(here.node, "_authorize", lambda caller: Only("web"))
+        want = partial(sites["dc1"].session(here).call, IMPORTS_WANT, caller=Caller("token"))
+        with pytest.raises(Denied):
+            await want({"site": "dc2", "services": ["web", "db"]})
+        with pytest.raises(Conflict, match="not a federated datacenter"):
+            await want({"site": "dc3", "services": ["web"]})
+        with pytest.raises(BadRequest, match="not the name of a service"):
+            await want({"site": "dc2", "services": ["*"]})
+        await want({"site": "dc2", "services": ["web"]})
+        first = here.node.store.evaluate(ImportedServices()).index
+        await want({"site": "dc2", "services": ["web"]})
+        assert states(here) == {"web": UNKNOWN}
+        assert here.node.store.evaluate(ImportedServices()).index == first

@@ -88,6 +88,7 @@ class ExportFeed:
         #: What `take` has to look at. None stands for all rows of a topic.
         self._is_selection_dirty = True
         self._dirty_services: set[str] = set()
+        self._dirty_wants: set[str] = set()
         self._dirty_rows: dict[Pair, set[Pair] | None] = {}
         self._dirty_states: set[str] = set()
         self._changes: Changes = {}
@@ -116,7 +117,8 @@ class ExportFeed:
     def want(self, added: Collection[str], removed: Collection[str]) -> None:
         self.wanted.difference_update(removed)
         self.wanted.update(added)
-        self._dirty_services.update(added, (name for name in removed if name in self._needs or name in self._left_out))
+        self._dirty_wants.difference_update(removed)  # so that it stays small while the importer does not read
+        self._dirty_wants.update(added, (name for name in removed if name in self._needs or name in self._left_out))
         self.wake.set()
 
     def retry_withheld(self) -> None:
@@ -130,7 +132,7 @@ class ExportFeed:
         """Return the rows that have changed since the previous call. The first call returns all rows."""
         if self._is_selection_dirty:
             await self._select()
-        names, self._dirty_services = self._dirty_services, set()
+        names, self._dirty_services, self._dirty_wants = self._dirty_services | self._dirty_wants, set(), set()
         for name in sorted(names, key=lambda name: (name not in self._needs, name)):  # removals make room first
             await self._pause()
             self._plan(name)
@@ -162,7 +164,8 @@ class ExportFeed:
     def _instance_changed(self, key: Pair) -> None:
         row = self.tables.services.get(key)
         if row is None:
-            return  # its topics are told too
+            self._has_freed_room |= bool(self._left_out)  # a service that was left out may be gone
+            return
         if row.kind == MESH_GATEWAY and row.name.lower() not in self._gateway_names:
             self._gateway_names = {name for name in self._gateway_names if name in self.tables.instances_of}
             self._gateway_names.add(row.name.lower())
@@ -262,7 +265,7 @@ class ExportFeed:
             current = dict.fromkeys(row_key for query in queries for row_key in query.keys(view))
             topic.listener.listen(view.watch_keys)
             row_keys = dict.fromkeys((*topic.sent, *topic.withheld)) | current
-        had_rows = bool(topic.sent)
+        had_rows = bool(topic.sent or topic.withheld)
         async for some in in_slices(row_keys):
             await self._node.watches.until_fully_applied()
             for row_key in some:
@@ -271,7 +274,7 @@ class ExportFeed:
         if bool(topic.withheld) != (key in self._short_topics):
             self._short_topics ^= {key}
             self._dirty_states |= topic.users
-        if had_rows and not topic.sent and part != GATEWAYS and self._exported.is_all:
+        if had_rows and not (topic.sent or topic.withheld) and part != GATEWAYS and self._exported.is_all:
             self._touch_service(name)  # the service may be gone
 
     def _encoded(self, part: str, row: Any) -> bytes | None:

@@ -83,7 +83,7 @@ class Exporter:
         try:
             stored = await self._read_opening(messages, feed, link)
             await feed.start()
-            await _send_differences(stream, await feed.take(), stored, feed.withheld)
+            await _send_differences(stream, await self._take(stream, feed), stored, feed.withheld)
             del stored
             reading = self._spawn(self._read_wants(stream, messages, feed, link))
             try:
@@ -92,6 +92,16 @@ class Exporter:
                 reading.cancel()
         finally:
             feed.close()
+
+    async def _take(self, stream: ServedBytes, feed: ExportFeed) -> Changes:
+        """Return the feed's changes. If evaluating them takes long, keep the importer from giving up meanwhile."""
+        taking = asyncio.create_task(feed.take(), name="exported rows")
+        try:
+            while not (await asyncio.wait([taking], timeout=HEARTBEAT_S))[0]:
+                await stream.send_bytes(pack(("rows", ())))
+            return taking.result()
+        finally:
+            taking.cancel()
 
     async def _read_opening(self, messages: Messages, feed: ExportFeed, link: LinkRow) -> set[int]:
         """Read the messages up to "start", and return the digests of the rows that the importer has."""
@@ -131,7 +141,7 @@ class Exporter:
                 await node.barrier("default")
                 heartbeat_at = node.clock() + HEARTBEAT_S
                 feed.retry_withheld()
-            changes, now = await feed.take(), self._link(link.name)
+            changes, now = await self._take(stream, feed), self._link(link.name)
             if node.tables is not feed.tables or (now.create_index, now.grants) != (link.create_index, link.grants):
                 raise NoLeader(f"the state of {node.datacenter} or the link was replaced")
             if changes or is_heartbeat or feed.withheld != withheld:

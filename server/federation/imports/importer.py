@@ -136,7 +136,7 @@ class LinkImporter:
         site, old = self._site, self._node.tables.import_status.get(self._site)
         if old is None:
             raise NoLeader(f"the link to {site} has changed")
-        problem = f"{site} sent invalid rows, which were skipped, such as {invalid}" if invalid else ""
+        problem = f"{site} sent invalid rows, which were skipped: the leader's log names one" if invalid else ""
         if withheld:
             problem = f"{site} exports more than the quota of a link ({self._quota}): export fewer services there"
         is_same = (old.is_current, old.withheld, old.problem) == (True, withheld, problem)
@@ -144,7 +144,7 @@ class LinkImporter:
             return
         await self._write(SetImportStatus(site, True, self._confirmed_ms, withheld, problem))
         if problem and problem != old.problem:
-            self._logged.warn("imports are incomplete", key=site, site=site, problem=problem)
+            self._logged.warn("imports are incomplete", key=site, site=site, problem=problem, invalid_row=invalid)
         elif not old.is_current and old.confirmed_ms:
             self._logged.info("imports are current again", key=site, site=site)
 

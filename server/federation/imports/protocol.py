@@ -8,7 +8,7 @@ The importer opens a byte stream with `("import", quota)`. Both directions carry
 
 The exporter then sends batches, and an empty one every HEARTBEAT_S:
 
-    ["rows", [[part, name, key, key, data or nil], ...]]   changed rows; nil deletes one
+    ["rows", [[part, name, key, key, data or nil], ...]]   changed rows, or none as a sign of life; nil deletes
     ["drop", digests]                                       in the first batch: the importer's rows that are obsolete
     ["end", withheld]                                       the number of services that do not fit into the quota
 
