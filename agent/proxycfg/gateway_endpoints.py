@@ -7,6 +7,7 @@ from typing import NamedTuple
 from rostra.agent.cluster.interface import Row
 from rostra.connect_proxy.snapshot import Endpoint, SnapshotError
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow, read_row
+from rostra.wire.link_routing import dials_out
 
 
 class Gateway(NamedTuple):
@@ -15,6 +16,8 @@ class Gateway(NamedTuple):
     lan: Endpoint
     wan: Endpoint
     is_healthy: bool
+    name: str = ""  # of its service
+    dials_out: bool = False  # other sites cannot reach it, so it opens tunnels to their gateways
 
 
 def gateway_of(row: Row) -> Gateway | None:
@@ -32,4 +35,5 @@ def gateway_of(row: Row) -> Gateway | None:
         lan, wan = endpoint("lan", node.address), endpoint("wan", node.tagged_addresses.get("wan") or node.address)
     except (SnapshotError, AttributeError):  # the row may come from another site
         return None
-    return Gateway(lan, wan, all(read_row(CheckRow, check).status != "critical" for check in row[2]))
+    is_healthy = all(read_row(CheckRow, check).status != "critical" for check in row[2])
+    return Gateway(lan, wan, is_healthy, service.name, dials_out(service.meta))

@@ -161,7 +161,7 @@ def _suffix(server_name: str) -> str:
 
 def _wan_endpoint(row: Row) -> Endpoint | None:
     gateway = gateway_of(row)
-    return gateway.wan if gateway is not None and gateway.is_healthy else None
+    return gateway.wan if gateway is not None and gateway.is_healthy and not gateway.dials_out else None
 
 
 def local_sources(watched: WatchSet, of_instances: frozenset[str]) -> tuple[str, ...]:

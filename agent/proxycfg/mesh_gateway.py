@@ -20,6 +20,7 @@ import orjson
 from rostra.acl.authorizer import DENIED
 from rostra.agent.proxycfg import gateway_routes
 from rostra.agent.proxycfg.gateway_binds import binds_of
+from rostra.agent.proxycfg.gateway_links import GatewayTunnels, TunnelSites, servers_of
 from rostra.agent.proxycfg.proxy_commands import ProxyCommands
 from rostra.agent.proxycfg.upstreams import with_defaults
 from rostra.agent.proxycfg.watch_set import WatchSet
@@ -34,7 +35,8 @@ from rostra.connect_proxy.gateway.snapshot import (
     GatewaySnapshot,
     Route,
 )
-from rostra.connect_proxy.snapshot import CONNECT_TIMEOUT_MS_MAX, write
+from rostra.connect_proxy.snapshot import CONNECT_TIMEOUT_MS_MAX, Endpoint, write
+from rostra.connect_proxy.tunnel.sites import TunnelSite
 from rostra.mesh import proxy_config
 from rostra.mesh.fields import Json
 from rostra.runtime import log as _log
@@ -70,6 +72,8 @@ class FollowedGateway:
         self._of_instances = WatchSet(owner.results, self._changed, token=self.token)
         self._of_hosts = WatchSet(owner.results, self._changed, token=self.token)
         self._routes: tuple[Route, ...] | None = None
+        self._servers: tuple[Endpoint, ...] = ()
+        self._tunnels = GatewayTunnels(owner.leaves, self.row, self.token, self._changed)
         self._destinations: gateway_routes.Destinations | None = None
         self._sources: tuple[str, ...] | None = None
         self._due: asyncio.Handle | None = None
@@ -78,6 +82,7 @@ class FollowedGateway:
 
     def close(self) -> None:
         self.closed = True
+        self._tunnels.close()
         for watched in (self._of_routes, self._of_instances, self._of_hosts):
             watched.close()
         if self._due is not None:
@@ -90,7 +95,7 @@ class FollowedGateway:
 
     def problems(self) -> list[str]:
         """Return the problems that an operator has to fix."""
-        found, state = [], self._owner.leaves.watches.state(self.token)
+        found, state = self._tunnels.problems(), self._owner.leaves.watches.state(self.token)
         if state is not None and not (state.can.service_read_all("") and state.can.node_read_all("")):
             found.append(f"it routes only to what the {state.who} may read: grant service:read and node:read on all")
         if self._destinations is not None and (count := self._destinations.left_out):
@@ -100,7 +105,8 @@ class FollowedGateway:
 
     def notes(self) -> list[str]:
         lacking = (route.site for route in self._routes or () if route.kind == SITE and not route.endpoints)
-        return [f"no healthy mesh gateway of {site} is known" for site in lacking]
+        dialling = {site.name for site in self._tunnels.sites.accepted}
+        return [f"no healthy mesh gateway of {site} is known" for site in lacking if site not in dialling]
 
     def _changed(self) -> None:
         if self._due is None and not self.closed:
@@ -124,7 +130,7 @@ class FollowedGateway:
     def _make(self) -> GatewaySnapshot | None:
         """Build the snapshot, or return None while a first result is missing. A pending part keeps its last value."""
         if self._of_routes.is_stale and (found := self._of_routes.gather(self._routes_and_config)):
-            self._routes, self.config = found
+            self._routes, self.config, self._servers, self._tunnels.sites = found
         before = self._destinations
         if self._of_instances.is_stale:
             known = before.by_key if before else {}
@@ -137,7 +143,11 @@ class FollowedGateway:
             self._sources = sources or self._sources
         if self._routes is None or self._sources is None:
             return None
-        holders: tuple[Route | Destination, ...] = (*now.by_key.values(), *self._routes)
+        holders: tuple[Route | Destination | TunnelSite, ...] = (
+            *now.by_key.values(),
+            *self._routes,
+            *self._tunnels.sites.dialled,
+        )
         hosts = dict.fromkeys(endpoint.address for holder in holders for endpoint in holder.endpoints)
         networks = tuple(str(ip_network(one, strict=False)) for one in self.config.get("local_networks", ()))
         return GatewaySnapshot(
@@ -148,15 +158,18 @@ class FollowedGateway:
             local_sources=networks or self._sources,
             host_names=tuple(host for host in hosts if not _is_address(host))[:HOST_NAMES_MAX],
             targets=self.targets.networks,
+            servers=self._servers,
+            tunnels=self._tunnels.config(),
             connect_timeout_ms=min(self.config.get("connect_timeout_ms") or CONNECT_TIMEOUT_MS, CONNECT_TIMEOUT_MS_MAX),
         )
 
-    def _routes_and_config(self) -> tuple[tuple[Route, ...], Json] | None:
+    def _routes_and_config(self) -> tuple[tuple[Route, ...], Json, tuple[Endpoint, ...], TunnelSites] | None:
         watched = self._of_routes
         config = proxy_config.usable(proxy_config.PROXY, with_defaults(settings_of(self.row), watched).get("config"))
         if (ca := watched.rows(Roots()).get("")) is None:
             return None
-        return gateway_routes.routes(watched, self._owner.datacenter, ca[0]), config
+        routes = gateway_routes.routes(watched, self._owner.datacenter, ca[0])
+        return routes, config, servers_of(watched), self._tunnels.gather(watched, ca[0])
 
 
 def _as_rostra_error(error: Exception, proxy_id: str) -> RostraError:

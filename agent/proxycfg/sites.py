@@ -222,20 +222,25 @@ class Sites:
         """Return the ways to a target's site, in order: "" for direct, "local" or "remote" for those gateways.
 
         Without a mode, gateways are the fallback of the direct way. If they have a WAN address of their own, the site's
-        other addresses are taken to be private, and only the gateways are used.
+        other addresses are taken to be private, and only the gateways are used. A site whose gateways all dial out
+        can be reached only through the local gateways, whatever the mode.
         """
         mode, service = target["MeshGateway"].get("Mode", ""), target["Service"]
+        theirs = self._watched.each(ImportedGateways(site), gateway_of)
+        if is_dialling := bool(theirs) and all(one.dials_out for one in theirs):
+            mode = "local"
         if mode == "none":
             return ("",)
         if obstacle := _needs_direct(target):
             if mode:
-                self._problems.append(f"a mesh gateway cannot select {obstacle} of {service}: set the mode to none")
+                fix = f"{site} can be reached only through gateways" if is_dialling else "set the mode to none"
+                self._problems.append(f"a mesh gateway cannot select {obstacle} of {service}: {fix}")
             return () if mode else ("",)
-        theirs = self._watched.each(ImportedGateways(site), gateway_of)
         ours = self._watched.each(MeshGateways(), gateway_of) if mode == "local" or (theirs and not mode) else ()
         has_local = any(one.is_healthy for one in ours)
         if mode == "local" and not has_local:
-            self._problems.append("the mesh gateway mode is local, but this datacenter has no healthy mesh gateway")
+            why = f"the gateways of {site} dial out" if is_dialling else "the mesh gateway mode is local"
+            self._problems.append(f"{why}, but this datacenter has no healthy mesh gateway")
         if mode and not any(one.is_healthy for one in theirs):
             self._problems.append(f"the mesh gateway mode is {mode}, but {site} has no healthy mesh gateway")
         if mode or not theirs:

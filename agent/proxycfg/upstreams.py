@@ -314,7 +314,8 @@ def endpoints_of(route: Route, watched: WatchSet) -> tuple[Endpoint, ...]:
     instances = watched.each(query, replace(_subset_of(route.target), passes_gateways=True))[:ENDPOINTS_MAX]
     if not route.via:
         return tuple(one.endpoint for one in instances)
-    theirs = tuple(one.wan for one in watched.each(ImportedGateways(route.site), gateway_of) if one.is_healthy)
+    healthy = (one for one in watched.each(ImportedGateways(route.site), gateway_of) if one.is_healthy)
+    theirs = tuple(one.wan for one in healthy if route.via == "local" or not one.dials_out)
     ours = watched.each(MeshGateways(), gateway_of) if route.via == "local" else ()
     gateways = tuple(one.lan for one in ours if one.is_healthy) if route.via == "local" else theirs
     return gateways[:ENDPOINTS_MAX] if instances and theirs else ()

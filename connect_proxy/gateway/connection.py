@@ -3,7 +3,8 @@
     READING ─ClientHello→ CONNECTING ─ClientHello sent→ WAITING ─first byte of the reply→ RELAYING → CLOSED
 
 Until an endpoint has replied, the client has seen nothing of it. So an endpoint that fails in CONNECTING or WAITING is
-replaced by another, which gets the same ClientHello.
+replaced by another, which gets the same ClientHello. For a site that dials out, a tunnel's connection takes the place
+of a dialled one.
 """
 
 from __future__ import annotations
@@ -21,12 +22,18 @@ from rostra.connect_proxy.balance import Balancer, Target
 from rostra.connect_proxy.gateway.hello import HELLO_BYTES_MAX, UNRECOGNIZED_NAME, BadHello, Hello, HelloReader
 from rostra.connect_proxy.gateway.liveness import CHECK_S, is_dead, keep_alive
 from rostra.connect_proxy.gateway.pump import Buffers, Pump
-from rostra.connect_proxy.gateway.routes import Found
+from rostra.connect_proxy.gateway.routes import LINK, OUTBOUND, Found
 from rostra.connect_proxy.loop import Loop
 from rostra.connect_proxy.relay import family_of
 from rostra.connect_proxy.snapshot import Endpoint
+from rostra.connect_proxy.tunnel.ends import Tunnels
+from rostra.connect_proxy.tunnel.pools import Caller
+from rostra.connect_proxy.tunnel.protocol import is_tunnel_name
+from rostra.wire.link_routing import proxy_header
 
 ATTEMPTS_MAX: Final = 4
+#: How often a ClientHello is passed through a tunnel whose gateway acknowledges it and then does not reply.
+PAIRINGS_MAX: Final = 2
 _GONE: Final = select.EPOLLHUP | select.EPOLLERR
 _RESET: Final = struct.pack("ii", 1, 0)  # SO_LINGER: close() sends RST
 
@@ -46,6 +53,7 @@ class Owner(Protocol):
 
     loop: Loop
     buffers: Buffers
+    tunnels: Tunnels
     handshake_timeout_s: float
     connect_timeout_s: float
 
@@ -63,7 +71,8 @@ class Owner(Protocol):
 class Connection:
     """A client's socket, and the socket to its destination. The event loop calls it when one of them is ready."""
 
-    def __init__(self, owner: Owner, client: socket.socket, host: str) -> None:
+    def __init__(self, owner: Owner, client: socket.socket, host: str, *, is_tunnelled: bool = False) -> None:
+        self.is_tunnelled = is_tunnelled  # the client's socket is a tunnel's connection, which this gateway has dialled
         self._owner, self._client, self.host = owner, client, host
         self.state = State.READING
         self.hello = Hello("", b"")
@@ -75,6 +84,8 @@ class Connection:
         self._tried: list[Target] = []
         self._target: Target | None = None
         self._pumps: tuple[Pump, ...] = ()
+        self._caller: Caller | None = None
+        self._pairings = 0
 
     def start(self) -> None:
         self._owner.loop.expect(self, self._owner.handshake_timeout_s)
@@ -107,6 +118,8 @@ class Connection:
         for sock in (self._client, self._server) if is_reset else ():
             if sock is not None:
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+        if self._caller is not None:
+            self._caller.is_cancelled = True
         self._drop_server()
         self._owner.loop.forget(self._client.fileno())
         self._client.close()
@@ -138,6 +151,9 @@ class Connection:
             self.close(str(error))
             return
         self.hello = hello
+        if is_tunnel_name(hello.server_name) and not self.is_tunnelled:
+            self._hand_over()
+            return
         found = self._owner.route(self)
         if isinstance(found, str):
             with suppress(OSError):
@@ -147,6 +163,14 @@ class Connection:
         self.found = found
         self._dial()
 
+    def _hand_over(self) -> None:
+        """Give the socket to the tunnels, because the client is a gateway that dials out."""
+        owner, self.state = self._owner, State.CLOSED
+        owner.loop.relieve(self)
+        owner.loop.remove(self._client.fileno())
+        owner.connection_closed(self, "tunnel")
+        owner.tunnels.pools.accept(self._client, self.host, self.hello.server_name, bytes(self._reader.received))
+
     # -- the destination ----------------------------------------------------------------------------------------------
 
     @property
@@ -155,7 +179,11 @@ class Connection:
         return self.found.cluster.balancer
 
     def _dial(self) -> None:
-        owner, balancer = self._owner, self._balancer
+        owner, balancer, found = self._owner, self._balancer, self.found
+        assert found is not None
+        if found.direction == OUTBOUND and not balancer.targets and owner.tunnels.pools.has_site(found.site):
+            self._pair(found.site)
+            return
         target = self._target = balancer.pick(owner.loop.now, self._tried) if len(self._tried) < ATTEMPTS_MAX else None
         if target is None:
             self.close("endpoints_failed" if self._tried else "no_endpoint")
@@ -163,6 +191,8 @@ class Connection:
         self._tried.append(target)
         self.state, self._unsent = State.CONNECTING, bytes(self._reader.received)
         try:
+            if found.direction == LINK:
+                self._unsent = proxy_header(self._client.getpeername(), self._client.getsockname()) + self._unsent
             address = owner.address_of(target.endpoint)
             sock = self._server = socket.socket(family_of(address, ""), socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
             keep_alive(sock)
@@ -173,6 +203,23 @@ class Connection:
             return
         owner.loop.add(sock.fileno(), self._on_server)
         owner.loop.expect(self, owner.connect_timeout_s)
+
+    def _pair(self, site: str) -> None:
+        if self._pairings >= PAIRINGS_MAX:
+            self.close("endpoints_failed")
+            return
+        self.state, self._unsent, self._pairings = State.CONNECTING, b"", self._pairings + 1
+        self._owner.loop.relieve(self)  # the pool has its own deadline
+        self._caller = self._owner.tunnels.pools.pair(site, bytes(self._reader.received), self._paired)
+
+    def _paired(self, sock: socket.socket | None, reason: str) -> None:
+        if sock is None:
+            self.close(reason)
+            return
+        self._server, self.state = sock, State.WAITING
+        keep_alive(sock)
+        self._owner.loop.add(sock.fileno(), self._on_server)
+        self._owner.loop.expect(self, self._owner.handshake_timeout_s)
 
     def _on_server(self, mask: int) -> None:
         if self.state is State.RELAYING:
@@ -194,15 +241,16 @@ class Connection:
         except OSError as error:
             self._failed(error.strerror or str(error))
             return
-        self._balancer.succeeded(self._tried[-1])
+        if self._target is not None:
+            self._balancer.succeeded(self._target)
         self._relay(self._server)
 
     def _failed(self, reason: str) -> None:
         """Try the next endpoint. One that accepted and then closed is not avoided: the client may be the cause."""
-        target = self._tried[-1]
-        if self.state is State.CONNECTING or reason == "timeout":
-            self._balancer.failed(target, self._owner.loop.now)
-        self._owner.endpoint_failed(self, target.endpoint, reason)
+        if (target := self._target) is not None:  # a tunnel has none
+            if self.state is State.CONNECTING or reason == "timeout":
+                self._balancer.failed(target, self._owner.loop.now)
+            self._owner.endpoint_failed(self, target.endpoint, reason)
         self._drop_server()
         self._dial()
 

@@ -14,11 +14,12 @@ from typing import Final
 from rostra.connect_proxy.balance import Balancer
 from rostra.connect_proxy.gateway.snapshot import SERVICES, SITE, Destination, GatewaySnapshot, Route, destination_key
 from rostra.connect_proxy.snapshot import SnapshotError, port_name_in
+from rostra.wire.link_routing import is_link_name
 
 #: Why a server name is refused.
 UNKNOWN_NAME, NOT_EXPORTED, NOT_LOCAL = "unknown_name", "not_exported", "client_not_local"
-#: The direction of a connection: to an instance of this site, or to another site.
-INBOUND, OUTBOUND = "inbound", "outbound"
+#: The direction of a connection: to an instance of this site, to another site, or to a server of this site.
+INBOUND, OUTBOUND, LINK = "inbound", "outbound", "link"
 _MAPPED: Final = "::ffff:"
 
 
@@ -61,6 +62,7 @@ class RouteTable:
     _exported: dict[str, frozenset[str]] = field(default_factory=dict)  # by suffix
     _services: dict[str, Cluster] = field(default_factory=dict)  # by destination key; only those that were used
     _sites: dict[str, Cluster] = field(default_factory=dict)  # by suffix
+    _servers: Cluster | None = None
     _sources: LocalSources = field(default_factory=lambda: LocalSources(()))
 
     def update(self, snapshot: GatewaySnapshot) -> bool:
@@ -76,6 +78,8 @@ class RouteTable:
 
     def find(self, server_name: str, client: str) -> Found | str:
         """Return where a connection from the address `client` goes, or the reason why it is refused."""
+        if is_link_name(server_name):
+            return self._to_servers()
         route, labels, port_name = self._match(server_name)
         if route is None or (find := self._kinds().get(route.kind)) is None:
             return UNKNOWN_NAME
@@ -86,6 +90,8 @@ class RouteTable:
 
         A connection outlives its endpoint's health and registration, as it does without a gateway.
         """
+        if found.direction == LINK:
+            return not self._snapshot.is_closed
         route = self._match(server_name)[0]
         return route is not None and (route.kind != SERVICES or self._is_exported(route, found.cluster.name))
 
@@ -120,6 +126,13 @@ class RouteTable:
     def _is_exported(self, route: Route, service: str) -> bool:
         exported = self._exported[route.suffix]
         return service in exported or "*" in exported
+
+    def _to_servers(self) -> Found:
+        cluster = self._servers = self._servers or Cluster("servers", Balancer((), self._chance))
+        if cluster.made_of is not self._snapshot.servers:
+            cluster.made_of = self._snapshot.servers
+            cluster.balancer.update(self._snapshot.servers)
+        return Found(cluster, LINK, "")
 
     def _to_site(self, route: Route, _key: str, client: str) -> Found | str:
         if client not in self._sources:

@@ -20,7 +20,7 @@ from typing import Any, Final
 from rostra.connect_proxy.gateway.connection import Connection
 from rostra.connect_proxy.gateway.host_names import HostNames
 from rostra.connect_proxy.gateway.pump import Buffers
-from rostra.connect_proxy.gateway.routes import NOT_EXPORTED, NOT_LOCAL, OUTBOUND, Found, RouteTable, Traffic
+from rostra.connect_proxy.gateway.routes import INBOUND, NOT_EXPORTED, NOT_LOCAL, OUTBOUND, Found, RouteTable, Traffic
 from rostra.connect_proxy.gateway.snapshot import CONNECT_TIMEOUT_MS, GatewaySnapshot
 from rostra.connect_proxy.hot_restart import HANDSHAKES_S, RETIRED_S_MAX
 from rostra.connect_proxy.log import Log
@@ -29,6 +29,7 @@ from rostra.connect_proxy.serve import HANDSHAKES_MAX, Limits, Listener, connect
 from rostra.connect_proxy.session import ConnectionStats
 from rostra.connect_proxy.snapshot import Address, Endpoint
 from rostra.connect_proxy.stats import of_process
+from rostra.connect_proxy.tunnel.ends import Tunnels
 from rostra.wire.targets import Targets
 
 _OBEY_S: Final = 2.0
@@ -52,6 +53,7 @@ class Gateway:
         self._succeeded = succeeded
         self._table = RouteTable(random.random)
         self._host_names = HostNames(log)
+        self.tunnels = Tunnels(self.loop, log, self)
         self._listeners: dict[Address, Listener] = {}
         self._unrouted: dict[Connection, None] = {}  # oldest first
         self._routed: set[Connection] = set()
@@ -108,7 +110,11 @@ class Gateway:
                 sent, received = connection.moved
                 row |= {"open": row["open"] + 1, "sent": row["sent"] + sent, "received": row["received"] + received}
         named = {" ".join(key): row for key, row in rows.items()}
-        return named | {"": of_process(1), "refused": dict(self._refused), "closed": dict(self._closed)}
+        return (
+            named
+            | self.tunnels.numbers()
+            | {"": of_process(1), "refused": dict(self._refused), "closed": dict(self._closed)}
+        )
 
     def stats(self) -> dict[str, object]:
         """Return counters and current state. From another thread, the sums are approximate."""
@@ -131,6 +137,8 @@ class Gateway:
         if snapshot.is_closed:
             fix = "`rostra proxy status` names the token and says what to do"
             self.log.warn("proxy closed: its token is refused", connections=len(self._routed), fix=fix)
+        if not self._is_retired:
+            self.tunnels.configure(snapshot.tunnels)
         if self._table.update(snapshot):
             self._close_revoked()
         for address in self._listeners.keys() - snapshot.listeners:
@@ -170,10 +178,12 @@ class Gateway:
     def _retire(self) -> None:
         self._is_retired = True
         self.log.info("another process has taken over", connections=len(self._routed))
+        self.loop.call_later(HANDSHAKES_S / 10, self.tunnels.stop_accepting)
         self.loop.call_later(HANDSHAKES_S, self._close_listeners)
         self.loop.call_later(RETIRED_S_MAX, self.stop)
 
     def _close_listeners(self) -> None:
+        self.tunnels.configure(None)
         while self._listeners:
             self._listeners.popitem()[1].close()
         self._stop_if_drained()
@@ -186,7 +196,7 @@ class Gateway:
 
     def has_room(self) -> bool:
         """Return whether another connection may be accepted. It may evict the oldest that has sent no ClientHello."""
-        is_full = len(self._unrouted) + len(self._routed) >= self._connections_max
+        is_full = len(self._unrouted) + len(self._routed) + self.tunnels.sockets // 2 >= self._connections_max
         if self._unrouted and (is_full or len(self._unrouted) >= HANDSHAKES_MAX):
             next(iter(self._unrouted)).close("too_many_handshakes")
         elif is_full:
@@ -195,8 +205,11 @@ class Gateway:
             return False
         return True
 
-    def _accept(self, sock: socket.socket, host: str) -> None:
-        connection = Connection(self, sock, host)
+    def accept_tunnelled(self, sock: socket.socket, host: str) -> None:
+        self._accept(sock, host, is_tunnelled=True)
+
+    def _accept(self, sock: socket.socket, host: str, *, is_tunnelled: bool = False) -> None:
+        connection = Connection(self, sock, host, is_tunnelled=is_tunnelled)
         self._unrouted[connection] = None
         connection.start()
 
@@ -205,6 +218,8 @@ class Gateway:
         found = self._table.find(name, connection.host) if name else "no_server_name"
         if isinstance(found, str):
             return found
+        if connection.is_tunnelled and found.direction != INBOUND:
+            return "not_a_local_service"
         if found.direction == OUTBOUND:
             if handshake in self._forwarded:
                 return "loop"  # the other site's gateway address leads back here
@@ -231,7 +246,7 @@ class Gateway:
         self._routed.discard(connection)
         if (found := connection.found) is not None:
             self._count_closed(connection, found, reason)
-        elif reason not in ("no_data", "stopping"):
+        elif reason not in ("no_data", "stopping", "tunnel"):
             self._refused[reason] += 1
             about = {"client": connection.host, "name": connection.hello.server_name or "-"}
             hint = {"fix": _HINTS[reason]} if reason in _HINTS else {}

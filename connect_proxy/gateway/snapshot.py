@@ -1,4 +1,4 @@
-"""GatewaySnapshot: the whole configuration of one mesh gateway. It has no certificates or keys.
+"""GatewaySnapshot: the whole configuration of one mesh gateway. Only its tunnels have a certificate and a key.
 
 The agent builds it (`agent/proxycfg/mesh_gateway.py`). Its keys are a wire format, by the rules of `../snapshot.py`.
 """
@@ -23,6 +23,7 @@ from rostra.connect_proxy.snapshot import (
     Scalar,
     SnapshotError,
 )
+from rostra.connect_proxy.tunnel.sites import TunnelConfig
 
 LISTENERS_MAX: Final = 16
 ROUTES_MAX: Final = 1024
@@ -72,6 +73,9 @@ class GatewaySnapshot(Part):
     host_names: Annotated[tuple[str, ...], "HostNames", Many(NAME, HOST_NAMES_MAX)] = ()
     targets: Annotated[tuple[str, ...], "Targets", Many(NAME, TARGETS_MAX)] = ()  # see wire/targets.py
     connect_timeout_ms: Annotated[int, "ConnectTimeoutMs", TIMEOUT_MS] = CONNECT_TIMEOUT_MS
+    #: The RPC addresses of this site's servers, to which the links of other sites go.
+    servers: Annotated[tuple[Endpoint, ...], "Servers", Many(Object(Endpoint), ENDPOINTS_MAX)] = ()
+    tunnels: Annotated[TunnelConfig | None, "Tunnels", Object(TunnelConfig)] = None
     #: Its token is refused. Such a snapshot has no listeners or routes.
     is_closed: Annotated[bool, "Closed", Scalar(bool)] = False
 

@@ -187,6 +187,19 @@ def test_mode_selects_the_endpoints_while_a_far_instance_is_healthy(gateways: Wo
     assert gateways.addresses(datacenter="dc2", mesh_gateway={"mode": mode}) == []
 
 
+@pytest.mark.parametrize("mode", ["none", "remote", "local", ""])
+def test_site_that_dials_out_is_called_through_the_local_gateway(gateways: World, mode: str) -> None:
+    gateways.put(ImportedGateways("dc2"), instance("10.2.0.9", meta={"dial-out": "true"}))
+    assert gateways.addresses(datacenter="dc2", mesh_gateway={"mode": mode}) == ["10.1.0.9"]
+    gateways.put(MeshGateways())
+    assert "the gateways of dc2 dial out, but" in gateways.upstream(datacenter="dc2").problem
+
+
+def test_gateway_that_dials_out_is_never_dialled(gateways: World) -> None:
+    gateways.put(ImportedGateways("dc2"), instance("10.2.0.9", meta={"dial-out": "true"}), instance("10.2.0.8"))
+    assert gateways.addresses(datacenter="dc2", mesh_gateway={"mode": "remote"}) == ["10.2.0.8"]
+
+
 def test_mode_precedence(gateways: World) -> None:
     gateways.write(entry("proxy-defaults", "global", MeshGateway={"Mode": "none"}))
     assert gateways.addresses(datacenter="dc2") == ["10.2.0.1"]
