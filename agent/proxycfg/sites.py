@@ -27,7 +27,7 @@ from rostra.server.state.link import ACCEPTED, ACTIVE, LinkRow, Links
 from rostra.server.state.mesh_gateway import MeshGateways
 from rostra.server.state.rows import ConfigEntryRow, read_row
 from rostra.server.state.site_trust import SiteTrustRow, SiteTrusts
-from rostra.wire.durations import MILLISECOND, parse_duration
+from rostra.wire.durations import MILLISECOND, SECOND, parse_duration
 from rostra.wire.errors import BadRequest
 
 #: `NearestSites` uses at most this many sites.
@@ -37,6 +37,13 @@ NEAREST_MAX = 16
 class _Site(NamedTuple):
     link: LinkRow
     trust: SiteTrustRow
+
+
+class _Timeouts(NamedTuple):
+    """Connect timeouts in nanoseconds. A local gateway needs the time to give up on one remote gateway."""
+
+    usual: int
+    through_local: int
 
 
 class Sites:
@@ -117,8 +124,8 @@ class Sites:
         timeout_ns = parse_duration(resolver["ConnectTimeout"])
         # A timeout does not depend on the state of links, because Envoy rebuilds a cluster whose timeout changes.
         remote = dict.fromkeys(site for site, *_ in unique if site)
-        timeouts = {site: _timeout_ns(timeout_ns, self._links.get(site), rank) for rank, site in enumerate(remote)}
-        timeouts[""] = _timeout_ns(timeout_ns, None, 0)
+        timeouts = {site: _timeouts(timeout_ns, self._links.get(site), rank) for rank, site in enumerate(remote)}
+        timeouts[""] = _timeouts(timeout_ns, None, 0)
         ordered = sorted(unique.values(), key=lambda one: self._is_down(self._site_of(one)))
         routes = [route for one in ordered for route in self._ways(one, timeouts[self._site_of(one)])]
         return tuple(routes[:PRIORITIES_MAX]) or (_closed(named[0], self._site_of(named[0]), self._here),)
@@ -193,7 +200,7 @@ class Sites:
 
     # -- by which way ---------------------------------------------------------------------------------------------
 
-    def _ways(self, target: Json, timeout_ns: int) -> Iterator[Route]:
+    def _ways(self, target: Json, timeouts: _Timeouts) -> Iterator[Route]:
         """Yield the routes to one target. There is none if its site is unknown."""
         name, service, subset = self._site_of(target), target["Service"], target.get("ServiceSubset", "")
         site = self._sites.get(name)
@@ -212,11 +219,13 @@ class Sites:
         has_own_name = "Port" in target or "External" in target
         direct = target["SNI"] if has_own_name else internal_name(service, subset, datacenter, domain)
         cluster = internal_name(service, subset, name or datacenter, domain)
-        route = Route(target, name, "", identity, direct, cluster, timeout_ns)
+        route = Route(target, name, "", identity, direct, cluster, timeouts.usual)
         for via in self._modes(target, name) if site is not None else ("",):
             if via and site is not None and site.trust.is_peer:
                 route = route._replace(server_name=external_name(service, subset, site.trust.our_name_there, domain))
-            yield route._replace(via=via)
+            yield route._replace(
+                via=via, connect_timeout_ns=timeouts.through_local if via == "local" else timeouts.usual
+            )
 
     def _modes(self, target: Json, site: str) -> tuple[str, ...]:
         """Return the ways to a target's site, in order: "" for direct, "local" or "remote" for those gateways.
@@ -268,14 +277,15 @@ def _needs_direct(target: Json) -> str:
     return "a named port" if "Port" in target else "the ExternalSNI" if "External" in target else ""
 
 
-def _timeout_ns(configured_ns: int, link: LinkRow | None, rank: int) -> int:
-    """Return the connect timeout at a site. `rank` counts the other sites, besides this one, that are tried before it.
+def _timeouts(configured_ns: int, link: LinkRow | None, rank: int) -> _Timeouts:
+    """Return the connect timeouts at a site. `rank` counts the remote sites that are tried before it.
 
-    By default it is 1.5 s plus four round trips, rounded up to half a second. The requests that arrive while a dead
+    The default is 1.5 s plus four round trips, rounded up to half a second. The requests that arrive while a dead
     site is dialed all wait this long, and then connect to the next site together. That site therefore gets twice the
     time, up to the usual timeout.
     """
     if configured_ns != CONNECT_TIMEOUT_NS:
-        return configured_ns
+        return _Timeouts(configured_ns, configured_ns)
     halves = max(1, math.ceil(4 * (link.rtt_us if link else 0) / 500_000))
-    return min(configured_ns, (1500 + 500 * halves) * MILLISECOND << rank)
+    usual_ns = (1500 + 500 * halves) * MILLISECOND << rank
+    return _Timeouts(min(usual_ns, configured_ns), min(usual_ns + SECOND, configured_ns))
