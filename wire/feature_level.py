@@ -27,6 +27,7 @@ from typing import Any
 #:    `Limits` and `TLS` of a tcp-route's service. The recovery key, and recovery data in saved snapshots.
 #: 5: links to other datacenters, and following a primary.
 #:    Imported services, and the trust bundles of linked sites.
+#:    Peerings, and `Peer` in a prepared query's `Failover.Targets`.
 LEVEL = 5
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2

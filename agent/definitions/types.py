@@ -177,9 +177,7 @@ UNREAD = Scalar("", lambda value: value)
 PARTITION = _unsupported(
     "partition", 'admin partitions are a Consul Enterprise feature; remove the field or set it to "default"'
 )
-PEER = _unsupported(
-    "peer", "there is no cluster peering; register the remote service here, behind a terminating gateway"
-)
+PEER = _unsupported("peer", "a peer's services cannot be registered here; export them in that cluster")
 ACCESS_LOGS = _unsupported("access_logs", "set AccessLogs in the proxy-defaults configuration entry instead")
 EXTENSIONS = _unsupported(
     "extensions", "there are no Envoy extensions; use configuration entries, or an escape hatch in proxy.config"

@@ -108,7 +108,7 @@ PARAMETERS = {
 PLACEHOLDERS = {"entry": "service-defaults/b", "state": "any", "kind": "service-defaults"}
 FORWARDED = [route for route in all_routes() if route.datacenter and route.forwards]
 #: Forwarded routes whose response is the same in every datacenter.
-CONSTANT = re.compile(r"/v1/(acl/templated-polic|config/schema|peering/)")
+CONSTANT = re.compile(r"/v1/(acl/templated-polic|config/schema)")
 
 
 async def send(api: Api, route: Route) -> Reply:

@@ -311,10 +311,6 @@ def test_every_route_declares_its_permissions() -> None:
         # These give a constant response, and change nothing.
         ("GET", "/v1/internal/federation-state/{name}"),
         ("GET", "/v1/internal/ui/metrics-proxy/{name}"),
-        ("GET", "/v1/peering/{name}"),
-        ("DELETE", "/v1/peering/{name}"),
-        ("POST", "/v1/peering/establish"),
-        ("POST", "/v1/peering/token"),
     }
     at_the_agent = {r.path for r in all_routes() if r.path.startswith("/v1/agent/") and r.may is at_servers}
     assert at_the_agent == {"/v1/agent/connect/ca/roots", "/v1/agent/dns/{name}"}

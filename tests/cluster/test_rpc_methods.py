@@ -30,6 +30,7 @@ WIRE_NAMES = """
     server.telemetry servers session.held session.renew snapshot.restore snapshot.save status.leader status.peers
     traffic.figures traffic.report txn.denied txn.read status.defaults
     link.site-state
+    peering.delete peering.establish peering.streams peering.token
 """
 
 

@@ -97,8 +97,8 @@ def test_unknown_command_exits_with_127(rostra_cli: Any) -> None:
          "status, rotate, csr, import"),
         (["connect", "ca", "set-config"], "rostra connect ca set-config: The -config-file flag is required "
          "(rostra connect ca set-config -h)"),
-        (["services", "exported-services"], "rostra services exported-services: not available in this version; "
-         "there are no peers, so no service is exported"),
+        (["operator", "area"], "rostra operator area: not available in this version; "
+         "there are no network areas; `rostra link` connects datacenters"),
         (["kv", "get", "-bogus", "a"], "rostra kv get: flag provided but not defined: -bogus (rostra kv get -h)"),
         (["kv", "get", "-recurs", "a"],
          'rostra kv get: flag provided but not defined: -recurs; did you mean "-recurse"? (rostra kv get -h)'),

@@ -112,3 +112,22 @@ def test_every_name_means_something(labels: list[str], qtype: int) -> None:
     assert isinstance(found.kind, Kind)
     if found.kind is Kind.SERVICE:
         assert found.datacenter in ("dc1", *labels)
+
+
+@pytest.mark.parametrize(
+    ("name", "kind", "datacenter"),
+    [
+        ("v1.web.service.east.peer", Kind.SERVICE, "east.peer"),
+        ("_web._tcp.east.peer", Kind.SERVICE, "east.peer"),
+        ("web.service.node.peer", Kind.SERVICE, "node.peer"),
+        ("web.service.peer", Kind.SERVICE, "peer"),
+        ("east.peer", Kind.EMPTY, "east.peer"),
+        ("peer", Kind.EMPTY, ""),
+        ("web.service.east.peer.dc1.dc", Kind.UNKNOWN, ""),
+        ("q.query.east.peer", Kind.UNKNOWN, ""),
+        ("web.virtual.east.peer", Kind.UNKNOWN, ""),
+    ],
+)
+def test_names_of_peers(name, kind, datacenter):
+    lookup = parse_name((*name.split("."), "consul"), 33, (("consul",),), "dc1")
+    assert (lookup.kind, lookup.datacenter) == (kind, datacenter)

@@ -34,9 +34,9 @@ async def test_failover_targets_are_shown_as_given(api):
 @pytest.mark.parametrize(
     ("path", "body", "text"),
     [
-        ("query", query(Targets=[{"Peer": "east"}]), "Peer is not supported: there is no cluster peering"),
+        ("query", query(Targets=[{"Peer": "east", "Datacenter": "dc2"}]), "cannot have both Peer and Datacenter"),
         ("query", query(Targets=[{"Datacenter": "dc2"}], NearestN=1), "Targets cannot be populated with NearestN"),
-        ("connect/intentions", {"SourcePeer": "east"}, "SourcePeer is not supported: there is no cluster peering"),
+        ("connect/intentions", {"SourcePeer": "east"}, "SourcePeer needs a service-intentions entry"),
         ("connect/intentions", {"SourcePartition": "team"}, "SourcePartition is not supported"),
     ],
 )

@@ -1,4 +1,4 @@
-"""Parameters that narrow a result are applied or refused, never dropped; and the routes of peering, which are empty."""
+"""Parameters that narrow a result are applied or refused, never dropped; and the routes of peering without peers."""
 
 from __future__ import annotations
 
@@ -99,12 +99,14 @@ async def test_proxies_are_shown_with_central_defaults_and_a_change_of_these_end
     assert second.index > first.index
 
 
-async def test_there_are_no_peerings(api):
+async def test_lists_are_empty_without_peerings(api):
     for path in ("peerings", "exported-services", "imported-services", "internal/federation-states"):
         reply = await api.get(f"/v1/{path}")
         assert (reply.json, reply.index > 0) == ([], True)
     assert (await api.get("/v1/peering/a")).status == 404
-    assert (await api.call("POST", "/v1/peering/token", {"PeerName": "a"})).status == 400
+    for path, body, field in (("token", {}, "PeerName"), ("establish", {"PeerName": "a"}, "PeeringToken")):
+        refused = await api.call("POST", f"/v1/peering/{path}", body)
+        assert (refused.status, f"{field} is required" in refused.text) == (400, True)
 
 
 async def test_services_of_a_gateway_have_the_indexes_of_its_entry(api):

@@ -61,6 +61,7 @@ def token(number: int, *policies: str, **fields: Any) -> tuple[str, str, TokenRo
         (("members", "s1", None), "not replicated"),
         (("tokens", "t", {"accessor": "t", "hash": HASH, "is_local": True}), "never replicated"),
         (("entries", ("inline-certificate", "a"), None), "never replicated"),
+        (("entries", ("exported-services", "default"), None), "never replicated"),
         (("tokens", "t", {"accessor": "other", "hash": HASH}), "another key"),
         (("tokens", "t", {"accessor": "t"}), "hash is malformed"),
         (("tokens", "t", {"accessor": "t", "hash": HASH, "future": 1}), "unknown field"),
