@@ -50,7 +50,7 @@ def test_only_an_existing_peering_has_rows_and_only_for_those_who_may_read_them(
     for query in queries("east"):
         rows = peered.ask(query)
         assert rows
-        assert not any(query.visible(Only(), key, one) for key, one in rows.items())
+        assert not any(query.visible(Only("other"), key, one) for key, one in rows.items())
     assert not any(map(peered.ask, queries("dc2") + queries("other")))
 
     watch_keys = [set(peered.store.evaluate(query).watch_keys) for query in queries("east")]
