@@ -53,9 +53,9 @@ class Wan(Network):
         quiet = subprocess.DEVNULL
         self._filters.append(subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=quiet, stderr=quiet))
 
-    def refuse_inbound(self, site: str) -> None:
+    def refuse_inbound(self, site: str, *, except_port: int = 0) -> None:
         """Drop every attempt to open a TCP connection from another site to this one, as a firewall or NAT does."""
-        rule = f'oifname "{port_of(site)}" tcp flags & (syn | ack) == syn drop'
+        rule = f'oifname "{port_of(site)}" tcp dport != {except_port} tcp flags & (syn | ack) == syn drop'
         run("nft", f"add rule bridge torture forward {rule}")
 
     def bytes_crossed(self, site: str) -> int:
@@ -95,7 +95,7 @@ class Site(Cluster):
         self.hosts = {host: Host(self, host, wan.addresses[host], "-s" in host, None) for host in hosts}
         self._join_wan = [wan.addresses[host] for host in join_wan if name != PRIMARY]
 
-    def flags(self, host: Host) -> list[str]:
+    def config(self, host: Host) -> dict[str, object]:
         tokens = dict.fromkeys(("default", "agent"), MANAGEMENT)
         config = {
             "node_name": host.name,
@@ -115,8 +115,11 @@ class Site(Cluster):
             config |= {"server": True, "bootstrap_expect": len(self.servers)}
             config |= {"retry_join_wan": self._join_wan, "retry_interval_wan": "1s"}
             tokens["master" if self.name == PRIMARY else "replication"] = MANAGEMENT
+        return config
+
+    def flags(self, host: Host) -> list[str]:
         path = self.directory / f"{host.name}.json"
-        path.write_text(json.dumps(config))
+        path.write_text(json.dumps(self.config(host)))
         return [f"-config-file={path}"]
 
     def close(self) -> None:
