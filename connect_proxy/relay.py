@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 from rostra.connect_proxy import unix
+from rostra.connect_proxy.gateway import liveness
 from rostra.connect_proxy.loop import Loop
 from rostra.connect_proxy.session import (
     Action,
@@ -53,27 +54,16 @@ _KEEPALIVE: Final = (
     (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3),
     (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
 )
-#: A site can vanish without a reset. These end a connection to it after 30 s without an acknowledgement.
-_TO_ANOTHER_SITE: Final = (
-    (socket.TCP_KEEPIDLE, 10),
-    (socket.TCP_KEEPINTVL, 5),
-    (socket.TCP_USER_TIMEOUT, 30_000),
-)
 
 
 def family_of(host: str, path: str) -> socket.AddressFamily:
     return socket.AF_UNIX if path else socket.AF_INET6 if ":" in host else socket.AF_INET
 
 
-def tune(sock: socket.socket, *, is_remote: bool = False) -> None:
-    """Disable Nagle, and enable keepalives that detect a dead peer in two minutes. Accepted sockets inherit both.
-
-    With `is_remote`, the socket leads to another site, whose loss is detected sooner.
-    """
+def tune(sock: socket.socket) -> None:
+    """Disable Nagle, and enable keepalives that detect a dead peer in two minutes. Accepted sockets inherit both."""
     for level, option, value in _KEEPALIVE:
         sock.setsockopt(level, option, value)
-    for option, value in _TO_ANOTHER_SITE if is_remote else ():
-        sock.setsockopt(socket.IPPROTO_TCP, option, value)
 
 
 class Owner(Protocol):
@@ -194,6 +184,16 @@ class Link:
     def dialled(self) -> str:
         """Return the address that was dialed last, or ""."""
         return self._dialled_at.path or host_port(*self._dialled_at[:2]) if self._dialled_at else ""
+
+    @property
+    def is_remote(self) -> bool:
+        """Return whether this proxy has dialed another site for the connection."""
+        return self._dialled_at is not None and self._dialled_at.is_remote
+
+    def close_if_dead(self) -> None:
+        """Abort the connection if the other end has stopped acknowledging data, as after a loss of power."""
+        if self._secure is not None and liveness.is_dead(self._secure):
+            self.close("peer_reset")
 
     def expired(self) -> None:
         """Handle a handshake or connect timeout. The loop calls this."""
@@ -506,7 +506,7 @@ class Link:
             if target.path:
                 code = unix.connect(sock, target.path)
             else:
-                tune(sock, is_remote=target.is_remote)
+                (liveness.keep_alive if target.is_remote else tune)(sock)
                 code = sock.connect_ex((target.host, target.port))
         except (OSError, ValueError, OverflowError):  # an unresolved host name
             code = errno.EADDRNOTAVAIL

@@ -26,6 +26,7 @@ from typing import Any, Final, Protocol
 
 from rostra.connect_proxy import unix
 from rostra.connect_proxy.flows import Flows
+from rostra.connect_proxy.gateway import liveness
 from rostra.connect_proxy.hot_restart import (
     DRAIN_S,
     HANDSHAKES_S,
@@ -168,7 +169,7 @@ class Proxy:
         self._outbounds: dict[tuple[str, str, Address], Outbound] = {}
         self._listeners: dict[tuple[str, Address], Listener] = {}
         self._succeeded = succeeded
-        self._is_retired = self._is_draining = False
+        self._is_retired = self._is_draining = self._watches_remote = False
         if limits.idle_timeout_s:
             self._watch_idle()
 
@@ -509,6 +510,9 @@ class Proxy:
     def link_relays(self, link: Link) -> None:
         self.flows.began(link)
         link.stats.relayed += 1
+        if link.is_remote and not self._watches_remote:
+            self._watches_remote = True
+            self.loop.call_later(liveness.CHECK_S, self._watch_remote)
 
     def link_closed(self, link: Link, reason: str) -> None:
         self.flows.ended(link, reason)
@@ -522,6 +526,15 @@ class Proxy:
         link.stats.down += link.bytes_down
         if self._is_retired and not self.links and not self._listeners:
             self._ended()
+
+    def _watch_remote(self) -> None:
+        """Close the dead connections to other sites. This repeats only while there is a connection to one."""
+        remote = [link for link in self.links.values() if link.is_remote and link.is_relaying]
+        self._watches_remote = bool(remote)
+        if remote:
+            self.loop.call_later(liveness.CHECK_S, self._watch_remote)
+        for link in remote:
+            link.close_if_dead()
 
     def _watch_idle(self) -> None:
         """Close connections that have moved no bytes in two consecutive checks. Runs twice per idle timeout."""

@@ -283,6 +283,8 @@ class _Compiler:
         section, general = _failover_section(target, resolver), self._find(GLOBAL) or {}
         if target.peer or "NearestSites" not in (section or general) or "External" in self._targets[target.id]:
             return {}
+        if not section and target.datacenter != (self._options.caller_datacenter or self._options.datacenter):
+            return {}  # the default does not overrule an upstream or a redirect that names a datacenter
         has_peers = bool(section) and target.subset == resolver.get("DefaultSubset", "")
         sites = "federated datacenters and peers" if has_peers else "federated datacenters"
         self._because(node, f"{title(resolver if section else general)} fails over to the nearest {sites}")

@@ -365,11 +365,12 @@ def _chain_json(service: str, chain: Json, find: entries.Find, options: Options)
     return shown
 
 
-async def _trust_domains(agent: Agent) -> tuple[tuple[str, str], ...]:
+async def _trust_domains(agent: Agent, *, is_cached: bool) -> tuple[tuple[str, str], ...]:
     """Return each federated datacenter with its trust domain. There is none if the servers are too old to say."""
     with suppress(BadRequest, Denied):
-        rows = (await agent.results.fetch(SiteTrusts(), mode="stale")).rows.values()
-        sites = (read_row(SiteTrustRow, row) for row in rows)
+        cached = await agent.results.cached(SiteTrusts(), has_acls=False) if is_cached else None
+        result = cached if cached is not None else await agent.results.fetch(SiteTrusts(), mode="stale")
+        sites = (read_row(SiteTrustRow, row) for row in result.rows.values())
         return tuple(sorted((site.site, site.trust_domain) for site in sites if not site.is_peer))
     return ()
 
@@ -398,7 +399,7 @@ async def chain(request: Request, agent: Agent) -> Response:
         overrides.get("OverrideProtocol", ""),
         overrides.get("OverrideConnectTimeout", 0),
         overrides.get("OverrideMeshGateway", {}).get("Mode", ""),
-        trust_domains=await _trust_domains(agent),
+        trust_domains=await _trust_domains(agent, is_cached=how.cached),
     )
 
     def join(parts: list[bytes]) -> bytes:

@@ -18,6 +18,7 @@ from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.views.prepared_query import failover_order
 from rostra.agent.xds.traffic import CLOSED, Route
 from rostra.connect_proxy.snapshot import PRIORITIES_MAX
+from rostra.dns.name import PEER
 from rostra.mesh.chain import CONNECT_TIMEOUT_NS, Options, compile_chain
 from rostra.mesh.entries import key_of
 from rostra.mesh.fields import Json
@@ -131,8 +132,8 @@ class Sites:
         return tuple(routes[:PRIORITIES_MAX]) or (_closed(named[0], self._site_of(named[0]), self._here),)
 
     def _resolved(self, target: Json, is_resolved: bool) -> list[Json]:
-        """Apply a peer's resolver to a target that this site's entries name."""
-        if is_resolved or "Peer" not in target:
+        """Apply a peer's resolver to a target that this site's entries name. None applies to a prepared query."""
+        if is_resolved or "Peer" not in target or "Query" in target:
             return [target]
         chain = self._at_peer(target, "tcp")
         return _targets(chain, chain["Nodes"][chain["StartNode"]]["Resolver"]) if chain else []
@@ -158,8 +159,8 @@ class Sites:
         if query is None or not (query.nearest_datacenters or query.datacenters):
             return []
         federated = [name for name, site in self._sites.items() if not site.trust.is_peer]
-        names = failover_order(query, federated)[:NEAREST_MAX]
-        return [self._moved(target, name, target["MeshGateway"]) for name in names]
+        names = failover_order(query, federated, [name for name in self._sites if name not in federated])[:NEAREST_MAX]
+        return [self._moved(target, name.removesuffix(PEER), target["MeshGateway"]) for name in names]
 
     def _moved(self, target: Json, site: str, gateway: Json) -> Json:
         """Return the target with the same service at another site."""

@@ -150,7 +150,8 @@ SOURCE = Table(
         "1.13",
         rule=_peer,
     ),
-    *(field for field in parts.ELSEWHERE if field.name != "Peer"),
+    *parts.TENANCY,
+    parts.SAMENESS_GROUP,
     Field("Action", _ACTION, "Allow or deny all traffic from this source."),
     Field(
         "Permissions",

@@ -85,22 +85,11 @@ def exactly_one(names: str, message: str = "") -> Rule:
     return lambda value: () if how_many(value, names) == 1 else (message,)
 
 
-def _alone(name: str) -> Field:
-    """Make a cluster peering field that is an error if it is set, because Rostra does not support peering.
-
-    If the field were ignored, a rule meant for a peer's service would apply to the local service of that name.
-    """
-    return Field(
-        name, NAME, "Refused: there is no peering.", rule=lambda _: [f"{name} is set, but there is no peering"]
-    )
-
-
-ELSEWHERE = (*TENANCY, _alone("Peer"), _alone("SamenessGroup"))
 SAMENESS_GROUP = Field(
     "SamenessGroup",
     NAME,
     "Refused: Consul Enterprise only.",
-    rule=lambda _: ["SamenessGroup is a Consul Enterprise feature: name a Peer, or fail over to the NearestSites"],
+    rule=lambda _: ["SamenessGroup is a Consul Enterprise feature: name each Peer instead"],
 )
 IN_A_PEER = (*TENANCY, Field("Peer", NAME, "The peer that exports the service.", "1.14"), SAMENESS_GROUP)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from rostra.mesh import fields
 from rostra.mesh.entries import KINDS
 from rostra.mesh.fields import Collection, Field, MapOf, Table, Type
-from rostra.mesh.kinds.parts import ELSEWHERE
+from rostra.mesh.kinds.parts import SAMENESS_GROUP, TENANCY
 from tests.support.api_page import table
 
 PAGE = Path(__file__).parents[2] / "docs/reference/config-entries.md"
@@ -41,7 +41,7 @@ def tables() -> str:
 
 def _rows(those: Iterable[Field], prefix: str, shared: list[Table]) -> Iterator[tuple[str, ...]]:
     for field in those:
-        if field in ELSEWHERE or isinstance(field.type, fields.Unread):
+        if field in (*TENANCY, SAMENESS_GROUP) or isinstance(field.type, fields.Unread):
             continue
         name, kind = prefix + field.name, field.type
         if isinstance(kind, Collection):

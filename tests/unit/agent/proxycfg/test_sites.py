@@ -8,7 +8,10 @@ import pytest
 
 from rostra.agent.proxycfg.sites import Sites
 from rostra.agent.proxycfg.upstreams import resolve, with_defaults
-from rostra.connect_proxy.snapshot import Upstream
+from rostra.agent.xds import protos, sidecar
+from rostra.agent.xds.shapes import Compiled, Own
+from rostra.agent.xds.traffic import Outbound
+from rostra.connect_proxy.snapshot import Address, Upstream
 from rostra.mesh.chain import Options, chain_part, compile_chain, for_older_agents
 from rostra.mesh.entries import decode, key_of
 from rostra.mesh.kinds.routing import routing_field_of_level_5
@@ -167,15 +170,17 @@ def test_default_for_all_services_omits_peers_and_yields_to_a_failover(world: Wo
     general = entry("proxy-defaults", "global", NearestSites=True)
     world.write(general)
     assert world.addresses() == ["10.1.0.1", "10.3.0.1", "10.2.0.1"]
+    assert world.addresses(datacenter="dc2") == ["10.2.0.1"]
     world.write(general, entry("service-resolver", Failover={"*": {"Datacenters": ["dc2"]}}))
     assert world.addresses() == ["10.1.0.1", "10.2.0.1"]
 
 
 def test_prepared_query_fails_over_to_its_datacenters(world: World) -> None:
-    query = QueryRow("id", "q", service="web", nearest_datacenters=1, datacenters=("dc2", "nowhere"))
+    query = QueryRow("id", "q", service="web", nearest_datacenters=1, datacenters=("dc2", "nowhere", ""))
+    query = query._replace(peers=("", "", "eu"))
     world.results[QueriesToRun()] = {"id": query}
     found = world.addresses(destination_type="prepared_query", destination_name="q")
-    assert found == ["10.1.0.1", "10.3.0.1", "10.2.0.1"]
+    assert found == ["10.1.0.1", "10.3.0.1", "10.2.0.1", "10.4.0.1"]
 
 
 @pytest.mark.parametrize(
@@ -245,3 +250,26 @@ def test_target_at_a_peer_is_never_the_local_service_for_an_older_agent() -> Non
     assert list(compile_chain("web", {key_of(sent): sent}.get, HERE).chain["Targets"]) == ["db.default.external.eu"]
     del sent["Redirect"]["Peer"]  # as an older agent reads it
     assert list(compile_chain("web", {key_of(sent): sent}.get, HERE).chain["Targets"]) == ["db.default.peer--eu"]
+
+
+@pytest.mark.parametrize("protocol", ["tcp", "http", "grpc"])
+def test_envoy_keeps_its_member_clusters_when_a_link_goes_down(gateways: World, protocol: str) -> None:
+    entries = {key_of(one): one for one in [entry("service-resolver", **NEAREST)]}
+
+    def clusters() -> tuple[list[str], dict[str, Any]]:
+        watched: Any = gateways
+        chain, _ = Sites(watched, HERE).extended(
+            compile_chain("web", entries.get, HERE._replace(protocol=protocol)).chain
+        )
+        compiled = Compiled(Own("app", "one.consul", "dc1", False, {}, (), ""))
+        sidecar.add_upstream(compiled, Outbound(chain, {}, {}, Address("127.0.0.1", 1)), {})
+        assert all(protos.encode(kind, body).data for (kind, _), body in compiled.resources.items())
+        found = {name: body for (kind, name), body in compiled.resources.items() if kind == "clusters"}
+        (whole,) = (name for name, body in found.items() if "cluster_type" in body)
+        return found.pop(whole)["cluster_type"]["typed_config"]["clusters"], found
+
+    order, members = clusters()
+    assert [name.split(".")[2] for name in order] == ["dc1", "dc3", "eu", "dc2"]
+    assert ["upstream_bind_config" in members[name] for name in order] == [False, True, True, True]
+    gateways.results[Links()]["dc3"] = LinkRow("dc3", FAILING, rtt_us=20_000)
+    assert clusters() == ([order[0], *order[2:], order[1]], members)
