@@ -19,6 +19,7 @@ from rostra.connect_proxy.snapshot import CONNECT_TIMEOUT_MS, Address
 from rostra.mesh import gateways
 from rostra.mesh.fields import Json
 from rostra.mesh.hosts import Host
+from rostra.mesh.server_names import external_name
 from rostra.wire.durations import MILLISECOND
 
 #: Keyed by lower-case service name.
@@ -79,12 +80,14 @@ def _of_linked(compiled: Compiled, own: Inbound, linked: Linked, roots: tuple[st
         shown = [tls.secret(compiled.add(SECRETS, f"client:{service}", one)) for one in files]
         settings |= tls.to_outside({"filename": link["CAFile"]}, link.get("SNI", ""), shown)
     action = some(auto_host_rewrite="DisableAutoHostRewrite" not in link, hash_policy=routes.hash_policies(resolver))
+    peers = [site.name for site in rbac.admitted_sites(compiled.own, linked.inbound) if site.is_peer]
     for subset, priorities in linked.endpoints.items():
         target, datacenter = ".".join(filter(None, (subset, service, "default"))), compiled.own.datacenter
         sni = f"{target}.{datacenter}.internal.{compiled.own.trust_domain}"
         to = action | {"cluster": clusters.add_cluster(compiled, sni, priorities, settings)}
         filters = inbound.filters(compiled, linked.inbound, f"upstream.{target}.default.{datacenter}", to)
-        yield secured | {"filter_chain_match": {"server_names": [sni.lower()]}, "filters": filters}
+        names = [sni, *(external_name(service, subset, peer, compiled.own.trust_domain) for peer in peers)]
+        yield secured | {"filter_chain_match": {"server_names": [*map(str.lower, names)]}, "filters": filters}
 
 
 # -- ingress-gateway --------------------------------------------------------------------------------------------------

@@ -11,11 +11,11 @@ import pytest
 
 from rostra.acl.intention import precedence
 from rostra.acl.permission import HttpIntention, HttpRequest, decide_request
-from rostra.agent.xds import limits, rbac
-from rostra.agent.xds.shapes import Compiled, Own
-from rostra.agent.xds.traffic import Inbound
+from rostra.agent.xds import gateways, limits, protos, rbac
+from rostra.agent.xds.shapes import LISTENERS, Compiled, Own
+from rostra.agent.xds.traffic import Inbound, Linked
 from rostra.connect_proxy import inbound as builtin
-from rostra.connect_proxy.snapshot import Leaf, ProxySnapshot, Rule
+from rostra.connect_proxy.snapshot import Address, Leaf, ProxySnapshot, Rule
 from rostra.mesh.plan import Policy, plan
 from tests.support.mesh_certs import service_uri
 from tests.support.site_certs import OURS, SITES
@@ -164,3 +164,16 @@ def test_plan_names_the_site_of_each_source() -> None:
     assert [str(one) for one in plan(policy(web), policy(web, any_of_p))] == ["peer:p/(any other) => db"]
     assert [str(one) for one in plan(policy(web | {"Peer": "q"}), policy(web))] == ["peer:q/web => db", "web => db"]
     assert not [*plan(policy(), policy({"Name": "peer:p/web", "Action": "allow"}))]
+
+
+def test_terminating_gateway_accepts_the_server_name_of_an_admitted_peer() -> None:
+    intentions = tuple(HttpIntention("web", "db", "allow", peer=peer) for peer in "pq")
+    linked = Linked(Inbound("db", {}, intentions, {}, SITES, ("p",)), Leaf("c", "k"), {"Name": "db"}, {"": ()})
+    compiled, at = Compiled(Own("edge", OURS.trust_domain, "dc1", False, {}, (), "")), Address("10.0.0.1", 8443)
+    gateways.add_terminating(compiled, Inbound("edge", {}, (), {}), (at,), (linked,), (OURS.cert_pem,))
+    chain = compiled.resources[LISTENERS, "default:10.0.0.1:8443"]["filter_chains"][0]
+    assert chain["filter_chain_match"]["server_names"] == [
+        "db.default.dc1.internal.ours.consul",
+        "db.default.default.p.external.ours.consul",
+    ]
+    assert all(protos.encode(kind, body).data for (kind, _), body in compiled.resources.items())
