@@ -106,6 +106,8 @@ def _json(key: Key, fields: Row) -> dict[str, object]:
         "ClusterID": row.cluster_id,
         "Grants": row.grants,
         "Servers": servers,
+        "Gateways": [host_port(*address) for address in row.gateways],
+        "GatewaysOnly": row.gateways_only,
         "FeatureLevel": row.level,
         "RoundTripMs": row.rtt_us / 1000,
         "Primary": row.primary,

@@ -122,6 +122,8 @@ def _link_rows(link: Json) -> list[list[str]]:
     rows.append(["Its datacenter:", link["Datacenter"]] if _is_peer(link) else ["Its primary:", primary])
     for position, server in enumerate(link["Servers"]):
         rows.append(["" if position else "Servers:", f"{server['Name']} {server['Address']} {server['Version']}"])
+    if gateways := link.get("Gateways"):
+        rows.append(["Gateways:", ", ".join(gateways) + " (its servers are not dialled)" * link["GatewaysOnly"]])
     return rows
 
 
@@ -151,8 +153,8 @@ COMMANDS = {
             Flag("ttl", "Time until the token expires.", "duration", 3600.0),
             Flag(
                 "address",
-                "HOST or HOST:PORT at which the other datacenter reaches this one's servers. Repeatable."
-                " Default: each server's WAN address.",
+                "HOST or HOST:PORT at which the other datacenter reaches a server or a mesh gateway of this one."
+                " Repeatable. Default: their WAN addresses.",
                 "texts",
             ),
             FORMAT,

@@ -121,7 +121,7 @@ class _Dialer:
             tls = contexts.connect(self._server_name, "", *self.address)
             self._next = Control(self.owner.loop, _connect(*self.address), contexts, tls, self)
         except (OSError, TlsError) as error:
-            self._retry(str(error))
+            self._retry(_reason(error))
         else:
             self._next.start()
 
@@ -145,7 +145,7 @@ class _Dialer:
                     raise OSError("too many connections")
                 self.idle[_Idle(self, _connect(*self.address), ticket)] = control
             except OSError as error:
-                self.idle_failed(str(error))
+                self.idle_failed(_reason(error))
 
     def idle_failed(self, reason: str) -> None:
         site, where = self.site.name, host_port(*self.address)
@@ -207,13 +207,17 @@ class _Idle:
         except OSError as error:
             is_paired = False
             if self._preamble:
-                dialer.idle_failed(str(error))
+                dialer.idle_failed(_reason(error))
         self._leave()
         if is_paired:
             dialer.owner.events[dialer.site.name, "paired"] += 1
             dialer.owner.gateway.accept_tunnelled(self._sock, dialer.address[0])
         else:
             self._sock.close()
+
+
+def _reason(error: Exception) -> str:
+    return error.strerror if isinstance(error, OSError) and error.strerror else str(error)
 
 
 def _connect(host: str, port: int) -> socket.socket:

@@ -104,8 +104,8 @@ class Pools:
             if (tunnel := self.tickets.pop(ticket, None)) is not None:
                 tunnel.add(ticket, sock)
             else:
-                sock.close()
                 self.refused(host, "unknown_ticket", "its ticket is unknown: each gateway needs its own WAN address")
+                sock.close()
             return
         domain = server_name.removesuffix(CONTROL_SUFFIX)
         pool = next((one for one in self._pools.values() if one.site.trust_domain == domain), None)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -11,8 +12,10 @@ from typing import Any
 import pytest
 
 from rostra.runtime.tls.link_token import parse_link_token
+from rostra.server.federation.link import dialer, handshake
 from rostra.server.federation.link.site_card import link_fields
 from rostra.server.state.catalog import Deregister, Register
+from rostra.server.state.config_entry import ChangeEntries
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import BadRequest, Conflict, Denied
 from rostra.wire.link_routing import (
@@ -23,6 +26,7 @@ from rostra.wire.link_routing import (
 )
 from rostra.wire.rpc import check_hello, hello
 from tests.cluster.test_linking import Operator, operating
+from tests.support.mesh_entries import entry
 from tests.support.sites import connections
 from tests.support.waiting import eventually
 
@@ -84,6 +88,33 @@ async def test_link_is_made_through_a_gateway_and_follows_its_address(tmp_path: 
                 await eventually(lambda: not at.sites.row("dc2", "dc1").gateways_only)
                 before = own.client("dc1")
             await eventually(lambda: own.client("dc1") not in (None, before), what="a withdrawn gateway is still tried")
+
+
+async def test_gateway_is_tried_while_the_server_does_not_respond(tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setattr(handshake, "DIAL_S", 600.0)
+    monkeypatch.setattr(dialer, "HEAD_START_S", 0.05)
+    async with operating(tmp_path, dc1={}, dc2={}) as at, relay(at.server("dc1")) as port:
+        at.sites.block("dc1", "dc2")
+        with socket.create_server(("127.0.0.1", 0)) as silent:
+            servers = (("s1", *silent.getsockname(), ""),)
+            await at.sites.introduce("dc1", "dc2")
+            await at.sites.introduce("dc2", "dc1", servers=servers, gateways=(("127.0.0.1", port),))
+            await at.sites.connected("dc1", "dc2")
+            assert len(connections(at.server("dc2"))._links["dc1"].channels) == 2
+
+
+async def test_peering_token_names_only_gateways_if_the_mesh_entry_says_so(tmp_path: Path) -> None:
+    async with operating(tmp_path, dc1={}) as at:
+        server = at.server("dc1")
+        await register(at, "dc1", 443)
+
+        async def ports(*, is_peer: bool) -> list[int]:
+            token = await server._federation.linking.new_token("x", 60_000, (), is_peer=is_peer)
+            return [port for _, port in token.addresses]
+
+        assert await ports(is_peer=True) == [server.rpc_port, 443]
+        await server.node.own_write(ChangeEntries((entry("mesh", "mesh", Peering={"PeerThroughMeshGateways": True}),)))
+        assert (await ports(is_peer=True), await ports(is_peer=False)) == ([443], [server.rpc_port, 443])
 
 
 @pytest.mark.parametrize(

@@ -68,6 +68,7 @@ def pid_of(agent: Agent, proxy_id: str) -> int:
 def test_link_runs_through_a_gateway(world: World) -> None:
     assert world.hidden.api.put("/v1/kv/a?dc=dc1", "1").status == 200
     assert world.hub.api.get("/v1/catalog/nodes?dc=dc2").json()[0]["Node"] == "hidden"
+    assert "(its servers are not dialled)" in world.hidden.said("link", "status", "dc1")
 
 
 def test_bulk_data_passes_a_tunnel(world: World) -> None:

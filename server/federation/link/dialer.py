@@ -13,7 +13,7 @@ from contextlib import suppress
 from rostra.runtime.tasks import backoff
 from rostra.server.federation.link.channel import Channel
 from rostra.server.federation.link.handshake import LinkHandshakes, Refused
-from rostra.server.federation.link.live_link import LiveLink
+from rostra.server.federation.link.live_link import LiveLink, Signal
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.link import ESTABLISHING, LinkRow
 from rostra.wire.errors import NoLeader
@@ -26,6 +26,10 @@ ONE_WAY_RETRY_S = 30.0
 STEADY_S = 5.0
 #: Other servers are tried if the connected one has no leader at two checks that are this far apart.
 LEADERLESS_S = 1.5
+#: If the other site has gateways, the next address is tried when an attempt has taken this long.
+HEAD_START_S = 0.75
+#: The number of failed addresses that the reason of such a link names.
+REASONS_MAX = 3
 
 _Pair = tuple[Channel, Channel]
 
@@ -80,22 +84,61 @@ class Dialer:
 
     async def _round(self) -> _Pair | None:
         """Try each address once, and return the pair of connections to the first server that accepts."""
-        link, problem = self._link, ""
-        for target in self._targets():
-            row = link.row
-            try:
-                return await self._pair(target)
-            except Refused as e:
-                problem = e.message  # a refusal says more than an unreachable address
-                if e.is_final and row.state != ESTABLISHING:
-                    await self._terminate(row)
-            except NoLeader as e:
-                problem = problem or e.message
+        link, errors = self._link, list[NoLeader]()
+        if link.row.gateways:
+            if pair := await self._race(errors):
+                return pair
+        else:
+            for target in self._targets():
+                if pair := await self._attempt(target, errors):
+                    return pair
+        refusals = [error.message for error in errors if isinstance(error, Refused)]  # they say more than a timeout
+        reasons = [error.message for error in errors]
+        others = sorted(set(reasons))[:REASONS_MAX] if link.row.gateways else reasons[:1]
+        link.failed(refusals[-1] if refusals else "; ".join(others) or f"no address of {link.name} is known")
+        return None
+
+    async def _race(self, errors: list[NoLeader]) -> _Pair | None:
+        """Try the addresses in order, without waiting for each to time out.
+
+        The servers of a site with gateways are often behind a firewall that drops packets, and so is a dead gateway.
+        """
+        pairs: list[_Pair] = []
+        ended = Signal()
+
+        async def attempt(target: tuple[str, int]) -> None:
+            pairs.extend(filter(None, [await self._attempt(target, errors)]))
+            ended.fire()
+
+        try:
+            async with asyncio.TaskGroup() as group:
+                tasks = []
+                for target in self._targets():
+                    if not pairs:
+                        tasks.append(group.create_task(attempt(target)))
+                        await ended.wait(HEAD_START_S)
+                while not pairs and not all(task.done() for task in tasks):
+                    await ended.wait()
+                for task in tasks:
+                    task.cancel()
+            return pairs.pop(0) if pairs else None
+        finally:
+            for pair in pairs:
+                _close(pair, "another address has responded first")
+
+    async def _attempt(self, target: tuple[str, int], errors: list[NoLeader]) -> _Pair | None:
+        """Dial one address. After a failure, add the error to `errors` and return None."""
+        link, row = self._link, self._link.row
+        try:
+            return await self._pair(target)
+        except NoLeader as e:
+            errors.append(e)
+            if isinstance(e, Refused) and e.is_final and row.state != ESTABLISHING:
+                await self._terminate(row)
             if target == self._worked:
                 self._worked = None
             if not link.problem:
-                link.failed(problem)
-        link.failed(problem or f"no address of {link.name} is known")
+                link.failed(e.message)
         return None
 
     async def _pair(self, target: tuple[str, int], *, needs_leader: bool = False) -> _Pair:
