@@ -57,7 +57,7 @@ def hashes_of(watch_keys: Iterable[str]) -> tuple[int, ...]:
 
 
 class Listener(Protocol):
-    """What `Watches.move` subscribes to watch keys, such as a `SharedWatch`."""
+    """A subscriber of watch keys, such as a `SharedWatch`: see `Watches.move`."""
 
     def invalidate(self, key: object, index: int) -> None: ...
 

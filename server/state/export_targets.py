@@ -1,9 +1,8 @@
-"""Which services a peer may call: those that are exported to it, and the local targets of their discovery chains."""
+"""The services that a peer may call: those that are exported to it, and the local targets of their discovery chains."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import ClassVar
@@ -22,11 +21,13 @@ def local_targets(tables: Tables, service: str) -> set[str]:
     """Return the lower-case names of this site's services to which the chain of `service` can send calls."""
     datacenter, found = tables.cluster.rows[""].datacenter, set()
     for protocol in ("", "tcp"):  # a caller may override the protocol, which disables routers and splitters
-        with suppress(BadRequest):
+        try:
             chain = compile_chain(service, partial(find_entry, tables), Options(datacenter, protocol=protocol)).chain
-            for target in chain["Targets"].values():
-                if target.get("Datacenter") == datacenter and not target.get("Peer"):
-                    found.add(target["Service"].lower())
+        except BadRequest:
+            continue  # a caller cannot compile it either
+        for target in chain["Targets"].values():
+            if target.get("Datacenter") == datacenter and not target.get("Peer"):
+                found.add(target["Service"].lower())
     return found - {NEVER_EXPORTED}
 
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass
-from heapq import nsmallest
 from itertools import islice
 from typing import Any, ClassVar, NamedTuple, cast
 from zlib import crc32
@@ -180,7 +179,7 @@ class PurgeImports(ServerCommand):
     def apply(self, tx: Tx) -> None:
         tables = tx.tables
         if self.site not in tables.import_status.rows:
-            topics = nsmallest(PART_ROWS, tables.imported_of.get(self.site, ()))
+            topics = tables.imported_of.get(self.site, ())
             for key in list(islice(((*one, *key) for one in topics for key in tables.imported_in[one]), PART_ROWS)):
                 tx.delete(tables.imported, key)
 
@@ -422,7 +421,7 @@ class ImportResource(
 
     def declare(self) -> None:
         self.imported_in: dict[Topic, list[Pair]] = {}
-        self.imported_of: dict[str, set[Topic]] = {}  # by site
+        self.imported_of: dict[str, list[Topic]] = {}  # by site
         #: (site, "services" | "rows" | "bytes") -> how much of the link's quota is used.
         self.import_usage: Counter[Pair] = Counter()
         self.wanted_of: dict[str, list[str]] = {}  # by site
@@ -452,14 +451,15 @@ class ImportResource(
             usage[site, "bytes"] += (len(new.data) if new else 0) - (len(old.data) if old else 0)
         usage[site, "services" if part == STATE else "rows"] += (new is not None) - (old is not None)
         if old is None:
+            if topic not in self.imported_in:
+                add(self.imported_of, site, topic)
             add(self.imported_in, topic, (first, second))
-            self.imported_of.setdefault(site, set()).add(topic)
         elif new is None:
             take(self.imported_in, topic, (first, second))
             if topic not in self.imported_in:
-                self.imported_of[site].discard(topic)
-            if not self.imported_of[site]:
-                del self.imported_of[site], usage[site, "bytes"], usage[site, "services"], usage[site, "rows"]
+                take(self.imported_of, site, topic)
+            if site not in self.imported_of:
+                del usage[site, "bytes"], usage[site, "services"], usage[site, "rows"]
 
     def _wanted_changed(self, key: Pair, old: WantedRow | None, new: WantedRow | None) -> None:
         if old is None:

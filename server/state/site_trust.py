@@ -35,7 +35,7 @@ class SiteTrustRow(NamedTuple):
 
 
 class SiteReportRow(NamedTuple):
-    """What this site and a linked site have confirmed about each other's roots, which are named by fingerprint."""
+    """The confirmations of this site and a linked site about each other's roots, which are named by fingerprint."""
 
     site: str
     refusal: str = ""  # why this site refuses the other's bundle, or a root in it

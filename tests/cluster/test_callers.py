@@ -33,6 +33,8 @@ ARGUMENTS: dict[str, Any] = {
     "id": "x",
     "node": "s1",
     "service": "x",
+    "services": ("x",),
+    "site": "x",
     "key": "x",
     "parts": (("look.tree", {"prefix": "x"}),),
 }

@@ -140,7 +140,7 @@ async def test_peer_gets_only_what_is_exported(tmp_path: Path) -> None:
             word in row.data for row in here.node.tables.imported.rows.values() for word in (b"secret", b"dc3")
         )
         assert not ask(here, ServiceInstances("web"))
-        assert ask(here, ImportedServices("dc2", "db"))["dc2", "db"].state == NOT_EXPORTED
+        await eventually(lambda: ask(here, ImportedServices("dc2", "db"))["dc2", "db"].state == NOT_EXPORTED)
         assert not ask(here, ImportStatuses())["dc2"].problem
 
         await export(here, "dc2", "*")  # imports are not exported again

@@ -6,10 +6,12 @@ import ssl
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 from rostra.runtime.tls.link_ca import create_link_ca, issue_link_certificate, link_context, server_name
+from rostra.server.federation.imports.importer import LinkImporter
 from rostra.server.federation.link import link_client, live_link
 from rostra.server.federation.link.channel import CONTROL_FRAMES_MAX, RESPONSE_BYTES_MAX
 from rostra.server.federation.link.link_client import OPEN_MAX, QUEUED_CHUNKS_MAX
@@ -169,6 +171,7 @@ async def test_misbehaving_client_is_disconnected(mock: MockSite) -> None:
 
 
 async def test_misbehaving_server_is_disconnected(mock: MockSite, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(LinkImporter, "_import", AsyncMock(side_effect=NoLeader))  # its stream would take the ID 1
     monkeypatch.setattr(link_client, "QUEUED_ROW_BYTES_MAX", 100 << 10)
     chunk = pack((1, "rows", 0, 1, (), (), ()))
     cases: list[tuple[str, str, list[bytes]]] = [

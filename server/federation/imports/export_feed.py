@@ -45,8 +45,6 @@ Changes = dict[Place, bytes | None]
 class _Listener:
     """Calls `changed(row key or None)` when a command invalidates one of its watch keys."""
 
-    __slots__ = ("_changed", "_node", "_watch_keys")
-
     def __init__(self, node: ServerNode, changed: Callable[[Any], None]) -> None:
         self._node, self._changed = node, changed
         self._watch_keys: tuple[str, ...] = ()

@@ -1,4 +1,4 @@
-"""What an exporter reveals of an instance or a configuration entry. A field that is not named here stays at home."""
+"""Encodes instances and configuration entries for export. A field that is not named here is never sent."""
 
 from __future__ import annotations
 

@@ -115,7 +115,7 @@ class Imports:
         for site, running in list(self._running.items()):
             if running.tables is not tables or accepted.get(site) != running.link_index:
                 self._running.pop(site).task.cancel()
-        for site in accepted.keys() - self._running.keys():
+        for site in sorted(accepted.keys() - self._running.keys()):
             importer = LinkImporter(
                 node,
                 site,

@@ -46,7 +46,7 @@ _DIGESTS_AT_ONCE = 4096
 
 
 class Quota(NamedTuple):
-    """What one link may import. `rows` counts instances, mesh endpoints, gateways and entries."""
+    """The limits of one link's imports. `rows` counts instances, mesh endpoints, gateways and entries."""
 
     services: int = 4096
     rows: int = 50_000

@@ -1,4 +1,4 @@
-"""Which services of federated datacenters this site's agents want.
+"""The services of federated datacenters that this site's agents want.
 
 The Raft log has only the names. The leader keeps in memory when each was last asked for, so a renewal writes nothing.
 A new leader starts all timers again: a service may be imported for too long, but is never dropped early.

@@ -1,4 +1,4 @@
-"""Which roots of a linked site all proxies of this site trust: the answer that the other site's rotation waits for."""
+"""Finds the roots of a linked site that all proxies of this site trust, for which that site's rotation waits."""
 
 from __future__ import annotations
 

@@ -65,7 +65,7 @@ class _Budget:
 
 @dataclass(slots=True)
 class _Site:
-    """What the leader remembers about one link."""
+    """The leader's memory of one link."""
 
     link_index: int
     card: object = ()  # the last `TrustCard` that was validated

@@ -23,6 +23,7 @@ from typing import Any
 
 from rostra.agent.cluster import cache, remote_results
 from rostra.runtime import log as logging
+from rostra.server.federation.imports import export_feed, importer
 from rostra.server.federation.link import channel, handshake, own_site, site_card
 from rostra.server.federation.replication import feed, follower, plan, protocol
 from rostra.server.node import watch_queue, watches
@@ -99,8 +100,10 @@ def _patches(world: World) -> list[tuple[Any, str, Any]]:
         (cache, "time", VirtualTime),
         (remote_results, "time", VirtualTime),
         (watch_queue.WorkQueue.__init__, "__defaults__", (watch_queue.BUDGET_S, VirtualTime.perf_counter)),
+        (importer, "uuid", SimpleNamespace(uuid4=lambda: f"import {next(numbers)}")),
         (follower, "uuid", SimpleNamespace(uuid4=lambda: f"stream {next(numbers)}")),
         (feed.Feed, "__hash__", by_age),
+        (export_feed._Listener, "__hash__", by_age),
         (watches.SharedWatch, "__hash__", by_age),
         # Scale the limit down, so that a small run has batches of several transactions.
         (plan, "CHUNK_ROWS", 3),

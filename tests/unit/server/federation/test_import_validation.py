@@ -1,4 +1,4 @@
-"""What an importer accepts from an exporter, and from a site card."""
+"""The validation of imported rows, of their stream, and of trust bundles."""
 
 from __future__ import annotations
 
