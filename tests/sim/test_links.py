@@ -10,7 +10,7 @@ from tests.sim.links.run import run_seed
 from tests.sim.run import Outcome
 
 #: The last one has a promotion.
-SEEDS = (0, 2)
+SEEDS = (0, 1)
 
 
 @pytest.fixture(scope="module")
