@@ -147,3 +147,24 @@ async def test_each_site_of_a_federation_has_its_own_peer_intentions(tmp_path: P
             sites.cut("dc1", "dc2")
             assert await write(follower, WEB | {"Action": "deny"}, own | {"Action": "deny"})
             assert await sources(follower) == [("", "web", "deny"), ("p", "api", "deny")]
+
+
+async def test_jwt_requirement_covers_both_kinds_of_source_and_protects_its_provider(site: tuple[Api, Any]) -> None:
+    api, _ = site
+    keys = {"Local": {"Filename": "/etc/keys.json"}}
+    await ask(api, "PUT", "config", {"Kind": "jwt-provider", "Name": "idp", "JSONWebKeySet": keys})
+    await write(api, PEERS_WEB, JWT={"Providers": [{"Name": "idp"}]})
+    assert "referenced by an intention" in await ask(api, "DELETE", "config/jwt-provider/idp", status=500)
+    for source in ("web", "peer:q/web"):
+        await ask(api, "PUT", f"connect/intentions/exact?destination=db&source={source}", {"Action": "allow"})
+    assert ["JWT" in one for one in await ask(api, "GET", "connect/intentions")] == [True] * 3
+
+
+async def test_peer_intentions_are_restored_from_a_saved_snapshot(site: tuple[Api, Any]) -> None:
+    api, _ = site
+    await write(api, PEERS_WEB, PEERS_WEB | {"Peer": "q", "Action": "deny"})
+    saved = await api.call("GET", "/v1/snapshot", None, {"X-Consul-Token": MANAGEMENT_TOKEN})
+    await ask(api, "DELETE", ENTRY)
+    restored = await api.call("PUT", "/v1/snapshot", saved.body, {"X-Consul-Token": MANAGEMENT_TOKEN})
+    assert restored.status == 200, restored.body
+    assert await sources(api) == [("p", "web", "allow"), ("q", "web", "deny")]
