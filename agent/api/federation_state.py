@@ -1,43 +1,83 @@
-"""Consul's federation states, which Rostra does not have, so every list is empty.
+"""Consul's federation states: the mesh gateways of this datacenter and of each federated one.
 
-The lists still support blocking queries. Otherwise a client that watches one would get an immediate response each time
-and poll continuously.
+Nothing is stored for these routes. They read the catalog and the imported gateways.
 """
 
 from __future__ import annotations
 
+from rostra.agent.api.ui import read_lists
+from rostra.agent.cluster.cache import RowSet
 from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError
-from rostra.agent.http.parameters import parameters, read_parameters
-from rostra.agent.http.permissions import anybody, at_servers
+from rostra.agent.http.parameters import read_parameters
+from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.reads import answer
-from rostra.agent.http.routing import Request, Response, Route
-from rostra.agent.views.api_json import Shape, as_object
+from rostra.agent.http.routing import Request, Response, Route, dump_json
+from rostra.agent.views.api_json import Shape, instance_json
+from rostra.mesh.fields import Json
 from rostra.server.state.ca import Roots
+from rostra.server.state.imported import ImportedGateways
+from rostra.server.state.mesh_gateway import MeshGateways
+from rostra.server.state.rows import read_row
+from rostra.server.state.site_trust import SiteTrustRow, SiteTrusts
+from rostra.wire.errors import BadRequest, Conflict
 
 #: The index comes from the CA's roots, which are public and rarely change. None of their rows is shown.
-_NOTHING = Shape(lambda key, row: None)
-_EMPTY_LIST = _NOTHING.view("list", keep=lambda key, row: False)
-_EMPTY_MAP = _NOTHING.view("map", keep=lambda key, row: False, join=as_object)
+_EMPTY_LIST = Shape(lambda key, row: None).view("list", keep=lambda key, row: False)
 
 
 async def empty_list(request: Request, agent: Agent) -> Response:
-    """Always `[]`: there are no federation states."""
+    """Always `[]`."""
     return await answer(request, agent, Roots(), _EMPTY_LIST)
 
 
-async def empty_map(request: Request, agent: Agent) -> Response:
-    """Always `{}`: there are no federation states."""
-    return await answer(request, agent, Roots(), _EMPTY_MAP)
+async def federation_states(request: Request, agent: Agent) -> Response:
+    """Lists this datacenter and the federated ones that have mesh gateways, each with its gateways."""
+    gateways, headers = await _gateways(request, agent)
+    return Response(200, dump_json([_state(name, gateways[name]) for name in sorted(gateways)]), headers)
+
+
+async def mesh_gateways(request: Request, agent: Agent) -> Response:
+    """Returns the mesh gateways of this datacenter and of the federated ones, by datacenter."""
+    gateways, headers = await _gateways(request, agent)
+    return Response(200, dump_json(gateways), headers)
 
 
 async def federation_state(request: Request, agent: Agent) -> Response:
-    """Always 404: there are no federation states."""
-    raise HttpError(404, "Federation states are not supported. See /v1/links")
+    """Returns the mesh gateways of one datacenter, or 404 if none is known."""
+    name, (gateways, headers) = request.require("name", "Missing datacenter name"), await _gateways(request, agent)
+    if name not in gateways:
+        raise HttpError(404, f"No mesh gateway of the datacenter {name[:64]!r} is known. See /v1/links")
+    return Response(200, dump_json({"State": _state(name, gateways[name])}), headers)
 
 
+def _state(datacenter: str, gateways: list[Json]) -> Json:
+    return {"Datacenter": datacenter, "MeshGateways": gateways}
+
+
+async def _gateways(request: Request, agent: Agent) -> tuple[dict[str, list[Json]], dict[str, str]]:
+    """Return the gateways of each datacenter that has any, and the response's headers."""
+    try:
+        now, asked = _datacenters(await agent.results.fetch(SiteTrusts(), token=request.token)), None
+        await agent.results.fetch(MeshGateways(), token=request.token)
+    except (BadRequest, Conflict):  # the servers are older than mesh gateways
+        return {}, (await read_lists(request, agent, Roots())).headers
+    while asked != now:  # a link may be added while the query blocks
+        asked = now
+        found = await read_lists(request, agent, SiteTrusts(), MeshGateways(), *map(ImportedGateways, asked))
+        now = _datacenters(found.entries[0])
+    named = zip((agent.datacenter, *now), found.entries[1:], strict=True)
+    return {name: [*map(instance_json, one.rows.values())] for name, one in named if one.rows}, found.headers
+
+
+def _datacenters(trusts: RowSet[object]) -> list[str]:
+    sites = (read_row(SiteTrustRow, row) for row in trusts.rows.values())
+    return sorted(site.site for site in sites if not site.is_peer)
+
+
+_STATES = "/v1/internal/federation-states"
 ROUTES = (
-    Route("GET", "/v1/internal/federation-states", empty_list, at_servers, query=read_parameters()),
-    Route("GET", "/v1/internal/federation-states/mesh-gateways", empty_map, at_servers, query=read_parameters()),
-    Route("GET", "/v1/internal/federation-state/{name}", federation_state, anybody, query=parameters()),
+    Route("GET", _STATES, federation_states, at_servers, query=read_parameters()),
+    Route("GET", f"{_STATES}/mesh-gateways", mesh_gateways, at_servers, query=read_parameters()),
+    Route("GET", "/v1/internal/federation-state/{name}", federation_state, at_servers, query=read_parameters()),
 )

@@ -104,9 +104,20 @@ async def services(request: Request, agent: Agent) -> Response:
 
 
 async def gateway_services(request: Request, agent: Agent) -> Response:
-    """Always empty; `/v1/catalog/gateway-services` has the services of a gateway."""
-    request.require("gateway", "Missing gateway name")
-    return Response(200, b"[]", (await read_lists(request, agent, Services())).headers)
+    """Lists a summary of each service that a gateway's configuration names. It is empty for a mesh gateway."""
+    gateway = request.require("gateway", "Missing gateway name")
+    found = await read_lists(request, agent, GatewayServices(gateway), Services(), Checks())
+    names = {one["Service"]["Name"] for row in found.entries[0].rows.values() for one in row}
+    named, checks = {name.lower(): (name, Summary()) for name in names - {"*"}}, await checks_by_owner(found.entries[2])
+    async for _, row in in_turns(found.entries[1].rows if names else {}):
+        service = read_row(ServiceRow, row)
+        if "*" in names and not service.kind and service.name != "consul":
+            named.setdefault(service.name.lower(), (service.name, Summary()))
+        if service.name.lower() in named:
+            own = (*checks[service.node, ""], *checks[service.node, service.id])
+            named[service.name.lower()][1].add(service, [check.status for check in own])
+    shown = [dump_json(summary.shown(name)) async for _, (name, summary) in in_turns(dict(sorted(named.items())))]
+    return Response(200, as_array(shown), found.headers)
 
 
 async def overview(request: Request, agent: Agent) -> Response:

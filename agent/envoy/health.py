@@ -18,6 +18,7 @@ from rostra.agent.definitions.proxy_kinds import SIDECAR
 from rostra.agent.envoy.admin import ADMIN_SOCKET
 from rostra.agent.envoy.instances import Envoys
 from rostra.agent.registration.proxy_choice import service_of
+from rostra.connect_proxy.gateway.snapshot import SITE, GatewaySnapshot
 from rostra.connect_proxy.snapshot import Leaf
 from rostra.mesh.fields import Json
 from rostra.mesh.gateways import MESH
@@ -42,6 +43,8 @@ def status_of(envoys: Envoys, row: ServiceRow) -> Json:
     leaf = leaf_of(envoys, row.id)
     view = envoys.view_of(row.id)
     public = (view.snapshot.public if view else None) or envoys.configs.public_of(row.id)
+    if (gateway := gateway_snapshot(envoys, row.id)) is not None:
+        public = next(iter(gateway.listeners), None)
     problem = envoys.configs.revocations.problem_of(row.id)
     engines = {
         "builtin": envoys.runs_builtin(row.id),
@@ -61,12 +64,26 @@ def status_of(envoys: Envoys, row: ServiceRow) -> Json:
         "Problems": list(problems_of(envoys, row.id)),
         "Handovers": envoys.handover_notes(row.id),
         "Notes": list(dict.fromkeys(fed.compiled.notes)) if fed and fed.compiled else [],
-    }
+    } | ({"MeshGateway": _routes_of(gateway)} if gateway else {})
+
+
+def gateway_snapshot(envoys: Envoys, proxy_id: str) -> GatewaySnapshot | None:
+    """Return a mesh gateway's current routes. This works for Envoy and for the built-in gateway."""
+    view, builtin = envoys.view_of(proxy_id), envoys.configs.gateways.by_id.get(proxy_id)
+    return view.traffic.mesh_gateway if view else builtin.followed.snapshot if builtin else None
+
+
+def _routes_of(gateway: GatewaySnapshot) -> Json:
+    """Count a mesh gateway's services, and the healthy gateways of each linked site."""
+    services = {destination.service for destination in gateway.destinations.values()}
+    return {"Services": len(services), "Sites": {r.site: len(r.endpoints) for r in gateway.routes if r.kind == SITE}}
 
 
 def leaf_of(envoys: Envoys, proxy_id: str) -> Leaf | None:
     """Return the leaf certificate that was last sent to the proxy. This works for Envoy and for the built-in proxy."""
     view = envoys.view_of(proxy_id)
+    if view and view.traffic.mesh_gateway:
+        return None
     return view.snapshot.leaf if view else envoys.configs.leaf_of(proxy_id)
 
 

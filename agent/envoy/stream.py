@@ -17,13 +17,14 @@ from dataclasses import dataclass, field
 from hashlib import blake2b
 
 from rostra.agent.cluster.authorizers import Known
+from rostra.agent.proxycfg.envoy_mesh_gateway import EnvoyMeshGateway
 from rostra.agent.proxycfg.envoy_snapshots import EnvoyProxy, Setting, View
 from rostra.agent.proxycfg.snapshots import ProxyConfigs
 from rostra.agent.xds import protos, routes
 from rostra.agent.xds.resources import Compiler
 from rostra.agent.xds.session import Encoded, Session, Update
 from rostra.agent.xds.shapes import KINDS, ROUTES, SECRETS, Compiled, Key
-from rostra.mesh.gateways import TERMINATING
+from rostra.mesh.gateways import MESH, TERMINATING
 from rostra.server.state.authority import Holder
 
 #: How long a shared Envoy's first response waits for its slowest proxy. That response lets a successor take over.
@@ -240,8 +241,9 @@ class Feed:
             self._want(dict.fromkeys(gone.compiled.resources if gone.compiled else ()), now)
         for proxy_id in proxy_ids:
             fed, service = self.proxies.get(proxy_id), services[proxy_id]
+            follow = EnvoyMeshGateway if service.row.kind == MESH else EnvoyProxy
             if fed is None:
-                followed = EnvoyProxy(self.configs, service, setting, self.wake, token)
+                followed = follow(self.configs, service, setting, self.wake, token)
                 self.proxies[proxy_id] = Fed(self._scope_of(proxy_id), followed, now)
             elif proxy_id not in self.configs.revocations.closed and (
                 not fed.followed.is_of(service)
@@ -250,7 +252,7 @@ class Feed:
                 or (fed.followed.closed and now > fed.since + AGAIN_S)
             ):
                 with closing(fed.followed):  # close it last, so that shared watches stay open
-                    fed.followed, fed.since = EnvoyProxy(self.configs, service, setting, self.wake, token), now
+                    fed.followed, fed.since = follow(self.configs, service, setting, self.wake, token), now
 
     def _acknowledge(self) -> None:
         if self.session.has_all(SECRETS):

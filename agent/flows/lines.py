@@ -18,6 +18,7 @@ from rostra.acl.intention import HERE, UNLINKED, Intention, Origin, deciding_rul
 from rostra.mesh.flows import ALLOWED, DENIED, DESTINATION, NAME_CHARS_MAX, SOURCE, UNKNOWN, Counts, Flow
 from rostra.mesh.kinds.parts import METHODS
 from rostra.mesh.paths import CHARS_MAX, class_of
+from rostra.mesh.server_names import parse_server_name
 
 _KEPT_MAX = 4096
 _METHODS = {method.encode(): method for method in METHODS.split()} | {b"": ""}
@@ -115,7 +116,7 @@ class Lines:
         """
         if not name.startswith("?"):
             return name
-        whole = name[1:].rpartition(".default.")[0]
+        whole = parsed.labels if (parsed := parse_server_name(name[1:])) else name[1:].rpartition(".default.")[0]
         return next((one for one in (whole, whole.partition(".")[2]) if one in self.services), "")
 
 

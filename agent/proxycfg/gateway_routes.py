@@ -24,7 +24,7 @@ from rostra.server.state.catalog import BARE_SERVICE_NAMES, Nodes, mesh_destinat
 from rostra.server.state.config_entry import ConfigEntries
 from rostra.server.state.exports import NEVER_EXPORTED
 from rostra.server.state.imported import ImportedGateways
-from rostra.server.state.mesh_gateway import MeshInstances, SiteExports, SiteExportsRow
+from rostra.server.state.mesh_gateway import MeshGateways, MeshInstances, SiteExports, SiteExportsRow
 from rostra.server.state.rows import NodeRow, ServiceRow, read_row
 
 #: The limit on the size of a gateway's destinations as JSON, which must fit into a snapshot with its other parts.
@@ -131,10 +131,14 @@ def _outside(
 
 def routes(watched: WatchSet, datacenter: str, trust_domain: str) -> tuple[Route, ...]:
     """Return the routes to this site's services and to other sites. Call this within `watched.gather`."""
-    to_sites = (
-        Route(site.trust_domain.lower(), SITE, site.name, watched.each(ImportedGateways(site.name), _wan_endpoint))
-        for site in sites_of(watched)
-    )
+    sites = sites_of(watched)
+    ours = {at for one in watched.each(MeshGateways(), gateway_of) for at in (one.lan, one.wan)} if sites else set()
+
+    def gateways_of(site: str) -> tuple[Endpoint, ...]:
+        theirs = watched.each(ImportedGateways(site), _wan_endpoint)
+        return tuple(one for one in theirs if one not in ours)[:ENDPOINTS_MAX]  # one of ours would make a loop
+
+    to_sites = (Route(site.trust_domain.lower(), SITE, site.name, gateways_of(site.name)) for site in sites)
     return (*_to_services(watched.rows(SiteExports()), datacenter, trust_domain), *to_sites)
 
 

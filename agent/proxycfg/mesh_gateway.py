@@ -30,7 +30,6 @@ from rostra.connect_proxy.gateway.snapshot import (
     CONNECT_TIMEOUT_MS,
     HOST_NAMES_MAX,
     LISTENERS_MAX,
-    SITE,
     Destination,
     GatewaySnapshot,
     Route,
@@ -102,11 +101,6 @@ class FollowedGateway:
             limit = gateway_routes.DESTINATIONS_BYTES_MAX >> 20
             found.append(f"{count} services are not routed, because the gateway's table is limited to {limit} MiB")
         return found
-
-    def notes(self) -> list[str]:
-        lacking = (route.site for route in self._routes or () if route.kind == SITE and not route.endpoints)
-        dialling = {site.name for site in self._tunnels.sites.accepted}
-        return [f"no healthy mesh gateway of {site} is known" for site in lacking if site not in dialling]
 
     def _changed(self) -> None:
         if self._due is None and not self.closed:

@@ -222,8 +222,11 @@ class Sites:
         cluster = internal_name(service, subset, name or datacenter, domain)
         route = Route(target, name, "", identity, direct, cluster, timeouts.usual)
         for via in self._modes(target, name) if site is not None else ("",):
-            if via and site is not None and site.trust.is_peer:
-                route = route._replace(server_name=external_name(service, subset, site.trust.our_name_there, domain))
+            if via and site is not None:
+                routed = internal_name(service, subset, datacenter, domain)
+                if site.trust.is_peer:
+                    routed = external_name(service, subset, site.trust.our_name_there, domain)
+                route = route._replace(server_name=f"{routed}.{direct}" if "Port" in target else routed)
             yield route._replace(
                 via=via, connect_timeout_ns=timeouts.through_local if via == "local" else timeouts.usual
             )
@@ -275,7 +278,7 @@ def _needs_direct(target: Json) -> str:
     query = target.get("Query")
     if query is not None and (query.tags or query.node_meta or query.service_meta):
         return "the instances that a prepared query filters"
-    return "a named port" if "Port" in target else "the ExternalSNI" if "External" in target else ""
+    return "the ExternalSNI" if "External" in target else ""
 
 
 def _timeouts(configured_ns: int, link: LinkRow | None, rank: int) -> _Timeouts:

@@ -11,6 +11,7 @@ import json
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
+from rostra.connect_proxy.gateway.snapshot import SITE, GatewaySnapshot
 from rostra.connect_proxy.snapshot import Address, ProxySnapshot, Upstream
 from rostra.runtime.metrics import format_labels
 
@@ -45,6 +46,15 @@ _NAMES = {
     },
     "rbac": {"denied": "denied"},
     "server": {"uptime": "uptime", "memory_allocated": "memory", "memory_heap_size": "memory"},
+}
+#: A mesh gateway's metrics by direction and site, mapped to the fields of its report.
+_OF_GATEWAY = {
+    "connections_total": "connections",
+    "connections_active": "open",
+    "connect_failures_total": "dials_failed",
+    "no_endpoint_total": "no_endpoint",
+    "sent_bytes_total": "sent",
+    "received_bytes_total": "received",
 }
 _GAUGE = re.compile("_active$|_buffered$|_membership_|^envoy_server_")
 #: Dashboards find services by these series, so those of a shared Envoy are repeated for each of its services.
@@ -92,6 +102,22 @@ class Page:
                     sums[series] = value + (0 if name.startswith(("membership", "outlier")) else sums.get(series, 0))
         for (name, pairs), value in sums.items():
             self._add(name, "gauge" if _GAUGE.search(name) else "counter", own | dict(pairs), value)
+
+    def add_gateway(self, snapshot: GatewaySnapshot, reports: Iterable[str]) -> None:
+        """Add a built-in mesh gateway's stats (`connect_proxy/gateway/serve.py`)."""
+        told = min(filter(None, map(_read, reports)), key=lambda one: one[""].get("uptime", 0), default={})
+        own = {PROCESS: snapshot.proxy_id}
+        self._add("rostra_proxy_up", "gauge", own | {"engine": "builtin"}, bool(told))
+        for route in (route for route in snapshot.routes if route.kind == SITE):
+            self._add("rostra_gateway_site_endpoints", "gauge", own | {"site": route.site}, len(route.endpoints))
+        for key, row in told.items():
+            direction, is_traffic, site = key.partition(" ")
+            if key in ("refused", "closed"):
+                for reason, count in row.items():
+                    self._add(f"rostra_gateway_{key}_total", "counter", own | {"reason": reason}, count)
+            for name, ours in _OF_GATEWAY.items() if is_traffic else ():
+                kind, labels = "counter" if name.endswith("_total") else "gauge", {"direction": direction, "site": site}
+                self._add(f"rostra_gateway_{name}", kind, own | labels, row.get(ours, 0))
 
     def _add(self, name: str, kind: str, labels: Mapping[str, str], value: int) -> None:
         lines = self._families.setdefault(name.encode(), [f"# TYPE {name} {kind}\n".encode()])

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 from rostra.agent.context import Agent
 from rostra.agent.definitions.proxy_kinds import PROXIES
-from rostra.agent.envoy.health import certificate_ends, leaf_of, problems_of
+from rostra.agent.envoy.health import certificate_ends, gateway_snapshot, leaf_of, problems_of
 from rostra.mesh.fields import Json
 from rostra.runtime.metrics import BUCKETS_S, Histogram, Metrics
 from rostra.wire.errors import RostraError
@@ -103,7 +103,9 @@ async def measure_host(agent: Agent, found: Metrics) -> None:
             found.gauge("mesh.proxy.problems", len(list(problems_of(agent.envoys, service.row.id))), labels)
             for name, ends in certificate_ends(agent.envoys, service.row.id):
                 found.gauge("mesh.gateway.cert.expiry", ends - time.time(), labels | {"certificate": name})
-            found.gauge("mesh.proxy.configured", int(leaf is not None), labels)
+            found.gauge(
+                "mesh.proxy.configured", int(bool(leaf or gateway_snapshot(agent.envoys, service.row.id))), labels
+            )
             if leaf is not None:
                 left_ms, life_ms = leaf.valid_before_ms - time.time() * 1000, leaf.valid_before_ms - leaf.valid_after_ms
                 found.gauge("mesh.proxy.leaf.expiry", left_ms / 1000, labels)

@@ -45,6 +45,10 @@ async def text_of(envoys: Envoys, proxy_ids: Iterable[str]) -> bytes:
             await asyncio.to_thread(page.add_envoy, name, text, sorted(served[name]) if envoys.is_shared(name) else ())
 
     async def of_builtin(proxy_id: str) -> None:
+        if (gateway := envoys.configs.gateways.by_id.get(proxy_id)) and (snapshot := gateway.followed.snapshot):
+            reports = [one["numbers"] for one in await gateway.commands.give({"Numbers": True, "End": False}) or ()]
+            async with adding:
+                await asyncio.to_thread(page.add_gateway, snapshot, reports)
         proxy = envoys.configs.followed(proxy_id)
         if proxy and proxy.served and (envoys.runs_builtin(proxy_id) or not envoys.name_of(proxy_id)):
             reports = [one["numbers"] for one in await proxy.commands.give({"Numbers": True, "End": False}) or ()]

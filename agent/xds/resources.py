@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from rostra.agent.xds import bootstrap, gateways, sidecar, telemetry, tls
+from rostra.agent.xds import bootstrap, gateways, mesh_gateway, sidecar, telemetry, tls
 from rostra.agent.xds.shapes import KINDS, Compiled, Own
 from rostra.agent.xds.traffic import Traffic
 from rostra.connect_proxy.snapshot import Address, ProxySnapshot
@@ -70,6 +70,9 @@ def _redacted(value: object) -> object:
 
 def _parts(s: ProxySnapshot, traffic: Traffic) -> Iterator[_Part]:
     own, upstreams = traffic.own, traffic.outbound
+    if traffic.mesh_gateway is not None:
+        yield from mesh_gateway.parts(traffic.mesh_gateway)
+        return
     yield "the leaf", tls.add_leaf, (s.service, s.leaf)
     yield "the roots", tls.add_roots, ("roots", s.roots)
     for site in s.sites:

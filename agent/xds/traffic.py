@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from rostra.acl.intention import UNLINKED, Origin
 from rostra.acl.permission import HttpIntention
+from rostra.connect_proxy.gateway.snapshot import GatewaySnapshot
 from rostra.connect_proxy.snapshot import Address, Endpoint, Leaf, Site
 from rostra.mesh.entries import EntryKey
 from rostra.mesh.fields import Json
@@ -131,3 +132,4 @@ class Traffic(NamedTuple):
     problems: tuple[str, ...] = ()
     drains_public: bool = False  # the built-in proxy has taken that listener, and open connections need its routes
     shares_ports: bool = False  # see `Own`
+    mesh_gateway: GatewaySnapshot | None = None

@@ -53,9 +53,7 @@ def definitions(source: Client, besides: Container[str] = (), *, takes_over: boo
     }
     notes, unknown, found = list[str](), list[str](), list[Json]()
     for service_id, row in sorted(services.items()):
-        if row.get("Kind") == "mesh-gateway":
-            notes.append(f"service {service_id} is of kind {row['Kind']}, which Rostra does not support")
-        if row.get("Kind") == "mesh-gateway" or _parent(row, services):
+        if _parent(row, services):
             continue
         sidecar = services.get(service_id + _SIDECAR)
         one = _service(row, sidecar, schema)

@@ -40,9 +40,9 @@ def _run(call: Call) -> None:
 def _proxy_id(call: Call) -> str:
     proxy_id = call["proxy-id"] or os.environ.get("CONNECT_PROXY_ID", "")
     beside = call["sidecar-for"] or os.environ.get("CONNECT_SIDECAR_FOR", "")
-    if call["gateway"] == "mesh" or call["mesh-gateway"]:
-        raise Failed("mesh gateways are not yet available in this version: the mesh does not reach other datacenters")
-    kind = call["gateway"] and f"{call['gateway']}-gateway"
+    if call["mesh-gateway"] and call["gateway"] not in (None, "", "mesh"):
+        raise UsageError("-mesh-gateway means -gateway=mesh: give only one of them")
+    kind = "mesh-gateway" if call["mesh-gateway"] else call["gateway"] and f"{call['gateway']}-gateway"
     if call["register"] and not kind:
         raise UsageError("-register is for gateways: give -gateway")
     if call["register"]:
@@ -79,6 +79,9 @@ def _register(call: Call, kind: str, proxy_id: str) -> str:
         "Proxy": {"Config": config},
         "Check": check,
     }
+    if kind == "mesh-gateway":
+        tagged = {"lan": at} | ({"wan": _host_port(call["wan-address"])} if call["wan-address"] else {})
+        service["TaggedAddresses"] = {tag: one for tag, one in tagged.items() if one["Address"] or tag == "wan"}
     call.client.put(path("agent", "service", "register"), service | at)
     return proxy_id
 
@@ -172,12 +175,13 @@ _FLAGS = (
     Flag("proxy-id", "Service ID of the proxy itself. Default: CONNECT_PROXY_ID."),
     Flag(
         "gateway",
-        "Run a gateway of this kind. Mesh gateways are not supported.",
+        "Run a gateway of this kind.",
         values=("api", "ingress", "terminating", "mesh"),
     ),
     Flag("service", "Service name of the gateway."),
     Flag("register", "Register the gateway before starting it.", "switch"),
     Flag("address", "host:port to register the gateway with. Default: the node's address and port 8443."),
+    Flag("wan-address", "host:port at which other sites reach a mesh gateway. Default: its -address."),
     Flag("bind-address", "Address for the gateway to listen on instead, as name=host:port.", "pairs"),
     Flag(
         "deregister-after-critical",
@@ -196,7 +200,7 @@ _FLAGS = (
     Flag("envoy-ready-bind-address", "Address of the listener that serves /ready.", default="127.0.0.1"),
     Flag("envoy-ready-bind-port", "Port of the listener that serves /ready.", "whole"),
     Flag("prometheus-scrape-path", "Path of the metrics at envoy_prometheus_bind_addr.", default="/metrics"),
-    Flag("mesh-gateway", "Not supported: the mesh does not reach other datacenters.", "switch"),
+    Flag("mesh-gateway", "The same as -gateway=mesh.", "switch"),
     *unsupported("expose-servers", "there is no federation through mesh gateways; omit the flag", "switch"),
     *unsupported("node-name", "proxies belong to an agent; name that agent with -http-addr"),
     *unsupported("prometheus-backend-port", "metrics are not merged; scrape Envoy and the application separately"),
@@ -204,7 +208,7 @@ _FLAGS = (
         "prometheus-ca-file prometheus-ca-path prometheus-cert-file prometheus-key-file",
         "envoy_prometheus_bind_addr has no TLS; bind it to loopback, behind a proxy that has",
     ),
-    *(Flag(name, _IDLE) for name in ("admin-access-log-path", "envoy-version", "partition", "wan-address")),
+    *(Flag(name, _IDLE) for name in ("admin-access-log-path", "envoy-version", "partition")),
     *(Flag(name, _IDLE, "switch") for name in ("enable-config-gen-logging", "omit-deprecated-tags")),
 )
 _TEXT = (

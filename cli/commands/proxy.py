@@ -35,6 +35,9 @@ def _status(call: Call) -> int:
         empty = "No proxies that the token may read" if call.client.was_filtered else "No proxies"
         say(columns([("Proxy", "Service", "Served by", "Envoy", "Certificate expires"), *rows]) if rows else empty)
         for one in found:
+            if gateway := one.get("MeshGateway"):
+                sites = ", ".join(f"{site} ({count} healthy gateways)" for site, count in gateway["Sites"].items())
+                say(f"Routes of {one['ID']}: local services: {gateway['Services']}; other sites: {sites or 'none'}")
             for word in ("Problem", "Note"):
                 for text in one[word + "s"]:
                     say(f"{word} of {one['ID']}: {text}")

@@ -15,7 +15,7 @@ from typing import Final
 DEAD_S: Final = 25
 #: How often `is_dead` is called for each connection.
 CHECK_S: Final = 5.0
-_OPTIONS: Final = (
+KEEPALIVE: Final = (
     (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
     (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, DEAD_S - 15),
     (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 5),
@@ -28,7 +28,7 @@ _INFO: Final = struct.Struct("=2xBB52xI")
 
 def keep_alive(sock: socket.socket) -> None:
     """Enable keepalives that detect a dead peer in DEAD_S seconds, and disable Nagle."""
-    for level, option, value in _OPTIONS:
+    for level, option, value in KEEPALIVE:
         sock.setsockopt(level, option, value)
 
 

@@ -35,7 +35,7 @@ from rostra.wire.targets import Targets
 _OBEY_S: Final = 2.0
 _HINTS: Final = {
     NOT_EXPORTED: "add the service to the entry exported-services",
-    NOT_LOCAL: "if the client belongs to this site, add its network to the gateway's proxy.config.local_networks",
+    NOT_LOCAL: "if the client belongs to this site, list the site's networks in proxy.config.local_networks",
 }
 
 

@@ -1,19 +1,35 @@
-"""Calls to a peer through the mesh gateways that the agents of both sites run."""
+"""Calls to a peer through the mesh gateways of both sites: those that the agents run, and Envoy."""
 
 from __future__ import annotations
 
 import os
+import re
+import signal
 import socket
+import ssl
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
+from functools import partial
 from typing import NamedTuple
 
 import pytest
 
+from rostra.agent.xds.program import find_envoy
 from tests.support.gateway_sites import connected, export, gateway, peer, web
-from tests.support.processes import Agent, EchoServer, Processes, eventually
-from tests.support.traffic import At, serve
+from tests.support.processes import (
+    ROSTRA,
+    Agent,
+    Api,
+    EchoServer,
+    Processes,
+    command_line,
+    eventually,
+    free_port,
+    freeze,
+    send,
+)
+from tests.support.traffic import At, serve, status, write
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
@@ -22,27 +38,43 @@ class Pair(NamedTuple):
     east: Agent  # exports `api`
     west: Agent
     gateway: At  # of east
+    metrics: Api  # of that gateway
     to_api: At
     to_admin: At  # the named port of `api`
 
 
 @pytest.fixture(scope="module")
 def pair(module_processes: Processes) -> Iterator[Pair]:
-    east, west = (module_processes.agent(name, "-dev") for name in ("east", "west"))
+    grpc = "-hcl=ports { grpc = %d }"  # for Envoy
+    east, west = (module_processes.agent(name, "-dev", grpc % free_port("127.0.0.1")) for name in ("east", "west"))
     eventually("both agents are ready", lambda: east.is_registered() and west.is_registered(), 60)
     with closing(EchoServer(east.host, "api")) as api, closing(EchoServer(east.host, "admin")) as admin:
-        serve(east, "api", api_of(api), LocalServicePorts=[{"Name": "admin", "Port": admin.port}])
-        at = gateway(east)
+        api.name = "api-1"
+        serve(east, "api", api, LocalServicePorts=[{"Name": "admin", "Port": admin.port}])
+        metrics = Api(east.host, free_port(east.host))
+        at = gateway(east, Proxy={"Config": {"envoy_prometheus_bind_addr": metrics.address}})
         gateway(west)
         peer(east, west)
         export(east, "west", "api")
         upstream = {"DestinationName": "api", "DestinationPeer": "east", "MeshGateway": {"Mode": "local"}}
-        yield Pair(east, west, at, *web(west, upstream, upstream | {"DestinationPort": "admin"}))
+        yield Pair(east, west, at, metrics, *web(west, upstream, upstream | {"DestinationPort": "admin"}))
 
 
-def api_of(server: EchoServer) -> EchoServer:
-    server.name = "api-1"
-    return server
+def metric(pair: Pair, name: str, label: str) -> int:
+    found = re.search(rf"^rostra_gateway_{name}{{.*{label}.*}} (\d+)$", pair.metrics.get("/metrics").text, re.MULTILINE)
+    return int(found[1]) if found else 0
+
+
+def trust_domain(agent: Agent) -> str:
+    return agent.api.get("/v1/connect/ca/roots").json()["TrustDomain"]
+
+
+def handshake(at: At, server_name: str) -> ssl.SSLSocket:
+    """Connect without a certificate. In TLS 1.3 the client's handshake completes before a sidecar refuses it."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    with socket.create_connection(at, 30) as connection:
+        return context.wrap_socket(connection, server_hostname=server_name)
 
 
 def test_call_passes_both_gateways(pair: Pair) -> None:
@@ -51,3 +83,95 @@ def test_call_passes_both_gateways(pair: Pair) -> None:
         sent = pool.submit(lambda: (connection.sendall(data), connection.shutdown(socket.SHUT_WR)))
         assert connection.makefile("rb").read() == data
         sent.result()
+    eventually("the bytes are counted", lambda: metric(pair, "sent_bytes_total", 'site="west"') > len(data))
+
+
+def test_named_port_is_reached(pair: Pair) -> None:
+    connected(pair.to_admin, b"admin").close()
+
+
+def test_status_and_federation_states_show_the_gateway(pair: Pair) -> None:
+    connected(pair.to_api, b"api").close()
+    shown = status(pair.east, "gateway")
+    assert (shown["Engines"], shown["Problems"], shown["LeafValidBefore"]) == (["builtin"], [], None)
+    assert shown["PublicListener"] == {"Address": pair.gateway[0], "Port": pair.gateway[1]}
+    assert status(pair.west, "gateway")["MeshGateway"] == {"Services": 1, "Sites": {"east": 1}}
+    [(datacenter, [instance])] = pair.east.api.get("/v1/internal/federation-states/mesh-gateways").json().items()
+    assert (datacenter, instance["Service"]["Port"]) == ("dc1", pair.gateway[1])  # a peer is not listed
+    state = {"Datacenter": "dc1", "MeshGateways": [instance]}
+    assert pair.east.api.get("/v1/internal/federation-states").json() == [state]
+    assert pair.east.api.get("/v1/internal/federation-state/dc1").json() == {"State": state}
+    assert pair.east.api.get("/v1/internal/federation-state/west").status == 404
+
+
+def test_peer_cannot_use_the_names_of_federated_datacenters(pair: Pair) -> None:
+    connected(pair.to_api, b"api").close()
+    domain = trust_domain(pair.east)
+    handshake(pair.gateway, f"api.default.default.west.external.{domain}").close()
+    for name in (f"api.default.dc1.internal.{domain}", f"api.default.default.north.external.{domain}"):
+        with pytest.raises(ssl.SSLError, match="UNRECOGNIZED_NAME"):
+            handshake(pair.gateway, name)
+    eventually("both are counted", lambda: metric(pair, "refused_total", 'reason="unknown_name"') >= 2)
+
+
+def test_end_of_an_export_closes_connections_at_the_gateway(pair: Pair) -> None:
+    # The sidecars would close the connection too, so they are stopped.
+    sidecars = [pid for pid in pair.east.proxy_pids() if "-mesh-gateway" not in command_line(pid)]
+    with connected(pair.to_api, b"api") as connection:
+        try:
+            for pid in sidecars:
+                freeze(pid)
+            export(pair.east, "west", "other")
+            with pytest.raises(ConnectionResetError):
+                connection.recv(1)
+        finally:
+            for pid in sidecars:
+                send(pid, signal.SIGCONT)
+            export(pair.east, "west", "api")
+
+
+def test_gateway_works_without_its_agent_and_is_restarted_when_killed(pair: Pair) -> None:
+    connected(pair.to_api, b"api").close()
+    freeze(pair.east.process.pid)
+    try:
+        connected(pair.to_api, b"api", within_s=0.001).close()
+    finally:
+        pair.east.process.send(signal.SIGCONT)
+    [pid] = [pid for pid in pair.east.proxy_pids() if "-mesh-gateway" in command_line(pid)]
+    send(pid, signal.SIGKILL)
+    eventually("the process has gone", lambda: pid not in pair.east.proxy_pids())
+    connected(pair.to_api, b"api").close()
+
+
+@pytest.mark.skipif(not find_envoy(), reason="needs Envoy")
+def test_envoy_replaces_the_gateways_of_both_sites(pair: Pair, module_processes: Processes) -> None:
+    ports = {}
+    for agent in (pair.east, pair.west):
+        agent.api.done("/v1/agent/service/deregister/gateway")
+        at = ports[agent.name] = agent.host, free_port(agent.host)
+        address, admin = f"{at[0]}:{at[1]}", f"{agent.host}:{free_port(agent.host)}"
+        flags = ["-gateway=mesh", "-register", f"-address={address}", f"-wan-address={address}", f"-admin-bind={admin}"]
+        command = [*ROSTRA, "connect", "envoy", *flags, "--", "--concurrency", "1"]
+        module_processes.start(command, env={"CONSUL_HTTP_ADDR": agent.api.address})
+    for agent in (pair.east, pair.west):
+        eventually("Envoy passes its check", partial(agent.api.passing, "mesh-gateway"), 60)
+        shown = status(agent, "mesh-gateway")
+        assert (shown["Engines"], shown["Problems"]) == (["envoy (by hand)"], [])
+        assert agent.api.get("/v1/agent/connect/envoy/config/mesh-gateway").json()["secrets"] == []
+    connected(pair.to_admin, b"admin").close()
+    with connected(pair.to_api, b"api") as connection:
+        domain = trust_domain(pair.east)
+        with pytest.raises(OSError, match=r"EOF|reset"):
+            handshake(ports["east"], f"api.default.dc1.internal.{domain}")
+        config = {"local_networks": ["10.0.0.0/8"]}
+        write(pair.west, {"Kind": "proxy-defaults", "Name": "global", "Config": config})
+
+        def is_refused() -> bool:
+            with suppress(OSError):
+                handshake(ports["west"], f"api.default.default.west.external.{domain}").close()
+                return False
+            return True
+
+        eventually("a client outside the site's networks is refused", is_refused, 30)
+        connection.sendall(b"still open")
+        assert connection.recv(64) == b"still open"

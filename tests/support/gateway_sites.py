@@ -51,7 +51,7 @@ def web(agent: Agent, *upstreams: dict[str, Any]) -> list[At]:
     return [(agent.host, one["LocalBindPort"]) for one in bound]
 
 
-def connected(at: At, greeting: bytes, within_s: float = 60) -> socket.socket:
+def connected(at: At, greeting: bytes, within_s: float = 20) -> socket.socket:
     """Return a connection to `at` once one is greeted with `greeting`."""
 
     def attempt() -> socket.socket | None:

@@ -38,7 +38,7 @@ _VIRTUAL_ADDRESS = "consul-virtual"
 def instance_data(part: str, instance: Instance) -> bytes | None:
     """Encode an instance as `ImportedRow.data`, or return None if its kind does not belong to this part.
 
-    Its checks become one status, and a proxy keeps only the name of its service.
+    Its checks become one status, and a proxy keeps only the name of its service and its named ports.
     """
     node, service, checks = instance
     if (part == SERVICE and service.kind) or (part == GATEWAYS and service.kind != MESH_GATEWAY):
@@ -50,6 +50,8 @@ def instance_data(part: str, instance: Instance) -> bytes | None:
         }
     if service.kind == "connect-proxy":
         fields["proxy"] = {"destination_service_name": (service.proxy or {}).get("destination_service_name", "")}
+        if ports := (service.proxy or {}).get("local_service_ports"):
+            fields["proxy"]["local_service_ports"] = ports
     elif service.native and part != SERVICE:
         fields["native"] = True
     status = max((check.status for check in checks), key=STATUSES.index, default="")

@@ -119,7 +119,10 @@ def _instance(place: Place, node_fields: Any, service_fields: Any, status: objec
     if "proxy" in service_fields:
         destination = service_fields["proxy"]["destination_service_name"]
         _require(type(destination) is str, "its proxy has no service")
+        ports = [{"name": p["name"], "port": p["port"]} for p in service_fields["proxy"].get("local_service_ports", ())]
+        _require(all(type(p["name"]) is str and type(p["port"]) is int for p in ports), "a named port is invalid")
         service_fields["proxy"] = {"destination_service_name": destination}
+        service_fields["proxy"] |= {"local_service_ports": ports} if ports else {}
     node, service = decode_row(NodeRow, node_fields, "node"), decode_row(ServiceRow, service_fields, "service")
     _require(None not in (*node_fields.values(), *service_fields.values()), "a field is null")
     _require(

@@ -221,7 +221,6 @@ def test_mode_precedence(gateways: World) -> None:
         ({"destination_peer": "dc2"}, "dc2 is a federated datacenter"),
         ({"destination_peer": "eu", "destination_name": "db"}, "eu does not export db"),
         ({"datacenter": "dc3", "mesh_gateway": {"mode": "remote"}}, "dc3 has no healthy mesh gateway"),
-        ({"datacenter": "dc2", "mesh_gateway": {"mode": "remote"}, "destination_port": "a"}, "a named port"),
     ],
 )
 def test_unreachable_upstream_has_a_reason_and_no_endpoint(world: World, fields: Any, reason: str) -> None:

@@ -1,0 +1,46 @@
+"""Keep the input of the xDS compiler current for an Envoy that serves as a mesh gateway."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from rostra.agent.cluster.authorizers import Known
+from rostra.agent.proxycfg.envoy_snapshots import EnvoyProxy, Setting
+from rostra.agent.proxycfg.mesh_gateway import FollowedGateway
+from rostra.agent.proxycfg.snapshots import ProxyConfigs, Resolved
+from rostra.agent.registration.registered import LocalService
+from rostra.agent.xds.traffic import Traffic
+
+
+class EnvoyMeshGateway(EnvoyProxy):
+    """An Envoy proxy whose routes are those that the built-in mesh gateway would get."""
+
+    def __init__(
+        self,
+        owner: ProxyConfigs,
+        service: LocalService,
+        setting: Setting,
+        changed: Callable[[], None],
+        process_token: Known | None = None,
+    ) -> None:
+        super().__init__(owner, service, setting, changed, process_token)
+        self.gateway = FollowedGateway(owner, service, self._gateway_changed)
+
+    def close(self) -> None:
+        super().close()
+        self.gateway.close()
+
+    def _gateway_changed(self) -> None:
+        if self.gateway.failure is not None:
+            self._fail(self.gateway.failure)
+        else:
+            self._of_entries.is_stale = True
+            self._changed()
+
+    def _resolve(self, trust_domain: str) -> Resolved:
+        gateway = self.gateway
+        if gateway.snapshot is None:
+            self._of_entries.lacks()
+        own, problems = self._own._replace(config=gateway.config), tuple(gateway.problems())
+        traffic = Traffic(self.row.kind, own, problems=problems, mesh_gateway=gateway.snapshot)
+        return Resolved(gateway.config, [], True, traffic)

@@ -1,0 +1,108 @@
+"""Compile a mesh gateway's routes for an Envoy that the user or a scheduler starts. It gets no certificates.
+
+The listener has one named filter chain for each server name and for each linked site. A `filter_chain_matcher` selects
+among them, because changing it drains no connection, whereas changing a chain's own match does.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from ipaddress import ip_network
+
+from rostra.agent.xds import clusters, shapes
+from rostra.agent.xds.shapes import Compiled, extension, some
+from rostra.connect_proxy.gateway.connection import ATTEMPTS_MAX
+from rostra.connect_proxy.gateway.liveness import KEEPALIVE
+from rostra.connect_proxy.gateway.snapshot import SERVICES, SITE, GatewaySnapshot
+from rostra.connect_proxy.snapshot import PORT_SUFFIX, Address, Endpoint
+from rostra.mesh.fields import Json
+from rostra.wire.durations import MILLISECOND
+
+_INPUTS = "matching.common_inputs.network.v3."
+_SERVER_NAME = {"name": "server_name", "typed_config": shapes.typed(_INPUTS + "ServerNameInput")}
+_SOURCE = {"name": "source", "typed_config": shapes.typed(_INPUTS + "SourceIPInput")}
+_PROBES = {"keepalive_time": 10, "keepalive_interval": 5, "keepalive_probes": 3}
+
+#: Pairs of a server name, or of a site's trust domain, and a cluster.
+_Chains = tuple[tuple[str, str], ...]
+
+
+def parts(gateway: GatewaySnapshot) -> Iterator[tuple[str, Callable[..., object], tuple[object, ...]]]:
+    """Yield the parts of a gateway's resources, as `resources.py` compiles them."""
+    names, sites, used = list[tuple[str, str]](), list[tuple[str, str]](), dict[str, tuple[Endpoint, ...]]()
+    for route in gateway.routes:
+        if route.kind == SITE:
+            sites.append((route.suffix, f"site~{route.site}"))
+            used[f"site~{route.site}"] = route.endpoints
+        exported = frozenset(route.exported)
+        for key, destination in gateway.destinations.items() if route.kind == SERVICES else ():
+            if "*" in exported or destination.service in exported:
+                labels, _, port_name = key.partition(" ")
+                cluster = "service~" + key.replace(" ", "~")
+                names.append((".".join(filter(None, (labels, route.suffix, port_name))), cluster))
+                used[cluster] = destination.endpoints
+    for cluster, endpoints in used.items():
+        yield f"the cluster {cluster}", _add_cluster, (cluster, endpoints, gateway.connect_timeout_ms)
+    yield "the gateway", _add_listeners, (gateway.listeners, tuple(names), tuple(sites), gateway.local_sources)
+
+
+def _add_cluster(compiled: Compiled, name: str, endpoints: tuple[Endpoint, ...], timeout_ms: int) -> None:
+    settings: Json = {"connect_timeout": shapes.duration(timeout_ms * MILLISECOND), "lb_policy": "ROUND_ROBIN"}
+    settings |= {"upstream_connection_options": {"tcp_keepalive": _PROBES}} | clusters.unlimited()
+    settings["circuit_breakers"]["thresholds"][0]["max_retries"] = 2**32 - 1
+    clusters.add_cluster(compiled, name, (endpoints,), settings | _ejection())
+
+
+def _ejection() -> Json:
+    """Return settings that avoid an endpoint after one failed connect, unless all endpoints have failed."""
+    outliers = {"consecutive_5xx": 1, "max_ejection_percent": 100, "base_ejection_time": "5s", "interval": "1s"}
+    panic = {"healthy_panic_threshold": {"value": 1}, "update_merge_window": "0s"}
+    return {"outlier_detection": outliers | {"max_ejection_time": "30s"}, "common_lb_config": panic}
+
+
+def _add_listeners(
+    compiled: Compiled, binds: tuple[Address, ...], names: _Chains, sites: _Chains, local_sources: tuple[str, ...]
+) -> None:
+    def chain(name: str, cluster: str) -> Json:
+        stat = compiled.own.stat("mesh_gateway_" + ("remote" if cluster.startswith("site~") else "local"))
+        relay = shapes.tcp_proxy(stat, compiled.own.scope + cluster, max_connect_attempts=ATTEMPTS_MAX)
+        return {"name": name, "filters": [relay]}
+
+    matcher = _to_sites(sites, local_sources) if sites else {}
+    if names:
+        tree = {"input": _SERVER_NAME, "exact_match_map": {"map": {name: _use(name) for name, _ in names}}}
+        matcher = {"matcher_tree": tree} | some(on_no_match=matcher and {"matcher": matcher})
+    # A listener needs one chain. No name selects it, so Envoy counts unknown names as `no_filter_chain_match`.
+    chains = [*(chain(*pair) for pair in (*names, *sites)), {"name": "unused"}]
+    for at in binds:
+        compiled.listener(
+            "default",
+            at,
+            chains,
+            filter_chain_matcher=matcher or {"on_no_match": _use("unused")},
+            listener_filters=[extension("filters.listener.tls_inspector.v3.TlsInspector")],
+            listener_filters_timeout="10s",
+            socket_options=[{"level": level, "name": name, "int_value": value} for level, name, value in KEEPALIVE],
+        )
+
+
+def _to_sites(sites: _Chains, local_sources: tuple[str, ...]) -> Json:
+    """Return a matcher that selects a site by its trust domain, for clients of this site only."""
+
+    def by_name(suffix: str) -> Json:
+        pattern = rf".+\.{re.escape(suffix)}(?:\.[^.]+{re.escape(PORT_SUFFIX)})?"
+        test = {"input": _SERVER_NAME, "value_match": {"safe_regex": {"google_re2": {}, "regex": pattern}}}
+        return {"predicate": {"single_predicate": test}, "on_match": _use(suffix)}
+
+    networks = [ip_network(source, strict=False) for source in local_sources]
+    ranges = [{"address_prefix": str(one.network_address), "prefix_len": one.prefixlen} for one in networks]
+    by_site = {"matcher": {"matcher_list": {"matchers": [by_name(suffix) for suffix, _ in sites]}}}
+    local = {"@type": "type.googleapis.com/xds.type.matcher.v3.IPMatcher"}
+    custom = {"name": "local", "typed_config": local | {"range_matchers": [{"ranges": ranges, "on_match": by_site}]}}
+    return {"matcher_tree": {"input": _SOURCE, "custom_match": custom}}
+
+
+def _use(chain: str) -> Json:
+    value = {"@type": "type.googleapis.com/google.protobuf.StringValue", "value": chain}
+    return {"action": {"name": "chain", "typed_config": value}}
