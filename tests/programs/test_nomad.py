@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import ssl
+from contextlib import closing
+
 import pytest
 
 from tests.programs.isolation import HOST
 from tests.programs.nomad import AUTH_METHOD, CNI_PLUGINS, CONTAINED, ENVOY, IPTABLES, SECOND, Nomad, envoy_task, task
 from tests.programs.site import WAIT_S, Client, needs
 from tests.support.processes import eventually, free_port, run
+from tests.support.traffic import over_tls
 
 pytestmark = [pytest.mark.programs, needs("bin/nomad")]
 needs_mesh = needs(f"{CNI_PLUGINS}/bridge", IPTABLES, str(ENVOY))
@@ -171,3 +175,34 @@ def test_terminating_gateway_leads_out_of_the_mesh(site, nomad):
 
     eventually("the gateway runs", lambda: nomad.allocation("egress"), WAIT_S)
     eventually("the gateway forwards", lambda: nomad.fetch_inside("caller", UPSTREAM_PORT) == "legacy", WAIT_S)
+
+
+@needs_mesh
+def test_mesh_gateway_passes_a_call_to_a_sidecar(site, nomad, backend):
+    port = free_port(HOST)
+    # Registering a mesh gateway needs mesh:write, which a service identity does not have.
+    site.api.put("acl/policy", {"Name": "mesh-gateway", "Rules": 'mesh = "write"'})
+    site.api.put("acl/role", {"Name": "mesh-gateway", "Policies": [{"Name": "mesh-gateway"}]})
+    rule = {"BindType": "role", "BindName": "mesh-gateway", "Selector": 'value.nomad_service == "border"'}
+    site.api.put("acl/binding-rule", {"AuthMethod": AUTH_METHOD, **rule})
+    site.intention("visitor", backend, "allow")
+    connect = {"Gateway": {"Proxy": {}, "Mesh": {}}, "SidecarTask": envoy_task()}
+    nomad.submit(
+        "border",
+        Networks=[BRIDGE | {"ReservedPorts": [{"Label": "wan", "Value": port}]}],
+        Services=[{"Name": "border", "PortLabel": "wan", "Connect": connect}],
+    )
+    leaf, context = site.api.get("agent/connect/ca/leaf/visitor"), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.load_cert_chain(site.write("visitor.pem", f"{leaf['CertPEM']}\n{leaf['PrivateKeyPEM']}"))
+    name = f"{backend}.default.dc1.internal.{site.api.get('connect/ca/roots')['TrustDomain']}"
+
+    def call():
+        with closing(over_tls((HOST, port), context, name)) as connection:
+            connection.request("GET", "/")
+            return connection.getresponse().read().decode()
+
+    eventually("the gateway runs", lambda: nomad.allocation("border"), WAIT_S)
+    [instance] = eventually("it is listed", lambda: site.api.get("internal/federation-states/mesh-gateways")["dc1"])
+    assert instance["Service"]["TaggedAddresses"]["wan"] == {"Address": HOST, "Port": port}
+    eventually("the gateway forwards", lambda: call() == backend, WAIT_S)

@@ -1,0 +1,245 @@
+"""The built-in mesh gateway with real sockets, between a client and endpoints that only echo its ClientHello."""
+
+from __future__ import annotations
+
+import io
+import json
+import random
+import socket
+import ssl
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
+from typing import Any
+
+import pytest
+
+from rostra.connect_proxy.gateway import connection, liveness
+from rostra.connect_proxy.gateway.hello import HELLO_BYTES_MAX, UNRECOGNIZED_NAME, BadHello, HelloReader
+from rostra.connect_proxy.gateway.serve import Gateway
+from rostra.connect_proxy.gateway.snapshot import GatewaySnapshot
+from rostra.connect_proxy.log import Log
+from rostra.connect_proxy.serve import Limits
+from tests.support.processes import EchoServer, eventually, free_port
+
+HOST = "127.0.0.1"
+LOCAL, PEER, FAR = "default.dc1.internal.here.consul", "default.default.shop.external.here.consul", "far.consul"
+
+
+def client_hello(name: str | None) -> bytes:
+    context, output = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.MemoryBIO()
+    context.check_hostname = False
+    with suppress(ssl.SSLWantReadError):
+        context.wrap_bio(ssl.MemoryBIO(), output, server_hostname=name).do_handshake()
+    return output.read()
+
+
+def in_records(message: bytes, size: int) -> bytes:
+    parts = [message[at : at + size] for at in range(0, len(message), size)]
+    return b"".join(b"\x16\x03\x01" + len(part).to_bytes(2) + part for part in parts)
+
+
+@pytest.mark.parametrize("record_bytes", [1, 3, 100, 16000])
+def test_hello_is_read_from_any_fragments(record_bytes: int) -> None:
+    data, reader = in_records(client_hello("Web.Example")[5:], record_bytes), HelloReader()
+    *early, last = (reader.feed(data[at : at + 1]) for at in range(len(data)))
+    assert not any(early)
+    assert last.server_name == "web.example"
+    assert reader.received == data
+
+
+@pytest.mark.parametrize(
+    ("data", "reason"),
+    [
+        (b"G", "not_tls"),
+        (b"\x16\x03\x01\x00\x00", "not_tls"),
+        (b"\x16\x03\x01\x00\x01\x02", "not_tls"),
+        (b"\x16\x03\x01\xff\xff", "hello_too_large"),
+        (in_records(b"\x01\xff\xff\xff" + bytes(HELLO_BYTES_MAX), 1)[:HELLO_BYTES_MAX], "hello_too_large"),
+        (in_records(b"\x01\x00\x00\x02ab", 100), "malformed_hello"),
+        (client_hello("a.b").replace(b"\x00\x03a.b", b"\x00\x03a\nb"), "malformed_hello"),
+    ],
+    ids=range(7),
+)
+def test_bad_hello_is_refused(data: bytes, reason: str) -> None:
+    with pytest.raises(BadHello, match=reason):
+        HelloReader().feed(data)
+
+
+def test_mutated_hello_raises_only_bad_hello() -> None:
+    chance, valid, refused = random.Random(1), client_hello("web.example"), 0
+    for _ in range(3000):
+        data = bytearray(valid)
+        data[chance.randrange(200)] = chance.choice((0, 1, 255, chance.randrange(256)))
+        try:
+            HelloReader().feed(bytes(data))
+        except BadHello:
+            refused += 1
+    assert refused
+
+
+def endpoints(*ports: int) -> list[dict[str, Any]]:
+    return [{"Address": HOST, "Port": port} for port in ports]
+
+
+class Running:
+    """A gateway in a thread. `web` is exported to the peer, `db` is not, and the site `far` has one gateway."""
+
+    def __init__(self, stack: ExitStack, limits: Limits) -> None:
+        self._stack, self.log, self.port = stack, io.StringIO(), free_port(HOST)
+        self.servers = {name: stack.enter_context(closing(EchoServer(HOST, name))) for name in ("web", "db", "far")}
+        self.gateway = Gateway(Log(stream=self.log), limits)
+        thread = threading.Thread(target=self.gateway.run)
+        thread.start()
+        stack.callback(thread.join)
+        stack.callback(self.gateway.stop)
+        self.use()
+
+    def use(self, web: Any = None, far: Any = None, exported: Any = ("web",), **more: Any) -> None:
+        ports = {name: server.port for name, server in self.servers.items()}
+        routes = [
+            {"Suffix": LOCAL, "Kind": "services", "Exported": ["*"]},
+            {"Suffix": PEER, "Kind": "services", "Site": "shop", "Exported": exported},
+            {"Suffix": FAR, "Kind": "site", "Site": "far", "Endpoints": far or endpoints(ports["far"])},
+            {"Suffix": "newer.consul", "Kind": "of a newer agent"},
+        ]
+        destinations = {
+            "web": {"Service": "web", "Endpoints": web or endpoints(ports["web"])},
+            "v2.web": {"Service": "web"},
+            "db": {"Service": "db", "Endpoints": endpoints(ports["db"])},
+        }
+        document = {"ProxyID": "gw", "Listeners": endpoints(self.port), "Routes": routes, "LocalSources": [HOST]}
+        self.gateway.use(GatewaySnapshot.from_json(json.dumps(document | {"Destinations": destinations} | more)))
+
+    def connect(self, source: str = HOST) -> socket.socket:
+        return self._stack.enter_context(socket.create_connection((HOST, self.port), 30, (source, 0)))
+
+    def open(self, name: str, greeting: bytes) -> socket.socket:
+        client, hello = self.connect(), client_hello(name)
+        client.sendall(hello)
+        with client.makefile("rb") as file:
+            assert file.read(len(greeting + hello)) == greeting + hello
+        return client
+
+    def refusal(self, name: str | None, source: str = HOST) -> bytes:
+        client = self.connect(source)
+        client.sendall(client_hello(name))
+        with client.makefile("rb") as file:
+            return file.read()
+
+    def numbers(self) -> dict[str, dict[str, int]]:
+        return json.loads(self.gateway.obey({"Numbers": True})["Numbers"])
+
+
+@pytest.fixture
+def stack() -> Iterator[ExitStack]:
+    with ExitStack() as stack:
+        yield stack
+
+
+@pytest.fixture
+def running(stack: ExitStack) -> Iterator[Running]:
+    yield (running := Running(stack, Limits()))
+    assert "internal error" not in running.log.getvalue()
+
+
+def test_each_kind_of_name_reaches_its_destination(running: Running) -> None:
+    for name, greeting in ((f"db.{LOCAL}", b"db"), (f"web.{PEER}", b"web"), (f"x.default.dc2.internal.{FAR}", b"far")):
+        running.open(name, greeting)
+    numbers = running.numbers()
+    assert [numbers[key]["open"] for key in ("inbound ", "inbound shop", "outbound far")] == [1, 1, 1]
+
+
+@pytest.mark.parametrize(
+    ("name", "source", "reason"),
+    [
+        (f"nobody.{LOCAL}", HOST, "unknown_name"),
+        ("web.default.dc1.internal.other.consul", HOST, "unknown_name"),
+        ("web.newer.consul", HOST, "unknown_name"),
+        (f"web.{LOCAL}.p0.port.consul", HOST, "unknown_name"),
+        (None, HOST, "no_server_name"),
+        (f"db.{PEER}", HOST, "not_exported"),
+        (f"web.default.dc2.internal.{FAR}", "127.0.0.2", "client_not_local"),
+    ],
+)
+def test_name_is_refused_and_counted(running: Running, name: str | None, source: str, reason: str) -> None:
+    assert running.refusal(name, source) == UNRECOGNIZED_NAME
+    assert running.numbers()["refused"] == {reason: 1}
+    assert f"reason={reason}" in running.log.getvalue()
+    assert not any(server.accepted for server in running.servers.values())
+
+
+def test_destination_without_a_usable_endpoint_is_closed(running: Running) -> None:
+    running.use(Targets=["10.0.0.0/8"])
+    assert running.refusal(f"v2.web.{LOCAL}") == running.refusal(f"web.{LOCAL}") == b""
+    assert running.numbers()["closed"] == {"no_endpoint": 1, "endpoints_failed": 1}
+    assert "check_targets" in running.log.getvalue()
+
+
+def test_endpoints_that_refuse_or_stay_silent_are_replaced(stack: ExitStack) -> None:
+    running, silent = Running(stack, Limits()), stack.enter_context(socket.create_server((HOST, 0)))
+    last_resort = {"Address": HOST, "Port": running.servers["web"].port, "Weight": 0}
+    running.use(web=[*endpoints(free_port(HOST), silent.getsockname()[1]), last_resort])
+    silent.settimeout(30)
+    with ThreadPoolExecutor() as pool:
+        pool.submit(lambda: silent.accept()[0].close())
+        running.open(f"web.{LOCAL}", b"web")
+    assert running.numbers()["inbound "]["dials_failed"] == 2
+
+
+def test_site_whose_gateway_is_our_own_makes_no_loop(running: Running) -> None:
+    running.use(far=endpoints(running.port))
+    assert running.refusal(f"web.{FAR}") == UNRECOGNIZED_NAME
+    assert running.numbers()["refused"] == {"loop": 1}
+
+
+def test_concurrent_bulk_transfers_arrive_intact_with_half_closes(running: Running) -> None:
+    def transfer(seed: int) -> bool:
+        client, data = running.open(f"web.{LOCAL}", b"web"), random.Random(seed).randbytes(12 << 20)
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 128 << 10)
+        sent = pool.submit(lambda: (client.sendall(data), client.shutdown(socket.SHUT_WR)))
+        with client.makefile("rb") as file:
+            return file.read() == data and bool(sent.result())
+
+    with ThreadPoolExecutor(6) as pool:
+        assert all(pool.map(transfer, range(3)))
+    eventually("all are closed", lambda: running.numbers()["closed"] == {"done": 3})
+    assert running.gateway.buffers.held_bytes == 0
+
+
+def test_only_the_end_of_an_export_or_a_link_closes_open_connections(running: Running) -> None:
+    local, of_peer = running.open(f"web.{LOCAL}", b"web"), running.open(f"web.{PEER}", b"web")
+    running.use(exported=[], Destinations={})
+    with pytest.raises(ConnectionResetError):
+        of_peer.recv(1)
+    local.sendall(b"x")
+    assert local.recv(1) == b"x"
+    running.use(Routes=[], Closed=True)
+    with pytest.raises(ConnectionResetError):
+        local.recv(1)
+
+
+def test_slow_client_times_out(stack: ExitStack) -> None:
+    running = Running(stack, Limits(handshake_timeout_s=0.05))
+    with suppress(ConnectionResetError):
+        assert running.connect().recv(1) == b""
+    assert running.numbers()["refused"] == {"hello_timeout": 1}
+
+
+def test_silent_client_makes_room_at_the_limit(stack: ExitStack) -> None:
+    running = Running(stack, Limits(connections_max=1))
+    silent = running.connect()
+    running.open(f"web.{LOCAL}", b"web")
+    assert silent.recv(1) == running.connect().recv(1) == b""
+    assert running.numbers()["refused"] == {"too_many_handshakes": 1, "over_limit": 1}
+
+
+def test_dead_connection_is_reset(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection, "CHECK_S", 0.01)
+    client = running.open(f"web.{FAR}", b"far")
+    assert not liveness.is_dead(client)
+    monkeypatch.setattr(connection, "is_dead", lambda sock: True)
+    with pytest.raises(ConnectionResetError):
+        client.recv(1)
+    assert running.numbers()["closed"] == {"dead": 1}
