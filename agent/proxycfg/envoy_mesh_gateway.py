@@ -10,6 +10,7 @@ from rostra.agent.proxycfg.mesh_gateway import FollowedGateway
 from rostra.agent.proxycfg.snapshots import ProxyConfigs, Resolved
 from rostra.agent.registration.registered import LocalService
 from rostra.agent.xds.traffic import Traffic
+from rostra.wire.link_routing import dials_out
 
 
 class EnvoyMeshGateway(EnvoyProxy):
@@ -42,5 +43,7 @@ class EnvoyMeshGateway(EnvoyProxy):
         if gateway.snapshot is None:
             self._of_entries.lacks()
         own, problems = self._own._replace(config=gateway.config), tuple(gateway.problems())
+        if dials_out(self.row.meta):
+            problems += ("Envoy cannot dial out to other sites: let the agent run this gateway",)
         traffic = Traffic(self.row.kind, own, problems=problems, mesh_gateway=gateway.snapshot)
         return Resolved(gateway.config, [], True, traffic)

@@ -1,7 +1,8 @@
 """Compile a mesh gateway's routes for an Envoy that the user or a scheduler starts. It gets no certificates.
 
 The listener has one named filter chain for each server name and for each linked site. A `filter_chain_matcher` selects
-among them, because changing it drains no connection, whereas changing a chain's own match does.
+among them, because changing it drains no connection, whereas changing a chain's own match does. Envoy counts
+the names that select no chain as `no_filter_chain_match`.
 """
 
 from __future__ import annotations
@@ -18,10 +19,12 @@ from rostra.connect_proxy.gateway.snapshot import SERVICES, SITE, GatewaySnapsho
 from rostra.connect_proxy.snapshot import PORT_SUFFIX, Address, Endpoint
 from rostra.mesh.fields import Json
 from rostra.wire.durations import MILLISECOND
+from rostra.wire.link_routing import LINK_REQUEST_NAME, LINK_SUFFIX
 
 _INPUTS = "matching.common_inputs.network.v3."
 _SERVER_NAME = {"name": "server_name", "typed_config": shapes.typed(_INPUTS + "ServerNameInput")}
 _SOURCE = {"name": "source", "typed_config": shapes.typed(_INPUTS + "SourceIPInput")}
+_SERVERS = "servers"
 _PROBES = {"keepalive_time": 10, "keepalive_interval": 5, "keepalive_probes": 3}
 
 #: Pairs of a server name, or of a site's trust domain, and a cluster.
@@ -44,6 +47,7 @@ def parts(gateway: GatewaySnapshot) -> Iterator[tuple[str, Callable[..., object]
                 used[cluster] = destination.endpoints
     for cluster, endpoints in used.items():
         yield f"the cluster {cluster}", _add_cluster, (cluster, endpoints, gateway.connect_timeout_ms)
+    yield "the servers", _add_servers, (gateway.servers, gateway.connect_timeout_ms)
     yield "the gateway", _add_listeners, (gateway.listeners, tuple(names), tuple(sites), gateway.local_sources)
 
 
@@ -52,6 +56,15 @@ def _add_cluster(compiled: Compiled, name: str, endpoints: tuple[Endpoint, ...],
     settings |= {"upstream_connection_options": {"tcp_keepalive": _PROBES}} | clusters.unlimited()
     settings["circuit_breakers"]["thresholds"][0]["max_retries"] = 2**32 - 1
     clusters.add_cluster(compiled, name, (endpoints,), settings | _ejection())
+
+
+def _add_servers(compiled: Compiled, servers: tuple[Endpoint, ...], timeout_ms: int) -> None:
+    """Add the cluster for other sites' links. A header tells the server where a connection comes from."""
+    _add_cluster(compiled, _SERVERS, servers, timeout_ms)
+    plain = extension("transport_sockets.raw_buffer.v3.RawBuffer")
+    message = "transport_sockets.proxy_protocol.v3.ProxyProtocolUpstreamTransport"
+    transport = extension(message, config={"version": "V1"}, transport_socket=plain)
+    compiled.resources[shapes.CLUSTERS, compiled.own.scope + _SERVERS]["transport_socket"] = transport
 
 
 def _ejection() -> Json:
@@ -65,22 +78,23 @@ def _add_listeners(
     compiled: Compiled, binds: tuple[Address, ...], names: _Chains, sites: _Chains, local_sources: tuple[str, ...]
 ) -> None:
     def chain(name: str, cluster: str) -> Json:
-        stat = compiled.own.stat("mesh_gateway_" + ("remote" if cluster.startswith("site~") else "local"))
+        stat = compiled.own.stat("mesh_gateway_" + cluster.partition("~")[0])
         relay = shapes.tcp_proxy(stat, compiled.own.scope + cluster, max_connect_attempts=ATTEMPTS_MAX)
         return {"name": name, "filters": [relay]}
 
-    matcher = _to_sites(sites, local_sources) if sites else {}
+    of_links = _by_pattern(rf".+{re.escape(LINK_SUFFIX)}|{re.escape(LINK_REQUEST_NAME)}", _SERVERS)
+    matcher: Json = {"matcher_list": {"matchers": [of_links]}}
+    matcher |= some(on_no_match=sites and {"matcher": _to_sites(sites, local_sources)})
     if names:
         tree = {"input": _SERVER_NAME, "exact_match_map": {"map": {name: _use(name) for name, _ in names}}}
-        matcher = {"matcher_tree": tree} | some(on_no_match=matcher and {"matcher": matcher})
-    # A listener needs one chain. No name selects it, so Envoy counts unknown names as `no_filter_chain_match`.
-    chains = [*(chain(*pair) for pair in (*names, *sites)), {"name": "unused"}]
+        matcher = {"matcher_tree": tree, "on_no_match": {"matcher": matcher}}
+    chains = [chain(*pair) for pair in (*names, *sites, (_SERVERS, _SERVERS))]
     for at in binds:
         compiled.listener(
             "default",
             at,
             chains,
-            filter_chain_matcher=matcher or {"on_no_match": _use("unused")},
+            filter_chain_matcher=matcher,
             listener_filters=[extension("filters.listener.tls_inspector.v3.TlsInspector")],
             listener_filters_timeout="10s",
             socket_options=[{"level": level, "name": name, "int_value": value} for level, name, value in KEEPALIVE],
@@ -91,9 +105,7 @@ def _to_sites(sites: _Chains, local_sources: tuple[str, ...]) -> Json:
     """Return a matcher that selects a site by its trust domain, for clients of this site only."""
 
     def by_name(suffix: str) -> Json:
-        pattern = rf".+\.{re.escape(suffix)}(?:\.[^.]+{re.escape(PORT_SUFFIX)})?"
-        test = {"input": _SERVER_NAME, "value_match": {"safe_regex": {"google_re2": {}, "regex": pattern}}}
-        return {"predicate": {"single_predicate": test}, "on_match": _use(suffix)}
+        return _by_pattern(rf".+\.{re.escape(suffix)}(?:\.[^.]+{re.escape(PORT_SUFFIX)})?", suffix)
 
     networks = [ip_network(source, strict=False) for source in local_sources]
     ranges = [{"address_prefix": str(one.network_address), "prefix_len": one.prefixlen} for one in networks]
@@ -101,6 +113,11 @@ def _to_sites(sites: _Chains, local_sources: tuple[str, ...]) -> Json:
     local = {"@type": "type.googleapis.com/xds.type.matcher.v3.IPMatcher"}
     custom = {"name": "local", "typed_config": local | {"range_matchers": [{"ranges": ranges, "on_match": by_site}]}}
     return {"matcher_tree": {"input": _SOURCE, "custom_match": custom}}
+
+
+def _by_pattern(pattern: str, chain: str) -> Json:
+    test = {"input": _SERVER_NAME, "value_match": {"safe_regex": {"google_re2": {}, "regex": pattern}}}
+    return {"predicate": {"single_predicate": test}, "on_match": _use(chain)}
 
 
 def _use(chain: str) -> Json:

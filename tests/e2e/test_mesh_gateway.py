@@ -16,6 +16,7 @@ from typing import NamedTuple
 import pytest
 
 from rostra.agent.xds.program import find_envoy
+from rostra.wire.link_routing import LINK_REQUEST_NAME
 from tests.support.gateway_sites import connected, export, gateway, peer, web
 from tests.support.processes import (
     ROSTRA,
@@ -159,6 +160,7 @@ def test_envoy_replaces_the_gateways_of_both_sites(pair: Pair, module_processes:
         assert (shown["Engines"], shown["Problems"]) == (["envoy (by hand)"], [])
         assert agent.api.get("/v1/agent/connect/envoy/config/mesh-gateway").json()["secrets"] == []
     connected(pair.to_admin, b"admin").close()
+    handshake(ports["east"], LINK_REQUEST_NAME).close()  # a server replies
     with connected(pair.to_api, b"api") as connection:
         domain = trust_domain(pair.east)
         with pytest.raises(OSError, match=r"EOF|reset"):

@@ -29,7 +29,7 @@ class Results(dict[Any, dict[Any, Any]]):
 
 def instance(name: str, port: int, status: str = "passing", **fields: Any) -> Any:
     service = ServiceRow("n", f"{name}{port}", name, port=port, **({"native": True} | fields))
-    return NodeRow("n", "10.0.0.1"), service, (CheckRow("n", "c", "c", status=status),)
+    return NodeRow("n", "", "10.0.0.1", "dc1"), service, (CheckRow("n", "c", "c", status=status),)
 
 
 def ports_of(*instances: Any, entry: Any = None, names: Any = ()) -> dict[str, list[int]]:

@@ -62,15 +62,15 @@ def test_unknown_checks_are_polled_from_consul_and_refused_at_take_over(rostra_c
     assert (refused.status, "does not report how it runs service:web of web" in refused.err) == (1, True)
 
 
-def test_a_mesh_gateway_stays_behind_and_a_sidecar_comes_with_its_service(rostra_cli: Any, consul: Any) -> None:
+def test_a_mesh_gateway_is_copied_and_a_sidecar_comes_with_its_service(rostra_cli: Any, consul: Any) -> None:
     upstream = {"DestinationName": "db", "LocalBindPort": 9191, "MeshGateway": {}}
     proxy = {"DestinationServiceID": "web", "LocalServicePort": 80, "Upstreams": [upstream]}
     sidecar = service("web-sidecar-proxy", Kind="connect-proxy", Proxy=proxy)
     done = rostra_cli("migrate", "agent", consul([service("web"), sidecar, service("in", Kind="mesh-gateway")], []))
-    (web,) = json.loads(done.out)["services"]
+    gateway, web = json.loads(done.out)["services"]
     upstreams = [{"destination_name": "db", "local_bind_port": 9191}]
     assert web["connect"] == {"sidecar_service": {"proxy": {"upstreams": upstreams}}}
-    assert done.err == "service in is of kind mesh-gateway, which Rostra does not support\n"
+    assert (gateway["kind"], done.err) == ("mesh-gateway", "")
 
 
 def test_a_file_that_the_agent_would_refuse_is_not_written(rostra_cli: Any, consul: Any, tmp_path: Path) -> None:
