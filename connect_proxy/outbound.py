@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from typing import Final
 from urllib.parse import unquote
 
+from rostra.acl.intention import qualified
 from rostra.connect_proxy.balance import Balancer, Target
 from rostra.connect_proxy.session import ConnectionStats, Dial, Edge, Refusal
 from rostra.connect_proxy.snapshot import PORT_SUFFIX, Endpoint, Priority, Upstream
@@ -45,7 +46,7 @@ class Route:
         # A resumed session of TLS 1.2 keeps its first server name, so named ports must not share sessions.
         self.session_key = self.identity + (self.server_name if self.server_name.endswith(PORT_SUFFIX) else "")
         subset, found, _ = self.server_name.partition(f".{self.service.lower()}.default.")
-        self.edge = Edge(self.service or upstream.name, subset=subset if found else "")
+        self.edge = Edge(qualified(priority.site, self.service or upstream.name), subset=subset if found else "")
         balancer.update(priority.endpoints, upstream.balancing, upstream.ejection)
 
     def has_attempts_after(self, tried: list[Target]) -> bool:

@@ -3,6 +3,9 @@
 The proxies at both ends of a call count it. The source's proxy knows the result that its application saw, and how often
 the call was retried. The destination's proxy knows whether the intentions allowed the call. `flow_stats` merges both
 reports into one row, so that no call is counted twice.
+
+An end at another site is named `peer:SITE/SERVICE`. The site is part of the name, so that no reader, of any version,
+merges it with a local service.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ from operator import add
 from typing import Any, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
+from rostra.acl.intention import split_source
 from rostra.wire.errors import BadRequest
 
 SOURCE, DESTINATION = "source", "destination"
@@ -55,6 +59,11 @@ class Flow(NamedTuple):
         return self.source if self.reporter == SOURCE else self.destination
 
     @property
+    def site(self) -> str:
+        """Return the site of the end that did not report this flow, or "" if both ends are at this site."""
+        return split_source(self.destination if self.reporter == SOURCE else self.source)[0]
+
+    @property
     def text_bytes(self) -> int:
         return len("".join((*self[:7], self.subset, self.method, self.route)).encode())
 
@@ -62,6 +71,7 @@ class Flow(NamedTuple):
 #: The values of `?by=`, each with its field in `Flow` and its name in a response.
 DIMENSIONS = {name: (name, name.capitalize()) for name in Flow._fields[1:-1] if name != "outcome"}
 DIMENSIONS |= {"class": ("outcome", "Class"), "tls": ("tls", "TLS"), "time": ("time_ms", "Time")}
+DIMENSIONS |= {"site": ("site", "Site")}
 
 #: The counters of one flow: first and last time in Unix milliseconds, sums, and a latency histogram over BOUNDS_US
 #: without trailing zeros. SENT is the bytes that the source sent.
@@ -141,8 +151,9 @@ def may_see(can: Authorizer, source: str, destination: str) -> bool:
     """Return whether the authorizer `can` may read the traffic from `source` to `destination`.
 
     This needs read permission on both services. It also needs read permission on the destination's intentions, because
-    a flow shows which intention applied.
+    a flow shows which intention applied. As for imported services, the rules for a name apply to it at every site.
     """
+    source, destination = split_source(source)[1], split_source(destination)[1]
     is_named = source not in (UNKNOWN, OTHERS)
     return (
         can.service_read(destination) and can.intention_read(destination) and (not is_named or can.service_read(source))
@@ -155,7 +166,7 @@ def sees_all(can: Authorizer, question: FlowQuery) -> bool:
     The result depends only on permissions, not on the stored flows. Reporting whether rows were actually filtered would
     reveal that hidden flows exist.
     """
-    source, destination = (name.strip("*") for name in (question.source, question.destination))
+    source, destination = (split_source(name)[1].strip("*") for name in (question.source, question.destination))
     of_all = can.service_read_all("")
     into = may_see(can, UNKNOWN, destination) if destination else of_all and can.intention_read_all("")
     return into and (can.service_read(source) if source else of_all)
@@ -251,14 +262,14 @@ class _Sum:
 
 def flow_stats(tallies: Tallies, question: FlowQuery, now_s: float) -> Iterator[dict[str, object]]:
     """Yield the sorted rows of `GET /v1/connect/flows`. Times are Unix milliseconds."""
-    fields = [Flow._fields.index(DIMENSIONS[word][0]) for word in question.by]
+    fields = [DIMENSIONS[word][0] for word in question.by]
     end, blocked = _end_for(question), _blocked_pairs(tallies)
     if not question.is_live:
         tallies = _with_denials_matched(tallies, keeps_handshakes=end == DESTINATION or not _BY_PATH & {*question.by})
     pairs: dict[tuple[Any, ...], dict[str, _Sum]] = {}
     for flow, tally in of_one_end(tallies, end):
         if flow.decision == DENIED or not question.only_denied:
-            ends = pairs.setdefault((*(flow[i] for i in fields), flow.source, flow.destination), {})
+            ends = pairs.setdefault((*(getattr(flow, field) for field in fields), flow.source, flow.destination), {})
             ends.setdefault(flow.reporter, _Sum()).take(flow, tally)
     rows: dict[tuple[Any, ...], _Sum] = {}
     for key, ends in pairs.items():
@@ -271,6 +282,9 @@ def flow_stats(tallies: Tallies, question: FlowQuery, now_s: float) -> Iterator[
         if "Time" in named:
             seconds = min(question.span_s, now_s - named["Time"] / 1000)
         is_blocked = all(_pair_of(flow) in blocked for flow in rows[key].flows)
+        for name in ("Source", "Destination"):
+            if site := split_source(named.get(name, ""))[0]:
+                named[f"{name}Site"] = site
         yield named | _shown(rows[key], max(seconds, 1.0), int(now_s * 1000)) | {"Blocked": is_blocked}
 
 

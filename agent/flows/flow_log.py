@@ -126,13 +126,13 @@ class FlowLog:
 
     def metrics(self) -> Metrics:
         """Return the metrics of each pair of services, accumulated since the agent started."""
-        found, pairs = Metrics("rostra"), dict[tuple[str, ...], flows.Tally]()
+        found, pairs = Metrics("rostra"), dict[tuple[str, str, str], flows.Tally]()
         for flow, tally in self._with_present(dict(self._totals)).items():
             labels = dict(zip(("reporter", "source", "destination", "protocol", "class", "decision"), flow[:6]))
-            found.count("mesh.requests_total", tally[flows.COUNT], labels)
+            found.count("mesh.requests_total", tally[flows.COUNT], labels | _site_label(flow))
             pairs[flow[:3]] = joined(tally, pairs.get(flow[:3]))
         for pair, tally in pairs.items():
-            labels = dict(zip(Flow._fields, pair))
+            labels = dict(zip(Flow._fields, pair)) | _site_label(Flow(*pair))
             found.count("mesh.bytes_total", tally[flows.SENT], labels | {"direction": "sent"})
             found.count("mesh.bytes_total", tally[flows.RECEIVED], labels | {"direction": "received"})
             times, buckets = found.histogram("mesh.request_seconds", labels), tally[flows.BUCKETS :]
@@ -177,6 +177,11 @@ class FlowLog:
     def _damaged(self, file: str, why: str) -> None:
         self.losses["damaged"] += 1
         self._warn("flow log file is damaged; renamed and skipped", file=file, error=why)
+
+
+def _site_label(flow: Flow) -> dict[str, str]:
+    """Return the label `site` for a call that crosses a link. Local traffic has no such label."""
+    return {"site": flow.site} if flow.site else {}
 
 
 def _without_peer(flow: Flow) -> Flow:

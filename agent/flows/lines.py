@@ -14,7 +14,7 @@ from typing import NamedTuple
 from urllib.parse import unquote
 
 from rostra.acl.identity import BadIdentity, ServiceIdentity, parse, trust_domain_of
-from rostra.acl.intention import HERE, UNLINKED, Intention, Origin, deciding_rule, qualified
+from rostra.acl.intention import HERE, UNLINKED, Intention, Origin, deciding_rule, qualified, split_source
 from rostra.mesh.flows import ALLOWED, DENIED, DESTINATION, NAME_CHARS_MAX, SOURCE, UNKNOWN, Counts, Flow
 from rostra.mesh.kinds.parts import METHODS
 from rostra.mesh.paths import CHARS_MAX, class_of
@@ -48,6 +48,7 @@ class Lines:
 
     def __init__(self, services: Mapping[str, Served]) -> None:
         self.services, self.unreadable = services, 0
+        self._origins = {domain: origin for one in services.values() for domain, origin in one.origins.items()}
         self._of_line, self._of_head = lru_cache(_KEPT_MAX)(self._flow), lru_cache(_KEPT_MAX)(self._head)
 
     def calls(self, lines: bytes) -> Iterator[tuple[Flow, Counts]]:
@@ -79,6 +80,10 @@ class Lines:
         outcome = _class_of(status) if protocol == "http" else "failed" if _UNREACHED.search(status) else "ok"
         if kind in ("call", "dial"):
             meant, slash, subset = map(unquote, detail.partition("/"))
+            if peer and self._origins:
+                peer = qualified(self._origins.get(trust_domain_of(uri), UNLINKED).site, peer)[:NAME_CHARS_MAX]
+            elif split_source(meant)[0]:  # the sites are unknown until the agent has configured a proxy
+                peer = ""
             reached = (peer or meant * bool(slash)).lower()  # after a failover, this is another service
             subset *= reached == meant.lower()
             return Flow(SOURCE, service, reached, protocol, outcome, subset=subset) if reached else None

@@ -10,6 +10,7 @@ import io
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 
 from rostra.connect_proxy.gateway.snapshot import SITE, GatewaySnapshot
 from rostra.connect_proxy.snapshot import Address, ProxySnapshot, Upstream
@@ -57,6 +58,7 @@ _OF_GATEWAY = {
     "received_bytes_total": "received",
 }
 _GAUGE = re.compile("_active$|_buffered$|_membership_|^envoy_server_")
+_PEER = re.compile(r"\?peer=([^?]+)")
 #: Dashboards find services by these series, so those of a shared Envoy are repeated for each of its services.
 _FOR_EACH = tuple(b"envoy_server_%s{" % name for name in (b"live", b"uptime", b"memory_allocated", b"memory_heap_size"))
 
@@ -160,6 +162,8 @@ def _parts(snapshot: ProxySnapshot) -> Iterator[tuple[str, str, dict[str, str]]]
         yield PUBLIC, "cluster", {"envoy_cluster_name": "local_app"}
     for upstream in snapshot.upstreams:
         key, datacenter = str(upstream.bind), upstream.datacenter or snapshot.datacenter
+        if peer := _PEER.search(upstream.name):  # as in Envoy's stats, the peer stands for the datacenter
+            upstream, datacenter = replace(upstream, name=upstream.name.replace(peer[0], ""), server_name=""), peer[1]
         to = {"service": upstream.name, "namespace": "default", "partition": "default", "datacenter": datacenter}
         yield key, "listener", _listener(upstream.bind)
         yield key, "tcp", {f"consul_upstream_{name}": to[name] for name in to} | {"envoy_tcp_prefix": "upstream"}

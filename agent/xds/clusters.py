@@ -119,7 +119,7 @@ def _add_routes(compiled: Compiled, outbound: Outbound, node: Json) -> str:
         each |= speaking(protocol, _POOLED_AT_FIRST_S if outbound.is_new else _POOLED_S, remote.pings(route))
         each |= balancing(node.get("LoadBalancer", {}), outbound.config) | remote.keepalive(route, protocol)
         each["outlier_detection"] |= remote.ejection(route, outbound.config.get("passive_health_check", {}))
-        each |= flows.of_target(compiled.own, route.target) | tls.to_mesh(
+        each |= flows.of_target(compiled.own, route.target, route.site) | tls.to_mesh(
             compiled.own, route.server_name, route.identity
         )
         member = f"failover-target~{mark}~{route.id}" if len(node["SiteRoutes"]) > 1 else name
@@ -127,7 +127,7 @@ def _add_routes(compiled: Compiled, outbound: Outbound, node: Json) -> str:
     if len(members) == 1:
         return members[0]
     whole = {"cluster_type": extension("clusters.aggregate.v3.ClusterConfig", clusters=members)}
-    whole |= breakers | flows.of_target(compiled.own, target)
+    whole |= breakers | flows.of_target(compiled.own, node["SiteRoutes"][0].target, node["SiteRoutes"][0].site)
     return compiled.add(
         CLUSTERS, name, whole | {"lb_policy": "CLUSTER_PROVIDED", "alt_stat_name": compiled.own.stat(name)}
     )

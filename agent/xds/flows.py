@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from urllib.parse import quote
 
+from rostra.acl.intention import qualified
 from rostra.agent.xds import rbac
 from rostra.agent.xds.shapes import Own, some, typed
 from rostra.mesh.fields import Json
@@ -24,9 +25,11 @@ _TO, _TARGET = "%UPSTREAM_PEER_URI_SAN%\t0", "%CLUSTER_METADATA(rostra:target)%"
 _RULE = f"%DYNAMIC_METADATA({rbac.FILTER}:{rbac.RULE})%"
 
 
-def of_target(own: Own, target: Json) -> Json:
-    """Return the cluster metadata that lets Envoy's access log name the target's service and subset."""
-    named = "/".join(quote(target.get(name, ""), "") for name in ("Service", "ServiceSubset"))
+def of_target(own: Own, target: Json, site: str = "") -> Json:
+    """Return the cluster metadata that lets Envoy's access log name the target's site, service and subset."""
+    named = "/".join(
+        quote(name, "") for name in (qualified(site, target.get("Service", "")), target.get("ServiceSubset", ""))
+    )
     return some(metadata=(own.flow_log or own.records) and {"filter_metadata": {"rostra": {"target": named}}})
 
 

@@ -66,6 +66,8 @@ async def read(request: Request, agent: Agent) -> Response:
     question = FlowQuery.read((_since_s(request, "5m"), by, *names, query.flag("denied"), query.flag("live")))
     # Fetch all flows: deduplicating a denied request needs the source's flow, which records no decision.
     asked = question if question.is_live else question._replace(only_denied=False)
+    # The site is part of the names, and older hosts do not know it as a dimension.
+    asked = asked._replace(by=tuple(word for word in by if word != "site"))
     found = await (_of_this_host if query.flag("local") else _of_all_hosts)(request, agent, asked)
     return await _answer(request, found, "Flows", flows.flow_stats(found.tallies, question, found.now_s))
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from rostra.agent.flows.lines import Lines
+from rostra.acl.intention import HERE, Origin
+from rostra.agent.flows.lines import Lines, Served
 from rostra.mesh.flows import FlowQuery, Tallies, count, flow_stats
 
 URI = "spiffe://11111111-2222-3333-4444-555555555555.consul/ns/default/dc/dc1/svc/"
@@ -19,3 +20,20 @@ def test_a_denied_grpc_request_counts_once() -> None:
         count(tallies, flow, counts, 1000)
     (row,) = flow_stats(tallies, FlowQuery(60, ("source", "destination")), 60.0)
     assert (row["Requests"], row["Denied"], row["Success"], row["CountedBy"]) == (1, 1, None, "both")
+
+
+def test_calls_to_services_of_the_same_name_at_different_sites_stay_apart() -> None:
+    ours, theirs = URI.split("/")[2], "b.consul"
+    parser = Lines({"web": Served(origins={ours: HERE, theirs: Origin("shop", True)})})
+    # The certificate names the site after a failover. The cluster names it if no connection was made.
+    ends = [(URI + "api", "200", "api/"), (URI.replace(ours, theirs) + "api", "200", "api/")]
+    ends += [("-", "503", "peer%3Ashop%2Fapi/")]
+    log = "".join(f"End\t10\t1\t0\t0\tcall\tweb\t{uri}\t0\t{status}\t{to}\tGET\t/\n" for uri, status, to in ends)
+    tallies = Tallies()
+    for flow, counts in parser.calls(log.encode()):
+        count(tallies, flow, counts, 1000)
+    rows = flow_stats(tallies, FlowQuery(60, ("site", "destination")), 60.0)
+    assert [(row["Site"], row["Destination"], row.get("DestinationSite"), row["Requests"]) for row in rows] == [
+        ("", "api", None, 1),
+        ("shop", "peer:shop/api", "shop", 2),
+    ]
