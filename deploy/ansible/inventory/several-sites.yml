@@ -14,7 +14,7 @@ all:
     dc1:
       vars: {rostra_datacenter: dc1}
       hosts:
-        dc1-s1: {ansible_host: 10.1.0.11}
+        dc1-s1: {ansible_host: 10.1.0.11, rostra_mesh_gateway: true}
         dc1-s2: {ansible_host: 10.1.0.12}
         dc1-s3: {ansible_host: 10.1.0.13}
     dc2:
@@ -30,7 +30,7 @@ all:
     edge:
       vars: {rostra_datacenter: edge}
       hosts:
-        edge-s1: {ansible_host: 192.168.0.11, rostra_wan_address: 203.0.113.7}
+        edge-s1: {ansible_host: 192.168.0.11, rostra_wan_address: 203.0.113.7, rostra_mesh_gateway: true} # it dials out
     rostra_servers:
       hosts:
         dc1-s[1:3]:

@@ -9,6 +9,7 @@ action_groups:
     - rostra_config_entry
     - rostra_intention
     - rostra_kv
+    - rostra_peering
     - rostra_service
     - rostra_snapshot
     - rostra_node

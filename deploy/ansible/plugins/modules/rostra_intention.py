@@ -64,6 +64,11 @@ options:
       - Makes O(intentions) the complete set for this owner. The owner's other intentions are deleted.
       - The owner is recorded as C(owner) in the intention's C(Meta).
     type: str
+  prune_peers:
+    description: Delete all other intentions whose source is at another site, as in C(peer:shop/web). They have no owner.
+    type: bool
+    default: false
+    version_added: 0.3.0
   keep_destinations:
     description:
       - Intentions to these services are not deleted because of O(owner).
@@ -117,6 +122,12 @@ ABOUT = {
 }
 
 
+def source_of(intention):
+    """Return an intention's source, as peer:SITE/SERVICE if it is at another site."""
+    site, name = intention.get("SourcePeer"), intention["SourceName"]
+    return f"peer:{site}/{name}" if site else name
+
+
 def main():
     module = AnsibleModule(
         argument_spec={
@@ -129,6 +140,7 @@ def main():
                 "options": {**{name: {**spec, "required": True} for name, spec in PAIR.items()}, **ABOUT},
             },
             "owner": {"type": "str"},
+            "prune_peers": {"type": "bool", "default": False},
             "keep_destinations": {"type": "list", "elements": "str", "default": []},
         },
         required_one_of=[("source", "intentions")],
@@ -148,21 +160,22 @@ def main():
         wanted[name] = one
     with asking(module, " ".join(["intention", *wanted][:2]) if len(wanted) == 1 else "intentions") as api:
         found = {
-            f"{one['SourceName']} => {one['DestinationName']}": one for one in api.ask("GET", ["connect", "intentions"])
+            f"{source_of(one)} => {one['DestinationName']}": one for one in api.ask("GET", ["connect", "intentions"])
         }
         before, after = {}, {}
         for name, one in found.items():
             meta = one.get("Meta") or {}
-            if name in wanted or (owner and meta.get("owner") == owner and one["DestinationName"].lower() not in kept):
+            is_owned = module.params["prune_peers"] if one.get("SourcePeer") else owner and meta.get("owner") == owner
+            if name in wanted or (is_owned and one["DestinationName"].lower() not in kept):
                 before[name] = {"Action": one["Action"], "Description": one["Description"], "Meta": meta}
         for name, one in wanted.items():
             if one["state"] == "present":
-                meta = {**before.get(name, {}).get("Meta", {}), **mark}
+                meta = {**before.get(name, {}).get("Meta", {}), **({} if name.startswith("peer:") else mark)}
                 after[name] = {"Action": one["action"], "Description": one["description"], "Meta": meta}
 
         def write(name, asked):
             one = wanted.get(name) or {
-                "source": found[name]["SourceName"],
+                "source": source_of(found[name]),
                 "destination": found[name]["DestinationName"],
             }
             pair = {side: one[side] for side in PAIR}

@@ -28,6 +28,21 @@ rostra_https_port: 0
 # Consul's service and check definitions for this host. Removing one deregisters it.
 rostra_services: []
 rostra_checks: []
+# Whether this host runs a mesh gateway, on rostra_bind_address.
+rostra_mesh_gateway: false
+rostra_mesh_gateway_port: 8443
+# The address and port at which other sites reach the gateway, if they differ from its own.
+rostra_mesh_gateway_wan_address: "{{ rostra_wan_address }}"
+rostra_mesh_gateway_wan_port: "{{ rostra_mesh_gateway_port }}"
+# Whether the gateway accepts no connections from other sites, and opens tunnels to their gateways instead.
+rostra_mesh_gateway_dials_out: "{{ rostra_datacenter in rostra_outbound_only_datacenters }}"
+# This site's peers: [{name, token_to or token_from, addresses, state}]. Both token files are on the controller.
+rostra_peerings: []
+# The services that this site exports, {service: [peers]}.
+rostra_exports: {}
+# This site's intentions for callers from other sites, as in rostra_intentions, with sources such as peer:shop/web.
+# A list replaces all such intentions of the site, also those made by hand.
+rostra_peer_intentions: null
 # Cluster-wide intentions: [{source, destination, action, description, state}].
 rostra_intentions: []
 # Cluster-wide configuration entries: [{Kind, Name, ...}], as in docs/reference/config-entries.md.

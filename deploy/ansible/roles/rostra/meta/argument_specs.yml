@@ -34,6 +34,38 @@ argument_specs:
       rostra_wan_address:
         type: str
         description: IP address of this host as other sites see it.
+      rostra_mesh_gateway:
+        type: bool
+        description: Whether this host runs a mesh gateway.
+      rostra_mesh_gateway_port:
+        type: int
+        description: Port of the mesh gateway.
+      rostra_mesh_gateway_wan_address:
+        type: str
+        description: Address at which other sites reach the mesh gateway.
+      rostra_mesh_gateway_wan_port:
+        type: int
+        description: Port at which other sites reach the mesh gateway.
+      rostra_mesh_gateway_dials_out:
+        type: bool
+        description: Whether the mesh gateway opens tunnels to other sites, instead of accepting their connections.
+      rostra_peerings:
+        type: list
+        elements: dict
+        description: The peers of this site.
+        options:
+          name: {type: str, required: true, description: The name of the peer at this site.}
+          token_to: {type: str, description: File on the controller that receives a peering token for the peer.}
+          token_from: {type: str, description: File on the controller with the peer's peering token.}
+          addresses: {type: list, elements: str, description: Addresses at which the peer reaches this site.}
+          state: {type: str, choices: [present, absent], description: Whether the peering exists.}
+      rostra_exports:
+        type: dict
+        description: The peers to which each service of this site is exported.
+      rostra_peer_intentions:
+        type: list
+        elements: dict
+        description: Intentions of this site for callers from other sites.
       rostra_node_name:
         type: str
         description: Name of the node.

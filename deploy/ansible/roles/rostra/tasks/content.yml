@@ -1,6 +1,6 @@
 ---
 # Of the cluster, not of a host. What was written for rostra_owner and is in the variables no more, is removed.
-# A site that follows a primary replicates all of this, except the keys.
+# A site that follows a primary replicates all of this, except the keys and what concerns its peers.
 - name: Apply the cluster-wide configuration
   when: inventory_hostname == rostra_site_runner
   delegate_to: "{{ rostra_operator_host }}"
@@ -27,15 +27,39 @@
       rostra.rostra.rostra_intention:
         intentions: "{{ rostra_intentions }}"
         # An intention that has moved into an entry still has the owner's mark.
-        keep_destinations: >-
+        keep_destinations: &in_entries >-
           {{ (rostra_config_entries | selectattr('Kind', 'defined') | selectattr('Kind', 'eq', 'service-intentions') | list
           + rostra_config_entries | selectattr('kind', 'defined') | selectattr('kind', 'eq', 'service-intentions') | list)
           | map('dict2items') | flatten | selectattr('key', 'in', ['Name', 'name']) | map(attribute='value') | list }}
         owner: "{{ rostra_owner }}"
       when: not rostra_is_follower
 
+    - name: Write the exports
+      rostra.rostra.rostra_config_entry:
+        entries: "{{ [{'Kind': 'exported-services', 'Name': 'default', 'Services': rostra_exported}] if rostra_exports else [] }}"
+        owner: "{{ rostra_owner }}.peers"
+      vars:
+        rostra_exported: >-
+          {% set found = [] %}{% for service, peers in rostra_exports | dictsort %}{% set consumers = [] %}{%
+          for peer in [peers] | flatten %}{% set _ = consumers.append({'Peer': peer}) %}{% endfor %}{%
+          set _ = found.append({'Name': service, 'Consumers': consumers}) %}{% endfor %}{{ found }}
+
+    - name: Write the intentions for callers from other sites
+      rostra.rostra.rostra_intention:
+        intentions: "{{ rostra_peer_intentions }}"
+        prune_peers: true
+        keep_destinations: *in_entries
+      when: rostra_peer_intentions is not none
+
     - name: Write the keys
       rostra.rostra.rostra_kv:
         values: "{{ rostra_kv }}"
         owner: "{{ rostra_owner }}"
       diff: "{{ ansible_diff_mode and rostra_kv | to_json is not search('(?i)token|encrypt|secret|passw|auth|key') }}"
+
+- name: Make and delete the peerings
+  ansible.builtin.include_tasks: peering.yml
+  loop: "{{ rostra_peerings if inventory_hostname == rostra_site_runner else [] }}"
+  loop_control:
+    loop_var: rostra_peer
+    label: "{{ rostra_peer.name }}"

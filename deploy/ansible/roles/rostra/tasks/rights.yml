@@ -13,12 +13,33 @@
   changed_when: false
   check_mode: false
 
+- name: Grant or withdraw the permissions of a mesh gateway
+  delegate_to: "{{ rostra_operator_host }}"
+  module_defaults:
+    group/rostra.rostra.rostra:
+      address: "{{ rostra_api }}"
+      token_file: "{{ rostra_token_file }}"
+  block:
+    - name: Create the policy of mesh gateways
+      rostra.rostra.rostra_acl_policy:
+        name: rostra-mesh-gateway
+        rules: 'mesh = "write" node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }'
+      throttle: 1 # the hosts share it
+      when: rostra_mesh_gateway | bool
+
+    - name: Create or delete the role of this host's mesh gateway
+      rostra.rostra.rostra_acl_role:
+        name: "{{ rostra_gateway_role }}"
+        policies: [rostra-mesh-gateway]
+        state: "{{ 'present' if rostra_mesh_gateway | bool else 'absent' }}"
+
 - name: Allow the agent to register only its host's services
   rostra.rostra.rostra_acl_token:
     address: "{{ rostra_api }}"
     token_file: "{{ rostra_token_file }}"
     node: "{{ rostra_node_name }}"
     service_identities: "{{ rostra_own_names + rostra_linked_names + rostra_taken_names.stdout | from_json }}"
+    roles: "{{ [rostra_gateway_role] if rostra_mesh_gateway | bool else omit }}"
   vars:
     rostra_own_names: "{{ rostra_all_services | map(attribute='name') | list }}"
     # A terminating gateway shows the leaf of each service for which it stands.

@@ -7,7 +7,15 @@ rostra_here: "{{ lookup('ansible.builtin.env', 'PWD') }}"
 # What preflight.yml has seen. One look costs a tenth of ten tasks that each look at one file.
 rostra_host: "{{ rostra_looked.stdout | from_json }}"
 rostra_is_server: "{{ inventory_hostname in groups['rostra_servers'] }}"
-rostra_all_services: "{{ rostra_services + ([{'name': 'rostra-agent', 'port': rostra_https_port | int}] if rostra_https_port | int else []) }}"
+rostra_all_services: >-
+  {{ rostra_services + ([{'name': 'rostra-agent', 'port': rostra_https_port | int}] if rostra_https_port | int else [])
+  + ([rostra_gateway_service] if rostra_mesh_gateway | bool else []) }}
+rostra_gateway_service: >-
+  {{ {'kind': 'mesh-gateway', 'name': 'mesh-gateway', 'port': rostra_mesh_gateway_port | int}
+  | combine({'meta': {'dial-out': 'true'}} if rostra_mesh_gateway_dials_out | bool else {},
+  {'tagged_addresses': {'wan': {'address': rostra_mesh_gateway_wan_address or rostra_bind_address, 'port': rostra_mesh_gateway_wan_port | int}}}) }}
+# The role that gives this host's agent the permissions of a mesh gateway. Deleting it takes them away.
+rostra_gateway_role: "rostra-gateway-{{ rostra_node_name | regex_replace('[^A-Za-z0-9_-]', '-') }}"
 rostra_units: "{{ ['rostra-server.service', 'rostra.service'] if rostra_is_server else ['rostra.service'] }}"
 rostra_unit_files: "{{ rostra_units + ['rostra-proxies.service'] }}" # rostra.service wants it
 rostra_is_packaged: "{{ rostra_package | length > 0 }}"
