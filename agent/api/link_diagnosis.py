@@ -21,8 +21,8 @@ PRIMARY_TIMEOUT_S = 1.0
 
 
 async def diagnosis(request: Request, agent: Agent) -> Response:
-    """Returns this datacenter's links, primary, replication, feature level and numbers of local overrides, for
-    `rostra doctor`. It needs `operator:read`, or `node:write` on the agent's node.
+    """Returns this datacenter's links, primary, replication, feature level, mesh gateways and local overrides,
+    for `rostra doctor`. It needs `operator:read`, or `node:write` on the agent's node.
     """
     try:
         state = await agent.servers.call(LINK_SITE_STATE, {}, caller=request.caller)
@@ -39,12 +39,22 @@ async def diagnosis(request: Request, agent: Agent) -> Response:
             "Replication": await _replication(request, agent) if is_follower else None,
             "BlockedTokens": state["blocked_tokens"],
             "LocalDenies": state["local_denies"],
-            "Links": [
-                {"Name": r.name, "State": r.state, "Reason": r.reason, "SinceMs": r.since_ms, "FeatureLevel": r.level}
-                for r in links
-            ],
+            "Gateways": state.get("gateways", {}),
+            "Links": [_link(row, state.get("withheld", {}).get(row.name, 0)) for row in links],
         }
     )
+
+
+def _link(row: LinkRow, withheld: int) -> dict[str, object]:
+    return {
+        "Name": row.name,
+        "State": row.state,
+        "Reason": row.reason,
+        "SinceMs": row.since_ms,
+        "FeatureLevel": row.level,
+        "IsPeer": row.is_peer,
+        "Withheld": withheld,
+    }
 
 
 async def _replication(request: Request, agent: Agent) -> dict[str, object] | None:

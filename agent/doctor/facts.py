@@ -93,13 +93,15 @@ class ServerStatus(NamedTuple):
 
 
 class LinkStatus(NamedTuple):
-    """A link to another datacenter. `state` is one of those in `server/state/link.py`."""
+    """A link to another datacenter or to a peer. `state` is one of those in `server/state/link.py`."""
 
     name: str
     state: str
     reason: str = ""
     since_ms: int = 0
     level: int = 0  # the other site's feature level
+    is_peer: bool = False
+    withheld: int = 0  # the services whose import is incomplete because of the quota
 
 
 class Replication(NamedTuple):
@@ -120,6 +122,7 @@ class SiteStatus(NamedTuple):
     replication: Replication | None = None  # None unless this site is a follower
     blocked_tokens: int = 0
     local_denies: int = 0
+    gateways: tuple[tuple[str, int, int], ...] = ()  # (site, healthy, all) of mesh gateways; this site is ""
 
 
 class AgentStatus(NamedTuple):

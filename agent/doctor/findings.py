@@ -906,10 +906,22 @@ TESTS = (
     ),
     Test(
         "links",
-        "the links to other datacenters are active",
+        "the links to other datacenters and to peers are active",
         "`rostra link status NAME` shows the reason",
         _of_site(links.link_problems),
         notes=_site_notes(links.link_notes),
+    ),
+    Test(
+        "imports",
+        "the services that are imported from each linked site fit its quota",
+        "remove unused upstreams to that site; `rostra link status NAME` shows the quota",
+        _of_site(links.import_problems),
+    ),
+    Test(
+        "mesh-gateways",
+        "this site's mesh gateways are healthy, and so is one of each linked site that has any",
+        "find them in the Links view of the web UI, and run `rostra mesh check GATEWAY` on their hosts",
+        _of_site(links.gateway_problems),
     ),
     Test(
         "primary",

@@ -1,4 +1,4 @@
-"""The problems that `rostra doctor` finds in a site's links to other datacenters. Does no IO.
+"""The problems that `rostra doctor` finds in a site's links to other datacenters and to peers. Does no IO.
 
 Each function returns (what was found, fix) pairs, or notes. An empty fix stands for the default fix of the test.
 """
@@ -36,6 +36,7 @@ _STATES = {
         "choose the primary, and run `rostra link follow PRIMARY` at the other site; it first shows what would be lost",
     ),
 }
+_PEER_AGAIN = "run `rostra peering delete -name={name}`; to peer again, generate a new token afterwards"
 
 
 def is_federated(site: SiteStatus, config: Config) -> bool:
@@ -48,6 +49,7 @@ def link_problems(site: SiteStatus, config: Config) -> Found:
     for link in site.links:
         if link.state in _STATES:
             description, fix = _STATES[link.state]
+            fix = _PEER_AGAIN if link.is_peer and link.state == TERMINATED else fix
             reason = f": {link.reason}" if link.reason else ""
             since = show_time(link.since_ms / 1000)
             yield f"the link to {link.name} {description} since {since}{reason}", fix.format(name=link.name)
@@ -55,13 +57,36 @@ def link_problems(site: SiteStatus, config: Config) -> Found:
 
 def link_notes(site: SiteStatus) -> Iterator[str]:
     for link in site.links:
-        if link.state == PENDING:
+        if link.state == ACTIVE and link.reason and not link.withheld:
+            yield f"the link to {link.name} is active, but {link.reason}"
+        if link.state == PENDING and link.is_peer:
+            yield f"the peering token for {link.name} is unused: run `rostra peering establish` with it at that peer"
+        elif link.state == PENDING:
             yield f"the link token for {link.name} is unused: run `rostra link establish` with it in {link.name}"
     for name in site.followers or ():
         if name != site.datacenter and _link(site, name) is None:
             yield (
                 f"{name} also follows {site.primary}, but has no link to this site, so requests between the two fail;"
                 f" to link them, run `rostra link create {name}` here and `rostra link establish` there"
+            )
+
+
+def import_problems(site: SiteStatus, config: Config) -> Found:
+    for link in site.links:
+        if link.withheld:
+            fix = f"export fewer services or instances at {link.name}" if link.is_peer else ""
+            yield f"{link.name} is over its quota; incomplete or missing services: {link.withheld}", fix
+
+
+def gateway_problems(site: SiteStatus, config: Config) -> Found:
+    """Report this site's gateways that are down, and the linked sites that have no healthy one left."""
+    for name, healthy, total in site.gateways:
+        if not name and healthy < total:
+            yield f"{total - healthy} of {total} mesh gateways of this site are down", ""
+        elif not healthy:
+            yield (
+                f"{total} of {total} mesh gateways of {name} are down",
+                f"run `rostra doctor` on their hosts at {name}",
             )
 
 
@@ -129,4 +154,5 @@ def _configured_primary(config: Config) -> str:
 
 
 def _link(site: SiteStatus, name: str) -> LinkStatus | None:
-    return next((link for link in site.links if link.name == name and link.state in ACCEPTED), None)
+    """Return the accepted link to a federated datacenter. A peer of that name is not one."""
+    return next((one for one in site.links if one.name == name and one.state in ACCEPTED and not one.is_peer), None)

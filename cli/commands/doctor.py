@@ -240,7 +240,7 @@ def _site_status(client: Client) -> SiteStatus:
 
     found = client.get(path("internal", "link-diagnosis"))
     status = found["Replication"]
-    fields = ("Name", "State", "Reason", "SinceMs", "FeatureLevel")
+    fields = ("Name", "State", "Reason", "SinceMs", "FeatureLevel", "IsPeer", "Withheld")
     return SiteStatus(
         found["Datacenter"],
         found["FeatureLevel"],
@@ -250,6 +250,7 @@ def _site_status(client: Client) -> SiteStatus:
         Replication(status["Running"], status["LagSeconds"], status["Problem"]) if status else None,
         found["BlockedTokens"],
         found["LocalDenies"],
+        tuple((site, *counts) for site, counts in found["Gateways"].items()),
     )
 
 

@@ -94,7 +94,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.dc }} cannot reach {{ $labels.datacenter }}"
-          description: "No server has a connection. Requests for {{ $labels.datacenter }} fail, except for DNS and stale reads of its last known state."
+          description: "No server has a connection. Imported services keep their last known state. Requests for a federated datacenter fail, except for DNS and stale reads."
           action: "`rostra link status {{ $labels.datacenter }}` shows the reason. Check the connection between the servers on port 8300."
 
       - alert: RostraLinkWaiting
@@ -105,6 +105,33 @@ groups:
           summary: "{{ $labels.datacenter }} is waiting for {{ $labels.dc }} to accept its link"
           description: "No requests cross the link until an operator accepts it."
           action: "Check its servers with `rostra link status {{ $labels.datacenter }}`. Then run `rostra link accept` or `rostra link remove`."
+
+      - alert: RostraMeshGatewayDown
+        expr: max by (dc, datacenter) (consul_link_gateways - consul_link_gateways_healthy) > 0 unless on (dc, datacenter) max by (dc, datacenter) (consul_link_gateways_healthy) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A mesh gateway of {{ $labels.datacenter }} is down"
+          description: "Calls between sites use its other gateways."
+          action: "Run `rostra mesh check GATEWAY` on the gateway's host."
+
+      - alert: RostraNoMeshGateway
+        expr: max by (dc, datacenter) (consul_link_gateways_healthy) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "All mesh gateways of {{ $labels.datacenter }} are down"
+          description: "Calls that need these gateways fail, or fail over to another site."
+          action: "Run `rostra mesh check GATEWAY` on the gateways' hosts."
+
+      - alert: RostraImportOverQuota
+        expr: max by (dc, datacenter) (consul_imports_withheld) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The imports of {{ $labels.dc }} from {{ $labels.datacenter }} exceed the quota"
+          description: "Some services or instances of that site are missing here."
+          action: "`rostra link status {{ $labels.datacenter }}` shows the quota. Export fewer services or instances there."
 
       - alert: RostraTwoPrimaries
         expr: max by (dc, datacenter) (consul_link_conflict) > 0

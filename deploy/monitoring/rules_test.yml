@@ -185,6 +185,25 @@ tests:
           - {labels: '{alertname="RostraLinkWaiting",datacenter="new"}', value: 1}
           - {labels: '{alertname="RostraTwoPrimaries",datacenter="rival"}', value: 1}
 
+  # a site without a healthy gateway alerts only once
+  - interval: 1m
+    input_series:
+      - {series: 'consul_link_gateways{dc="dc1",datacenter="fine"}', values: 2x10}
+      - {series: 'consul_link_gateways_healthy{dc="dc1",datacenter="fine"}', values: 2x10}
+      - {series: 'consul_imports_withheld{dc="dc1",datacenter="fine"}', values: 0x10}
+      - {series: 'consul_link_gateways{dc="dc1",datacenter="half"}', values: 2x10}
+      - {series: 'consul_link_gateways_healthy{dc="dc1",datacenter="half"}', values: 1x10}
+      - {series: 'consul_link_gateways{dc="dc1",datacenter="none"}', values: 2x10}
+      - {series: 'consul_link_gateways_healthy{dc="dc1",datacenter="none"}', values: 0x10}
+      - {series: 'consul_imports_withheld{dc="dc1",datacenter="large"}', values: 3x10}
+    promql_expr_test:
+      - expr: count by (alertname, datacenter) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="RostraMeshGatewayDown",datacenter="half"}', value: 1}
+          - {labels: '{alertname="RostraNoMeshGateway",datacenter="none"}', value: 1}
+          - {labels: '{alertname="RostraImportOverQuota",datacenter="large"}', value: 1}
+
   # stopped replication does not also alert as lag; local overrides alert after an hour
   - interval: 1m
     input_series:

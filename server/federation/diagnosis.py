@@ -1,13 +1,22 @@
-"""Tells an agent this site's primary and the number of its local overrides, for `rostra doctor`."""
+"""Reports this site's primary, local overrides, mesh gateways and quotas, for `rostra doctor` and the alerts."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
+from rostra.server.federation.metrics import Sample
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import MethodHandler, by_node_key, handle, method_table
+from rostra.server.state.imported import ImportedGateways
+from rostra.server.state.mesh_gateway import MeshGateways
+from rostra.server.state.transaction import Tables, View
 from rostra.wire.caller import Caller
 from rostra.wire.methods import NoArguments
 from rostra.wire.methods.link_diagnosis import LINK_SITE_STATE, SiteState
+
+#: At most this many mesh gateways of a site are counted, because another site chooses how many it announces.
+COUNTED_MAX = 64
 
 
 def diagnosis_methods(node: ServerNode) -> dict[str, MethodHandler]:
@@ -21,6 +30,25 @@ def diagnosis_methods(node: ServerNode) -> dict[str, MethodHandler]:
             "primary": primary.datacenter if primary is not None else "",
             "blocked_tokens": len(tables.blocks.rows),
             "local_denies": len(tables.denies.rows),
+            "gateways": gateway_counts(tables),
+            "withheld": {site: status.withheld for site, status in tables.import_status.rows.items()},
         }
 
     return method_table(handle(LINK_SITE_STATE, site_state, by_node_key))
+
+
+def gateway_counts(tables: Tables) -> dict[str, tuple[int, int]]:
+    """Return (healthy, all) for each site that has mesh gateways. This site is "". Without links, return {}."""
+    found, view = {}, View(tables)
+    for site in ("", *tables.links.rows) if tables.links.rows else ():
+        query = ImportedGateways(site) if site else MeshGateways()
+        rows = [row for key in query.keys(view)[:COUNTED_MAX] if (row := query.row(view, key))]
+        if rows:
+            found[site] = sum(all(check.status != "critical" for check in row[2]) for row in rows), len(rows)
+    return found
+
+
+def gateway_samples(node: ServerNode) -> Iterator[Sample]:
+    for site, (healthy, total) in gateway_counts(node.tables).items():
+        yield Sample("link.gateways", total, site or node.datacenter)
+        yield Sample("link.gateways_healthy", healthy, site or node.datacenter)

@@ -57,13 +57,14 @@ def test_doctor_reports_a_local_deny_at_a_healthy_follower(module_processes: Pro
 
 
 def test_alerts_and_dashboard_use_metrics_that_a_follower_exports(pair: Pair) -> None:
+    """These sites have no mesh gateways; test_mesh_check_sites.py covers their metrics."""
     queries = (MONITORING / "rules.yml").read_text() + (MONITORING / "links.json").read_text()
     used = set(re.findall(r"\bconsul_(?:link|replication)_\w+", queries))
     assert "consul_link_up" in used
 
     def are_exported() -> bool:
         text = pair.follower.api.get("/v1/agent/metrics?format=prometheus").text
-        assert used - set(re.findall(r"(?m)^\w+", text)) == set()
+        assert used - set(re.findall(r"(?m)^\w+", text)) == {"consul_link_gateways", "consul_link_gateways_healthy"}
         return 'consul_link_up{datacenter="dc1"} 1' in text
 
     eventually("all metrics are exported", are_exported)

@@ -1,6 +1,6 @@
 """The RPC method behind the link tests of `rostra doctor`."""
 
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 from rostra.wire.methods import Method, NoArguments
 
@@ -10,6 +10,10 @@ class SiteState(TypedDict):
     primary: str  # "" at an independent site
     blocked_tokens: int
     local_denies: int
+    #: By linked site, and "" for this one: its healthy mesh gateways, and all of them.
+    gateways: NotRequired[dict[str, tuple[int, int]]]
+    #: By linked site: the services that it exports only in part or not at all, because of the quota.
+    withheld: NotRequired[dict[str, int]]
 
 
 LINK_SITE_STATE = Method[NoArguments, SiteState]("link.site-state")

@@ -33,7 +33,7 @@ HTTP = Port("HTTP", "ports.http", "tcp", "127.0.0.1", 8500)
 RPC = Port("server", "ports.server", "tcp", "127.0.0.1", 8300)
 S1, S2, S3 = (ServerStatus(f"10.0.0.{n}:8300", f"s{n}", version="0.2.0", clock_off_s=0.01, near=()) for n in (1, 2, 3))
 #: The tests that test_links.py covers.
-OF_LINKS = ("links", "primary", "link-levels", "replication", "local-overrides")
+OF_LINKS = ("links", "imports", "mesh-gateways", "primary", "link-levels", "replication", "local-overrides")
 WELL = Facts(
     now=NOW,
     version="0.2.0",

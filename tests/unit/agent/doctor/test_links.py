@@ -25,7 +25,18 @@ def with_link(state: str, reason: str = "", level: int = 5) -> dict[str, Any]:
     return {"links": (PRIMARY, LinkStatus("dc3", state, reason, 86_400_000, level))}
 
 
+PEER = LinkStatus("shop", "active", level=5, is_peer=True)
 CASES = [
+    (
+        "links",
+        "terminated",
+        "rostra peering delete -name=shop",
+        {"links": (PRIMARY, PEER._replace(state="terminated"))},
+    ),
+    ("imports", "shop is over its quota", "export fewer", {"links": (PRIMARY, PEER._replace(withheld=3))}),
+    ("mesh-gateways", "1 of 2 mesh gateways of this site", "mesh check", {"gateways": (("", 1, 2), ("dc1", 1, 2))}),
+    ("mesh-gateways", "2 of 2 mesh gateways of dc1", "their hosts at dc1", {"gateways": (("", 2, 2), ("dc1", 0, 2))}),
+    ("primary", "no link to the primary, dc1", "rostra link create", {"links": (PEER._replace(name="dc1"),)}),
     ("links", "failing since 1970-01-02T00:00:00Z: refused", "servers of dc3 run", with_link("failing", "refused")),
     ("links", "trying to connect", "dc3 may also have to accept", with_link("establishing")),
     ("links", "waiting to be accepted", "rostra link accept dc3", with_link("waiting")),
@@ -79,3 +90,8 @@ def test_primary_datacenter_of_a_client_agent_is_ignored() -> None:
 def test_link_tests_are_skipped_if_the_links_cannot_be_read() -> None:
     found = examine(replace(WELL, api=api(site_skipped="denied")))
     assert {one.name for one in found if one.not_run and one.not_run.is_skipped} == set(OF_LINKS)
+
+
+def test_site_with_only_a_peer_has_no_findings_about_a_primary() -> None:
+    found = findings("", primary="", links=(PEER,), followers=None, replication=None)
+    assert {(one.status, one.found) for one in found} == {(HEALTHY, "")}

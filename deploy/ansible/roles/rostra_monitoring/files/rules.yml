@@ -83,22 +83,22 @@ groups:
           description: "This is a bug in Rostra. The command had no effect, and the state is intact."
           action: "Report it, with that hour's output of `journalctl -u rostra-server`."
 
-  # `dc` is the datacenter that reports the metric, and `datacenter` is the other end of the link.
+  # `dc` is the datacenter that reports the metric, and `datacenter` is the one that it is about.
   - name: rostra-links
     rules:
       - alert: RostraLinkDown
         expr: >-
-          max by (dc, datacenter) (consul_server_link_up) == 0
-          unless on (dc, datacenter) (consul_server_link_waiting > 0 or consul_server_link_conflict > 0)
+          max by (dc, datacenter) (consul_link_up) == 0
+          unless on (dc, datacenter) (consul_link_waiting > 0 or consul_link_conflict > 0)
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.dc }} cannot reach {{ $labels.datacenter }}"
-          description: "No server has a connection. Requests for {{ $labels.datacenter }} fail, except for DNS and stale reads of its last known state."
+          description: "No server has a connection. Imported services keep their last known state. Requests for a federated datacenter fail, except for DNS and stale reads."
           action: "`rostra link status {{ $labels.datacenter }}` shows the reason. Check the connection between the servers on port 8300."
 
       - alert: RostraLinkWaiting
-        expr: max by (dc, datacenter) (consul_server_link_waiting) > 0
+        expr: max by (dc, datacenter) (consul_link_waiting) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -106,8 +106,35 @@ groups:
           description: "No requests cross the link until an operator accepts it."
           action: "Check its servers with `rostra link status {{ $labels.datacenter }}`. Then run `rostra link accept` or `rostra link remove`."
 
+      - alert: RostraMeshGatewayDown
+        expr: max by (dc, datacenter) (consul_link_gateways - consul_link_gateways_healthy) > 0 unless on (dc, datacenter) max by (dc, datacenter) (consul_link_gateways_healthy) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A mesh gateway of {{ $labels.datacenter }} is down"
+          description: "Calls between sites use its other gateways."
+          action: "Run `rostra mesh check GATEWAY` on the gateway's host."
+
+      - alert: RostraNoMeshGateway
+        expr: max by (dc, datacenter) (consul_link_gateways_healthy) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "All mesh gateways of {{ $labels.datacenter }} are down"
+          description: "Calls that need these gateways fail, or fail over to another site."
+          action: "Run `rostra mesh check GATEWAY` on the gateways' hosts."
+
+      - alert: RostraImportOverQuota
+        expr: max by (dc, datacenter) (consul_imports_withheld) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The imports of {{ $labels.dc }} from {{ $labels.datacenter }} exceed the quota"
+          description: "Some services or instances of that site are missing here."
+          action: "`rostra link status {{ $labels.datacenter }}` shows the quota. Export fewer services or instances there."
+
       - alert: RostraTwoPrimaries
-        expr: max by (dc, datacenter) (consul_server_link_conflict) > 0
+        expr: max by (dc, datacenter) (consul_link_conflict) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -116,7 +143,7 @@ groups:
           action: "Choose the primary, and run `rostra link follow PRIMARY` at the other site. It first shows what that site would lose."
 
       - alert: RostraReplicationStopped
-        expr: max by (dc) (consul_server_replication_stopped) > 0
+        expr: max by (dc) (consul_replication_stopped) > 0
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -126,8 +153,8 @@ groups:
 
       - alert: RostraReplicationBehind
         expr: >-
-          max by (dc) (consul_server_replication_lag_seconds) > 60
-          unless on (dc) consul_server_replication_stopped > 0
+          max by (dc) (consul_replication_lag_seconds) > 60
+          unless on (dc) consul_replication_stopped > 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -136,11 +163,11 @@ groups:
           action: "Check the link to the primary with `rostra link list`, and that the primary has a leader."
 
       - alert: RostraLocalOverrides
-        expr: max by (dc) (consul_server_link_local_overrides) > 0
+        expr: max by (datacenter) (consul_link_local_overrides) > 0
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.dc }} has {{ $value }} local overrides"
+          summary: "{{ $labels.datacenter }} has {{ $value }} local overrides"
           description: "These blocked tokens and local denies apply only at this site. Other sites still allow the access."
           action: "`rostra link overrides` lists them. Make the same changes at the primary, and then run `rostra link unblock`."
 
