@@ -1,7 +1,7 @@
 """`rostra mesh check SERVICE`: tests each step from a service on this host to its upstreams, up to the first failure.
 
 The command reads the state of each step from the agent, and then sends real traffic (`mesh_probes.py`,
-`mesh_gateway.py`).
+`mesh_gateway.py`). The steps across a link are in `mesh_sites.py`.
 """
 
 from __future__ import annotations
@@ -10,13 +10,15 @@ import json
 import re
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
-from itertools import islice
+from functools import partial
+from itertools import filterfalse, islice
 from typing import NamedTuple
 
+from rostra.acl.intention import split_source
 from rostra.cli import diagnosis
 from rostra.cli.api import ApiError, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
-from rostra.cli.commands import mesh_flows
+from rostra.cli.commands import mesh_flows, mesh_sites
 from rostra.cli.commands.proxy import Json, of_envoy, proxies_of
 from rostra.cli.diagnosis import FAIL, NOT_APPLICABLE, OK, SKIP, Result
 from rostra.cli.errors import Failed, UsageError
@@ -24,8 +26,11 @@ from rostra.cli.errors import Failed, UsageError
 FAILED = 2
 PATH_CHARS_MAX = 2048
 _TRACES_MIN = 5
+_MESH_GATEWAY = "mesh-gateway"
 #: How often the proxy's status is read, twice a second, while Envoy applies an update.
 _UPDATE_POLLS = 10
+#: A proxy's problem with a target at another site. The upstream's own steps report it, and consider its failover.
+_OF_OTHER_SITE = re.compile(r"the upstream \S+: ")
 _OTHER_TOKEN = "set CONSUL_HTTP_TOKEN to the service's token or to a management token"  # noqa: S105
 
 
@@ -77,6 +82,13 @@ def report(service: str, results: list[Result]) -> Json:
 
 def _results(call: Call, name: str, only: str) -> Iterator[Result]:
     proxies_of(call.client)  # raises if the agent does not respond: that is an error, not a result
+    site, source = split_source(name)
+    if site:
+        if not only or not source:
+            raise UsageError("name the caller and a service of this site, as in `rostra mesh check peer:shop/web api`")
+        steps = mesh_sites.of_source(call.client, site, source, only, call["path"], partial(healthy, call))
+        yield from _guarded(f"call from {site}", steps)
+        return
     try:
         proxies = proxies_of(call.client, name)
     except Failed as error:
@@ -122,6 +134,8 @@ def _of_proxy(call: Call, proxy: Json, only: str) -> Iterator[Result]:
         yield Result(SKIP, "catalog and health", f"the token lacks node:read on {proxy.get('Node')}", _OTHER_TOKEN)
     if proxy["Kind"] == "connect-proxy":
         yield from _of_sidecar(check, settings)
+    elif proxy["Kind"] == _MESH_GATEWAY:
+        yield from mesh_sites.of_gateway(call.client, proxy["Service"])
     else:
         yield from _of_gateway(check)
     if "Traces" in proxy:
@@ -147,7 +161,9 @@ def _state(proxy: Json) -> Iterator[Result]:
     )
     if token := proxy.get("TokenProblem"):
         yield Result(FAIL, "token", f"the proxy is closed because {token['Reason']}", token["Fix"])
-    if not expires:
+    if proxy["Kind"] == _MESH_GATEWAY:
+        yield Result(NOT_APPLICABLE, "certificate", "a mesh gateway terminates no TLS")
+    elif not expires:
         why = next(iter(proxy["Problems"]), "no proxy has requested one")
         yield Result(FAIL, "certificate", why, f"start the proxy with a token that has service:write on {service}")
     elif datetime.fromisoformat(expires) < datetime.now(UTC):
@@ -155,7 +171,7 @@ def _state(proxy: Json) -> Iterator[Result]:
         yield Result(FAIL, "certificate", f"the leaf certificate expired at {expires}", fix)
     else:
         yield Result(OK, "certificate", f"the leaf certificate is valid until {expires}")
-    for problem in proxy["Problems"]:
+    for problem in filterfalse(_OF_OTHER_SITE.match, proxy["Problems"]):
         fix = f"correct this; `rostra proxy status {service}` shows the result within seconds"
         yield Result(FAIL, "configuration", problem, fix)
     if _is_updating(proxy):
@@ -237,8 +253,16 @@ def _of_sidecar(check: _Check, settings: Json) -> Iterator[Result]:
         found = f"{check.proxy['ID']} has no upstream named {check.only}"
         yield Result(FAIL, "upstream", found, "add it to proxy.upstreams of the sidecar")
     for upstream in upstreams:
-        steps = _of_query if upstream.get("DestinationType") == "prepared_query" else _of_upstream
-        yield from _guarded(f"upstream {upstream['DestinationName']}", steps(check, upstream))
+        yield from _guarded(f"upstream {upstream['DestinationName']}", _of_any_upstream(check, upstream))
+
+
+def _of_any_upstream(check: _Check, upstream: Json) -> Iterator[Result]:
+    if facts := _across_sites(check, upstream):
+        yield from _of_remote_upstream(check, upstream, facts)
+    elif upstream.get("DestinationType") == "prepared_query":
+        yield from _of_query(check, upstream)
+    else:
+        yield from _of_upstream(check, upstream)
 
 
 def _inbound(check: _Check, settings: Json) -> Iterator[Result]:
@@ -285,10 +309,41 @@ def _to_service(check: _Check, name: str, targets: set[str]) -> Iterator[Result]
     """Test a gateway's path to the service `name`. Add the services that its discovery chain targets to `targets`."""
     chain = check.call.client.get(path("discovery-chain", name))["Chain"]
     targets.update(target["Service"].lower() for target in chain["Targets"].values())
-    yield from _of_chain(check, name, chain)
+    if facts := _across_sites(check, {"DestinationName": name}):
+        yield from _of_sites(check, name, facts)
+    else:
+        yield from _of_chain(check, name, chain)
 
 
 # -- upstreams ---------------------------------------------------------------------------------------------------------
+
+
+def _across_sites(check: _Check, upstream: Json) -> Json:
+    """Return the agent's description of an upstream that can lead to other sites, or {} for any other."""
+    query = {"proxy": check.proxy["ID"], "destination": upstream["DestinationName"]}
+    query |= {
+        "site": upstream.get("DestinationPeer") or upstream.get("Datacenter"),
+        "kind": upstream.get("DestinationType"),
+    }
+    facts = check.call.client.find(mesh_sites.FACTS, query)  # an older agent has no such route
+    return facts if facts and facts.get("Routes") else {}
+
+
+def _of_sites(check: _Check, name: str, facts: Json) -> Iterator[Result]:
+    def local_intention(destination: str) -> Iterator[Result]:
+        return _guarded("intention", _intention(check, destination, facts["Protocol"]))
+
+    caller = mesh_sites.Caller(check.call.client, check.proxy["Service"], facts, check.call["path"], local_intention)
+    return mesh_sites.of_upstream(caller, name)
+
+
+def _of_remote_upstream(check: _Check, upstream: Json, facts: Json) -> Iterator[Result]:
+    name = upstream["DestinationName"]
+    yield from _of_sites(check, name, facts)
+    timeout = {"Resolver": {"ConnectTimeout": f"{facts['ConnectTimeoutSeconds']:f}s"}}
+    result = _through_listener(check, upstream, {"Protocol": facts["Protocol"], "Nodes": {"": timeout}}, name)
+    there = mesh_sites.fix_for_request(facts, check.proxy["Service"])
+    yield result._replace(fix=there) if there and "rostra mesh check" in result.fix else result
 
 
 def _of_query(check: _Check, upstream: Json) -> Iterator[Result]:
@@ -394,7 +449,8 @@ def _through_listener(check: _Check, upstream: Json, chain: Json, service: str) 
     target = (check.call["path"] or "/") if config.get("protocol", chain["Protocol"]) != "tcp" else ""
     at = Listener(upstream.get("LocalBindAddress") or "127.0.0.1", port, socket_path, check.is_supervised)
     request = Request(target, bool(check.call["path"]), connect_timeout_s=max(timeouts_s))
-    if not target and "builtin" in check.proxy["Engines"]:  # unlike Envoy, it tries each instance only once
+    # Unlike Envoy, the built-in proxy tries each instance only once. A chain across sites is given without targets.
+    if not target and "builtin" in check.proxy["Engines"] and "Targets" in chain:
         services = {service, *(one["Service"] for one in chain["Targets"].values())}
         request = request._replace(attempts=min(request.attempts, _instances(check.call, services) or request.attempts))
     return send(name, at, request, service)
@@ -429,8 +485,10 @@ COMMANDS = {
         http_flags="agent",
         text="Run it on the host of the service. It stops at the first failure, and ends with real traffic: a TLS\n"
         "handshake, an idle TCP connection or one GET request. That needs service:write on the service.\n"
+        "It follows an upstream to other datacenters and peers. To test a call from another site, name its source as\n"
+        "peer:SITE/SERVICE and a local service as UPSTREAM; that works at any agent, and sends no traffic.\n"
         "Exit status: 0 if all tests passed, 2 if one failed, 3 if none failed but some were skipped.",
         max_args=2,
-        example="rostra mesh check web\nrostra mesh check -path=/health web api",
+        example="rostra mesh check web\nrostra mesh check -path=/health web api\nrostra mesh check peer:shop/web api",
     ),
 }

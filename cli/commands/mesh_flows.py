@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any
 from urllib.parse import quote
 
+from rostra.acl.intention import split_source
 from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.intention_check import default_allows, federated_origins
@@ -153,8 +154,18 @@ def _with_identities(call: Call, rows: list[Json]) -> list[Json]:
     domain = call.client.get(path("connect", "ca", "roots"))["TrustDomain"]
     begin = f"spiffe://{domain}/ns/default/dc/{call.client.get(path('catalog', 'datacenters'))[0]}/svc/"
 
+    begins = {"": begin}
+    if any(f"{end}Site" in row for row in rows for end in ("Source", "Destination")):
+        sites = call.client.get(path("internal", "mesh-check"), {"destination": rows[0].get("Destination")})[
+            "Sites"
+        ].items()
+        begins |= {
+            n: f"spiffe://{s['TrustDomain']}/ns/default/dc/{s['Datacenter']}/svc/" for n, s in sites if s["TrustDomain"]
+        }
+
     def of(row: Json, end: str) -> str:
-        return begin + quote(row[end], "") if row["Secured"] and row.get(end, OTHERS) != OTHERS else ""
+        site, service = split_source(row.get(end, OTHERS))
+        return begins[site] + quote(service, "") if row["Secured"] and service != OTHERS and site in begins else ""
 
     return [row | {"CLIENT_ID": of(row, "Source"), "SERVER_ID": of(row, "Destination")} for row in rows]
 
@@ -257,7 +268,7 @@ _WHICH = (
 )
 _OF_TABLES = (
     _since("5m"),
-    Flag("by", "Comma-separated fields to group by: source, destination, subset, node, class, rule, time …"),
+    Flag("by", "Comma-separated fields to group by: source, destination, site, subset, node, class, rule, time …"),
     Flag("explain", "Explain how each number was computed.", "switch"),
     *_WHICH,
 )

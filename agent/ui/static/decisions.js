@@ -38,6 +38,7 @@ export function useIntentions() {
     const holds = (from, to) => winner(from, to)?.Action ?? (sourceOf(from).Peer ? undefined : otherwise);
     function decision(from, to) {
       if (from.startsWith("(") || to.startsWith("(")) return undefined; // "(unknown)" and "(others)" are no services
+      if (sourceOf(to).Peer) return undefined; // the destination's site decides
       return winner(from, to)?.needsJwt && holds(from, to) === "allow" ? "JWT required" : holds(from, to);
     }
     return { rows, own: (from, to) => exact(from, to)?.Action, holds, decision };

@@ -1,7 +1,7 @@
 // Boxes and arrows, as SVG whose parts are links. Panning shifts the finished picture without redrawing it.
 
 import { useLayoutEffect, useMemo, useRef, useState } from "./vendor/hooks.js";
-import { HEIGHT, WIDTH, arrange, course, isCrowded, keyOf, line } from "./layout.js";
+import { HEIGHT, WIDTH, around, arrange, course, isCrowded, keyOf, line } from "./layout.js";
 import { cut, html } from "./parts.js";
 
 const READABLE_SCALE = 0.8;
@@ -84,13 +84,23 @@ function box({ id, title = id, note = "", tone = "plain", href, isChosen }, { x,
     <//>`;
 }
 
+function frameOf(group, members, layout) {
+  const area = around(members, layout);
+  return html`
+    <g key=${group} class="group">
+      <rect ...${area} rx="12" /><text class="small" x=${area.x + 12} y=${area.y + 17}>${cut(group, 26)}</text>
+    </g>`;
+}
+
 function picture(nodes, edges, layout) {
   const crowded = isCrowded(nodes, edges);
   // In a crowd only the edges with a problem have a label and a link. The table below has them all.
   const marked = (tone) => edges.filter((edge) => edge.tone === tone);
   const told = new Set(crowded ? [...marked("bad"), ...marked("warn")].slice(0, 100) : edges);
   const rest = Map.groupBy(edges.filter((edge) => !told.has(edge)), (edge) => edge.tone);
+  const groups = Map.groupBy(nodes.filter((node) => node.group), (node) => node.group);
   return html`
+    <g>${[...groups].map(([group, members]) => frameOf(group, members, layout))}</g>
     <g>${[...rest].map(([tone, some]) => html`
       <path key=${tone} class="crowd ${tone}" d=${some.map((edge) => line(edge, layout)).join("")} />`)}
     </g>
@@ -98,7 +108,7 @@ function picture(nodes, edges, layout) {
     <g>${nodes.map((node) => box(node, layout.places.get(node.id), crowded))}</g>`;
 }
 
-/** A node is {id, title, note, tone, href}; an edge is {from, to, label, note, tone, width, href, said}. */
+/** A node is {id, title, note, tone, href, group}; an edge is {from, to, label, note, tone, width, href, said}. */
 export function Graph({ label, nodes, edges, isLow, children }) {
   const [frame, view, kept] = [useRef(), useRef(), useRef()];
   const [round, setRound] = useState(0);

@@ -22,13 +22,17 @@ export function arrange(nodes, edges, before, frameWidth) {
   const ids = nodes.map((node) => node.id).sort();
   const fresh = ids.filter((id) => !before?.places.has(id));
   const isNew = (edge) => edge.from !== edge.to && !before.bends.has(keyOf(edge));
-  if (before && 2 * fresh.length <= ids.length && !(edges.length <= SMALL_EDGES_MAX && edges.some(isNew))) {
+  // A new box must stand within the frame of its group.
+  const groups = new Map(nodes.filter((node) => node.group).map((node) => [node.id, node.group]));
+  const isKept = before && !(groups.size && (fresh.length || groups.size !== before.grouped));
+  if (isKept && 2 * fresh.length <= ids.length && !(edges.length <= SMALL_EDGES_MAX && edges.some(isNew))) {
     for (const id of fresh) before.places.set(id, freePlace(id, edges, before.places));
     return before;
   }
-  if (isCrowded(nodes, edges)) return inColumns(ids, edges);
-  if (frameWidth < NARROW_PX) return untangled(ids, edges, { rankdir: "TB", ranksep: 60, nodesep: 12, edgesep: 8 });
-  const wide = (ranksep) => untangled(ids, edges, { rankdir: "LR", ranksep, nodesep: 44, edgesep: 22 });
+  if (isCrowded(nodes, edges)) return inColumns(ids, edges, groups);
+  const laidOut = (settings) => untangled(ids, edges, groups, settings);
+  if (frameWidth < NARROW_PX) return laidOut({ rankdir: "TB", ranksep: 60, nodesep: 12, edgesep: 8 });
+  const wide = (ranksep) => laidOut({ rankdir: "LR", ranksep, nodesep: 44, edgesep: 22 });
   const tight = wide(70);
   const gaps = new Set([...tight.places.values()].map(({ x }) => x)).size - 1;
   const spare = frameWidth / 1.2 - 48 - (gaps * (WIDTH + LABEL_WIDTH + 70) + WIDTH);
@@ -36,11 +40,12 @@ export function arrange(nodes, edges, before, frameWidth) {
 }
 
 /** Each label is laid out like a box, so other edges pass beside it. */
-function untangled(ids, edges, settings) {
-  const graph = new dagre.graphlib.Graph().setGraph(settings);
+function untangled(ids, edges, groups, settings) {
+  const graph = new dagre.graphlib.Graph({ compound: groups.size > 0 }).setGraph(settings);
   const alias = (id) => `n${ids.indexOf(id)}`; // a service may be called __proto__
   const between = edges.filter((edge) => edge.from !== edge.to).sort((a, b) => (keyOf(a) < keyOf(b) ? -1 : 1));
   for (const id of ids) graph.setNode(alias(id), { width: WIDTH, height: HEIGHT });
+  for (const [id, group] of groups) graph.setNode(`g${group}`, {}).setParent(alias(id), `g${group}`);
   for (const edge of between) {
     graph.setEdge(alias(edge.from), alias(edge.to), { width: LABEL_WIDTH, height: LABEL_HEIGHT, labelpos: "c" });
   }
@@ -51,18 +56,32 @@ function untangled(ids, edges, settings) {
     bends: new Map(between.map((edge) => [keyOf(edge), placed(edge).points.slice(1, -1)])),
     labels: new Map(between.map((edge) => [keyOf(edge), placed(edge)])),
     isUpright: settings.rankdir === "TB",
+    grouped: groups.size,
   };
 }
 
-/** Callers first, and behind them whom they call. */
-function inColumns(ids, edges) {
+/** Callers first, and behind them whom they call. Each group starts a new column. */
+function inColumns(ids, edges, groups) {
   const calls = Map.groupBy(edges, (edge) => edge.from);
   const called = new Set(edges.map((edge) => edge.to));
   const order = new Set(ids.filter((id) => calls.has(id) && !called.has(id)));
   for (const id of order) for (const edge of calls.get(id) ?? []) order.add(edge.to);
   const rows = Math.ceil(Math.sqrt(2 * ids.length));
   const place = (i) => ({ x: Math.floor(i / rows) * STEP_X, y: (i % rows) * STEP_Y });
-  return { places: new Map([...new Set([...order, ...ids])].map((id, i) => [id, place(i)])), bends: new Map() };
+  const places = new Map();
+  let start = 0;
+  for (const members of Map.groupBy(new Set([...order, ...ids]), (id) => groups.get(id)).values()) {
+    members.forEach((id, i) => places.set(id, place(start + i)));
+    start += Math.ceil(members.length / rows) * rows;
+  }
+  return { places, bends: new Map(), grouped: groups.size };
+}
+
+/** The rectangle around some boxes, with room for a title at its top. */
+export function around(nodes, { places }) {
+  const [xs, ys] = ["x", "y"].map((axis) => nodes.map((node) => places.get(node.id)[axis]));
+  const [x, y] = [Math.min(...xs) - WIDTH / 2 - 10, Math.min(...ys) - HEIGHT / 2 - 26];
+  return { x, y, width: Math.max(...xs) + WIDTH / 2 + 10 - x, height: Math.max(...ys) + HEIGHT / 2 + 10 - y };
 }
 
 function freePlace(id, edges, places) {

@@ -48,8 +48,12 @@ export const code = (value) => html`<div class="mono">${text(value)}</div>`;
 export const hash = (value) => html`<span class="mono" title=${value}>${cut(value || "–", 18)}</span>`;
 export const link = (address, name) => html`<a href=${address}><bdi>${cut(name, 80)}</bdi></a>`;
 export const nodeLink = (name) => (name ? link(to("nodes", { name }), name) : text(""));
-export const serviceLink = (name) =>
-  name && !["*", "(unknown)", "(others)"].includes(name) ? link(to("services", { name }), name) : text(name);
+/** A service of another site, `peer:SITE/SERVICE`, has no page here. Its site is shown as a tag. */
+export function serviceLink(name) {
+  const [, site, service] = /^peer:([^/]+)\/(.*)$/.exec(name) ?? [];
+  if (site) return html`${text(service)} ${tags([`at ${site}`])}`;
+  return name && !["*", "(unknown)", "(others)"].includes(name) ? link(to("services", { name }), name) : text(name);
+}
 export const tags = (all) => all?.map((one) => html`<bdi class="tag" title=${one}>${cut(one, 48)}</bdi>`);
 export const lines = (all) => all.map((one) => html`<div>${text(one)}</div>`);
 

@@ -1,21 +1,41 @@
-// The links to other datacenters, replication from the primary, and the local overrides.
+// The links to other datacenters and peers, mesh gateways, replication from the primary, and the local overrides.
 
 import { usePolled } from "../api.js";
-import { Heading, Problem, Tile, html, lines, link, number, text, time, toned } from "../parts.js";
+import { Heading, Problem, Tile, badge, html, lines, link, number, tags, text, time, toned } from "../parts.js";
 import { inSite, isRemote, sites } from "../sites.js";
 import { Table } from "../table.js";
 import { latency } from "../traffic.js";
 
 const TONES = { active: "good", failing: "bad", conflict: "bad", terminated: "bad" };
-const LINKS = [
-  ["Datacenter", "Name", (name) => (sites.names?.includes(name) ? link(inSite(name, "overview"), name) : text(name))],
+const TAGS_MAX = 8;
+const some = (names) => tags(names.length > TAGS_MAX ? [...names.slice(0, TAGS_MAX), `${names.length} in all`] : names);
+const STATE = [
   ["State", "State", (state) => toned(TONES[state] ?? "warn", state)],
   ["Since", "Since", time],
   ["Reason"],
   ["Round trip", (one) => one.RoundTripMs || null, latency],
+];
+const LINKS = [
+  ["Datacenter", "Name", (name) => (sites.names?.includes(name) ? link(inSite(name, "overview"), name) : text(name))],
+  ...STATE,
   ["Its primary", "Primary"],
   ["Feature level", (one) => one.FeatureLevel || null],
   ["Servers", (one) => one.Servers.map((server) => `${server.Name} (${server.Address})`), lines],
+];
+const PEERS = [
+  ["Peer", "Name"],
+  ...STATE,
+  ["Its datacenter", "Datacenter"],
+  ["Imported", (one) => one.ImportedServices ?? [], some],
+  ["Exported", (one) => one.ExportedServices ?? [], some],
+];
+const GATEWAYS = [
+  ["Site", (one) => one.Site || `${sites.local} (this site)`],
+  ["Node"],
+  ["Gateway", "ID"],
+  ["Health", (one) => (one.Healthy ? "passing" : "critical"), badge],
+  ["LAN address", "LAN"],
+  ["WAN address", "WAN"],
 ];
 const OVERRIDES = [
   ["Kind", (one) => (one.Kind === "token" ? "blocked token" : "local deny")],
@@ -40,10 +60,20 @@ function Replication() {
 export default function Links() {
   const links = usePolled("links", 2000);
   const overrides = usePolled(!isRemote() && "operator/overrides");
+  const { peer = [], datacenter = [] } = Object.groupBy(links.data ?? [], (one) => one.Kind);
+  const peerings = usePolled(!isRemote() && peer.length > 0 && "peerings");
+  const streamOf = ({ Name }) => peerings.data?.find((one) => one.Name === Name)?.StreamStatus;
+  const mesh = usePolled(!isRemote() && "internal/mesh-check").data;
+  const gateways = Object.entries(mesh ? { "": mesh, ...mesh.Sites } : {})
+    .flatMap(([Site, one]) => one.Gateways.Instances.map((gateway) => ({ ...gateway, Site })));
   return html`
     <${Heading} title="Links" />
     <${Replication} />
-    <${Table} title="Links" of=${links} rows=${links.data} columns=${LINKS} empty="This datacenter has no links." />
+    ${(datacenter.length > 0 || !peer.length) && html`
+      <${Table} title="Links" of=${links} rows=${datacenter} columns=${LINKS} empty="This datacenter has no links." />`}
+    ${peer.length > 0 && html`
+      <${Table} title="Peerings" rows=${peer.map((one) => ({ ...one, ...streamOf(one) }))} columns=${PEERS} />`}
+    ${gateways.length > 0 && html`<${Table} title="Mesh gateways" rows=${gateways} columns=${GATEWAYS} />`}
     ${overrides.data?.length > 0 && html`
       <${Table} title="Local overrides" of=${overrides} rows=${overrides.data} columns=${OVERRIDES} />`}`;
 }

@@ -4,11 +4,12 @@ import { useMemo, useState } from "../vendor/hooks.js";
 import { amend, go, here, to, withQuery } from "../address.js";
 import { usePolled } from "../api.js";
 import { isPartial, useServices } from "../catalog.js";
-import { useIntentions } from "../decisions.js";
+import { sourceOf, useIntentions } from "../decisions.js";
 import { Graph } from "../graph.js";
 import {
   Drawer, Facts, Field, Heading, Loaded, Switch, badge, bytes, counted, html, link, number, tags, time, toneOf, toned,
 } from "../parts.js";
+import { sites } from "../sites.js";
 import { Table } from "../table.js";
 import {
   ENDS, Gaps, Period, SIGNALS, errorShare, isFailing, latency, percent, rate, security, useFlows,
@@ -25,7 +26,8 @@ const isBlocked = ({ Decision, Blocked, Denied, Requests }) =>
 const isPartlyDenied = (flow) => flow.Decision !== "allow" && flow.Denied > 0;
 const toneOfFlow = (flow) =>
   isBlocked(flow) ? "bad" : isFailing(flow) || isPartlyDenied(flow) || !flow.Secured ? "warn" : "plain";
-const trafficOf = (name) => to("services", { name, tab: "traffic" });
+const trafficOf = (name) =>
+  sourceOf(name).Peer ? to("flows", { destination: name, by: "subsets" }) : to("services", { name, tab: "traffic" });
 const opened = (flow) => here({ source: flow.Source, destination: flow.Destination });
 
 /** Texts are made when they are read: of thousands of edges only a few are labelled. */
@@ -64,13 +66,19 @@ function drawn(flows = [], subsets = [], services = [], { service, idle }) {
   const chosen = service && idOf(service);
   const quiet = service ? [service] : idle ? services.filter((one) => one.Mesh).map((one) => one.Name) : [];
   const names = new Set([...flows.flatMap((flow) => [flow.Source, flow.Destination]), ...quiet].map(idOf));
+  const home = [...names].some((id) => sourceOf(id).Peer) ? `${sites.local} (this site)` : undefined;
   const nodes = [...names].sort().map((id) => {
+    const { Peer, Name } = sourceOf(id);
+    if (Peer) {
+      const group = sites.names?.includes(Peer) ? Peer : `${Peer} (peer)`;
+      return { id, title: Name, note: `at ${Peer}`, group, href: here({ service: id }), isChosen: id === chosen };
+    }
     const { Status, Passing, Instances } = known.get(id.toLowerCase()) ?? {};
     const isOfSidecar = Status !== "passing" && Passing === Instances;
     const count = isOfSidecar ? `sidecar ${Status}` : `${Passing}/${Instances} passing`;
     const href = id === chosen ? to("services", { name: id }) : here({ service: id });
     const tone = isPartial(Status) ? "plain" : toneOf(Status);
-    return { id, href, note: Status ? count : "", tone, isChosen: id === chosen };
+    return { id, href, note: Status ? count : "", tone, group: home, isChosen: id === chosen };
   });
   const edges = flows.map((flow) => new Edge(flow, idOf(flow.Source), idOf(flow.Destination)));
   const totals = `${counted(nodes.length, "service")}, ${counted(edges.length, "edge")}`;
@@ -78,7 +86,8 @@ function drawn(flows = [], subsets = [], services = [], { service, idle }) {
   for (const flow of subsets.filter((one) => one.Subset && called.has(idOf(one.Destination)))) {
     const name = idOf(flow.Destination);
     const id = `${name}, subset ${flow.Subset}`;
-    nodes.push({ id, title: flow.Subset, note: `subset of ${name}`, href: trafficOf(name) });
+    const { group } = nodes.find((node) => node.id === name);
+    nodes.push({ id, title: flow.Subset, note: `subset of ${sourceOf(name).Name}`, href: trafficOf(name), group });
     edges.push(new Edge({ ...flow, Decision: "allow" }, name, id));
   }
   return { nodes, edges, totals };
@@ -142,9 +151,14 @@ function Call({ source, destination, since, flow }) {
   const denied = useFlows({ source, destination, since, denied: true, by: "method,route" });
   const [latest] = denied.rows?.toSorted((a, b) => b.Last.localeCompare(a.Last)) ?? [];
   const request = latest?.Route?.startsWith("/") ? { method: latest.Method, path: latest.Route } : {};
-  const why = usePolled(withQuery("connect/intentions/explain", { source, destination, ...request }));
+  const { Peer: site, Name: remote } = sourceOf(destination);
+  const why = usePolled(!site && withQuery("connect/intentions/explain", { source, destination, ...request }));
   const isDenied = why.data?.Allowed === false;
-  const decision = html`
+  const decision = site ? html`
+    <p class="note">
+      The intentions of ${site} decide this call. To test it, run <code>rostra mesh check ${source}</code> on a host
+      of ${source}, and look for the steps of ${remote}.
+    </p>` : html`
     <h3>Current decision${request.path && ` for ${request.method} ${request.path}`}</h3>
     <${Loaded} of=${[why, denied]}>${(told) => html`
       <${Explanation} of=${told} />
