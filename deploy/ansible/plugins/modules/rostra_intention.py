@@ -65,7 +65,7 @@ options:
       - The owner is recorded as C(owner) in the intention's C(Meta).
     type: str
   prune_peers:
-    description: Delete all other intentions whose source is at another site, as in C(peer:shop/web). They have no owner.
+    description: Delete all other intentions whose source is at another site. They have no owner.
     type: bool
     default: false
     version_added: 0.3.0

@@ -8,7 +8,7 @@ module: rostra_peering
 short_description: Make or delete a peering with another cluster
 version_added: 0.3.0
 description:
-  - One cluster generates a token, and the other establishes the peering with it. Only the second needs to reach the first.
+  - One cluster generates a token, and the other establishes the peering with it. Only the second one dials.
   - An existing peering is left unchanged, unless the peer has deleted it. It is then made again.
 author:
   - The authors of Rostra (@rostra)
