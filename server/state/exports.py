@@ -1,4 +1,4 @@
-"""Which services the entry `exported-services` exports to which peer."""
+"""Reads the entry `exported-services`: the services that are exported to each peer."""
 
 from __future__ import annotations
 
