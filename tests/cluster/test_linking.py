@@ -112,7 +112,7 @@ async def test_token_links_once_and_only_the_named_datacenter(tmp_path: Path) ->
 async def test_retry_after_a_lost_response_succeeds_but_cannot_change_the_link(tmp_path: Path) -> None:
     async with operating(tmp_path, dc1={}, dc2={}, dc3={}) as at:
         token, server = parse_link_token(await at.token("dc1", "dc2")), at.server("dc2")
-        await server._federation.linking._present(token)
+        await server._federation.linking.present(token, LinkRequest(await connections(server).card()))
         assert (at.states("dc1"), at.states("dc2")) == ({"dc2": "establishing"}, {})
 
         pinned, own = at.sites.row("dc1", "dc2").ca_pems, await connections(server).card()
