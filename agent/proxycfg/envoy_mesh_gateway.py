@@ -45,5 +45,8 @@ class EnvoyMeshGateway(EnvoyProxy):
         own, problems = self._own._replace(config=gateway.config), tuple(gateway.problems())
         if dials_out(self.row.meta):
             problems += ("Envoy cannot dial out to other sites: let the agent run this gateway",)
+        elif gateway.snapshot is not None and gateway.snapshot.tunnels is not None:
+            sites = ", ".join(site.name for site in gateway.snapshot.tunnels.accepted)
+            problems += (f"Envoy cannot call {sites}, whose gateways dial out: let the agent run this gateway",)
         traffic = Traffic(self.row.kind, own, problems=problems, mesh_gateway=gateway.snapshot)
         return Resolved(gateway.config, [], True, traffic)

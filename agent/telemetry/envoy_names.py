@@ -57,6 +57,13 @@ _OF_GATEWAY = {
     "sent_bytes_total": "sent",
     "received_bytes_total": "received",
 }
+#: The gauges in a gateway's report about its tunnels, mapped to their metrics. Its other fields count events.
+_OF_TUNNELS = {
+    "tunnels": "tunnels",
+    "gateways": "tunnels_wanted",
+    "idle": "tunnel_idle_connections",
+    "waiting": "tunnel_waiting_callers",
+}
 _GAUGE = re.compile("_active$|_buffered$|_membership_|^envoy_server_")
 _PEER = re.compile(r"\?peer=([^?]+)")
 #: Dashboards find services by these series, so those of a shared Envoy are repeated for each of its services.
@@ -117,9 +124,19 @@ class Page:
             if key in ("refused", "closed"):
                 for reason, count in row.items():
                     self._add(f"rostra_gateway_{key}_total", "counter", own | {"reason": reason}, count)
+            if direction in ("accepted", "dialled"):
+                self._add_tunnels(own | {"role": direction, "site": site}, row)
+                continue
             for name, ours in _OF_GATEWAY.items() if is_traffic else ():
                 kind, labels = "counter" if name.endswith("_total") else "gauge", {"direction": direction, "site": site}
                 self._add(f"rostra_gateway_{name}", kind, own | labels, row.get(ours, 0))
+
+    def _add_tunnels(self, labels: dict[str, str], row: Mapping[str, int]) -> None:
+        for name, value in row.items():
+            if name in _OF_TUNNELS:
+                self._add(f"rostra_gateway_{_OF_TUNNELS[name]}", "gauge", labels, value)
+            else:
+                self._add("rostra_gateway_tunnel_events_total", "counter", labels | {"event": name}, value)
 
     def _add(self, name: str, kind: str, labels: Mapping[str, str], value: int) -> None:
         lines = self._families.setdefault(name.encode(), [f"# TYPE {name} {kind}\n".encode()])

@@ -201,7 +201,7 @@ _FLAGS = (
     Flag("envoy-ready-bind-port", "Port of the listener that serves /ready.", "whole"),
     Flag("prometheus-scrape-path", "Path of the metrics at envoy_prometheus_bind_addr.", default="/metrics"),
     Flag("mesh-gateway", "The same as -gateway=mesh.", "switch"),
-    *unsupported("expose-servers", "there is no federation through mesh gateways; omit the flag", "switch"),
+    Flag("expose-servers", "Accepted for compatibility: every mesh gateway passes links to the servers.", "switch"),
     *unsupported("node-name", "proxies belong to an agent; name that agent with -http-addr"),
     *unsupported("prometheus-backend-port", "metrics are not merged; scrape Envoy and the application separately"),
     *unsupported(

@@ -266,6 +266,15 @@ def test_vault_tls_options_and_auth_method_are_passed_on():
     assert "tls_skip_verify" in of(ca_config(f'{vault} token = "t" tls_skip_verify = true', "vault")).concerns[0]
 
 
+def test_primary_gateways_are_joined_and_a_malformed_value_does_not_stop_the_agent():
+    config = of('retry_join_wan = ["10.0.0.2"] primary_gateways = ["10.0.0.1:8443"]')
+    assert config.retry_join_wan == ("10.0.0.2", "10.0.0.1:8443")
+    assert of("connect { enable_mesh_gateway_wan_federation = true }").links_through_gateways
+    config = of("primary_gateways = 7 connect { enable_mesh_gateway_wan_federation = [] }")
+    assert (config.retry_join_wan, config.links_through_gateways) == ((), False)
+    assert not of('primary_gateways = ["provider=nowhere a", "a b:c"]').links_through_gateways
+
+
 def test_allowed_networks_without_the_nodes_own_address_get_a_warning():
     (concern,) = of('serf_lan_allowed_cidrs = ["10.0.0.0/8", "::/0"]').concerns
     assert "serf_lan_allowed_cidrs: this node's own address 127.0.0.1 is not in it" in concern

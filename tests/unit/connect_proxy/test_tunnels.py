@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from rostra.agent.telemetry.envoy_names import Page
 from rostra.connect_proxy.gateway.serve import Gateway
 from rostra.connect_proxy.gateway.snapshot import SERVICES, SITE, GatewaySnapshot, Route
 from rostra.connect_proxy.log import Log
@@ -118,6 +119,17 @@ def test_pool_grows_in_a_burst_up_to_its_limit(world: World) -> None:
         connection.sendall(one[-1:])
     assert [connection.makefile("rb").read() for connection in connections] == hellos
     eventually("the pool has grown", lambda: pools.POOL_MIN < world.count("idle") <= POOL_MAX)
+
+
+def test_metrics_show_the_tunnels_of_each_site(world: World) -> None:
+    world.dial_out(leaf(HIDDEN))
+    assert world.reaches()
+    page = Page()
+    page.add_gateway(world.hub.snapshot, [world.hub.obey({"Numbers": True})["Numbers"]])
+    lines = [line for line in page.text().decode().splitlines() if 'role="accepted",site="hidden"' in line]
+    assert any(line.startswith("rostra_gateway_tunnels{") and line.endswith(" 1") for line in lines)
+    assert any(line.endswith('event="paired"} 1') for line in lines)
+    assert b'direction="accepted"' not in page.text()
 
 
 def test_tunnel_leads_only_to_local_services(world: World) -> None:
