@@ -175,6 +175,7 @@ def test_envoy_flows_keep_a_peers_service_apart_from_the_local_one(sites: Sites)
 @pytest.mark.long
 def test_web_ui_groups_services_by_site_and_lists_peers_and_gateways(sites: Sites) -> None:
     pictures = REPO / "build/page"
+    pictures.mkdir(parents=True, exist_ok=True)
     with chromium() as browser:
         tab = Visit(browser, sites.home.api.address)
         tab.open("topology", "dc1 (this site)", "shop (peer)", "at dc2")
