@@ -1,4 +1,4 @@
-"""What operators see of calls across sites: `mesh check`, flows, metrics, `doctor` and the web UI.
+"""Diagnosis of calls across sites: `mesh check`, flows, metrics, `doctor` and the web UI.
 
 `home` has the peer `shop`, whose datacenter has the same name, and the federated datacenter `dc2`. The tests run in
 order: each repairs or breaks one step.
