@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache
 from ipaddress import ip_network
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import orjson
 
@@ -21,7 +21,9 @@ from rostra.acl.authorizer import DENIED
 from rostra.agent.proxycfg import gateway_routes
 from rostra.agent.proxycfg.gateway_binds import binds_of
 from rostra.agent.proxycfg.gateway_links import GatewayTunnels, TunnelSites, servers_of
+from rostra.agent.proxycfg.leaf import Leaves
 from rostra.agent.proxycfg.proxy_commands import ProxyCommands
+from rostra.agent.proxycfg.revocation import Revocations
 from rostra.agent.proxycfg.upstreams import with_defaults
 from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.registration.proxy_choice import settings_of
@@ -42,9 +44,10 @@ from rostra.runtime import log as _log
 from rostra.server.state.ca import Roots
 from rostra.wire.address import is_address
 from rostra.wire.errors import BadRequest, Denied, Internal, RostraError, Timeout
+from rostra.wire.targets import Targets
 
 if TYPE_CHECKING:
-    from rostra.agent.proxycfg.snapshots import ProxyConfigs
+    from rostra.agent.cluster.cache import Results
 
 #: After a build, the next one waits this many times as long as that build took, but at most PAUSE_S_MAX.
 PAUSE_FACTOR, PAUSE_S_MAX = 4, 0.5
@@ -53,13 +56,31 @@ log = _log.get("agent.proxycfg")
 _is_address = lru_cache(maxsize=65_536)(is_address)
 
 
+class Owner(Protocol):
+    """The parts of `snapshots.ProxyConfigs` that mesh gateways use."""
+
+    results: Results
+    leaves: Leaves
+    revocations: Revocations
+    datacenter: str
+    bind_address: str
+
+    @property
+    def targets(self) -> Targets: ...
+
+    @property
+    def services(self) -> dict[str, LocalService]: ...
+
+    def token_of(self, proxy: LocalService) -> str: ...
+
+
 class FollowedGateway:
     """The watches that keep one mesh gateway's snapshot current.
 
     `changed` is called when `snapshot` is replaced, or when `failure` is set, which ends the watches.
     """
 
-    def __init__(self, owner: ProxyConfigs, service: LocalService, changed: Callable[[], None]) -> None:
+    def __init__(self, owner: Owner, service: LocalService, changed: Callable[[], None]) -> None:
         self._owner, self._tell = owner, changed
         self.row, self.token, self.targets = service.row, owner.token_of(service), owner.targets
         self.snapshot: GatewaySnapshot | None = None
@@ -184,7 +205,7 @@ class ServedGateway(NamedTuple):
 class BuiltinGateway:
     """The encoded snapshot of one built-in gateway, and the commands for its process."""
 
-    def __init__(self, owner: ProxyConfigs, service: LocalService) -> None:
+    def __init__(self, owner: Owner, service: LocalService) -> None:
         self.served: ServedGateway | None = None
         self.woken = asyncio.Event()  # replaced after each change
         self.commands = ProxyCommands(self.wake)
@@ -213,7 +234,7 @@ def _encode(value: object) -> bytes:
 class BuiltinGateways:
     """This agent's built-in mesh gateways. A gateway's watches start at the first request for its snapshot."""
 
-    def __init__(self, owner: ProxyConfigs) -> None:
+    def __init__(self, owner: Owner) -> None:
         self._owner = owner
         self.by_id: dict[str, BuiltinGateway] = {}
         self.failures: dict[str, str] = {}  # by ID: why the last attempt to build its snapshot failed

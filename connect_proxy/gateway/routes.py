@@ -45,7 +45,7 @@ class Cluster:
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """Where a connection goes. `site` is "" for a caller from a federated datacenter, which its name does not tell."""
+    """The destination of a connection. `site` is "" if the caller is in a federated datacenter."""
 
     cluster: Cluster
     direction: str

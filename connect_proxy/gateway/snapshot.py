@@ -38,7 +38,7 @@ SERVICES, SITE = "services", "site"
 
 @dataclass(frozen=True, slots=True)
 class Route(Part):
-    """Where the server names that end in a dot and `suffix` go. The longest suffix that matches applies.
+    """The route of the server names that end in a dot and `suffix`. The longest suffix that matches applies.
 
     A gateway refuses the names of a route whose kind it does not know.
     """

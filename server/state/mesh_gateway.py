@@ -75,7 +75,7 @@ def _reads(view: View, watch_key: str) -> None:
 
 
 class SiteExportsRow(NamedTuple):
-    """What a linked site may call through a mesh gateway."""
+    """The services that a linked site may call through a mesh gateway."""
 
     site: str
     is_datacenter: bool  # it may call every service

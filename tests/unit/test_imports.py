@@ -80,6 +80,7 @@ PURE = {
             "dataclasses",
             "datetime",
             "difflib",
+            "ipaddress",
             "hashlib",
             "itertools",
             "json",

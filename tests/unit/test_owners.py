@@ -21,6 +21,7 @@ SEEN = {
     ("connect_proxy.run", "_die_with"): "its last act is to end the process",
     ("connect_proxy.source", "start"): "the thread's hook ends the process",
     ("connect_proxy.flows", "_report"): "the thread's hook ends the process",
+    ("connect_proxy.gateway.host_names", "follow"): "the thread's hook ends the process",
     ("connect_proxy.admin", "serve_admin"): "the thread's hook ends the process",
     ("connect.service", "__init__"): "the hook for threads of the application that imports it",
     ("cli.jobs.handlers", "start"): "the thread's hook ends the process",
