@@ -45,8 +45,7 @@ async def report_site_roots(agent: Agent) -> None:
 def report_of(roots: set[str], holders: Iterable[Holder]) -> SiteRootsReport:
     """Return those of `roots` that all proxies have acknowledged, and the first proxy that lacks one.
 
-    Programs that cannot report, such as Connect-native applications, are left out: this agent does not give them the
-    roots of other sites.
+    Programs that cannot report, such as Connect-native applications, are left out.
     """
     trusted, behind = set(roots), ""
     for holder in holders:

@@ -58,8 +58,6 @@ def _holders(agent: Agent, roots: dict[str, RootRow]) -> Iterator[Holder]:
 def proxy_holders(agent: Agent) -> Iterator[Holder]:
     """Yield what each proxy and Connect-native service of this host trusts, including the roots of linked sites."""
     for service_id, service in sorted(agent.local.services.items()):
-        if service.row.kind == "mesh-gateway":
-            continue  # it never terminates TLS
         if service_id in agent.proxies.revocations.closed:
             continue  # it has no connections, and gets the current roots when it reopens
         if service.row.kind == MESH:

@@ -36,6 +36,9 @@ FILTER, RULE = "envoy.filters.http.rbac", "shadow_effective_policy_id"
 _SITES_FILTER = "rostra.sites"
 #: The source that stands for all sites that are not admitted, or no longer linked.
 _OTHER_SITES = qualified(ANY, ANY)
+#: A URI with a character that no identity has, and that separates fields or lines in a header. Another site can sign
+#: such a URI beside a valid one, and Envoy copies all of a certificate's URIs into `x-forwarded-client-cert` unescaped.
+_URI_WITH_SEPARATOR = r'\C*[\x00-\x20",;\\\x7f]\C*'
 #: Each deny repeats the allows before it. This limits the pairs that one service may cost its host's Envoy.
 _PAIRS_MAX = 4096
 #: Maximum total length of the names that one regular expression excludes. RE2 rejects much longer ones.
@@ -209,7 +212,7 @@ def _passes(own: Own, inbound: Inbound, origin: Origin) -> dict[str, bool]:
 def _sources(own: Own, inbound: Inbound) -> Iterator[tuple[str, Json, HttpIntention | None, bool]]:
     """Yield each source with its RBAC principal, its deciding intention and its default policy.
 
-    The principals are disjoint.
+    The principals are disjoint for every certificate that has one valid URI.
     """
     domains = []
     for site in (None, *admitted_sites(own, inbound)):
@@ -219,7 +222,8 @@ def _sources(own: Own, inbound: Inbound) -> Iterator[tuple[str, Json, HttpIntent
             principal = {"and_ids": {"ids": [domain, who]}} if inbound.sites else who
             yield qualified(origin.site, name), principal, one, origin.default(own.default_allow)
     if inbound.sites:
-        yield _OTHER_SITES, {"not_id": {"or_ids": {"ids": domains}}}, None, False
+        others = [{"not_id": {"or_ids": {"ids": domains}}}, _with_uri(regex(_URI_WITH_SEPARATOR))]
+        yield _OTHER_SITES, {"or_ids": {"ids": others}}, None, False
 
 
 def _of_site(found: dict[str, HttpIntention | None]) -> Iterator[tuple[str, Json, HttpIntention | None]]:
@@ -230,8 +234,12 @@ def _of_site(found: dict[str, HttpIntention | None]) -> Iterator[tuple[str, Json
 
 
 def _of_domain(trust_domain: str) -> Json:
-    """Return the principal of a trust domain. Unlike `authenticated`, it cannot match a certificate's DNS name."""
-    uri = {"san_type": "URI", "matcher": {"prefix": f"spiffe://{trust_domain}/"}}
+    return _with_uri({"prefix": f"spiffe://{trust_domain}/"})
+
+
+def _with_uri(matcher: Json) -> Json:
+    """Return the principal of certificates with a matching URI. Unlike `authenticated`, it cannot match a DNS name."""
+    uri = {"san_type": "URI", "matcher": matcher}
     config = shapes.typed("rbac.principals.mtls_authenticated.v3.Config", san_matcher=uri)
     return {"custom": {"name": "envoy.rbac.principals.mtls_authenticated", "typed_config": config}}
 

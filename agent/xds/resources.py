@@ -76,7 +76,7 @@ def _parts(s: ProxySnapshot, traffic: Traffic) -> Iterator[_Part]:
     yield "the leaf", tls.add_leaf, (s.service, s.leaf)
     yield "the roots", tls.add_roots, ("roots", s.roots)
     for site in s.sites:
-        yield f"the roots of {site.name}", tls.add_roots, (f"roots:{site.trust_domain}", site.roots)
+        yield f"the roots of {site.name}", tls.add_site_roots, (site,)
     if traffic.has_pages:
         yield "the pages of counters", bootstrap.add_pages, (own.config,)
     if traffic.kind == TERMINATING:

@@ -36,6 +36,14 @@ def add_roots(compiled: Compiled, name: str, roots: Iterable[str], accepted: Ite
     return compiled.add(SECRETS, name, {"validation_context": trust})
 
 
+def add_site_roots(compiled: Compiled, site: Site) -> None:
+    """Add the secret with which `to_mesh` verifies the servers of a linked site.
+
+    The roots are copied as anchors, so that Envoy parses only the fields that this site's servers have validated.
+    """
+    add_roots(compiled, f"roots:{site.trust_domain}", [anchor(pem, ()) for pem in site.roots])
+
+
 def add_trust_domains(
     compiled: Compiled, name: str, roots: Iterable[str], sites: Iterable[Site], accepted: Iterable[Json]
 ) -> str:

@@ -8,6 +8,7 @@ import socket
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -16,12 +17,13 @@ from rostra.acl.permission import HttpIntention
 from rostra.agent.xds.program import find_envoy
 from rostra.agent.xds.resources import Compiler
 from rostra.agent.xds.shapes import LISTENERS, ROUTES, SECRETS
+from rostra.agent.xds.tls import to_mesh
 from rostra.agent.xds.traffic import Inbound, Traffic
-from rostra.connect_proxy.snapshot import Address, Leaf, ProxySnapshot
+from rostra.connect_proxy.snapshot import Address, Leaf, ProxySnapshot, Site
 from tests.support.mesh_certs import LeafPair, service_uri
 from tests.support.ports import kept_port
 from tests.support.processes import eventually
-from tests.support.site_certs import FORGED, OURS, PEER, SITES, THIRD, client_context, federated_leaf
+from tests.support.site_certs import FORGED, OURS, PEER, SITES, THIRD, client_context, federated_leaf, root_named
 from tests.support.traffic import needs_envoy
 
 pytestmark = needs_envoy
@@ -108,3 +110,26 @@ def test_forged_identity_is_refused_in_the_handshake(port: int, uris: list[str])
 def test_dns_name_that_looks_like_our_identity_gives_no_permission(port: int) -> None:
     pair = PEER.leaf("web", dns_names=(service_uri("web", OURS.trust_domain),))
     assert status(port, pair, "/") in (403, None)
+
+
+@pytest.mark.parametrize("separator", [";URI=", ",URI=", '"', "\r\nx-user: "])
+def test_second_uri_cannot_add_fields_to_the_forwarded_certificate_header(port: int, separator: str) -> None:
+    second = f"spiffe://{PEER.trust_domain}/{separator}{service_uri('admin', OURS.trust_domain)}"
+    pair = PEER.leaf("web", uris=[service_uri("web", PEER.trust_domain), second])
+    assert status(port, pair, "/p") in (403, None)
+
+
+def test_envoy_can_load_a_root_whose_issuer_only_openssl_can_read(tmp_path: Path) -> None:
+    at, pair = Address("127.0.0.1", 1), OURS.leaf("db")
+    sites = (Site("p", PEER.trust_domain, "dc1", True, (root_named("a", issuer="a\ufffe"),)),)
+    leaf = Leaf(pair.cert_pem, pair.key_pem)
+    snapshot = ProxySnapshot("db", "db", OURS.trust_domain, "dc1", leaf, (OURS.cert_pem,), at, at, True, sites=sites)
+    compiled = Compiler().compile(snapshot, Traffic("connect-proxy", Inbound("db", {}, (), {})))
+    secrets = [body for (kind, _), body in compiled.resources.items() if kind == SECRETS]
+    cluster = {"name": "p"} | static(to_mesh(compiled.own, "", service_uri("web", PEER.trust_domain)), {})
+    config = tmp_path / "envoy.json"
+    config.write_text(json.dumps({"static_resources": {"secrets": secrets, "clusters": [cluster]}}))
+    done = subprocess.run(
+        [find_envoy(), "--mode", "validate", "-c", config], capture_output=True, timeout=60, check=False
+    )
+    assert done.returncode == 0, done.stderr[-300:]

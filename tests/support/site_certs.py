@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import datetime as dt
 import ssl
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
 
 from rostra.connect_proxy.snapshot import Leaf, Site
 from rostra.connect_proxy.tls import tls_context
@@ -30,6 +35,17 @@ FORGED = {
     "another datacenter": [service_uri("web", PEER.trust_domain, "dc2")],
     "another namespace": [_THEIR_WEB.replace("/ns/default/", "/ns/other/")],
 }
+
+
+def root_named(subject: str, issuer: str = "") -> str:
+    """Return a CA certificate with these organization names."""
+    key, start = ec.generate_private_key(ec.SECP256R1()), dt.datetime(2020, 1, 1, tzinfo=dt.UTC)
+    names = (
+        x509.Name([x509.NameAttribute(x509.NameOID.ORGANIZATION_NAME, name)]) for name in (issuer or subject, subject)
+    )
+    builder = x509.CertificateBuilder(*names, key.public_key(), 1, start, start.replace(year=2120))
+    root = builder.add_extension(x509.BasicConstraints(True, None), critical=True).sign(key, hashes.SHA256())
+    return root.public_bytes(serialization.Encoding.PEM).decode()
 
 
 def federated_leaf(service: str) -> LeafPair:

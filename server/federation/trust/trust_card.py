@@ -20,6 +20,8 @@ from rostra.server.state.tables import Tables
 
 KEY = "trust"
 RSA_BITS_MIN, RSA_BITS_MAX = 2048, 8192
+#: In every handshake, Envoy sends the subjects of all admitted sites' roots, and TLS has room for 64 KiB of them.
+SUBJECT_BYTES_MAX = 512
 
 #: Server names end in exactly these two labels, so one site's names can never look like another's.
 _TRUST_DOMAIN = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?\.consul")
@@ -115,6 +117,11 @@ def _root_problem(root: object, trust_domain: str) -> str:
         is_rsa = isinstance(key, rsa.RSAPublicKey) and RSA_BITS_MIN <= key.key_size <= RSA_BITS_MAX
         if not is_rsa and not (isinstance(key, ec.EllipticCurvePublicKey) and key.key_size >= 224):
             return f"its key is neither an EC key of at least 224 bits, nor RSA with {RSA_BITS_MIN} to {RSA_BITS_MAX}"
+        if len(certificate.subject.public_bytes()) > SUBJECT_BYTES_MAX:
+            return f"its subject is longer than {SUBJECT_BYTES_MAX} bytes"
+        # OpenSSL reads some subjects that Envoy's TLS library rejects.
+        if not all(isinstance(part.value, str) and part.value.isprintable() for part in certificate.subject):
+            return "its subject is not printable text"
         for form in (pem(certificate), anchor(pem(certificate), (trust_domain,))):
             ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=form)
     except Exception:  # the libraries raise a dozen types for bad input

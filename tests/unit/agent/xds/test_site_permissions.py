@@ -55,14 +55,15 @@ def holds(rule: dict[str, Any], uri: str, method: str) -> bool:
         case "authenticated":
             return uri.endswith(value["principal_name"]["suffix"])
         case "custom":
-            return uri.startswith(value["typed_config"]["san_matcher"]["matcher"]["prefix"])
+            matcher = value["typed_config"]["san_matcher"]["matcher"]
+            return uri.startswith(matcher["prefix"]) if "prefix" in matcher else fits(matcher, uri)
     assert value["name"] == ":method"
     return fits(value["string_match"], method)
 
 
 def fits(matcher: dict[str, Any], text: str) -> bool:
     return (
-        bool(re.fullmatch(matcher["safe_regex"]["regex"], text))
+        bool(re.fullmatch(matcher["safe_regex"]["regex"].replace(r"\C", "."), text))
         if "safe_regex" in matcher
         else matcher["exact"] == text
     )

@@ -20,6 +20,7 @@ from rostra.server.state.site_trust import NodeSiteRootsRow, SiteTrustRow, finge
 from rostra.server.state.tables import Tables
 from rostra.wire.errors import BadRequest, TooLarge
 from rostra.wire.frames import pack
+from tests.support.site_certs import root_named
 
 NODE = {"name": "n1", "id": "", "address": "10.0.0.1", "datacenter": "dc2"}
 PEER = LinkRow("shop", grants=(EXPORTS,))
@@ -132,6 +133,14 @@ def test_bundle_keeps_its_valid_roots() -> None:
     for change in ({"trust_domain": f"a.{DOMAIN}"}, {"your_name": "a.b"}, {"roots": ()}, {"roots": (root,) * 5}):
         assert bundle_in(card | change, PEER, "dc1")[:2] == ("", ())
     assert confirmation_in(card) == {"has_bundle": True, "trusts": (), "waits_for": "its report is malformed"}
+
+
+@pytest.mark.parametrize("subject", ["x" * 600, "a\ufffe"], ids=["long", "noncharacter"])
+def test_root_whose_subject_would_break_envoys_listeners_is_refused(subject: str) -> None:
+    good = root_named("Müller & Söhne")
+    bundle = bundle_in({"trust_domain": DOMAIN, "roots": (good, root_named(subject)), "your_name": "bank"}, PEER, "dc1")
+    assert bundle.roots == (good,)
+    assert "its subject" in bundle.refusal
 
 
 def test_site_confirms_only_the_roots_of_all_its_nodes_and_names_none_to_a_peer() -> None:
