@@ -1,4 +1,4 @@
-"""What servers and mesh gateways agree on, so that links between sites can pass through gateways.
+"""The conventions between servers and mesh gateways by which links between sites pass through gateways.
 
 A gateway recognizes a link's connection by its TLS server name, and passes it to the RPC port of a local server. It
 first sends a header of the PROXY protocol (version 1), which tells the server where the connection comes from.

@@ -1,4 +1,4 @@
-"""What a mesh gateway needs besides its routes: the servers to which it passes links, and its tunnels."""
+"""Gather the parts of a mesh gateway's snapshot besides its routes: the servers for links, and its tunnels."""
 
 from __future__ import annotations
 

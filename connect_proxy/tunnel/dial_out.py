@@ -34,7 +34,7 @@ ABANDONED_S: Final = 60.0
 
 
 class Gateway(Protocol):
-    """What the dialling end needs of its gateway."""
+    """The interface through which the dialling end uses its gateway."""
 
     def address_of(self, endpoint: Endpoint) -> str:
         """Return the endpoint's IP address. Raises OSError if it has none that may be dialed."""

@@ -13,9 +13,9 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.support.gateway_sites import connected, gateway, web
+from tests.support.gateway_sites import connected, export, gateway, peer, web
 from tests.support.processes import Agent, EchoServer, Processes, command_line, eventually
-from tests.support.traffic import At, serve
+from tests.support.traffic import At, serve, write
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
@@ -99,3 +99,20 @@ def test_loss_of_one_of_two_gateways_fails_no_new_connection(world: World, proxy
             os.kill(pid, signal.SIGCONT)
     eventually("the link works", lambda: world.hub.api.get("/v1/catalog/nodes?dc=dc2").status == 200, 30)
     eventually("all checks pass", lambda: not world.hub.api.get("/v1/health/state/critical?dc=dc2").json(), 60)
+
+
+@pytest.mark.long
+def test_peer_links_through_a_gateway_and_is_called_through_its_tunnel(processes: Processes) -> None:
+    hub, shop = (processes.agent(name, "-dev") for name in ("hub", "shop"))
+    eventually("both agents are ready", lambda: hub.is_registered() and shop.is_registered(), 60)
+    write(hub, {"Kind": "mesh", "Name": "mesh", "Peering": {"PeerThroughMeshGateways": True}})
+    gateway(hub)
+    gateway(shop, Meta={"dial-out": "true"})
+    peer(hub, shop)
+    with closing(EchoServer(shop.host, "api")) as api:
+        api.name = "api-1"
+        serve(shop, "api", api)
+        export(shop, "hub", "api")
+        (to_api,) = web(hub, {"DestinationName": "api", "DestinationPeer": "shop"})
+        connected(to_api, b"api").close()
+    assert "(its servers are not dialled)" in shop.said("link", "status", "hub")
