@@ -148,7 +148,8 @@ async def _list_exports(request: Request, agent: Agent) -> Response:
 async def exported_to_peer(request: Request, agent: Agent) -> Response:
     """Lists the names of the services that are exported to `peer`, as Consul's UI and CLI read them."""
     name = request.query.get("peer")
-    request.query.drop("peer")
+    if request.query.has("peer"):
+        request.query.drop("peer")
     response = await exported_services(request, agent)
     names = [one["Service"] for one in orjson.loads(response.body) if not name or name in one["Consumers"]["Peers"]]
     return Response(200, dump_json([{"Name": one} for one in names]), response.headers)
