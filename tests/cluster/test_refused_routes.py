@@ -309,7 +309,6 @@ def test_every_route_declares_its_permissions() -> None:
         ("GET", "/v1/catalog/datacenters"),
         ("GET", "/v1/config/schema/{kind}"),
         # These give a constant response, and change nothing.
-        ("GET", "/v1/internal/federation-state/{name}"),
         ("GET", "/v1/internal/ui/metrics-proxy/{name}"),
     }
     at_the_agent = {r.path for r in all_routes() if r.path.startswith("/v1/agent/") and r.may is at_servers}

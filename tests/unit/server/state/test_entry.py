@@ -242,6 +242,7 @@ def test_every_entry_ever_written_can_still_be_read(path):
 
 def test_each_command_kind_applies_and_stores_rows_under_their_keys():
     store = Store()
+    store.tables.links.put("dc9", link.LinkRow("dc9", cluster_id=CLUSTER))  # for the samples of imports
     results = {}
     for sequence, (kind, command) in enumerate(SAMPLES.items()):
         data = encode_entry(command, cluster_id=CLUSTER, client=("c", sequence, sequence))
