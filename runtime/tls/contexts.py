@@ -477,6 +477,17 @@ async def yield_to_established() -> None:
             await get_scheduler().yield_to_waiting()
 
 
+async def begins_with_proxy_header(accepted: socket.socket) -> bool:
+    """Wait for the peer's first byte, and return whether it is that of a PROXY header. Raises TimeoutError, OSError."""
+    accepted.setblocking(False)
+    async with asyncio.timeout(HANDSHAKE_S):
+        await _readable(accepted)
+    try:
+        return accepted.recv(1, socket.MSG_PEEK) == b"P"
+    except ConnectionResetError:
+        raise ClosedWithoutData("closed before sending any data") from None
+
+
 async def _client_hello(accepted: socket.socket, forwarded: Callable[[str], None] | None) -> bytes:
     """Return the first TLS record. With `forwarded`, first consume a PROXY header, which must arrive in one piece."""
     try:

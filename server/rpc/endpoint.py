@@ -35,6 +35,7 @@ from rostra.runtime.tls.contexts import (
     HANDSHAKE_S,
     ClosedWithoutData,
     Handshakes,
+    begins_with_proxy_header,
     explain,
     peer_ca_key,
     peer_join_token,
@@ -142,7 +143,7 @@ class Endpoint:
         self._links = links
         self._networks = self._wan_networks = Networks()
         self._has_wan_networks = False
-        self._through_gateways = asyncio.Lock()  # one group of handshakes, so that outsiders cannot starve the agents
+        self._through_gateways = asyncio.Lock()  # one group of handshakes, so that they cannot starve direct links
         self._rejects = RateLimited(log, 10.0)
         #: Counters of connections that were rejected during the handshake, and dropped later for misbehaviour.
         self.rejected = self.dropped = 0
@@ -171,6 +172,7 @@ class Endpoint:
 
         `networks` restricts the nodes of this cluster. `wan_networks` restricts the servers of other sites, which have
         a third queue if they are outside `networks`. If it is empty, any address may try once links are in use.
+        Connections that a mesh gateway passes on use the third queue too, even if its host is a server's.
         """
         listener.setblocking(False)
         self._sockets.append(listener)
@@ -179,12 +181,14 @@ class Endpoint:
         self._has_wan_networks = bool(wan_networks)
 
         async def serve(accepted: socket.socket, address: str) -> None:
-            if address in self._networks:
-                await self._tls(accepted, address, servers if has_server(address) else others)
-            elif self._admits_outsider(address):
-                await self._tls(accepted, address, outsiders)
-            else:
+            if address not in self._networks and not self._admits_outsider(address):
                 raise PermissionError(OUTSIDE)
+            if self._links and self._links.is_gateway(address) and await begins_with_proxy_header(accepted):
+                await self._tls(accepted, address, outsiders, is_gateway=True)
+            elif address in self._networks:
+                await self._tls(accepted, address, servers if has_server(address) else others)
+            else:
+                await self._tls(accepted, address, outsiders)
 
         self._spawn(self._accept(listener, serve))
 
@@ -268,10 +272,12 @@ class Endpoint:
         self.rejected += 1
         self._rejects.warn("rejected a connection", peer=address, reason=reason)
 
-    async def _tls(self, accepted: socket.socket, address: str, handshakes: Handshakes) -> None:
+    async def _tls(
+        self, accepted: socket.socket, address: str, handshakes: Handshakes, *, is_gateway: bool = False
+    ) -> None:
         connection, first = self._expecting(address)
         serve_link: Serve | None = None
-        is_gateway, is_of_a_site = bool(self._links and self._links.is_gateway(address)), False
+        is_of_a_site = False
 
         def forwarded(source: str) -> None:
             """Judge the connection by its source. Only a gateway's claim is believed."""

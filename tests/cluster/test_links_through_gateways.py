@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from rostra.runtime.tls.contexts import Handshakes
 from rostra.runtime.tls.link_token import parse_link_token
 from rostra.server.federation.link import dialer, handshake
 from rostra.server.federation.link.site_card import link_fields
@@ -178,3 +179,25 @@ async def test_card_with_invalid_gateways_is_refused(tmp_path: Path) -> None:
     for gateways in (None, [("a b", 1)], [("a", 0)], [("a",)], [7], [("a", 1)] * 9):
         with pytest.raises(BadRequest, match="invalid gateways"):
             link_fields(card | {"gateways": gateways})
+
+
+async def test_clients_of_a_gateway_do_not_share_a_handshake_queue_with_its_host(
+    tmp_path: Path, monkeypatch: Any
+) -> None:
+    queues: list[tuple[Handshakes, object]] = []
+
+    async def record(self: Handshakes, accepted: socket.socket, protocol: Any, group: Any = None, **_: Any) -> None:
+        queues.append((self, group))
+        raise ConnectionResetError
+
+    async with operating(tmp_path, dc1={}) as at:
+        await register(at, "dc1", 1)
+        monkeypatch.setattr(Handshakes, "handshake", record)
+        for first_bytes in (b"\x16\x03\x01", proxy_header((OUTSIDER, 1), ("127.0.0.1", 2))):
+            with socket.create_connection(("127.0.0.1", at.server("dc1").rpc_port)) as client:
+                client.sendall(first_bytes)
+                count = len(queues)
+                await eventually(lambda count=count: len(queues) > count)
+    (of_node, its_group), (of_outsider, _) = queues
+    assert of_node is not of_outsider
+    assert its_group is None
