@@ -83,6 +83,11 @@ class Loop:
         self._handlers.pop(fd, None)
         self._added.pop(fd, None)
 
+    @property
+    def slow_steps(self) -> int:
+        """Return how many steps wait in the queue of `later_slow`."""
+        return len(self._slow)
+
     def call_later(self, delay_s: float, callback: Callable[[], None]) -> None:
         """Schedule a callback after a delay. The timer cannot be cancelled, so use this only for rare events."""
         heapq.heappush(self._timers, (time.monotonic() + delay_s, next(self._order), callback))

@@ -65,6 +65,8 @@ class Owner(Protocol):
 
     def endpoint_failed(self, connection: Connection, endpoint: Endpoint, reason: str) -> None: ...
 
+    def destination_closed(self, connection: Connection) -> None: ...
+
     def connection_closed(self, connection: Connection, reason: str) -> None: ...
 
 
@@ -80,7 +82,8 @@ class Connection:
         self.deadline_s = 0.0
         self._reader = HelloReader()
         self._server: socket.socket | None = None
-        self._unsent = b""  # of the ClientHello
+        self._header = b""  # the PROXY header, for a link
+        self._unsent = b""  # of the header and the ClientHello
         self._tried: list[Target] = []
         self._target: Target | None = None
         self._pumps: tuple[Pump, ...] = ()
@@ -161,6 +164,12 @@ class Connection:
             self.close(found)
             return
         self.found = found
+        if found.direction == LINK:
+            try:
+                self._header = proxy_header(self._client.getpeername(), self._client.getsockname())
+            except OSError:  # the client has reset the connection
+                self.close("client_left")
+                return
         self._dial()
 
     def _hand_over(self) -> None:
@@ -189,10 +198,8 @@ class Connection:
             self.close("endpoints_failed" if self._tried else "no_endpoint")
             return
         self._tried.append(target)
-        self.state, self._unsent = State.CONNECTING, bytes(self._reader.received)
+        self.state, self._unsent = State.CONNECTING, self._header + self._reader.received
         try:
-            if found.direction == LINK:
-                self._unsent = proxy_header(self._client.getpeername(), self._client.getsockname()) + self._unsent
             address = owner.address_of(target.endpoint)
             sock = self._server = socket.socket(family_of(address, ""), socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
             keep_alive(sock)
@@ -282,3 +289,5 @@ class Connection:
             self.close("reset")
         elif all(pump.is_done for pump in self._pumps):
             self.close("done")
+        elif self._pumps[1].is_done:
+            self._owner.destination_closed(self)

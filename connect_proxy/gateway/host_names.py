@@ -44,14 +44,21 @@ class HostNames:
         self._changed.set()
 
     def _run(self) -> None:
+        queue: dict[str, None] = {}  # the name whose last lookup is oldest comes first
         while not self._is_stopped:
             self._changed.clear()
             names, wait_s = self._names, REFRESH_S
             self._addresses = {name: self._addresses[name] for name in names if name in self._addresses}
-            for name in names:
+            queue = dict.fromkeys(
+                [*(one for one in names if one not in queue), *(one for one in queue if one in names)]
+            )
+            for name in list(queue):
+                if self._changed.is_set():
+                    break  # a new name must not wait for the remaining lookups
+                queue[name] = queue.pop(name)
                 try:
                     self._addresses[name] = str(socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)[0][4][0])
                 except (OSError, UnicodeError) as error:
                     wait_s = RETRY_S
-                    self._log.limited("warn", "host name cannot be resolved", name, host=name, error=error)
+                    self._log.limited("warn", "host name cannot be resolved", "", host=name, error=error)
             self._changed.wait(wait_s)

@@ -57,6 +57,7 @@ class Gateway:
         self._listeners: dict[Address, Listener] = {}
         self._unrouted: dict[Connection, None] = {}  # oldest first
         self._routed: set[Connection] = set()
+        self._half_closed: dict[Connection, None] = {}  # routed, and closed only by the destination; oldest first
         self._forwarded: set[bytes] = set()  # the random bytes of each open connection to another site
         self._traffic: defaultdict[tuple[str, str], Traffic] = defaultdict(Traffic)  # by direction and site
         self._refused: Counter[str] = Counter()
@@ -195,8 +196,15 @@ class Gateway:
     # -- connections --------------------------------------------------------------------------------------------------
 
     def has_room(self) -> bool:
-        """Return whether another connection may be accepted. It may evict the oldest that has sent no ClientHello."""
+        """Return whether another connection may be accepted, after evicting one if necessary.
+
+        An untrusted client can keep a connection open before its ClientHello, and after the destination has refused it.
+        Only connections in those two states are evicted.
+        """
         is_full = len(self._unrouted) + len(self._routed) + self.tunnels.sockets // 2 >= self._connections_max
+        if is_full and self._half_closed:
+            next(iter(self._half_closed)).close("evicted")
+            is_full = False
         if self._unrouted and (is_full or len(self._unrouted) >= HANDSHAKES_MAX):
             next(iter(self._unrouted)).close("too_many_handshakes")
         elif is_full:
@@ -241,7 +249,11 @@ class Gateway:
             at, to = Address(endpoint.address, endpoint.port), found.cluster.name
             self.log.limited("warn", "endpoint failed", str(at), upstream=to, address=at, reason=reason)
 
+    def destination_closed(self, connection: Connection) -> None:
+        self._half_closed[connection] = None
+
     def connection_closed(self, connection: Connection, reason: str) -> None:
+        self._half_closed.pop(connection, None)
         self._unrouted.pop(connection, None)
         self._routed.discard(connection)
         if (found := connection.found) is not None:

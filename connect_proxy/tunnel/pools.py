@@ -31,8 +31,10 @@ from rostra.connect_proxy.tunnel.sites import SiteContexts, TunnelSite
 POOL_MIN, SHRINK_S = 8, 30.0
 #: The limits per site: control connections, idle and requested connections, and callers that wait for one.
 TUNNELS_MAX, SITE_POOL_MAX, WAITING_MAX = 16, 512, 1024
-#: The limit on unfinished handshakes of control connections. Beyond it, the oldest is evicted.
+#: The limit on unfinished handshakes of control connections. Beyond it, the host with the most loses its oldest.
 HANDSHAKES_MAX: Final = 64
+#: No handshake begins while this many steps wait for the loop, which accepts connections faster than it runs steps.
+BACKLOG_MAX: Final = 4 * HANDSHAKES_MAX
 #: An idle connection is replaced after this long, before a NAT or a firewall forgets it.
 IDLE_S: Final = 25.0
 #: How long a dialling gateway may take to acknowledge a caller, before another connection is tried.
@@ -71,7 +73,7 @@ class Pools:
     def __init__(self, loop: Loop, log: Log) -> None:
         self.loop, self.log = loop, log
         self.tickets: dict[str, _Tunnel] = {}  # by the ticket in hexadecimal
-        self.handshakes: dict[Control, None] = {}
+        self.handshakes: dict[Control, str] = {}  # with the client's address; oldest first
         #: Counters by (site, event). The site is "" for a connection that is not authenticated.
         self.events: Counter[tuple[str, str]] = Counter()
         self._pools: dict[str, _SitePool] = {}
@@ -112,16 +114,19 @@ class Pools:
         try:
             if pool is None or self._contexts is None:
                 raise TlsError("unknown_site", "no linked site with its trust domain has a gateway that dials out")
+            if self.loop.slow_steps >= BACKLOG_MAX:
+                raise TlsError("too_many_handshakes", "too many handshakes are waiting")
             contexts = self._contexts.of(pool.site)
         except TlsError as error:
             sock.close()
             self.refused(host, error.reason, str(error))
             return
         if len(self.handshakes) >= HANDSHAKES_MAX:
-            next(iter(self.handshakes)).close("too many unfinished handshakes")
+            counts = Counter(self.handshakes.values())
+            max(self.handshakes, key=lambda one: counts[self.handshakes[one]]).close("too many unfinished handshakes")
         tunnel = _Tunnel(self, pool, host)
         tunnel.control = Control(self.loop, sock, contexts, contexts.accept(host), tunnel)
-        self.handshakes[tunnel.control] = None
+        self.handshakes[tunnel.control] = host
         tunnel.control.start(received)
 
     def pair(self, site: str, hello: bytes, done: Paired) -> Caller:

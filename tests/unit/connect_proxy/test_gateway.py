@@ -7,20 +7,24 @@ import json
 import random
 import socket
 import ssl
+import struct
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
+from queue import SimpleQueue
 from typing import Any
 
 import pytest
 
 from rostra.connect_proxy.gateway import connection, liveness
 from rostra.connect_proxy.gateway.hello import HELLO_BYTES_MAX, UNRECOGNIZED_NAME, BadHello, HelloReader
+from rostra.connect_proxy.gateway.host_names import HostNames
 from rostra.connect_proxy.gateway.serve import Gateway
 from rostra.connect_proxy.gateway.snapshot import GatewaySnapshot
 from rostra.connect_proxy.log import Log
 from rostra.connect_proxy.serve import Limits
+from rostra.wire.link_routing import LINK_REQUEST_NAME
 from tests.support.processes import EchoServer, eventually, free_port
 
 HOST = "127.0.0.1"
@@ -243,3 +247,52 @@ def test_dead_connection_is_reset(running: Running, monkeypatch: pytest.MonkeyPa
     with pytest.raises(ConnectionResetError):
         client.recv(1)
     assert running.numbers()["closed"] == {"dead": 1}
+
+
+def test_connection_that_its_destination_has_closed_makes_room_at_the_limit(stack: ExitStack) -> None:
+    running, sidecar = Running(stack, Limits(connections_max=2)), stack.enter_context(socket.create_server((HOST, 0)))
+    running.use(web=endpoints(sidecar.getsockname()[1]))
+    sidecar.settimeout(30)
+    working, lingering = running.open(f"db.{LOCAL}", b"db"), running.connect()
+    lingering.sendall(client_hello(f"web.{LOCAL}"))
+    with sidecar.accept()[0] as accepted:
+        accepted.recv(HELLO_BYTES_MAX)
+        accepted.sendall(b"alert")
+    with lingering.makefile("rb") as file:
+        assert file.read() == b"alert"
+    running.open(f"db.{LOCAL}", b"db")
+    working.sendall(b"x")
+    assert working.recv(1) == b"x"
+    assert running.numbers()["closed"] == {"evicted": 1}
+
+
+def test_client_that_resets_its_connection_does_not_fail_a_server(running: Running) -> None:
+    running.use(Servers=endpoints(running.servers["db"].port))
+
+    def send_and_reset() -> None:  # on the gateway's loop, so that it reads the ClientHello only after the reset
+        with running.connect() as client:
+            client.sendall(client_hello(LINK_REQUEST_NAME))
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+
+    running.gateway.loop.post(send_and_reset)
+    assert eventually("it is closed", lambda: running.numbers()["closed"]) == {"client_left": 1}
+    assert running.numbers()["link "]["dials_failed"] == 0
+
+
+def test_new_host_name_does_not_wait_for_all_slow_lookups(stack: ExitStack, monkeypatch: pytest.MonkeyPatch) -> None:
+    looked_up, may_finish = SimpleQueue[str](), threading.Semaphore(0)
+
+    def look_up(name: str, *_: Any, **__: Any) -> Any:
+        looked_up.put(name)
+        may_finish.acquire(timeout=30)
+        raise TimeoutError
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    names = HostNames(Log(stream=io.StringIO()))
+    stack.callback(may_finish.release, 8)
+    stack.callback(names.stop)
+    names.follow(("slow1", "slow2", "slow3"))
+    assert looked_up.get(timeout=30) == "slow1"
+    names.follow(("slow1", "new", "slow2", "slow3"))
+    may_finish.release()
+    assert looked_up.get(timeout=30) == "new"

@@ -20,7 +20,7 @@ from rostra.connect_proxy.log import Log
 from rostra.connect_proxy.serve import Limits
 from rostra.connect_proxy.snapshot import Address, Endpoint, Leaf
 from rostra.connect_proxy.tunnel import dial_out, pools
-from rostra.connect_proxy.tunnel.protocol import POOL_MAX, idle_preamble
+from rostra.connect_proxy.tunnel.protocol import CONTROL_SUFFIX, POOL_MAX, idle_preamble
 from rostra.connect_proxy.tunnel.sites import TunnelConfig, TunnelSite
 from rostra.wire.link_routing import LINK_REQUEST_NAME, parse_proxy_header
 from tests.support.mesh_certs import MeshCA, service_uri
@@ -208,3 +208,30 @@ def test_link_goes_to_a_server_with_its_source(world: World, server_name: str) -
 @pytest.mark.parametrize("server_name", ["server.dc1.consul", "link.rostra", f"{LINK_REQUEST_NAME}.example"])
 def test_no_other_name_reaches_a_server(world: World, server_name: str) -> None:
     assert len(world.connect(client_hello(server_name)).makefile("rb").read()) == 7  # a TLS alert
+
+
+def offer_handshakes(world: World, hosts: list[str]) -> list[bool]:
+    """Begin a control connection from each host in one turn of the hub's loop. Return which ones stay open."""
+    name = HIDDEN.trust_domain + CONTROL_SUFFIX
+
+    def offer() -> list[bool]:
+        pairs = [socket.socketpair(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK) for _ in hosts]
+        for host, (ours, _) in zip(hosts, pairs, strict=True):
+            world.hub.tunnels.pools.accept(ours, host, name, b"")
+        for _, theirs in pairs:
+            theirs.close()
+        return [ours.fileno() >= 0 for ours, _ in pairs]
+
+    return world.hub._on_loop(offer)
+
+
+def test_flood_from_one_host_does_not_evict_the_handshake_of_another(world: World, monkeypatch: Any) -> None:
+    monkeypatch.setattr(pools, "HANDSHAKES_MAX", 3)
+    assert offer_handshakes(world, ["gateway", *["flood"] * 4]) == [True, False, False, True, True]
+
+
+def test_handshakes_are_refused_while_the_loop_is_behind(world: World, monkeypatch: Any) -> None:
+    monkeypatch.setattr(pools, "HANDSHAKES_MAX", 2)
+    monkeypatch.setattr(pools, "BACKLOG_MAX", 4, raising=False)
+    assert offer_handshakes(world, list("abcdef")) == [False, False, True, True, False, False]
+    assert world.count("too_many_handshakes", "") == 2
