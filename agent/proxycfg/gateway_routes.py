@@ -5,10 +5,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import lru_cache
 from ipaddress import ip_address
+from itertools import chain, zip_longest
 from typing import NamedTuple
 
 from rostra.agent.cluster.interface import Key, Row
@@ -16,7 +18,15 @@ from rostra.agent.proxycfg.gateway_endpoints import gateway_of
 from rostra.agent.proxycfg.site_access import sites_of
 from rostra.agent.proxycfg.upstreams import Subset, endpoint_of, entries_in
 from rostra.agent.proxycfg.watch_set import WatchSet
-from rostra.connect_proxy.gateway.snapshot import NAMES_MAX, SERVICES, SITE, Destination, Route, destination_key
+from rostra.connect_proxy.gateway.snapshot import (
+    HOST_NAMES_MAX,
+    NAMES_MAX,
+    SERVICES,
+    SITE,
+    Destination,
+    Route,
+    destination_key,
+)
 from rostra.connect_proxy.snapshot import ENDPOINTS_MAX, NAME_CHARS_MAX, Endpoint, port_server_name
 from rostra.mesh.gateways import TERMINATING
 from rostra.mesh.server_names import external_name, internal_name
@@ -26,11 +36,15 @@ from rostra.server.state.exports import NEVER_EXPORTED
 from rostra.server.state.imported import ImportedGateways
 from rostra.server.state.mesh_gateway import MeshGateways, MeshInstances, SiteExports, SiteExportsRow
 from rostra.server.state.rows import NodeRow, ServiceRow, read_row
+from rostra.wire.address import is_address
 
 #: The limit on the size of a gateway's destinations as JSON, which must fit into a snapshot with its other parts.
 DESTINATIONS_BYTES_MAX = 6 << 20
+#: The limit on the gateways of one linked site, so that no site can make the snapshot too large to be loaded.
+SITE_GATEWAYS_MAX = 64
 _LOOPBACK = ("127.0.0.0/8", "::1")
 _UNNAMED = ("", "")
+_is_address = lru_cache(maxsize=65_536)(is_address)
 
 
 class Destinations(NamedTuple):
@@ -136,7 +150,7 @@ def routes(watched: WatchSet, datacenter: str, trust_domain: str) -> tuple[Route
 
     def gateways_of(site: str) -> tuple[Endpoint, ...]:
         theirs = watched.each(ImportedGateways(site), _wan_endpoint)
-        return tuple(one for one in theirs if one not in ours)[:ENDPOINTS_MAX]  # one of ours would make a loop
+        return tuple(one for one in theirs if one not in ours)[:SITE_GATEWAYS_MAX]  # one of ours would make a loop
 
     to_sites = (Route(site.trust_domain.lower(), SITE, site.name, gateways_of(site.name)) for site in sites)
     return (*_to_services(watched.rows(SiteExports()), datacenter, trust_domain), *to_sites)
@@ -166,6 +180,16 @@ def _suffix(server_name: str) -> str:
 def _wan_endpoint(row: Row) -> Endpoint | None:
     gateway = gateway_of(row)
     return gateway.wan if gateway is not None and gateway.is_healthy and not gateway.dials_out else None
+
+
+def host_names(local: Iterable[Endpoint], of_sites: Iterable[Iterable[Endpoint]]) -> tuple[str, ...]:
+    """Return the host names to resolve: those of this site's endpoints, and then one of each linked site in turn."""
+
+    def names_in(endpoints: Iterable[Endpoint]) -> Iterator[str]:
+        return (one.address for one in endpoints if not _is_address(one.address))
+
+    in_turn = filter(None, chain.from_iterable(zip_longest(*map(names_in, of_sites))))
+    return tuple(dict.fromkeys(chain(names_in(local), in_turn)))[:HOST_NAMES_MAX]
 
 
 def local_sources(watched: WatchSet, of_instances: frozenset[str]) -> tuple[str, ...]:

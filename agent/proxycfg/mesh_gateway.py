@@ -11,7 +11,6 @@ import hashlib
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from functools import lru_cache
 from ipaddress import ip_network
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
@@ -30,19 +29,16 @@ from rostra.agent.registration.proxy_choice import settings_of
 from rostra.agent.registration.registered import LocalService
 from rostra.connect_proxy.gateway.snapshot import (
     CONNECT_TIMEOUT_MS,
-    HOST_NAMES_MAX,
     LISTENERS_MAX,
     Destination,
     GatewaySnapshot,
     Route,
 )
 from rostra.connect_proxy.snapshot import CONNECT_TIMEOUT_MS_MAX, Endpoint, write
-from rostra.connect_proxy.tunnel.sites import TunnelSite
 from rostra.mesh import proxy_config
 from rostra.mesh.fields import Json
 from rostra.runtime import log as _log
 from rostra.server.state.ca import Roots
-from rostra.wire.address import is_address
 from rostra.wire.errors import BadRequest, Denied, Internal, RostraError, Timeout
 from rostra.wire.targets import Targets
 
@@ -53,7 +49,6 @@ if TYPE_CHECKING:
 PAUSE_FACTOR, PAUSE_S_MAX = 4, 0.5
 
 log = _log.get("agent.proxycfg")
-_is_address = lru_cache(maxsize=65_536)(is_address)
 
 
 class Owner(Protocol):
@@ -158,12 +153,8 @@ class FollowedGateway:
             self._sources = sources or self._sources
         if self._routes is None or self._sources is None:
             return None
-        holders: tuple[Route | Destination | TunnelSite, ...] = (
-            *now.by_key.values(),
-            *self._routes,
-            *self._tunnels.sites.dialled,
-        )
-        hosts = dict.fromkeys(endpoint.address for holder in holders for endpoint in holder.endpoints)
+        local = (endpoint for destination in now.by_key.values() for endpoint in destination.endpoints)
+        of_sites = [one.endpoints for one in self._routes] + [one.endpoints for one in self._tunnels.sites.dialled]
         networks = tuple(str(ip_network(one, strict=False)) for one in self.config.get("local_networks", ()))
         return GatewaySnapshot(
             proxy_id=self.row.id,
@@ -171,7 +162,7 @@ class FollowedGateway:
             routes=self._routes,
             destinations=now.by_key,
             local_sources=networks or self._sources,
-            host_names=tuple(host for host in hosts if not _is_address(host))[:HOST_NAMES_MAX],
+            host_names=gateway_routes.host_names(local, of_sites),
             targets=self.targets.networks,
             servers=self._servers,
             tunnels=self._tunnels.config(),

@@ -8,11 +8,16 @@ import pytest
 
 from rostra.agent.definitions.definition import parse_service
 from rostra.agent.proxycfg import gateway_routes
+from rostra.connect_proxy.gateway.snapshot import HOST_NAMES_MAX
+from rostra.connect_proxy.snapshot import Endpoint
 from rostra.server.state.catalog import BARE_SERVICE_NAMES
 from rostra.server.state.config_entry import ConfigEntries
+from rostra.server.state.imported import ImportedGateways
 from rostra.server.state.mesh_gateway import MeshInstances, SiteExports, SiteExportsRow
 from rostra.server.state.rows import CheckRow, ConfigEntryRow, NodeRow, ServiceRow
+from rostra.server.state.site_trust import SiteTrustRow, SiteTrusts
 from rostra.wire.errors import BadRequest
+from tests.support.site_certs import PEER
 
 
 class Results(dict[Any, dict[Any, Any]]):
@@ -79,3 +84,18 @@ def test_peer_reaches_its_exports_and_their_chains_targets(has_datacenter: bool)
 def test_invalid_registration_is_refused(fields: dict[str, Any], message: str) -> None:
     with pytest.raises(BadRequest, match=message):
         parse_service({"Kind": "mesh-gateway", "Name": "gateway", "Port": 8443} | fields, node="n")
+
+
+def test_site_with_very_many_gateways_cannot_fill_the_snapshot() -> None:
+    trust = SiteTrustRow("shop", True, "shop.consul", "dc1", (PEER.cert_pem,), "us")
+    gateways = {port: instance("gw", port) for port in range(1, 1000)}
+    results = Results({SiteTrusts(): {"shop": trust}, ImportedGateways("shop"): gateways})
+    assert len(gateway_routes.routes(results, "dc1", "t.consul")[-1].endpoints) == 64
+
+
+def test_host_names_of_one_site_do_not_displace_those_of_another() -> None:
+    many = [Endpoint(f"host{number}.example", 1) for number in range(HOST_NAMES_MAX)]
+    local, few = [Endpoint("10.0.0.1", 1), Endpoint("local.example", 1)], [Endpoint("other.example", 1)]
+    names = gateway_routes.host_names(local, [many, few])
+    assert names[:3] == ("local.example", "host0.example", "other.example")
+    assert len(names) == HOST_NAMES_MAX
