@@ -21,6 +21,7 @@ from rostra.mesh.paths import CHARS_MAX, class_of
 from rostra.mesh.server_names import parse_server_name
 
 _KEPT_MAX = 4096
+_NAMES_BYTES_MAX = 4 * NAME_CHARS_MAX
 _METHODS = {method.encode(): method for method in METHODS.split()} | {b"": ""}
 #: The gRPC statuses that mean a server error, and Envoy's response flags for a connection that was never made.
 _GRPC_FAILURES, _UNREACHED = ("2", "4", "13", "14", "15"), re.compile("UF|UH|UO|URX|NC|NR")
@@ -69,6 +70,9 @@ class Lines:
         if len(head) != 6:
             raise ValueError("too few fields")
         flow = self._of_head(*head)
+        # A linked site can forge lines. One flow that cannot be stored or read back would lose all the others.
+        if flow is not None and (not 0 <= flow.port <= 65535 or len(head[1]) + len(flow.subset) > _NAMES_BYTES_MAX):
+            raise ValueError("an impossible port or name")
         if flow is None or not method:
             return flow
         return Flow(*flow[:10], _METHODS.get(method, "OTHER"), class_of(path.decode("latin-1")))

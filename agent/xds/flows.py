@@ -1,6 +1,7 @@
 """Configure the Envoy access log from which the agent counts calls between services (`agent/flows/lines.py`).
 
-A line has these tab-separated fields. A client controls only the last two, and cannot put a line break in them.
+A line has these tab-separated fields. A client controls only the last two, and cannot put a line break in them. But a
+linked site's CA controls `peer`, which Envoy does not escape, so such a site can forge lines.
 
     when  microseconds  tries  sent  received  |  kind  service  peer  port  status  detail  |  method  path
 

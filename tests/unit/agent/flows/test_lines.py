@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from rostra.acl.intention import HERE, Origin
+from rostra.agent.flows.flow_log import FlowLog
 from rostra.agent.flows.lines import Lines, Served
 from rostra.mesh.flows import FlowQuery, Tallies, count, flow_stats
 
@@ -37,3 +38,13 @@ def test_calls_to_services_of_the_same_name_at_different_sites_stay_apart() -> N
         ("", "api", None, 1),
         ("shop", "peer:shop/api", "shop", 2),
     ]
+
+
+def test_line_that_cannot_be_stored_is_skipped() -> None:
+    """A linked site can put a line of its own into the URI of a certificate."""
+    parser, flow_log = Lines({}), FlowLog(None, 1 << 20, print)
+    ends = ("db", 1 << 70), ("x" * 50_000, 80), ("db", 80)
+    log = "".join(f"End\t1\t1\t0\t0\trequest\t{name}\t{URI}web\t{port}\t200\t-\tGET\t/\n" for name, port in ends)
+    flow_log.take(parser.calls(log.encode()), 60.0)
+    flow_log.store(60.0)
+    assert parser.unreadable == 2
