@@ -220,7 +220,7 @@ class EnvoyProxy(FollowedProxy):
         if kind != SIDECAR and not self._own.entry(kind):
             self._problems.append(f"it leads nowhere: write the entry {kind}/{self.row.name}")
         traffic = traffic._replace(problems=(*self._problems, *sites.problems))
-        return Resolved(config, [], True, traffic, self._telemetry(), wanted=frozenset(sites.wanted))
+        return Resolved(config, [], True, traffic, self._telemetry())
 
     def _usable(self, table: Table, holder: Json) -> Json:
         config = proxy_config.usable(table, holder.get("config"))

@@ -50,15 +50,13 @@ class _Timeouts(NamedTuple):
 class Sites:
     """The linked sites as one proxy sees them. Create and use it within one `watched.gather`.
 
-    `problems` collects why targets cannot be reached. `wanted` collects each (federated datacenter, service) that must
-    be imported.
+    `problems` collects why targets cannot be reached.
     """
 
     def __init__(self, watched: WatchSet, here: Options) -> None:
         self._watched, self._here = watched, here
         self.problems: list[str] = []
         self._problems: list[str] = []  # of the chain that is being extended
-        self.wanted: set[tuple[str, str]] = set()
 
     def extended(self, chain: Json) -> tuple[Json, list[str]]:
         """Return the chain with "SiteRoutes" in each resolver node that can lead to another site, and its problems."""
@@ -210,8 +208,6 @@ class Sites:
         domain, datacenter = self._here.trust_domain, self._here.datacenter
         if site is not None:
             domain, datacenter = site.trust.trust_domain, site.trust.datacenter
-            if not site.trust.is_peer:
-                self.wanted.add((name, service.lower()))
         try:
             identity = ServiceIdentity(domain, datacenter, service).uri
         except BadIdentity as error:

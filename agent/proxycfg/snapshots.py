@@ -25,7 +25,6 @@ from rostra.agent.cluster.tokens import Tokens
 from rostra.agent.definitions.definition import listener_address
 from rostra.agent.definitions.proxy_kinds import SIDECAR
 from rostra.agent.proxycfg.closed_snapshot import Closer
-from rostra.agent.proxycfg.import_requests import ImportRequests
 from rostra.agent.proxycfg.leaf import Leaf as OwnLeaf
 from rostra.agent.proxycfg.leaf import Leaves
 from rostra.agent.proxycfg.mesh_gateway import BuiltinGateways
@@ -119,9 +118,8 @@ class Resolved(NamedTuple):
     telemetry: Policy = Policy()
     placement: Placement = {}
     public_handover: str = ""
-    #: Why targets at other sites cannot be reached, and each (datacenter, service) to import. See `sites.py`.
+    #: Why targets at other sites cannot be reached. See `sites.py`.
     problems: tuple[str, ...] = ()
-    wanted: frozenset[tuple[str, str]] = frozenset()
 
 
 class _Answers(NamedTuple):
@@ -154,7 +152,6 @@ class FollowedProxy:
         self._of_sites = WatchSet(owner.results, self._changed, token=self.token)
         self._access: SiteAccess | None = None
         self._resolved: Resolved | None = None
-        self._imports = ImportRequests(owner.tasks, owner.leaves.servers, self.token)
         self._trust_domain = ""
         self._leave_leaf = owner.leaves.follow(self._destination, self._changed, token=self.token)
         self._woken = asyncio.Event()  # replaced after each change
@@ -167,7 +164,6 @@ class FollowedProxy:
         self._leave_leaf()
         self._watched.close()
         self._of_entries.close()
-        self._imports.want(frozenset())
         self._of_sites.close()
         self._show({})
         self._wake()
@@ -268,7 +264,6 @@ class FollowedProxy:
         if self._of_entries.is_stale or trust_domain != self._trust_domain:
             self._trust_domain = trust_domain
             self._resolved = self._of_entries.gather(lambda: self._resolve(trust_domain)) or self._resolved
-            self._imports.want(self._resolved.wanted if self._resolved else frozenset())
         # Until the queries that a first link adds have results, local intentions still have to reach the proxy.
         self._access = self._of_sites.gather(lambda: site_access(self._of_sites, self._destination)) or self._access
         return _Answers(*own, self._resolved, self._access) if self._resolved and self._access else None
@@ -293,7 +288,7 @@ class FollowedProxy:
                 resolved.append((replace(found[0], handover=its.order), found[1]) if its.order else found)
         config, public = proxy.get("config") or {}, step(proxy)
         whole = Resolved(config, resolved, public.builtin_listens, None, self._telemetry(), placement, public.order)
-        return whole._replace(problems=tuple(sites.problems), wanted=frozenset(sites.wanted))
+        return whole._replace(problems=tuple(sites.problems))
 
     def _telemetry(self) -> Policy:
         rows = self._of_entries.rows_if_any

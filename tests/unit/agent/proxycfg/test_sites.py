@@ -116,7 +116,8 @@ def test_other_datacenter_has_its_own_identity_and_older_proxies_get_no_endpoint
     (priority,) = upstream.priorities
     assert priority.identity == "spiffe://dc2.consul/ns/default/dc/dc2/svc/web"
     assert (priority.endpoints[0].address, priority.connect_timeout_ms) == ("10.2.0.1", 2000)
-    assert (upstream.endpoints, world.sites.wanted) == ((), {("dc2", "web")})
+    assert upstream.endpoints == ()
+    assert ImportedInstances("dc2", "web", connect=True) in world.asked  # this watch makes the agent request the import
 
 
 def test_peer_is_called_by_its_own_entries_and_its_name_for_us(world: World) -> None:
