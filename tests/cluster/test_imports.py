@@ -214,3 +214,20 @@ async def test_wanting_a_service_needs_permission_to_read_it(tmp_path: Path, mon
         await want({"site": "dc2", "services": ["web"]})
         assert states(here) == {"web": UNKNOWN}
         assert here.node.store.evaluate(ImportedServices()).index == first
+
+
+async def test_chain_is_exported_as_far_as_it_stays_in_the_datacenter(tmp_path: Path) -> None:
+    async with Sites(tmp_path, {"dc1": 1, "dc2": 1}) as sites:
+        here, there = await sites["dc1"].leading(), await sites["dc2"].leading()
+        resolver = {"Kind": "service-resolver", "ConnectTimeout": "3s"}
+        await write_entries(
+            there,
+            resolver | {"Name": "secret"},
+            resolver | {"Name": "api", "Failover": {"*": {"Targets": [{"Service": "secret", "Datacenter": "dc3"}]}}},
+            resolver | {"Name": "web", "Redirect": {"Service": "web", "Datacenter": "dc2"}},
+        )
+        await export(there, "dc1", "api", "web")
+        await peer(sites, "dc1", "dc2")
+        await eventually(lambda: states(here) == {"api": IMPORTED, "web": IMPORTED})
+        chains = {name: list(ask(here, ImportedChain("dc2", name))) for name in ("api", "web")}
+        assert chains == {name: [("service-resolver", name)] for name in ("api", "web")}

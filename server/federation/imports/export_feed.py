@@ -12,12 +12,15 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from rostra.server.federation.imports.exported_rows import MESH_GATEWAY, entry_data, instance_data
+from rostra.mesh.chain import entries_read
+from rostra.mesh.entries import EntryKey
+from rostra.mesh.fields import Json
+from rostra.server.federation.imports.exported_rows import MESH_GATEWAY, entry_data, instance_data, local_entry
 from rostra.server.federation.imports.protocol import NAME_CHARS_MAX, ROW_BYTES_MAX, Quota, digest_of
 from rostra.server.leader.slices import in_slices
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.catalog import mesh_destination
-from rostra.server.state.config_entry import ROUTING_KINDS, ChainEntries
+from rostra.server.state.config_entry import ROUTING_KINDS, ChainEntries, find_entry
 from rostra.server.state.export_targets import local_targets
 from rostra.server.state.exports import NEVER_EXPORTED, WATCH_KEY, Exported, exported_to
 from rostra.server.state.gateway import GatewayInstances
@@ -261,6 +264,8 @@ class ExportFeed:
         queries, current = self._queries(part, name), None
         if row_keys is None:
             current = dict.fromkeys(row_key for query in queries for row_key in query.keys(view))
+            if part == CHAIN:
+                current = dict.fromkeys(one for one in self._local_chain(name) if one in current)
             topic.listener.listen(view.watch_keys)
             row_keys = dict.fromkeys((*topic.sent, *topic.withheld)) | current
         had_rows = bool(topic.sent or topic.withheld)
@@ -274,6 +279,16 @@ class ExportFeed:
             self._dirty_states |= topic.users
         if had_rows and not (topic.sent or topic.withheld) and part != GATEWAYS and self._exported.is_all:
             self._touch_service(name)  # the service may be gone
+
+    def _local_chain(self, name: str) -> list[EntryKey]:
+        """Return the keys of a chain's entries, without those of services that it reaches only at other sites."""
+        datacenter = self._node.datacenter
+
+        def find(key: EntryKey) -> Json | None:
+            entry = find_entry(self.tables, key)
+            return entry and local_entry(entry, datacenter)
+
+        return entries_read(name, find, datacenter)
 
     def _encoded(self, part: str, row: Any) -> bytes | None:
         if row is None:

@@ -59,12 +59,20 @@ def instance_data(part: str, instance: Instance) -> bytes | None:
 
 
 def entry_data(entry: Json, datacenter: str) -> bytes:
-    """Encode an entry of a discovery chain as `ImportedRow.data`, without its targets at other sites.
+    """Encode an entry of a discovery chain as `ImportedRow.data`."""
+    return pack(local_entry(entry, datacenter))
+
+
+def local_entry(entry: Json, datacenter: str) -> Json:
+    """Return an entry of a discovery chain without its targets at other sites.
 
     A site never exports what it imports, so a peer cannot follow a redirect or a failover to a third site.
     """
+    redirect = _local(entry.get("Redirect", {}), datacenter)
+    if redirect.keys() == {"Service"} and redirect["Service"].lower() == entry["Name"].lower():
+        redirect = {}  # it only chose this datacenter, and a redirect to the service itself is invalid
     entry = {name: value for name, value in entry.items() if name not in ("ExternalSNI", "Failover", "Redirect")} | {
-        "Redirect": _local(entry.get("Redirect", {}), datacenter),
+        "Redirect": redirect,
         "Failover": {
             subset: local
             for subset, section in entry.get("Failover", {}).items()
@@ -72,7 +80,7 @@ def entry_data(entry: Json, datacenter: str) -> bytes:
         },
     }
     kept = {name: value for name, value in entry.items() if value or name not in ("Failover", "Redirect")}
-    return pack(without_sites(kept))
+    return dict(without_sites(kept))
 
 
 def without_sites(value: Any) -> Any:
