@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from rostra.agent.cluster.interface import Row
 from rostra.agent.proxycfg.gateway_endpoints import gateway_of
-from rostra.agent.proxycfg.sites import Sites
+from rostra.agent.proxycfg.sites import EXPORTED_AS, Sites
 from rostra.agent.proxycfg.upstreams import endpoints_of, instances_of, options_of, source_of
 from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.xds.traffic import CLOSED, Route
@@ -114,7 +114,7 @@ def _target(watched: WatchSet, target: Json, site: str, routes: list[Route]) -> 
     if not site:
         query, subset = instances_of(target, watched)
         return found | {"Healthy": len(watched.each(query, subset)), "Total": len(watched.rows(query))}
-    for row in watched.rows_if_any(ImportedServices(site, service)).values():
+    for row in watched.rows_if_any(ImportedServices(site, target.get(EXPORTED_AS, service))).values():
         imported = read_row(ImportedService, row)
         found |= {"Import": imported.state, "ImportReason": imported.reason}
     healthy = endpoints_of(routes[0]._replace(via=""), watched) if routes else ()

@@ -33,6 +33,8 @@ from rostra.wire.errors import BadRequest
 
 #: `NearestSites` uses at most this many sites.
 NEAREST_MAX = 16
+#: The key, in each target of a peer's chain, of the service that the chain belongs to. Its export covers all targets.
+EXPORTED_AS = "ExportedAs"
 
 
 class _Site(NamedTuple):
@@ -105,7 +107,7 @@ class Sites:
         except BadRequest as error:
             self._problems.append(f"the entries of {service} at {peer} are invalid: {error.message}")
             return None
-        more = {"Port": target["Port"], "SNI": target["SNI"]} if "Port" in target else {}
+        more = {EXPORTED_AS: service} | ({"Port": target["Port"], "SNI": target["SNI"]} if "Port" in target else {})
         return chain.chain | {"Targets": {key: one | more for key, one in chain.chain["Targets"].items()}}
 
     def _routes(self, chain: Json, resolver: Json) -> tuple[Route, ...]:
@@ -179,7 +181,7 @@ class Sites:
         return link is not None and link.state != ACTIVE
 
     def _imported(self, site: str, target: Json) -> ImportedService | None:
-        rows = self._watched.rows_if_any(ImportedServices(site, target["Service"])).values()
+        rows = self._watched.rows_if_any(ImportedServices(site, target.get(EXPORTED_AS, target["Service"]))).values()
         return next((read_row(ImportedService, row) for row in rows), None)
 
     def _check(self, target: Json) -> None:

@@ -33,7 +33,15 @@ from rostra.agent.proxycfg.proxy_commands import ProxyCommands
 from rostra.agent.proxycfg.revocation import Revocations
 from rostra.agent.proxycfg.site_access import SiteAccess, anchors_of, issuers_of, site_access
 from rostra.agent.proxycfg.sites import Sites
-from rostra.agent.proxycfg.upstreams import Instance, entries_in, resolve, upstreams_of, whole_in, with_defaults
+from rostra.agent.proxycfg.upstreams import (
+    Instance,
+    entries_in,
+    resolve,
+    upstreams_of,
+    whole_in,
+    with_defaults,
+    within_size_limit,
+)
 from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.registration.local import LocalAgent
 from rostra.agent.registration.proxy_choice import service_of, wants_supervision
@@ -59,7 +67,6 @@ from rostra.mesh.chain import Options
 from rostra.mesh.kinds.telemetry import Policy, policy_of
 from rostra.mesh.proxy_config import PAGE, PROXY, TAGS, usable
 from rostra.runtime import log as _log
-from rostra.runtime.tasks import Tasks
 from rostra.server.state.authority import Holder
 from rostra.server.state.ca import Roots
 from rostra.server.state.config_entry import ConfigEntries
@@ -286,7 +293,7 @@ class FollowedProxy:
         for given in upstreams_of(proxy):
             if (its := step(given)).builtin_listens and (found := resolve(given, self._of_entries, here, sites)):
                 resolved.append((replace(found[0], handover=its.order), found[1]) if its.order else found)
-        config, public = proxy.get("config") or {}, step(proxy)
+        config, public, resolved = proxy.get("config") or {}, step(proxy), within_size_limit(resolved)
         whole = Resolved(config, resolved, public.builtin_listens, None, self._telemetry(), placement, public.order)
         return whole._replace(problems=tuple(sites.problems))
 
@@ -390,7 +397,6 @@ class ProxyConfigs:
         self.revocations = Revocations(self._local, self.tokens, self.leaves.watches)
         self.closer = Closer(self.revocations)
         self.gateways = BuiltinGateways(self)
-        self.tasks = Tasks("agent.proxycfg")
 
     async def start(self) -> None:
         self._remover = self._local.on_change(lambda: self._compare(self._local.last_change.proxies))
@@ -406,7 +412,6 @@ class ProxyConfigs:
         for proxy in self._proxies.values():
             proxy.close()
         self._proxies.clear()
-        await self.tasks.stop()
 
     @property
     def targets(self) -> Targets:

@@ -10,8 +10,10 @@ therefore never prevent the caller's snapshot from being built.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
+from itertools import accumulate
 from typing import Any, NamedTuple
 
 import orjson
@@ -19,13 +21,14 @@ import orjson
 from rostra.acl.identity import BadIdentity, ServiceIdentity
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.proxycfg.gateway_endpoints import gateway_of
-from rostra.agent.proxycfg.sites import Sites
+from rostra.agent.proxycfg.sites import EXPORTED_AS, Sites
 from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.views.api_json import INSTANCE_FIELDS, instance_json
 from rostra.agent.views.prepared_query import Definitions, chooser
 from rostra.agent.xds.traffic import CLOSED, Route
 from rostra.connect_proxy.snapshot import (
     CONNECT_TIMEOUT_MS_MAX,
+    DOCUMENT_BYTES_MAX,
     ENDPOINTS_MAX,
     NAME_CHARS_MAX,
     NO_HOST,
@@ -72,6 +75,8 @@ _WARNING_WEIGHT = ServiceRow._fields.index("weight_warning")
 _SERVICE_ADDRESS = ServiceRow._fields.index("address")
 _NODE_ADDRESS = NodeRow._fields.index("address")
 _MODES = ("none", "local", "remote")
+#: The part of a snapshot that the endpoints of other sites may take, and an endpoint's size besides its address.
+REMOTE_BYTES_MAX, _ENDPOINT_BYTES = DOCUMENT_BYTES_MAX // 2, 48
 
 _limited = _log.RateLimited(_log.get("agent.proxycfg"), 60.0)
 
@@ -176,6 +181,7 @@ class Source(NamedTuple):
         chain = compile_chain(self.service, self.entries.get, options).chain
         gateway = {"Mode": options.mesh_gateway} if options.mesh_gateway else {}  # for the query's failover
         more: Json = {"Query": self.query, "MeshGateway": gateway} if self.is_query else {}
+        more |= {EXPORTED_AS: self.service} if options.peer else {}
         more |= {"Port": self.port, "SNI": port_server_name(self.port)} if self.port else {}
         return chain | {"Targets": {key: one | more for key, one in chain["Targets"].items()}} if more else chain
 
@@ -304,6 +310,38 @@ def resolve(
         problem="; ".join(problems)[:URI_CHARS_MAX],
     )
     return upstream, instances
+
+
+def within_size_limit(
+    resolved: list[tuple[Upstream, tuple[Instance, ...]]],
+) -> list[tuple[Upstream, tuple[Instance, ...]]]:
+    """Cut the longest lists of endpoints at other sites, if all of them together exceed REMOTE_BYTES_MAX.
+
+    A proxy refuses a snapshot that is too large, so another site could otherwise keep new intentions and certificates
+    from reaching it.
+    """
+    remote = [one for upstream, _ in resolved for one in upstream.priorities if one.site and one.endpoints]
+    if sum(_size_bytes(endpoint) for one in remote for endpoint in one.endpoints) <= REMOTE_BYTES_MAX:
+        return resolved
+
+    def cut(priority: Priority) -> Priority:
+        if not priority.site:
+            return priority
+        count = bisect_right(list(accumulate(map(_size_bytes, priority.endpoints))), REMOTE_BYTES_MAX // len(remote))
+        return replace(priority, endpoints=priority.endpoints[: max(1, count)])
+
+    def limited(upstream: Upstream) -> Upstream:
+        if (priorities := tuple(map(cut, upstream.priorities))) == upstream.priorities:
+            return upstream
+        problem = f"only some endpoints at other sites are used: all would exceed {REMOTE_BYTES_MAX >> 20} MiB"
+        problem = "; ".join(filter(None, (problem, upstream.problem)))[:URI_CHARS_MAX]
+        return replace(upstream, priorities=priorities, problem=problem)
+
+    return [(limited(upstream), instances) for upstream, instances in resolved]
+
+
+def _size_bytes(endpoint: Endpoint) -> int:
+    return len(endpoint.address) + _ENDPOINT_BYTES
 
 
 def endpoints_of(route: Route, watched: WatchSet) -> tuple[Endpoint, ...]:

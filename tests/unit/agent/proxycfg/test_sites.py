@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from typing import Any
 
+import orjson
 import pytest
 
+from rostra.agent.proxycfg.site_paths import upstream_path
 from rostra.agent.proxycfg.sites import Sites
-from rostra.agent.proxycfg.upstreams import resolve, with_defaults
+from rostra.agent.proxycfg.upstreams import resolve, with_defaults, within_size_limit
 from rostra.agent.xds import protos, sidecar
 from rostra.agent.xds.shapes import Compiled, Own
 from rostra.agent.xds.traffic import Outbound
-from rostra.connect_proxy.snapshot import Address, Upstream
+from rostra.connect_proxy.snapshot import DOCUMENT_BYTES_MAX, Address, Upstream, write
 from rostra.mesh.chain import Options, chain_part, compile_chain, for_older_agents
 from rostra.mesh.entries import decode, key_of
 from rostra.mesh.kinds.routing import routing_field_of_level_5
@@ -273,3 +275,33 @@ def test_envoy_keeps_its_member_clusters_when_a_link_goes_down(gateways: World, 
     assert ["upstream_bind_config" in members[name] for name in order] == [False, True, True, True]
     gateways.results[Links()]["dc3"] = LinkRow("dc3", FAILING, rtt_us=20_000)
     assert clusters() == ([order[0], *order[2:], order[1]], members)
+
+
+@pytest.mark.parametrize("is_redirected", [False, True])
+def test_target_of_a_peers_chain_needs_no_export_of_its_own(world: World, is_redirected: bool) -> None:
+    world.put(ImportedChain("eu", "web"), ConfigEntryRow(entry("service-resolver", Redirect={"Service": "canary"})))
+    world.put(ImportedInstances("eu", "canary", True), instance("10.4.0.2"))
+    world.put(ImportedServices("eu", "canary"), ImportedService("eu", "canary", NOT_EXPORTED, "not exported"))
+    world.write(entry("service-resolver", Redirect={"Service": "web", "Peer": "eu"}))
+    fields = {} if is_redirected else {"destination_peer": "eu"}
+    assert (world.addresses(**fields), world.upstream(**fields).problem) == (["10.4.0.2"], "")
+    watched: Any = world
+    [[[target]]] = upstream_path(watched, {"destination_name": "web"} | fields, HERE)["Routes"]
+    assert (target["Service"], target["Import"]) == ("canary", IMPORTED)
+    assert ImportedServices("eu", "canary") not in world.asked  # a peer cannot use up the proxy's watches
+
+
+def test_endpoints_of_a_peer_cannot_make_a_snapshot_too_large(world: World) -> None:
+    subsets = {f"v{n}": {} for n in range(16)}
+    failover = {"*": {"Targets": [{"ServiceSubset": name} for name in subsets]}}
+    world.put(ImportedChain("eu", "web"), ConfigEntryRow(entry("service-resolver", Subsets=subsets, Failover=failover)))
+    world.put(ImportedInstances("eu", "web", True), *(instance(f"{n}.{'x' * 240}") for n in range(128)))
+    large, small = world.upstream(destination_peer="eu"), world.upstream(datacenter="dc2")
+    assert within_size_limit([(large, ())]) == [(large, ())]
+
+    kept = [upstream for upstream, _ in within_size_limit([(small, ()), *[(large, ())] * 16])]
+    assert len(orjson.dumps([large] * 16, write, orjson.OPT_PASSTHROUGH_DATACLASS)) > DOCUMENT_BYTES_MAX
+    assert len(orjson.dumps(kept, write, orjson.OPT_PASSTHROUGH_DATACLASS)) < 0.6 * DOCUMENT_BYTES_MAX
+    assert kept[0] == small
+    assert all(priority.endpoints for priority in kept[1].priorities)
+    assert "only some endpoints" in kept[1].problem
