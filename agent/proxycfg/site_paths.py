@@ -114,7 +114,7 @@ def _target(watched: WatchSet, target: Json, site: str, routes: list[Route]) -> 
     if not site:
         query, subset = instances_of(target, watched)
         return found | {"Healthy": len(watched.each(query, subset)), "Total": len(watched.rows(query))}
-    for row in watched.rows_if_any(ImportedServices(site, target.get(EXPORTED_AS, service))).values():
+    for row in watched.rows_if_any(ImportedServices(site, target.get(EXPORTED_AS) or service)).values():
         imported = read_row(ImportedService, row)
         found |= {"Import": imported.state, "ImportReason": imported.reason}
     healthy = endpoints_of(routes[0]._replace(via=""), watched) if routes else ()

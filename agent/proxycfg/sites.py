@@ -181,7 +181,7 @@ class Sites:
         return link is not None and link.state != ACTIVE
 
     def _imported(self, site: str, target: Json) -> ImportedService | None:
-        rows = self._watched.rows_if_any(ImportedServices(site, target.get(EXPORTED_AS, target["Service"]))).values()
+        rows = self._watched.rows_if_any(ImportedServices(site, target.get(EXPORTED_AS) or target["Service"])).values()
         return next((read_row(ImportedService, row) for row in rows), None)
 
     def _check(self, target: Json) -> None:
