@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from rostra.runtime.tls.link_token import parse_link_token
+from rostra.server.federation.admission.introductions import CARD_KEY
 from rostra.server.federation.admission.peering_token import PeeringToken, parse_peering_token
 from rostra.server.state.acl import SetPolicy, SetToken
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader
@@ -157,3 +158,17 @@ async def token_with(at: Operator, rules: str) -> str:
 def test_invalid_token_is_explained(text: str, message: str) -> None:
     with pytest.raises(BadRequest, match=message):
         parse_peering_token(text)
+
+
+async def test_peer_with_the_name_of_a_removed_datacenter_is_not_introduced(tmp_path: Path) -> None:
+    async with operating(tmp_path, dc1=SHARED, dc2=SHARED, dc3=SHARED, other={}) as at:
+        for site in ("dc2", "dc3"):
+            assert (await at.join(site, "dc1", retry=True))["outcome"] == "linked"
+        await at.reaches("dc1", dc2="active", dc3="active")
+        introduced_to = connections(at.server("dc1")).card_keys[CARD_KEY]
+        assert [card["datacenter"] for card in introduced_to("dc3")] == ["dc2"]
+
+        await at.remove("dc1", "dc2")
+        await establish(at, "other", "dc1", await generate(at, "dc1", "dc2"))
+        await at.reaches("dc1", dc2="active", dc3="active")
+        assert introduced_to("dc3") == []

@@ -56,8 +56,9 @@ class Introductions:
         connections.on_card(lambda datacenter, card: self._arrived.set())
 
     def _is_by_wan(self, name: str) -> bool:
-        origin = self._node.tables.link_origins.get(name)
-        return origin is not None and origin.made_by == BY_WAN
+        """Return whether the link was made with `encrypt`. A peer may have the name of a removed link that was."""
+        link, origin = self._node.tables.links.get(name), self._node.tables.link_origins.get(name)
+        return link is not None and not link.is_peer and origin is not None and origin.made_by == BY_WAN
 
     def _offer(self, datacenter: str) -> list[dict[str, object]]:
         rows, own = self._node.tables.links.rows, self._node.datacenter
