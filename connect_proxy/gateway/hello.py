@@ -10,6 +10,8 @@ from typing import Final, NamedTuple
 
 #: The limit on a ClientHello with its record headers. One with post-quantum key shares has about 2 KiB.
 HELLO_BYTES_MAX: Final = 16 << 10
+#: The limit on its records, and on its extensions. Thousands of either would take the loop 3 ms to parse.
+PARTS_MAX: Final = 64
 _HANDSHAKE: Final = 22
 _CLIENT_HELLO: Final = 1
 _SERVER_NAME: Final = 0
@@ -31,14 +33,14 @@ class Hello(NamedTuple):
 
 
 class HelloReader:
-    """Collects a ClientHello that arrives in any number of TCP segments and TLS records."""
+    """Collects a ClientHello that arrives in any number of TCP segments, and in up to PARTS_MAX TLS records."""
 
-    __slots__ = ("_message", "_parsed", "received")
+    __slots__ = ("_message", "_parsed", "_records", "received")
 
     def __init__(self) -> None:
         self.received = bytearray()  # exactly what the client has sent
         self._message = bytearray()
-        self._parsed = 0
+        self._parsed = self._records = 0
 
     def feed(self, data: bytes) -> Hello | None:
         """Add bytes from the client. Return None until the ClientHello is complete. Raises BadHello."""
@@ -52,12 +54,12 @@ class HelloReader:
             end = at + _RECORD_HEADER_BYTES + int.from_bytes(received[at + 3 : at + 5])
             if received[at + 1] != 3 or end == at + _RECORD_HEADER_BYTES:
                 raise BadHello("not_tls")
-            if end > HELLO_BYTES_MAX:
+            if end > HELLO_BYTES_MAX or self._records == PARTS_MAX:
                 raise BadHello("hello_too_large")
             if end > len(received):
                 break
             message += received[at + _RECORD_HEADER_BYTES : end]
-            self._parsed = end
+            self._parsed, self._records = end, self._records + 1
             if message[0] != _CLIENT_HELLO:
                 raise BadHello("not_tls")
             if len(message) >= 4 and len(message) >= 4 + (length := int.from_bytes(message[1:4])):
@@ -72,7 +74,9 @@ def _parse(body: bytes) -> Hello:
     for length_bytes in (1, 2, 1):  # the session ID, the cipher suites and the compression methods
         _, at = _vector(body, at, length_bytes)
     extensions, at = (_vector(body, at, 2)[0] if at < len(body) else b""), 0
-    while at < len(extensions):
+    for _ in range(PARTS_MAX + 1):
+        if at == len(extensions):
+            return Hello("", random)
         kind = int.from_bytes(extensions[at : at + 2])
         content, at = _vector(extensions, at + 2, 2)
         if kind == _SERVER_NAME:
@@ -81,7 +85,7 @@ def _parse(body: bytes) -> Hello:
             if names[0] != 0 or not _NAME.fullmatch(name):
                 raise BadHello("malformed_hello")
             return Hello(name.decode().lower(), random)
-    return Hello("", random)
+    raise BadHello("hello_too_large")
 
 
 def _vector(data: bytes, at: int, length_bytes: int) -> tuple[bytes, int]:

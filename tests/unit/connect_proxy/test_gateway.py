@@ -46,7 +46,8 @@ def in_records(message: bytes, size: int) -> bytes:
 
 @pytest.mark.parametrize("record_bytes", [1, 3, 100, 16000])
 def test_hello_is_read_from_any_fragments(record_bytes: int) -> None:
-    data, reader = in_records(client_hello("Web.Example")[5:], record_bytes), HelloReader()
+    message, reader = client_hello("Web.Example")[5:], HelloReader()
+    data = in_records(message[:12], record_bytes) + in_records(message[12:], max(100, record_bytes))
     *early, last = (reader.feed(data[at : at + 1]) for at in range(len(data)))
     assert not any(early)
     assert last.server_name == "web.example"
@@ -69,6 +70,14 @@ def test_hello_is_read_from_any_fragments(record_bytes: int) -> None:
 def test_bad_hello_is_refused(data: bytes, reason: str) -> None:
     with pytest.raises(BadHello, match=reason):
         HelloReader().feed(data)
+
+
+def test_hello_with_too_many_records_or_extensions_is_refused() -> None:
+    extensions = b"\x00\x01\x00\x00" * 100
+    body = bytes(38) + len(extensions).to_bytes(2) + extensions
+    for data in (in_records(client_hello("a.b")[5:], 1), in_records(b"\x01" + len(body).to_bytes(3) + body, 1000)):
+        with pytest.raises(BadHello, match="hello_too_large"):
+            HelloReader().feed(data)
 
 
 def test_mutated_hello_raises_only_bad_hello() -> None:
