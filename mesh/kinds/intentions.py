@@ -97,6 +97,8 @@ def _source(source: Json) -> Iterator[str]:
 def _peer(name: str) -> Iterator[str]:
     if not re.fullmatch(r"[A-Za-z0-9_.-]{1,64}", name):
         yield "Peer must be the name of one peer or linked datacenter, without a wildcard"
+    elif name != name.lower():  # no link has such a name, so a deny would match nobody
+        yield f'Peer must be in lower case: write "{name.lower()}"'
 
 
 def _intentions(entry: Json) -> Iterator[str]:

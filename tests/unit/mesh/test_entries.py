@@ -72,6 +72,7 @@ BY_PATH = {"Name": "a", "Permissions": [{"Action": "allow", "HTTP": {"PathExact"
         ("service-defaults", {"UpstreamConfig": {"Overrides": [{}]}}, "Name is required"),
         ("proxy-defaults", {}, 'only "global" is supported'),
         ("service-intentions", {"Sources": [ALLOWED | {"Peer": "*"}]}, "without a wildcard"),
+        ("service-intentions", {"Sources": [ALLOWED | {"Peer": "West"}]}, 'Peer must be in lower case: write "west"'),
         ("service-intentions", {"Sources": [ALLOWED | {"Namespace": "other"}]}, "enterprise feature"),
         (
             "service-intentions",
