@@ -218,8 +218,9 @@ def _identified(peer: Peer, datacenter: str, message: dict[str, object]) -> Peer
 def _explain(error: Exception, datacenter: str) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         return (
-            f"the server there has no certificate of the link CA of {datacenter}: another cluster uses this address, or"
-            f" {datacenter} was set up again and must be linked again"
+            f"the server there has no certificate of the link CA of {datacenter}: it is probably still starting. If"
+            f" this persists, another cluster uses this address, or {datacenter} was set up again and must be"
+            " linked again"
         )
     if "alert" in str(error).lower():
         return f"{datacenter} does not trust this datacenter's link CA: remove the link at both sites, and link again"
