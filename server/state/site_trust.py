@@ -63,34 +63,32 @@ def fingerprint_of(root_pem: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class SetSiteTrust(ServerCommand):
-    """Store a site's trust bundle. Without a trust domain, delete it.
+    """Store a site's trust bundle, if the link is accepted and still leads to the cluster `cluster_id`.
 
-    Nothing changes unless the link is accepted and still leads to the cluster `cluster_id`.
+    The first trust domain is pinned until the link ends, because Envoy drains inbound connections when one changes.
     """
 
     kind: ClassVar[str] = "site-trust.set"
     since: ClassVar[int] = 5
     site: str
     cluster_id: str
-    trust_domain: str = ""
-    roots: tuple[str, ...] = ()
-    our_name_there: str = ""
+    trust_domain: str
+    roots: tuple[str, ...]
+    our_name_there: str
 
     def apply(self, tx: Tx) -> bool:
-        """Return False if nothing was stored, because the link has changed or the trust domain is taken."""
+        """Return False if the link has changed, or if the trust domain is taken or is not the pinned one."""
         tables, link = tx.tables, tx.tables.links.get(self.site)
         if link is None or link.state not in ACCEPTED or link.cluster_id != self.cluster_id:
             return False
-        if not self.trust_domain:
-            _delete(tx, self.site)
-        elif owner_of(tables, self.trust_domain) not in (None, self.site):
+        old = tables.site_trusts.get(self.site)
+        if old is not None and old.trust_domain != self.trust_domain:
             return False
-        else:
-            row = SiteTrustRow(
-                self.site, link.is_peer, self.trust_domain, link.datacenter, self.roots, self.our_name_there
-            )
-            tx.put(tables.site_trusts, self.site, row)
-            _changed(tx, self.site)
+        if not self.trust_domain or owner_of(tables, self.trust_domain) not in (None, self.site):
+            return False
+        row = SiteTrustRow(self.site, link.is_peer, self.trust_domain, link.datacenter, self.roots, self.our_name_there)
+        tx.put(tables.site_trusts, self.site, row)
+        _changed(tx, self.site)
         return True
 
 
@@ -133,11 +131,6 @@ def owner_of(tables: Tables, trust_domain: str) -> str | None:
     return min((row.site for row in tables.site_trusts.rows.values() if row.trust_domain == trust_domain), default=None)
 
 
-def _delete(tx: Tx, site: str) -> None:
-    if tx.delete(tx.tables.site_trusts, site) is not None:
-        _changed(tx, site)
-
-
 def _changed(tx: Tx, site: str) -> None:
     tx.invalidate(WATCH_KEY, site)
     for node in sorted(tx.tables.node_site_roots.rows.keys() - tx.tables.members.rows.keys()):
@@ -176,5 +169,6 @@ class SiteTrustResource(Resource, commands=(SetSiteTrust, SetSiteReport, ReportS
 
     def forget_trust(self, tx: Tx, site: str) -> None:
         """Delete a site's trust bundle and report, because its link has ended."""
-        _delete(tx, site)
+        if tx.delete(self.site_trusts, site) is not None:
+            _changed(tx, site)
         tx.delete(self.site_reports, site)

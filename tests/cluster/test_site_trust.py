@@ -8,12 +8,14 @@ from typing import Any
 import pytest
 
 from rostra.server.ca import mesh_ca
+from rostra.server.federation.trust import exchange
+from rostra.server.federation.trust.trust_card import KEY, own_trust_card
 from rostra.server.run import Server
 from rostra.server.state.link import DeleteLink
 from rostra.server.state.site_trust import SiteTrustRow, SiteTrusts, fingerprint_of
 from rostra.wire.methods.ca import CA_REPORT_SITE_ROOTS, CA_ROTATE, CA_STATUS
 from tests.support.imports import ask
-from tests.support.sites import Sites
+from tests.support.sites import Sites, connections
 from tests.support.waiting import eventually
 
 SHARED_DOMAIN = {"trust_domain": "11111111-2222-3333-4444-555555555555.consul"}
@@ -66,3 +68,23 @@ async def test_bundle_with_our_trust_domain_is_refused_with_a_reason(tmp_path: P
         await sites.link("dc1", "dc2")
         await eventually(lambda: "same trust domain as this datacenter" in sites.row("dc1", "dc2").reason)
         assert not ask(await sites["dc1"].leading(), SiteTrusts())
+
+
+async def test_stored_bundle_stays_if_a_later_one_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(exchange, "OLDER_CARD_S", 0.0)
+    async with Sites(tmp_path, {"dc1": 1, "dc2": 1}) as sites:
+        here, there = await sites["dc1"].leading(), await sites["dc2"].leading()
+        await sites.link("dc1", "dc2")
+        await eventually(lambda: ask(here, SiteTrusts()))
+        stored, honest = ask(here, SiteTrusts()), own_trust_card(there.node.tables, "dc1")
+        assert honest is not None
+
+        async def announce(card: object, reason: str) -> None:
+            connections(there).card_keys[KEY] = lambda site: card
+            await eventually(lambda: reason in (now := sites.row("dc1", "dc2").reason) and bool(now) == bool(reason))
+            assert ask(here, SiteTrusts()) == stored
+
+        await announce(honest | {"trust_domain": "new.consul"}, "`rostra link remove dc2`")
+        await announce(honest | {"roots": []}, "malformed; its previous trust bundle stays in use")
+        await announce(None, "announces no trust bundle")
+        await announce(honest, "")

@@ -144,11 +144,21 @@ class TrustExchange:
         return True
 
     async def _record_bundle(self, link: LinkRow, site: _Site) -> str:
-        """Store or delete the site's bundle, and return why all or a part of it is refused, or ""."""
+        """Store the site's bundle, and return why all or a part of it is refused, or "".
+
+        A bundle that is missing or entirely refused leaves the stored one in place.
+        """
         node, bundle = self._node, site.bundle
-        if bundle.trust_domain and (owner := owner_of(node.tables, bundle.trust_domain)) not in (None, link.name):
-            bundle = Bundle(refusal=_taken(link.name, bundle.trust_domain, owner or ""))
         old = node.tables.site_trusts.get(link.name)
+        if not bundle.trust_domain:
+            if old is None:
+                return bundle.refusal
+            refusal = bundle.refusal or f"{link.name} announces no trust bundle"
+            return f"{refusal}; its previous trust bundle stays in use"
+        if (owner := owner_of(node.tables, bundle.trust_domain)) not in (None, link.name):
+            return _taken(link.name, bundle.trust_domain, owner or "")
+        if old is not None and old.trust_domain != bundle.trust_domain:
+            return _not_pinned(link.name, bundle.trust_domain, old.trust_domain)
         stored = Bundle(old.trust_domain, old.roots, old.our_name_there) if old is not None else Bundle()
         is_due = stored[:3] != bundle[:3] and site.bundles.take(node.clock())
         if is_due and await node.own_write(SetSiteTrust(link.name, link.cluster_id, *bundle[:3]), hold_s=2):
@@ -188,6 +198,14 @@ class TrustExchange:
             asyncio.get_running_loop().call_later(0.5, self._have_reported.discard, name)
             await node.own_write(ReportSiteRoots(*row))
         return ()
+
+
+def _not_pinned(site: str, announced: str, pinned: str) -> str:
+    return (
+        f"the trust bundle of {site} is refused, because its trust domain is {announced} and this link is pinned to"
+        f" {pinned}. If the trust domain has really changed, as after a restore of another cluster's snapshot, run"
+        f" `rostra link remove {site}` and make the link again"
+    )
 
 
 def _taken(site: str, trust_domain: str, owner: str) -> str:

@@ -81,7 +81,7 @@ def bundle_in(card: Any, link: LinkRow, own_datacenter: str) -> Bundle:
             if not valid:
                 return Bundle(refusal=refusal)
             return Bundle(domain, tuple(valid), name if link.is_peer else own_datacenter, refusal)
-    return Bundle(refusal=f"mesh calls to and from {link.name} are refused, because its trust bundle is malformed")
+    return Bundle(refusal=f"the trust bundle of {link.name} is refused, because it is malformed")
 
 
 def confirmation_in(card: Any) -> dict[str, object]:

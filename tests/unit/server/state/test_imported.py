@@ -15,7 +15,7 @@ from rostra.server.state.imported import (
     StoreImports,
     WantImports,
 )
-from rostra.server.state.link import ACTIVE, FAILING, TERMINATED, SetLink
+from rostra.server.state.link import ACTIVE, FAILING, TERMINATED, DeleteLink, SetLink
 from rostra.server.state.site_trust import SetSiteTrust, SiteTrusts
 from rostra.wire.errors import Conflict
 from rostra.wire.frames import pack
@@ -89,6 +89,15 @@ def test_trust_domain_belongs_to_one_link(linked: Any) -> None:
     assert not linked.do(SetSiteTrust("dc3", "three", "two.consul", ("OTHER",), "dc1"))
     assert not linked.do(SetSiteTrust("dc3", "previous", "three.consul", ("OTHER",), "dc1"))
     assert list(linked.ask(SiteTrusts())) == ["dc2"]
+
+
+def test_trust_domain_is_pinned_until_the_link_is_removed(linked: Any) -> None:
+    assert not linked.do(SetSiteTrust("dc2", "two", "new.consul", ("OTHER",), "dc1"))
+    assert not linked.do(SetSiteTrust("dc2", "two", "", (), ""))
+    assert linked.do(SetSiteTrust("dc2", "two", "two.consul", ("ROOT", "NEXT"), "dc1"))
+    linked.do(DeleteLink("dc2"))
+    linked.do(SetLink("dc2", {"state": ACTIVE, "cluster_id": "two"}))
+    assert linked.do(SetSiteTrust("dc2", "two", "new.consul", ("OTHER",), "dc1"))
 
 
 def test_local_acls_filter_imported_instances(linked: Any) -> None:
