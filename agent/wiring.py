@@ -215,11 +215,9 @@ class RunningAgent:
             fleet=lambda: self._known.fleet,
         )
 
-    def _agent(self, node_id: str, metrics: Metrics) -> tuple[Agent, Reload]:
-        config, link = self.config, self._link
-        results = Results(link)
-        self._tasks.supervise("wanted imports", WantedImports(results).run)
-        local = LocalAgent(
+    def _local_agent(self, results: Results) -> LocalAgent:
+        config = self.config
+        return LocalAgent(
             node=config.node_name,
             is_server=self._server_process is not None,
             data_dir=Path(data_dir(config)) if data_dir(config) else None,
@@ -238,6 +236,12 @@ class RunningAgent:
             discard_output=config.discard_check_output,
             disable_flap_damping=config.disable_flap_damping,
         )
+
+    def _agent(self, node_id: str, metrics: Metrics) -> tuple[Agent, Reload]:
+        config, link = self.config, self._link
+        results = Results(link)
+        self._tasks.supervise("wanted imports", WantedImports(results).run)
+        local = self._local_agent(results)
         address = config.advertise_addr or config.bind_addr
         about = AboutNode(
             name=config.node_name,

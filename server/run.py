@@ -230,20 +230,10 @@ class Server:
             node, self._seal_keys, partial(bound_member, node), s.ca_config, s.trust_domain, s.token_dirs
         )
         self._probing = Probing(node, self._identity.client_context, self._agents.is_heard)
-        health = NodeHealth(
-            node,
-            self._wake_duties.set,
-            sessions=self._agents.ages,
-            has_agent=(self._directory / "agent.lock").exists,
-            start_round=lambda *round_: self._spawn(self._probing.carry_out(*round_)),
-            probe=self._probing.answers,
-            remove_server=lambda node_id: self._roster.remove(node_id=node_id),
-            is_leaving=self._roster.leaving.__contains__,
-        )
         self._leader = LeaderDuties(
             node,
             self._wake_duties,
-            health,
+            self._make_node_health(),
             SessionExpiry(node, self._wake_duties.set),
             ensure_roots=lambda: found(
                 node, self._roster, self._members, self._mesh_ca, s.first_entries, s.first_autopilot
@@ -267,6 +257,18 @@ class Server:
         self._endpoint = self._make_endpoint({**cluster_ca.table, **self._probing.table, **of_acls})
         self._federation.attach(self._endpoint.dispatcher)
         node.subscribe(self._on_effects)
+
+    def _make_node_health(self) -> NodeHealth:
+        return NodeHealth(
+            self.node,
+            self._wake_duties.set,
+            sessions=self._agents.ages,
+            has_agent=(self._directory / "agent.lock").exists,
+            start_round=lambda *round_: self._spawn(self._probing.carry_out(*round_)),
+            probe=self._probing.answers,
+            remove_server=lambda node_id: self._roster.remove(node_id=node_id),
+            is_leaving=self._roster.leaving.__contains__,
+        )
 
     def _make_federation(self, authorizers: TokenAuthorizers) -> Federation:
         return Federation(

@@ -8,11 +8,10 @@ from __future__ import annotations
 from rostra.agent.api.ui import read_lists
 from rostra.agent.cluster.cache import RowSet
 from rostra.agent.context import Agent
-from rostra.agent.http.errors import HttpError
 from rostra.agent.http.parameters import read_parameters
 from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.reads import answer
-from rostra.agent.http.routing import Request, Response, Route, dump_json
+from rostra.agent.http.routing import TEXT_TYPE, Request, Response, Route, dump_json, text_response
 from rostra.agent.views.api_json import Shape, instance_json
 from rostra.mesh.fields import Json
 from rostra.server.state.ca import Roots
@@ -47,7 +46,9 @@ async def federation_state(request: Request, agent: Agent) -> Response:
     """Returns the mesh gateways of one datacenter, or 404 if none is known."""
     name, (gateways, headers) = request.require("name", "Missing datacenter name"), await _gateways(request, agent)
     if name not in gateways:
-        raise HttpError(404, f"No mesh gateway of the datacenter {name[:64]!r} is known. See /v1/links")
+        # With the index, so that a client can block until the datacenter has a gateway.
+        text = f"No mesh gateway of the datacenter {name[:64]!r} is known. See /v1/links"
+        return text_response(text, status=404, headers=headers | {"Content-Type": TEXT_TYPE})
     return Response(200, dump_json({"State": _state(name, gateways[name])}), headers)
 
 

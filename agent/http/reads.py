@@ -149,19 +149,12 @@ async def answer(
     options = options or read_options(request, agent)
     is_explained, near, peer = False, "", ""
     if options is not _PLAIN:
-        if peer := peer_of(request, agent):
-            query, view = asked_of(request, agent, query), with_peer_name(view, peer)
-        plain, (view, is_explained) = view, as_asked(request, view)
-        if agent.is_remote and agent.config.translate_wan_addrs and not is_explained:
-            view = translated(query, plain, view)
+        query, view, is_explained = _apply_parameters(request, agent, query, view, peer := peer_of(request, agent))
         near = request.query.get("near") if type(query) in OF_NODES else ""
-        if peer and not isinstance(query, PeerQuery):  # peers export no such rows
-            view = replace(view, key=(view.key, "peer"), shape=None, encode=lambda key, row: b"", keep=None)
     if adapt is not None:
         view = adapt(view)
     join, view = view.join, apart(view) if near else view
-    cached = always_cached or (cacheable and options.cached)
-    asked_mode = options.mode
+    cached, asked_mode = always_cached or (cacheable and options.cached), options.mode
     if cached and agent.results.is_remote and "max-age" not in request.headers.get("Cache-Control", "").lower():
         options = replace(options, mode="stale")  # so that a miss gets the last known result of an unreachable site
     hit: bool | None = None
@@ -202,9 +195,7 @@ async def answer(
         fast_path = None
     if missing_is_404 and not rendered.count and not is_explained:
         return Response(404, b"", out, fast_path)
-    out["Content-Type"] = content_type
-    if headers:
-        out |= headers
+    out |= {"Content-Type": content_type, **(headers or {})}
     body = rendered.body
     if near:
         order = await nearness(agent.results, near, own=agent.near_node, token=request.token)
@@ -212,6 +203,20 @@ async def answer(
     if is_explained:
         body = with_source(body, agent, options.mode, barrier, age_s if hit else None)
     return Response(200, body, out, fast_path)
+
+
+def _apply_parameters(
+    request: Request, agent: Agent, query: Query[object], view: Rendering, peer: str
+) -> tuple[Query[object], Rendering, bool]:
+    """Apply `?peer`, `?filter`, `?explain` and address translation. Also return whether `?explain` applies."""
+    if peer:
+        query, view = asked_of(request, agent, query), with_peer_name(view, peer)
+    plain, (view, is_explained) = view, as_asked(request, view)
+    if agent.is_remote and agent.config.translate_wan_addrs and not is_explained:
+        view = translated(query, plain, view)
+    if peer and not isinstance(query, PeerQuery):  # peers export no such rows
+        view = replace(view, key=(view.key, "peer"), shape=None, encode=lambda key, row: b"", keep=None)
+    return query, view, is_explained
 
 
 async def read_barrier(agent: Agent, mode: Mode) -> Barrier:

@@ -312,7 +312,7 @@ def test_every_route_declares_its_permissions() -> None:
         ("GET", "/v1/internal/ui/metrics-proxy/{name}"),
     }
     at_the_agent = {r.path for r in all_routes() if r.path.startswith("/v1/agent/") and r.may is at_servers}
-    assert at_the_agent == {"/v1/agent/connect/ca/roots", "/v1/agent/dns/{name}"}
+    assert at_the_agent == {"/v1/agent/connect/ca/roots", "/v1/agent/connect/ca/site-roots", "/v1/agent/dns/{name}"}
     assert {r.path for r in all_routes() if r.may is once_read} == {
         "/v1/agent/service/register",
         "/v1/agent/service/register/preview",
