@@ -114,8 +114,9 @@ def of_link(facts: Json, name: str, named_as: str = "") -> Iterator[Result]:
     site, title = facts["Sites"].get(name), f"link to {name}"
     if site is None:
         known = f"the linked sites are {', '.join(sorted(facts['Sites']))}" if facts["Sites"] else "there are no links"
-        create = f"peering generate-token -name={name}" if named_as == "peer" else f"link create {name}"
-        yield Result(FAIL, title, f"unknown site: {known}", f"correct the name, or link it with `rostra {create}`")
+        commands = {"peer": f"peering generate-token -name={name}", "datacenter": f"link create {name}"}
+        ways = (f"as a {kind} with `rostra {command}`" for kind, command in commands.items() if named_as in ("", kind))
+        yield Result(FAIL, title, f"unknown site: {known}", f"correct the name, or link it {', or '.join(ways)}")
         return
     kind, reason = "peer" if site["IsPeer"] else "datacenter", site["Reason"]
     if named_as not in ("", kind):

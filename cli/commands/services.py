@@ -40,6 +40,12 @@ def _register(call: Call) -> None:
         if reason := done.headers.get("X-Rostra-Sync-Error"):
             note(f"Warning: {service['Name']} is not in the catalog yet, and the agent keeps trying: {reason}")
         outcome, _, accessor = done.headers.get("X-Rostra-Token", "").partition(" ")
+        if accessor and reason and "'mesh:write'" in reason:
+            note(
+                "-create-token does not grant mesh:write. Run these commands, then register the service again:\n"
+                "  rostra acl policy create -name=mesh-gateway -rules='mesh = \"write\"'\n"
+                f"  rostra acl token update -id={accessor} -append-policy-name=mesh-gateway"
+            )
         about_token = f" ({outcome} token with AccessorID {accessor})" if outcome else ""
         say(f"Registered service: {service['Name']}{about_token}")
     deadline = time.monotonic() + call["wait"]
@@ -106,7 +112,9 @@ def _deregister(call: Call) -> None:
         with failing(f"Error deregistering service {service_id!r}"):
             if call.client.find(path("agent", "service", service_id)) is None:  # deregistering would succeed silently
                 raise Failed("this agent has no service with that ID; /v1/agent/services lists its services")
-            call.client.put(path("agent", "service", "deregister", service_id))
+            done = call.client.put(path("agent", "service", "deregister", service_id))
+        if reason := done.headers.get("X-Rostra-Sync-Error"):
+            note(f"Warning: {service_id} is still in the catalog, and the agent keeps trying to remove it: {reason}")
         say(f"Deregistered service: {service_id}")
 
 

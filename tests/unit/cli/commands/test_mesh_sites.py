@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from rostra.cli.api import ApiError
-from rostra.cli.commands.mesh_sites import Caller, of_upstream
+from rostra.cli.commands.mesh_sites import Caller, of_link, of_upstream
 from rostra.cli.diagnosis import FAIL, NOTE, OK, SKIP, Result
 
 NO_GATEWAY, ONE_GATEWAY = {"Healthy": 0, "Total": 0}, {"Healthy": 1, "Total": 1}
@@ -53,3 +53,9 @@ def test_first_broken_step_is_named(site: Any, target: Any, status: str, name: s
 def test_rows_that_acls_may_hide_are_skipped_and_not_reported_as_missing() -> None:
     results = check({}, {"Via": ["local"], "Healthy": 0, "Total": 0}, is_filtered=True)
     assert [one.status for one in results] == [SKIP, SKIP, SKIP]
+
+
+def test_unknown_site_of_either_kind_gets_both_commands() -> None:
+    (result,) = of_link({"Sites": {}}, "west")
+    assert "`rostra peering generate-token -name=west`" in result.fix
+    assert "`rostra link create west`" in result.fix

@@ -131,3 +131,23 @@ def test_create_token_registers_nothing_at_an_agent_that_would_ignore_it(rostra_
     done = rostra_cli("services", "register", "-create-token", "-name=web")
     assert (done.status, "does not support -create-token" in done.err) == (1, True)
     assert [one.path for one in agent.asked] == ["/v1/agent/service/register/preview"]
+
+
+def test_deregister_warns_if_the_service_stays_in_the_catalog(rostra_cli: Any, agent: Any) -> None:
+    agent.on("GET", "/v1/agent/service/web", {"ID": "web"})
+    agent.on("PUT", "/v1/agent/service/deregister/web", b"")
+    assert rostra_cli("services", "deregister", "-id=web") == (0, "Deregistered service: web\n", "")
+    agent.headers["X-Rostra-Sync-Error"] = "Permission denied"
+    assert rostra_cli("services", "deregister", "-id=web") == (
+        0,
+        "Deregistered service: web\n",
+        "Warning: web is still in the catalog, and the agent keeps trying to remove it: Permission denied\n",
+    )
+
+
+@pytest.mark.parametrize(("permission", "has_fix"), [("mesh:write", True), ("node:write", False)])
+def test_create_token_says_how_to_grant_mesh_write(permission: str, has_fix: bool, rostra_cli: Any, agent: Any) -> None:
+    agent.on("PUT", "/v1/agent/service/register/preview", {"Changes": [], "CreatesToken": True})
+    agent.headers |= {"X-Rostra-Token": "created a1", "X-Rostra-Sync-Error": f"lacks permission '{permission}'"}
+    done = rostra_cli("services", "register", "-create-token", "-name=gw", "-kind=mesh-gateway")
+    assert ("rostra acl token update -id=a1 -append-policy-name=mesh-gateway" in done.err) == has_fix
