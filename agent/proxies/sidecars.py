@@ -34,7 +34,8 @@ class Sidecars:
     tokens: Tokens = field(default_factory=Tokens)
     is_shared: bool = False
     envoys: Envoys | None = None
-    _builtin: dict[str, str] = field(default_factory=dict)  # the token of each built-in proxy to run, by ID
+    _builtin: dict[str, str] = field(default_factory=dict)  # the token of each built-in sidecar to run, by ID
+    _gateways: dict[str, str] = field(default_factory=dict)  # the same for mesh gateways
     _remover: Callable[[], None] | None = None
 
     def start(self) -> None:
@@ -73,14 +74,17 @@ class Sidecars:
         envoys = self.envoys
         if envoys is not None and not envoys.is_decided:
             return
-        for proxy_id in [*self._builtin, *self.local.services] if proxy_ids is None else proxy_ids:
+        for proxy_id in [*self._builtin, *self._gateways, *self.local.services] if proxy_ids is None else proxy_ids:
             service = self.local.services.get(proxy_id)
             can_run = service is not None and service.row.kind in BUILTIN
             if service and can_run and (envoys.runs_builtin(proxy_id) if envoys else wants_supervision(service)):
-                self._builtin[proxy_id] = self.tokens.of_service(service.token, from_file=bool(service.from_file))
+                is_gateway = service.row.kind == MESH
+                group, other = (self._gateways, self._builtin) if is_gateway else (self._builtin, self._gateways)
+                group[proxy_id] = self.tokens.of_service(service.token, from_file=bool(service.from_file))
+                other.pop(proxy_id, None)
             else:
                 self._builtin.pop(proxy_id, None)
+                self._gateways.pop(proxy_id, None)
         of_envoy = envoys.processes() if envoys else {}
-        services, sidecars = self.local.services, dict(self._builtin)
-        gateways = {i: sidecars.pop(i) for i in self._builtin if i in services and services[i].row.kind == MESH}
+        sidecars, gateways = dict(self._builtin), dict(self._gateways)
         self.processes.follow(Wanted(self.http_addr, self.log_level, sidecars, self.is_shared, of_envoy, gateways))

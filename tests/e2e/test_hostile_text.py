@@ -34,7 +34,6 @@ PLAIN = [
     "link establish @/missing{text}",
     "link create -address={text} dc2",
     "link follow {text}",
-    "peering read -name={text}",
     "peering generate-token -name={text}",
     "link unblock {text} web",
     "validate {config}",

@@ -165,8 +165,9 @@ def _of_peer(datacenter: str, fields: dict[str, object]) -> dict[str, object]:
 def _name(args: PeeringName) -> str:
     name = text_in(args, "name", 1024)
     if not _LABEL.fullmatch(name):
+        shown = name[:64] if name.isprintable() else repr(name[:64])
         raise BadRequest(
-            f"{name[:64]} is not a valid peer name: a name must be a DNS label of at most 63 lower-case letters, digits"
+            f"{shown} is not a valid peer name: a name must be a DNS label of at most 63 lower-case letters, digits"
             " and hyphens, and must begin and end with a letter or digit"
         )
     return name

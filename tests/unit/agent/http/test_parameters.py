@@ -177,7 +177,7 @@ async def test_cluster_routes_refuse_an_unknown_datacenter(api, route):
 
 def test_agent_local_routes_ignore_the_datacenter():
     of_the_agent = {route.path for route in all_routes() if not route.datacenter}
-    served_by_servers = {"/v1/agent/connect/ca/roots", "/v1/agent/connect/ca/leaf/{service}"}
+    served_by_servers = {f"/v1/agent/connect/ca/{name}" for name in ("roots", "site-roots", "leaf/{service}")}
     others = {path for path in of_the_agent if not path.startswith("/v1/agent/")}
     said_in_the_body = {"/v1/catalog/register", "/v1/catalog/deregister"}
     assert others - said_in_the_body == {

@@ -26,7 +26,7 @@ from rostra.cli.main import NOUNS
         ("rostra members -format=", ["-format=pretty", "-format=json"]),
         ("rostra members -format j", ["json"]),
         ("rostra watch -type=connect_", ["-type=connect_roots", "-type=connect_leaf"]),
-        ("rostra agent -retry-j", ["-retry-join"]),
+        ("rostra agent -retry-j", ["-retry-join", "-retry-join-wan"]),
         ("rostra nonsense ", []),
         ("rostra", []),
     ],

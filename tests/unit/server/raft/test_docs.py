@@ -76,6 +76,7 @@ def test_the_mutants_of_the_catalogue_and_of_the_table_are_the_same() -> None:
     of: dict[str, list[str]] = {row: [] for row in ROWS}
     for mutant in MUTANTS:
         of.setdefault(mutant.hazard, []).append(mutant.id)
+    del of["SITES"]  # the rules of links between datacenters, which are not the Raft layer's
     assert {row.id: row.mutants.split() for row in ROWS.values()} == of
     assert all(of.values()), "each rule can be switched off"
 
