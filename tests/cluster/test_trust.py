@@ -560,7 +560,7 @@ async def test_malformed_requests_get_errors_and_server_survives(tmp_path: Path)
         harmless |= {"glance.changes", "glance.disks", "glance.services"}  # they need no arguments
         harmless |= {"recovery-key.status"}
         harmless |= {"status.defaults", "link.site-state", "override.offered", "primary.position"}
-        harmless |= {"replication.status", "replication.behind"}
+        harmless |= {"replication.status", "replication.behind", "peering.streams"}
         harmless |= {"member.leave", "member.restart"}  # whatever is said with them: of the node that asks
         harmless |= {"raft.configuration", "raft.waiting", "raft.transfer-leader", "autopilot.health", "feature.list"}
         async with line(server, enrolled(cluster, "c1")) as caller:

@@ -352,7 +352,7 @@ def test_every_known_difference_has_its_row_in_the_docs() -> None:
 #: What Consul 1.8.7 has not, and what would end both.
 ONLY_OURS = re.compile(
     "/v1/(acl/(explain|oidc|templated-polic|who-can)"
-    "|agent/(connect/(prox|envoy|flows)|dns|leave|metrics/(certificates|proxies|stream)|version)"
+    "|agent/(connect/(prox|envoy|flows|ca/site-roots)|dns|leave|metrics/(certificates|proxies|stream)|version)"
     "|connect/ca/(chain|csr|health|rotation|status)|connect/(connections|flows|traffic)"
     "|connect/intentions/exact|operator/(audit|autopilot/state|cluster-ca|features|guard|join|node|raft/transfer-leader)).*"
     "|/v1/operator/(recovery-key|revoked|usage|utilization)"
