@@ -129,6 +129,9 @@ async def scenario(sites: dict[str, MeshSite], callers: Callers, rate: int, phas
 
     async def phase(name: str, *faults: Callable[[], object]) -> None:
         print(f"  {name}", flush=True)
+        if faults:  # calls that are under way at the fault belong neither to it nor to the previous phase
+            callers.phase = "the last second before a fault"
+            await asyncio.sleep(1)
         callers.phase = name
         await asyncio.gather(*map(asyncio.to_thread, faults))
         await asyncio.sleep(phase_s)
