@@ -41,11 +41,9 @@ def _register(call: Call) -> None:
             note(f"Warning: {service['Name']} is not in the catalog yet, and the agent keeps trying: {reason}")
         outcome, _, accessor = done.headers.get("X-Rostra-Token", "").partition(" ")
         if accessor and reason and "'mesh:write'" in reason:
-            note(
-                "-create-token does not grant mesh:write. Run these commands, then register the service again:\n"
-                "  rostra acl policy create -name=mesh-gateway -rules='mesh = \"write\"'\n"
-                f"  rostra acl token update -id={accessor} -append-policy-name=mesh-gateway"
-            )
+            note("-create-token does not grant mesh:write. Run these commands, then register the service again:")
+            note("  rostra acl policy create -name=mesh-gateway -rules='mesh = \"write\"'")
+            note(f"  rostra acl token update -id={accessor} -append-policy-name=mesh-gateway")
         about_token = f" ({outcome} token with AccessorID {accessor})" if outcome else ""
         say(f"Registered service: {service['Name']}{about_token}")
     deadline = time.monotonic() + call["wait"]

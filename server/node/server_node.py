@@ -404,7 +404,8 @@ class ServerNode:
             if isinstance(command, SetToken):
                 command.check_secrets_stay_private(self)
         if kind in OWNED_KINDS and (primary := self.followed):
-            check_not_for_primary(command, store.tables, primary, self.wall_ms())
+            if not store.clients.has_result(*origin[:2]):  # else a retry of what this site applied as the primary
+                check_not_for_primary(command, store.tables, primary, self.wall_ms())
         elif kind in OWNED_KINDS and store.tables.primary.rows:
             if not raft.is_established:  # a new leader may not have applied a handover yet
                 raise NoLeader

@@ -42,6 +42,11 @@ class Clients:
         self.rows: dict[str, Client] = {}
         self._newest: Client | None = None
 
+    def has_result(self, client_id: str, sequence: int) -> bool:
+        """Return True if this write was applied, and its result is still stored."""
+        client = self.rows.get(client_id)
+        return client is not None and sequence in client.results
+
     def refusal(self, client: Client | None, sequence: int, first: int) -> Result | None:
         """Check a write that has no stored result. Return None if it may be applied, or else an error result.
 

@@ -215,6 +215,7 @@ async def test_forced_promotion_warns_and_the_previous_primary_follows_after_a_c
         assert sites.row("dc1", "dc2").reason == sites.row("dc2", "dc1").reason
         assert "run `rostra link follow dc2` in dc1" in sites.row("dc1", "dc2").reason
         assert "two primaries" in (await dc1.call("GET", "/v1/kv/a?dc=dc2", None, MANAGER)).text
+        await eventually(lambda: sites.row("dc3", "dc2").epoch == 2)  # dc3 has received dc2's new card
         async with sites.api("dc3") as dc3:
             back = await dc3.call("POST", f"/v1/{FOLLOW}", {"Datacenter": "dc1", "Force": True}, MANAGER)
             assert (back.status, "dc2 has succeeded dc1" in back.text) == (409, True)

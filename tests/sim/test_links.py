@@ -9,8 +9,8 @@ import pytest
 from tests.sim.links.run import run_seed
 from tests.sim.run import Outcome
 
-#: The last one has a promotion.
-SEEDS = (0, 1)
+#: In 34, a watch resumes behind a lagging server. In 37, a write is retried at the previous primary after a promotion.
+SEEDS = (0, 1, 34, 37)
 
 
 @pytest.fixture(scope="module")

@@ -74,6 +74,7 @@ class Subscriber:
     backlog: list[bytes] | None = None  # set meanwhile
     is_started: bool = False
     is_told_missing: bool = False
+    is_index_forwarded: bool = False  # see `Mirror._forward_index`
 
 
 class Mirror:
@@ -208,8 +209,21 @@ class Mirror:
         if self._node.wall_ms() - result.confirmed_ms > CONFIRM_MS:
             self._confirm(result)
         for subscriber in [one for one in self.subscribers if not one.is_started and now - one.since > CATCH_UP_S]:
+            if not subscriber.is_index_forwarded:
+                self._forward_index(subscriber)
+                continue
             behind = f"the watch is at index {result.index}, {subscriber.min_index} was asked for"
             self._unsubscribe(subscriber, Timeout(behind))
+
+    def _forward_index(self, subscriber: Subscriber) -> None:
+        """Subscribe upstream again with the index that a subscriber has seen, because the upstream server may lag.
+
+        That server responds once it has caught up. Only if it does not is the subscriber told to forget its index.
+        """
+        subscriber.is_index_forwarded, subscriber.since = True, self._node.clock() + SILENT_S
+        if subscriber.min_index > self._seen:
+            self._seen = subscriber.min_index
+            self._restart()
 
     def close(self, error: RostraError) -> None:
         """End the mirror, and the streams of its subscribers with `error`."""

@@ -64,8 +64,7 @@ class PrimaryWrites:
 
     def _is_applied_here(self, origin: Origin) -> bool:
         """Return True for the retry of a write that this site has applied, such as the deletion of a local token."""
-        client = self._node.store.clients.rows.get(origin[0])
-        return client is not None and origin[1] in client.results
+        return self._node.store.clients.has_result(*origin[:2])
 
     def _is_unknown_token(self, command: object) -> bool:
         """Return True if the command changes a token that this server does not have, perhaps because it is behind."""
