@@ -1,7 +1,8 @@
 ---
 # Links every two sites of this run, unless both are outbound-only. One site of each pair opens the link: the outbound-only
 # one, or else the one that comes later in rostra_datacenters. The primary counts as the first.
-- name: Link this site with the others
+# The linter has no inventory, so it cannot evaluate the slice below.
+- name: Link this site with the others # noqa: jinja[invalid]
   when: rostra_is_follower and inventory_hostname == rostra_operator_host
   environment:
     CONSUL_HTTP_ADDR: "{{ rostra_api }}"

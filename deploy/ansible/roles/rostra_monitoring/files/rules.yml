@@ -94,7 +94,9 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.dc }} cannot reach {{ $labels.datacenter }}"
-          description: "No server has a connection. Imported services keep their last known state. Requests for a federated datacenter fail, except for DNS and stale reads."
+          description: >-
+            No server has a connection. Imported services keep their last known state. Requests for a federated datacenter fail,
+            except for DNS and stale reads.
           action: "`rostra link status {{ $labels.datacenter }}` shows the reason. Check the connection between the servers on port 8300."
 
       - alert: RostraLinkWaiting
@@ -107,7 +109,9 @@ groups:
           action: "Check its servers with `rostra link status {{ $labels.datacenter }}`. Then run `rostra link accept` or `rostra link remove`."
 
       - alert: RostraMeshGatewayDown
-        expr: max by (dc, datacenter) (consul_link_gateways - consul_link_gateways_healthy) > 0 unless on (dc, datacenter) max by (dc, datacenter) (consul_link_gateways_healthy) == 0
+        expr: >-
+          max by (dc, datacenter) (consul_link_gateways - consul_link_gateways_healthy) > 0
+          unless on (dc, datacenter) max by (dc, datacenter) (consul_link_gateways_healthy) == 0
         for: 5m
         labels: {severity: warning}
         annotations:
