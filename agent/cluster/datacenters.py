@@ -18,7 +18,7 @@ from rostra.agent.cluster.interface import Barrier, Mode, R, ReadAnswer, Servers
 from rostra.agent.cluster.remote_results import RemoteResults
 from rostra.agent.cluster.server_link import ServerLink
 from rostra.agent.cluster.server_requests import ServerRequests
-from rostra.server.state.link import ACCEPTED, ACTIVE, LinkRow, Links, by_round_trip
+from rostra.server.state.link import ACCEPTED, ACTIVE, LinkRow, Links, SetLink, by_round_trip
 from rostra.server.state.protocols import Query
 from rostra.server.state.rows import read_row
 from rostra.wire.caller import Caller
@@ -28,7 +28,7 @@ from rostra.wire.outcome import Outcome
 from rostra.wire.rpc import RpcClient
 
 #: The feature level from which servers know about links.
-LINKS_LEVEL = 5
+LINKS_LEVEL = SetLink.since
 #: How long a lookup of an unknown name waits for this site's servers to confirm that there is no such link.
 CONFIRM_S = 2.0
 

@@ -49,11 +49,11 @@ def test_follower_admits_nodes_and_is_rebuilt_from_its_snapshot(processes: Proce
     server = follower.start()
     eventually("the follower has the tokens", lambda: status_of(follower, revoked["SecretID"]) == 200, 90)
 
-    # A node joins with a join token, and then runs release 0.2.0.
+    # A node joins with a join token, and then runs an older release.
     done = client.init("-join=-", stdin=said(follower, "join-token", "create", token=admin))
     assert done.status == 0, done.err
     command = [*ROSTRA, "agent", f"-config-dir={client.directory}/config"]
-    processes.start(command, env=release("0.2.0", processes.directory))
+    processes.start(command, env=release("0.2.0.dev0", processes.directory))
     eventually("the client's local token works", lambda: client.finds("c1"), 90)
     created = new_token(client, admin)
     assert [status_of(host, created["SecretID"]) for host in (primary, client)] == [200, 200]

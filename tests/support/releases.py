@@ -10,7 +10,7 @@ from pathlib import Path
 
 RELEASES = Path(__file__).resolve().parents[1] / "releases"
 #: The releases that run in one cluster with this version, oldest first, each with its feature level.
-LEVELS = {"0.1.0": 2, "0.2.0.dev0": 3, "0.2.0": 4}
+LEVELS = {"0.1.0": 2, "0.2.0.dev0": 3}
 VERSIONS = list(LEVELS)
 #: The build with feature level 1. It also calls itself 0.1.0, so its wheel is in a directory of this name.
 LEVEL_1 = "level-1"

@@ -33,6 +33,8 @@ FAULTS_S = 12.0
 LINKED_WITHIN_S, AVAILABLE_WITHIN_S, CONVERGED_WITHIN_S = 20.0, 25.0, 15.0
 #: The follower that is promoted, in the runs that have a promotion.
 SUCCESSOR = "dc2"
+#: Pauses in virtual time: before a condition is checked or a step is tried again, and between attempts to promote.
+RETRY_S, PROMOTE_AGAIN_S = 0.1, 0.5
 
 
 class Scenario:
@@ -97,13 +99,12 @@ class Scenario:
         """Do what the leader's duties and `rostra link` do: raise the feature level, begin ACLs and write the links."""
         node, site = server.node, server.cluster
         while node.tables.level < LEVEL:
-            await asyncio.sleep(0.1)
+            await asyncio.sleep(RETRY_S)
             if (leader := site.leader()) is not None and leader.node.store.cluster_id:
                 self.world.after(0.0, leader.loop.run_now, lambda at=leader: at.spawn(_raise_level(at.node)))
         await _until_done(lambda: node.own_write(BeginAcls(sha256(site.id.encode()).hexdigest())))
         self._cards[site.datacenter] = await _until_done(server.federation.connections.card)
-        while len(self._cards) < len(self.sites):
-            await asyncio.sleep(0.1)
+        await _until(lambda: len(self._cards) == len(self.sites))
         for name in self.sites:
             if name != site.datacenter:
                 await _until_done(lambda name=name: node.own_write(SetLink(name, link_fields(self._cards[name]))))
@@ -121,7 +122,7 @@ class Scenario:
             with suppress(RostraError):
                 reply = await agent.call("act", PRIMARY_PROMOTE, {"force": True}, {})
                 self.oracle.counts["handovers" if reply["handed_over"] else "forced promotions"] += 1
-            await asyncio.sleep(0.5)
+            await asyncio.sleep(PROMOTE_AGAIN_S)
 
     async def _follow(self, agent: Agent) -> None:
         while not self._recognizes(agent.cluster, SUCCESSOR):
@@ -209,8 +210,13 @@ async def _raise_level(node: Any) -> None:
         await node.level.raise_it()
 
 
+async def _until(condition: Callable[[], bool]) -> None:
+    while not condition():
+        await asyncio.sleep(RETRY_S)
+
+
 async def _until_done(work: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
     while True:
         with suppress(RostraError):
             return await work()
-        await asyncio.sleep(0.1)
+        await asyncio.sleep(RETRY_S)
