@@ -89,6 +89,13 @@ class Servers(Protocol):
         Concurrent callers share one round trip, but a caller never shares a round trip that began before its call.
         """
 
+    def barrier_now(self, mode: Mode) -> Barrier | None:
+        """Return a barrier without asking a server, or None if the caller must await `barrier`.
+
+        It returns one only if a barrier that was sent now would succeed, and would report no invalidation that the
+        callbacks of `on_invalidated` have not already received. It never calls them.
+        """
+
     def watch(self, query: Query[R], *, token: str = "") -> AsyncIterator[Delta[R]]:
         """Yield the result of `query`, and then each change, forever. After a reconnect, start again with a full
         result.

@@ -64,6 +64,9 @@ class ServerRequests:
     def barrier(self, mode: Mode) -> Awaitable[Barrier]:
         raise NotImplementedError
 
+    def barrier_now(self, mode: Mode) -> Barrier | None:
+        return None
+
     @property
     def can_retry_all(self) -> bool:
         """True if every request in flight can be retried on another server.

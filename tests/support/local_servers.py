@@ -97,6 +97,9 @@ class LocalServers:
             raise NoLeader
         return self._answer(query)
 
+    def barrier_now(self, mode: Mode) -> Barrier | None:
+        return None
+
     async def barrier(self, mode: Mode) -> Barrier:
         await asyncio.sleep(0)
         if not self._connected:

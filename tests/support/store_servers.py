@@ -120,6 +120,9 @@ class StoreServers:
             await self.read_gate.wait()
         return answer
 
+    def barrier_now(self, mode: Mode) -> Barrier | None:
+        return None
+
     async def barrier(self, mode: Mode) -> Barrier:
         self._check()
         self.barriers += 1

@@ -21,6 +21,9 @@ class Servers:
     def on_invalidated(self, callback: Any) -> None:
         pass
 
+    def barrier_now(self, mode: str) -> None:
+        return None
+
     async def barrier(self, mode: str) -> None:
         if not self.is_there:
             raise NoLeader
