@@ -1,8 +1,9 @@
 """All settings of Python's garbage collector and thread scheduler, for the agent, the server process and the proxy.
 
 A garbage collection blocks the event loop. It is rarely needed, because requests and state changes create no reference
-cycles, so reference counting frees their objects (tests/attack/test_cycles.py). So the agent collects rarely, and the
-server process only when its memory has doubled.
+cycles, so reference counting frees their objects (tests/attack/test_cycles.py). So the agent collects rarely. The
+server process scans only young objects, because a scan of a large state would last longer than an election timeout. It
+scans all objects only if it uses far more memory than its state explains.
 """
 
 from __future__ import annotations
@@ -11,12 +12,18 @@ import gc
 import resource
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import NamedTuple
 
 #: Maximum time that one thread runs Python while another waits. Shorter than any time slice of wire/scheduler.py.
 THREAD_SWITCH_INTERVAL_S = 0.0001
+YOUNG_INTERVAL_S = 0.1
 MEMORY_CHECK_INTERVAL_S = 5.0
+#: With up to this many allocated blocks, a full collection takes about 0.15 s, well under an election timeout.
+QUICK_BLOCKS_MAX = 600_000
+#: The range of the random delay before a longer collection. Servers must not pause together, or the quorum is lost.
+LONG_COLLECTION_DELAY_S = (60.0, 300.0)
 
 
 def shorten_thread_switch_interval() -> None:
@@ -45,7 +52,9 @@ def freeze_startup_objects(*, collect_first: bool = True) -> None:
 
 
 def disable_automatic_collection() -> None:
-    """Turn the collector off, before a large state is loaded. The caller must run `collect_when_memory_doubles`."""
+    """Turn the collector off, before a large state is loaded. The caller must then run `collect_young_objects` and
+    `collect_leaks`.
+    """
     freeze_startup_objects()
     gc.disable()
 
@@ -71,50 +80,73 @@ class MemoryUse(NamedTuple):
         return cls(resident_bytes(), sys.getallocatedblocks())
 
 
-class DoublingCollector:
-    """Runs a full garbage collection whenever memory use has doubled, so that reference cycles cannot leak for ever.
+#: A generous estimate of the memory of one row or watch. A service instance with a check is two rows and takes 3 kB.
+MEMORY_PER_ROW = MemoryUse(resident_bytes=2048, blocks=16)
 
-    A collection pauses the process for about 6 µs per service instance with a check: 0.1 s for 20,000 instances, and
-    1.3 s for 200,000. Above about 60,000 instances the pause exceeds the shortest election timeout, and a leader may
-    lose its leadership. No write is lost by that, and it is rare: it happens once per doubling of the state, and never
-    at a constant size without a leak.
+
+class LeakDetector:
+    """Detects that memory use is twice what the state explains. `rows()` returns the size of the state.
+
+    The expected use is that of the baseline, plus `MEMORY_PER_ROW` for each row added since.
     """
 
-    def __init__(
-        self, measure: Callable[[], MemoryUse] = MemoryUse.measure, collect: Callable[[], int] = gc.collect
-    ) -> None:
-        self._measure, self._collect = measure, collect
-        self._baseline: MemoryUse | None = None
+    def __init__(self, rows: Callable[[], int], measure: Callable[[], MemoryUse] = MemoryUse.measure) -> None:
+        self._rows, self._measure = rows, measure
+        self.reset()
 
-    def check(self) -> int | None:
-        """Collect garbage if memory use has doubled, and return the number of unreachable objects. Otherwise return
-        None.
-
-        The first call only records the baseline.
-        """
-        now = self._measure()
-        self._baseline = self._baseline or now
-        if all(used < 2 * before for used, before in zip(now, self._baseline)):
-            return None
-        unreachable = self._collect()
+    def reset(self) -> None:
+        """Take the current memory use as the baseline. Raises OSError like `resident_bytes`."""
         self._baseline = self._measure()
-        return unreachable
+        self._baseline_rows = self._peak_rows = self._rows()
+
+    def suspects_leak(self) -> bool:
+        """Raises OSError like `resident_bytes`."""
+        self._peak_rows = max(self._peak_rows, self._rows())  # a process keeps the pages of deleted rows
+        added = self._peak_rows - self._baseline_rows
+        measures = zip(self._measure(), self._baseline, MEMORY_PER_ROW)
+        return any(used >= 2 * (before + added * per_row) for used, before, per_row in measures)
 
 
-async def collect_when_memory_doubles() -> None:
-    """Run a `DoublingCollector` until cancelled. Start it after the state is loaded, which is then the baseline."""
+async def collect_young_objects() -> None:
+    """Free the reference cycles among new objects, until cancelled. Start it after the state is loaded.
+
+    An object is scanned once, so a pause is proportional to the work since the last one, and not to the state. Python's
+    own thresholds cannot ensure that: they count allocations minus deallocations, which stays zero as rows change.
+    """
     import asyncio  # here, because the proxy imports this module, and loads neither asyncio nor logging
+
+    gc.freeze()
+    gc.unfreeze()  # moves the loaded state to the oldest generation without scanning it
+    while True:
+        await asyncio.sleep(YOUNG_INTERVAL_S)
+        gc.collect(1)
+
+
+async def collect_leaks(rows: Callable[[], int], step_down: Callable[[], Awaitable[None]]) -> None:
+    """Run a full collection whenever a `LeakDetector` suspects a leak, until cancelled.
+
+    This frees the cycles that outlived `collect_young_objects`. It pauses the process for about 6 µs per service
+    instance. So a large process first waits whether the suspicion lasts, and then awaits `step_down()`, which should
+    transfer the leadership.
+    """
+    import asyncio
+    import random
 
     from rostra.runtime import log
 
-    collector = DoublingCollector()
+    detector = None
     while True:
-        started = time.perf_counter()
-        try:
-            unreachable = collector.check()
-        except OSError:  # no file descriptor is left; the next check may have one
-            unreachable = None
-        if unreachable is not None:
-            seconds = round(time.perf_counter() - started, 3)
-            log.get("gc").info("memory has doubled; collected garbage", unreachable=unreachable, seconds=seconds)
+        with suppress(OSError):  # no file descriptor is left; the next check may have one
+            detector = detector or LeakDetector(rows)
+            is_due = detector.suspects_leak()
+            if is_due and sys.getallocatedblocks() > QUICK_BLOCKS_MAX:
+                await asyncio.sleep(random.uniform(*LONG_COLLECTION_DELAY_S))  # noqa: S311 - guards nothing
+                if is_due := detector.suspects_leak():
+                    await step_down()
+            if is_due:
+                started = time.perf_counter()
+                unreachable = gc.collect()
+                seconds = round(time.perf_counter() - started, 3)
+                log.get("gc").info("memory has doubled; collected garbage", unreachable=unreachable, seconds=seconds)
+                detector.reset()
         await asyncio.sleep(MEMORY_CHECK_INTERVAL_S)

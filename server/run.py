@@ -117,12 +117,18 @@ class Server:
     """One running server."""
 
     def __init__(
-        self, settings: ServerSettings, stop: Callable[[], None], *, exit: Callable[[int], object] = os._exit
+        self,
+        settings: ServerSettings,
+        stop: Callable[[], None],
+        *,
+        exit: Callable[[int], object] = os._exit,
+        owns_process: bool = False,
     ) -> None:
         """Prepare a server. `stop` requests a graceful stop, and `exit` ends the process at once with an exit
-        status.
+        status. If it `owns_process`, the server also runs the process's garbage collections.
         """
         self.settings = settings
+        self._owns_process = owns_process
         self._stop, self._exit = stop, exit
         self._tasks = Tasks("server", on_crash=self._crashed)
         self._temporary: Path | None = None
@@ -329,12 +335,18 @@ class Server:
             links=self._federation.connections.handshakes,
         )
 
-    async def stop(self) -> None:
+    async def _step_down(self) -> None:
+        """Transfer leadership, so that the cluster does not wait for an election timeout while this server is away."""
         if self._raft is not None and self._raft.is_leader and len(voters(self._members)) > 1:
-            # Transfer leadership first, so that the cluster does not wait for an election timeout.
             with contextlib.suppress(RostraError, TimeoutError):
                 async with asyncio.timeout(LEADERSHIP_TRANSFER_S):
                     await self._raft.transfer()
+
+    def _rows(self) -> int:
+        return len(self.node.watches) + sum(len(table.rows) for table in self.node.tables.all)
+
+    async def stop(self) -> None:
+        await self._step_down()
         self._endpoint.hang_up()
         await self._tasks.stop(1.0)
         self._endpoint.close()
@@ -520,7 +532,9 @@ class Server:
         self._tasks.supervise("audit trail", self._audit.keep)
         self._tasks.supervise("leader duties", self._leader.run)
         self._tasks.supervise("autopilot", self._autopilot.run)
-        self._tasks.supervise("garbage collection", tuning.collect_when_memory_doubles)
+        if self._owns_process:
+            self._tasks.supervise("garbage collection", tuning.collect_young_objects)
+            self._tasks.supervise("leak collection", lambda: tuning.collect_leaks(self._rows, self._step_down))
         for name, task in self._federation.tasks.items():
             self._tasks.supervise(name, task)
         rediscovery = self._rediscovery = Rediscovery(
@@ -728,7 +742,7 @@ def _refusing() -> Iterator[None]:
 
 
 async def serve(settings: ServerSettings, ready: Callable[[dict[str, object]], None], stop: asyncio.Event) -> None:
-    server = Server(settings, stop.set)
+    server = Server(settings, stop.set, owns_process=True)
     try:
         ready({"ready": await server.start()})
         await stop.wait()

@@ -1,17 +1,16 @@
 """The collection policy of the server process, and the rule that collector and thread settings are in one module."""
 
 import asyncio
-import gc
 import re
 import subprocess
 import sys
-import weakref
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from rostra.runtime import tuning
-from rostra.runtime.tuning import DoublingCollector, MemoryUse
+from rostra.runtime.tuning import LeakDetector, MemoryUse
 from tests.support.waiting import eventually
 
 ROOT = Path(__file__).parents[3]
@@ -21,73 +20,102 @@ class Heap:
     """A process whose resident memory never shrinks, and which reuses what a collection has freed."""
 
     def __init__(self):
-        self.live, self.garbage, self.resident, self.collections = 100, 0, 100, 0
-        self.collector = DoublingCollector(self.measure, self.collect)
-        assert self.collector.check() is None
+        self.rows, self.garbage, self.resident = 0, 0, 0
+        self.detector = LeakDetector(lambda: self.rows, self.measure)
 
     def measure(self):
-        self.resident = max(self.resident, self.live + self.garbage)
-        return MemoryUse(self.resident, self.live + self.garbage)
-
-    def collect(self):
-        found, self.garbage = self.garbage, 0
-        self.collections += 1
-        return found
+        blocks = 1000 + 13 * self.rows + self.garbage
+        self.resident = max(self.resident, 120 * blocks)
+        return MemoryUse(self.resident, blocks)
 
 
-def test_collects_when_memory_has_doubled_and_not_before():
+def test_leak_is_suspected_when_memory_has_doubled_and_not_before():
     heap = Heap()
-    heap.garbage = 99
-    assert heap.collector.check() is None
-    heap.garbage = 100
-    assert heap.collector.check() == 100
-    assert heap.collector.check() is None
+    heap.garbage = 999
+    assert not heap.detector.suspects_leak()
+    heap.garbage = 1000
+    assert heap.detector.suspects_leak()
 
 
-def test_growing_state_is_collected_once_per_doubling():
+def test_state_that_grows_and_shrinks_is_no_leak():
     heap = Heap()
-    for heap.live in range(100, 1601):
-        heap.collector.check()
-    assert heap.collections == 4
+    for heap.rows in (*range(0, 400_000, 1000), 0):
+        assert not heap.detector.suspects_leak()
 
 
 def test_steady_leak_stays_limited_although_resident_memory_never_shrinks():
     heap = Heap()
-    for _ in range(10_000):
+    for _ in range(100_000):
         heap.garbage += 1
-        heap.collector.check()
-    assert heap.resident == 200
+        if heap.detector.suspects_leak():
+            heap.garbage = 0
+            heap.detector.reset()
+    assert heap.resident == 120 * 2000
 
 
-def test_leak_of_few_large_buffers_is_collected():
+def test_leak_of_few_large_buffers_is_suspected():
     heap = Heap()
-    heap.garbage, heap.resident = 1, 200
-    assert heap.collector.check() == 1
+    heap.resident *= 2
+    assert heap.detector.suspects_leak()
 
 
-async def test_task_frees_a_cycle_and_survives_a_failed_measurement(monkeypatch: pytest.MonkeyPatch):
-    readings = [100, OSError("too many open files"), 199]
+def test_young_cycles_are_freed_without_scanning_the_loaded_state():
+    code = """
+import asyncio, gc, weakref
+from rostra.runtime import tuning
+
+class Cycle:
+    def __init__(self):
+        self.itself = self
+
+async def main():
+    tuning.disable_automatic_collection()
+    old = weakref.ref(Cycle())
+    task = asyncio.create_task(tuning.collect_young_objects())
+    await asyncio.sleep(0)
+    young = weakref.ref(Cycle())
+    while young():
+        await asyncio.sleep(0.01)
+    print("scanned" if old() is None else "skipped")
+    gc.collect()
+    print("freed" if old() is None else "leaked")
+
+asyncio.run(main())
+"""
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
+    assert done.stdout.split() == ["skipped", "freed"]
+
+
+@pytest.mark.parametrize(
+    ("is_large", "readings", "expected"),
+    [
+        (False, [100, OSError("too many open files"), 199, 200], ["collect"]),
+        (True, [100, 200, 200], ["step down", "collect"]),
+        (True, [100, 200, 199], []),
+    ],
+    ids=["small process", "large process", "passing peak"],
+)
+async def test_leader_steps_down_before_a_long_collection(monkeypatch, is_large, readings, expected):
+    done, readings = [], list(readings)
 
     def resident_bytes():
-        reading = readings.pop(0) if readings else 200
+        reading = readings.pop(0) if readings else 100
         if isinstance(reading, OSError):
             raise reading
         return reading
 
+    async def step_down():
+        done.append("step down")
+
     monkeypatch.setattr(tuning, "resident_bytes", resident_bytes)
+    monkeypatch.setattr(tuning, "gc", SimpleNamespace(collect=lambda: done.append("collect")))
     monkeypatch.setattr(tuning, "MEMORY_CHECK_INTERVAL_S", 0)
-    was_enabled = gc.isenabled()
-    gc.disable()
-    cycle = weakref.ref(Heap())  # it refers to itself through its collector
-    task = asyncio.create_task(tuning.collect_when_memory_doubles())
-    try:
-        assert cycle() is not None
-        await eventually(lambda: cycle() is None)
-        assert not readings
-    finally:
-        task.cancel()
-        if was_enabled:
-            gc.enable()
+    monkeypatch.setattr(tuning, "LONG_COLLECTION_DELAY_S", (0, 0))
+    monkeypatch.setattr(tuning, "QUICK_BLOCKS_MAX", 0 if is_large else 1 << 62)
+    task = asyncio.create_task(tuning.collect_leaks(lambda: 0, step_down))
+    await eventually(lambda: not readings)
+    task.cancel()
+    assert done == expected
 
 
 def test_thread_switch_interval_is_shorter_than_a_scheduler_slice():
