@@ -22,7 +22,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import TracebackType
@@ -53,7 +53,10 @@ class OutOfTime(Failure):
 
 @dataclass(eq=False)
 class Node:
-    """One agent, and its server process if it is a server. `namespace` is its network namespace, or "" for this one."""
+    """One agent, and its server process if it is a server.
+
+    `namespace` is its network namespace, or "" for this one. Requests to it carry the ACL token `token`, if any.
+    """
 
     name: str
     address: str
@@ -62,6 +65,8 @@ class Node:
     arguments: list[str]
     namespace: str = ""
     environment: dict[str, str] = field(default_factory=dict)
+    program: Path = ROSTRA
+    token: str = ""
     process: subprocess.Popen[bytes] | None = None
     pids: set[int] = field(default_factory=set)
 
@@ -74,7 +79,7 @@ class Node:
         return self.directory / f"{self.name}.log"
 
     def start(self) -> None:
-        command = [str(ROSTRA), "agent", *self.arguments]
+        command = [str(self.program), "agent", *self.arguments]
         if self.namespace:
             command = ["ip", "netns", "exec", self.namespace, *command]
         with open(self.log, "ab") as log:
@@ -126,7 +131,7 @@ class Node:
         connection.sock = self.socket(timeout_s)
         try:
             sent = json.dumps(body).encode() if isinstance(body, dict | list) else body
-            connection.request(method, path, sent)
+            connection.request(method, path, sent, {"X-Consul-Token": self.token} if self.token else {})
             response = connection.getresponse()
             return response.status, response.read(), dict(response.getheaders())
         finally:
@@ -174,6 +179,8 @@ class Fleet:
         environments: Callable[[str], dict[str, str]] = lambda name: {},
         keep: bool = False,
         log_level: str = "info",
+        program: Path = ROSTRA,
+        token: str = "",
     ) -> None:
         _libc.prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
         self.directory = Path(tempfile.mkdtemp(prefix="rostra-bench-"))
@@ -202,7 +209,15 @@ class Fleet:
             if is_server:
                 arguments += ["-server", f"-bootstrap-expect={servers}"]
             self.nodes[name] = Node(
-                name, address, is_server, self.directory, arguments, namespaces(name), environments(name)
+                name,
+                address,
+                is_server,
+                self.directory,
+                arguments,
+                namespaces(name),
+                environments(name),
+                program,
+                token,
             )
 
     def __getitem__(self, name: str) -> Node:
@@ -339,6 +354,16 @@ def reap() -> None:
 def rss_mb(pid: int) -> float:
     with open(f"/proc/{pid}/statm", encoding="ascii") as file:
         return int(file.read().split()[1]) * os.sysconf("SC_PAGESIZE") / (1 << 20)
+
+
+def cpu_s(pids: Iterable[int]) -> float:
+    """Return the CPU time that these processes have used, in all their threads. Exited processes count as 0."""
+    total, clock = 0.0, ctypes.c_int()
+    for pid in pids:
+        if not _libc.clock_getcpuclockid(pid, ctypes.byref(clock)):
+            with suppress(OSError):
+                total += time.clock_gettime(clock.value)
+    return total
 
 
 def connect(host: str, port: int, *, timeout_s: float = 10.0, namespace: str = "") -> socket.socket:

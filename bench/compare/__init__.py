@@ -1,0 +1,1 @@
+"""Rostra beside Consul, or beside another build of Rostra: `python -m bench.compare --help`."""

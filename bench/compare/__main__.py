@@ -1,0 +1,113 @@
+"""Compare Rostra with Consul, or with another build of Rostra, in alternating runs.
+
+The exit status is 1 if a row is invalid or misses its target.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import resource
+import sys
+import tempfile
+import time
+from contextlib import ExitStack
+from pathlib import Path
+
+from bench.compare import programs, report, rows
+from bench.compare.alternate import Plan, measure
+from bench.compare.cluster import Place
+from bench.compare.row import Result
+from bench.compare.side import Side
+from bench.processes import DNS, HTTP, ROSTRA, guarded
+
+_TIME_LIMIT_S = 6 * 3600
+
+
+def main() -> int:
+    options = _parser().parse_args()
+    selected = rows.select(options.rows)
+    if options.list:
+        print("\n".join(f"{row.name:<28}{','.join(row.groups):<10}{row.title}" for row in selected))
+        return 0
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    sides = _sides(options)
+    versions = " beside ".join(programs.version(side.program) for side in sides)
+    heading = f"{versions}: {options.runs} runs of {options.dur} s on {os.cpu_count()} cores"
+    print(f"{heading}; load average {os.getloadavg()[0]:.1f}", flush=True)
+    options.out.mkdir(parents=True, exist_ok=True)
+    results: list[Result] = []
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rostra-compare-")))
+        for side in sides:
+            stack.enter_context(side.stack)
+        plan = Plan(sides, options.runs, options.dur, directory, keeps_files=bool(options.hold))
+        for row in selected:
+            results.append(measure(row, plan))
+            print(report.progress(results[-1]), flush=True)
+            (options.out / "results.jsonl").write_text("".join(report.json_line(one) + "\n" for one in results))
+            tables = report.markdown(results, [side.name for side in sides])
+            (options.out / "report.md").write_text(f"{heading}\n\n{tables}")
+        if options.hold:
+            _hold(sides, results, options.hold)
+    print(f"wrote report.md and results.jsonl in {options.out}")
+    if invalid := [result.row.name for result in results if result.problem]:
+        print(f"INVALID ROWS: {', '.join(invalid)}", file=sys.stderr)
+    return int(any(result.problem or result.is_missed for result in results))
+
+
+def _parser() -> argparse.ArgumentParser:
+    groups = "; ".join(f"{name}: {about}" for name, about in rows.GROUPS.items())
+    parser = argparse.ArgumentParser(prog="python -m bench.compare", description=__doc__, epilog=f"Groups: {groups}.")
+    parser.add_argument("rows", nargs="*", help="names of rows or groups, or patterns such as 'get-*' (default: all)")
+    parser.add_argument("--list", action="store_true", help="list the rows and exit")
+    parser.add_argument("--runs", type=_positive, default=3, help="runs of each row on each side (default 3)")
+    parser.add_argument("--dur", type=_positive, default=2, help="seconds per run (default 2)")
+    parser.add_argument("--rostra", type=Path, default=ROSTRA, help="the rostra program to measure")
+    other = parser.add_mutually_exclusive_group()
+    other.add_argument("--against", type=Path, metavar="ROSTRA", help="compare with this rostra instead of Consul")
+    other.add_argument("--alone", action="store_true", help="measure only Rostra")
+    parser.add_argument("--hold", type=_positive, metavar="SECONDS", help="then keep the loaded clusters running")
+    default = Path(__file__).resolve().parents[1] / "out"
+    parser.add_argument("--out", type=Path, default=default, help="directory of the results (default bench/out)")
+    return parser
+
+
+def _positive(text: str) -> int:
+    if not text.isdigit() or not int(text):
+        raise argparse.ArgumentTypeError(f"{text!r} is not a whole number above 0")
+    return int(text)
+
+
+def _sides(options: argparse.Namespace) -> list[Side]:
+    # The addresses depend on the PID, so that several invocations can run at once.
+    high, low = divmod(os.getpid() % (64 * 256), 256)
+    ours, theirs = (f"127.{first + high}.{low}." for first in (100, 164))
+    if options.against:
+        return [Side("After", options.rostra.absolute(), ours), Side("Before", options.against.absolute(), theirs)]
+    rostra = Side("Rostra", options.rostra.absolute(), ours)
+    return [rostra] if options.alone else [rostra, Side("Consul", programs.find("consul"), theirs, is_consul=True)]
+
+
+def _hold(sides: list[Side], results: list[Result], seconds: int) -> None:
+    """Print what a profiler needs, and wait."""
+    for side in sides:
+        leader = side.cluster.leader()
+        print(f"\n{side.name}: HTTP port {HTTP}, DNS port {DNS}, management token {leader.token}")
+        for node in side.cluster.fleet.nodes.values():
+            place = Place.LEADER if node is leader else Place.FOLLOWER if node.is_server else Place.CLIENT
+            server = f", server process {pid}" if (pid := node.server_pid()) else ""
+            print(f"  {node.address:<16}{place:<16}PID {node.tree()[0]}{server}, process log {node.log}")
+        for result in results:
+            for sample in result.samples.get(side.name, [])[-1:]:
+                print(f"  {result.row.name}: {sample.command or 'no command'}")
+    print(f"\nholding for {seconds} s; to stop earlier, press Ctrl-C or run `kill {os.getpid()}`", flush=True)
+    time.sleep(seconds)
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(guarded(main, within_s=_TIME_LIMIT_S))
+    except KeyboardInterrupt:
+        sys.exit(130)

@@ -1,0 +1,74 @@
+"""The keys and services that the loads read, written in parallel transactions."""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import Any
+
+from bench.compare import teams
+from bench.compare.cluster import PATIENCE_S, Cluster
+from bench.compare.loads import health_read
+from bench.processes import eventually
+
+_OPERATIONS_MAX = 64  # Consul's limit for one transaction
+
+#: Services after the 1,000 that get check updates: one of 10 instances, one of 100, and one for blocking queries.
+SMALL, LARGE, WATCHED = range(teams.SERVICES, teams.SERVICES + 3)
+_SINGLE_SIZES = {SMALL: 10, LARGE: 100, WATCHED: 10}
+
+
+def keys(cluster: Cluster) -> None:
+    write_keys(cluster, {teams.key(item): b"v" * teams.VALUE_BYTES for item in range(teams.KEYS)})
+
+
+def many_services(cluster: Cluster) -> None:
+    _register(cluster, dict.fromkeys(range(teams.SERVICES), teams.INSTANCES))
+
+
+def single_services(cluster: Cluster) -> None:
+    _register(cluster, _SINGLE_SIZES)
+
+
+def write_keys(cluster: Cluster, values: Mapping[str, bytes]) -> None:
+    encoded = {key: base64.b64encode(value).decode() for key, value in values.items()}
+    _transact(cluster, [{"KV": {"Verb": "set", "Key": key, "Value": value}} for key, value in encoded.items()])
+
+
+def _register(cluster: Cluster, sizes: Mapping[int, int]) -> None:
+    cluster.load(_hosts)
+    _transact(cluster, [operation for item, size in sizes.items() for operation in _instances(item, size)])
+    # ACLs filter results without an error, so make sure that a team sees every instance.
+    item = max(sizes, key=lambda item: (sizes[item], item))
+    for node in cluster.fleet.nodes.values():
+        as_team, path = replace(node, token=teams.TOKENS[0]), health_read(teams.service(item)).path
+        eventually(f"{path} at {node.name}", PATIENCE_S, lambda at=as_team, path=path: len(at.get(path)) == sizes[item])
+
+
+def _hosts(cluster: Cluster) -> None:
+    nodes = [
+        {"Node": teams.host(0, number), "Address": f"10.20.0.{number + 1}", "Meta": {"rack": f"r{number % 8}"}}
+        for number in range(teams.HOSTS)
+    ]
+    _transact(cluster, [{"Node": {"Verb": "set", "Node": node}} for node in nodes])
+
+
+def _instances(item: int, size: int) -> Iterator[dict[str, Any]]:
+    """Yield two operations for each instance. Transactions have an even size, so the two stay together."""
+    for instance in range(size):
+        check = teams.check(item, instance)
+        service = {
+            "ID": check["ServiceID"],
+            "Service": teams.service(item),
+            "Port": 8000 + item,
+            "Tags": ["bench", "v1"],
+            "Meta": {"version": "1.2.3"},
+        }
+        yield {"Service": {"Verb": "set", "Node": check["Node"], "Service": service}}
+        yield {"Check": {"Verb": "set", "Check": check}}
+
+
+def _transact(cluster: Cluster, operations: list[dict[str, Any]]) -> None:
+    starts = range(0, len(operations), _OPERATIONS_MAX)
+    cluster.put_all("/v1/txn", (operations[start : start + _OPERATIONS_MAX] for start in starts))
