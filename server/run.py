@@ -86,9 +86,11 @@ from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.endpoint import Endpoint
 from rostra.server.rpc.listeners import listen, socket_path
 from rostra.server.rpc.method import MethodHandler
+from rostra.server.rpc.shared_barrier import RECORD_S, SharedBarrier
 from rostra.server.settings import ServerSettings
 from rostra.server.state.store import Store
 from rostra.server.state.watch_keys import hide_watch_keys
+from rostra.wire.barrier_record import SOCKET_NAME
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import Conflict, NoLeader, RostraError
 from rostra.wire.methods.status import ListedServer
@@ -171,10 +173,16 @@ class Server:
             self._release()
             raise
         self._make_parts()
+        if self._bootstrap.committed is not None:
+            await self._shared_barrier.outlast_previous()
         context, has_server = self._identity.server_context, self._peers.has_server
         self._endpoint.listen_tcp(listener, context, has_server, s.node_networks, s.wan_networks)
         path = socket_path(directory)
-        self._endpoint.listen_unix(path)
+        if self._shared_barrier.open(path.with_name(SOCKET_NAME)):
+            self._tasks.supervise("share the barrier record", self._shared_barrier.serve)
+            if s.heartbeat_s > RECORD_S:  # the Raft log renews the record twice per heartbeat interval
+                self._tasks.supervise("renew the barrier record", self._shared_barrier.renew)
+        self._endpoint.listen_unix(path, self._shared_barrier.record_id)
         self._socket_path = path
         (directory / "server" / "socket").write_text(str(path))
         self._steps.start()
@@ -207,6 +215,7 @@ class Server:
             store=store,
             on_outdated=lambda: self._exit(EXIT_DAMAGED),
         )
+        self._shared_barrier = SharedBarrier(node)
         cluster_ca, self._seal_keys = ClusterCa(node), SealKeys(node, self._directory)
         self._token_secrets = TokenSecrets(node, self._seal_keys, s.acl_seals_secrets)
         node.seal_secrets_with(self._token_secrets.seal)
@@ -350,6 +359,7 @@ class Server:
         self._endpoint.hang_up()
         await self._tasks.stop(1.0)
         self._endpoint.close()
+        self._shared_barrier.close()
         if self._raft is not None:
             await self._raft.stop()
             await asyncio.to_thread(self._note_end)
@@ -501,6 +511,7 @@ class Server:
             timing=Timing(heartbeat_s=s.heartbeat_s, election_min_s=s.election_min_s, election_max_s=s.election_max_s),
             on_role_change=self._role_changed,
             on_members=self._members_changed,
+            on_read_state=self._shared_barrier.publish,
             on_opened=(lambda: None) if s.dev else self._note_start,
             starts=self._incarnation.starts,
             lineage=() if s.dev else self._incarnation.lineage,

@@ -2,6 +2,7 @@
 
 interface.py        what the rest of the agent may ask of the servers
 server_link.py      the RPC connection to one server
+shared_barrier.py   read barriers from the memory of the server process on this host
 cache.py            the result cache and shared watches
 known_servers.py    the servers that this agent knows; `server_order.py` chooses among them
 join.py             the join port, 8301; `discovery.py` and `clouds.py` find servers

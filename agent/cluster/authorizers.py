@@ -54,8 +54,9 @@ class AgentAuthorizers:
         has_leader = True
         is_cached = caller.token in self._known and self._down_policy not in ("deny", "allow")
         try:
-            async with asyncio.timeout(FRESH_S if is_cached else ASK_S):
-                await self._servers.barrier("default")
+            if self._servers.barrier_now("default") is None:
+                async with asyncio.timeout(FRESH_S if is_cached else ASK_S):
+                    await self._servers.barrier("default")
         except (NoLeader, TimeoutError):
             has_leader = False
             if self._down_policy == "deny":

@@ -17,6 +17,7 @@ from functools import partial
 
 from rostra.agent.cluster.interface import Barrier, Key, Mode, R, ReadAnswer
 from rostra.agent.cluster.server_requests import HOLD_S, NOT_IN_TIME, UNKNOWN, WRITE_S, ServerRequests, by_deadline
+from rostra.agent.cluster.shared_barrier import SharedBarrier, attach
 from rostra.runtime.log import RateLimited, get
 from rostra.runtime.metrics import Metrics
 from rostra.runtime.tls.contexts import explain
@@ -24,6 +25,7 @@ from rostra.server.state.protocols import Query
 from rostra.server.state.required_level import NEEDS
 from rostra.server.state.rows import WireRow
 from rostra.wire.address import host_port
+from rostra.wire.barrier_record import HELLO_FIELD
 from rostra.wire.caller import Caller
 from rostra.wire.codec import encode_value
 from rostra.wire.connection import FrameConnection
@@ -94,6 +96,8 @@ class ServerLink(ServerRequests):
         self._barriers = {
             m: SingleFlight(partial(self._barrier, m), self._spawn) for m in ("default", "consistent", "stale")
         }
+        self._shared: SharedBarrier | None = None  # of the current connection, if its server is on this host
+        self._shared_barriers = 0
         self._invalidation_callbacks: list[Callable[[int, frozenset[int] | None], None]] = []
         self.on_connected: list[Callable[[], None]] = []
         self.on_refused: list[Callable[[str], None]] = []
@@ -118,6 +122,7 @@ class ServerLink(ServerRequests):
     def measure(self, metrics: Metrics) -> None:
         metrics.gauge("session.connected", lambda: int(self.connected))
         metrics.total("session.reconnects", lambda: self.reconnects)
+        metrics.total("session.shared_barriers", lambda: self._shared_barriers)
         metrics.total("session.writes", lambda: self._sequence)
         metrics.gauge("session.writes_waiting", lambda: len(self._outstanding))
 
@@ -166,6 +171,14 @@ class ServerLink(ServerRequests):
 
     def barrier(self, mode: Mode) -> asyncio.Future[Barrier]:
         return self._barriers[mode].join()
+
+    def barrier_now(self, mode: Mode) -> Barrier | None:
+        if self._shared is None or self._client is None:
+            return None
+        barrier = self._shared.now(mode, self._since)
+        if barrier is not None:
+            self._shared_barriers += 1
+        return barrier
 
     async def prove(self) -> None:
         """Test on a new connection that the server accepts this node's current certificate. Raises RostraError."""
@@ -295,6 +308,8 @@ class ServerLink(ServerRequests):
         )
         for callback in self.on_connected:
             callback()
+        record_id = server.get(HELLO_FIELD) if address.path else None
+        attaching = self._spawn(self._attach(address.path, record_id)) if isinstance(record_id, str) else None
         led = self._loop.time()
         try:
             while not lost.is_set():
@@ -330,8 +345,16 @@ class ServerLink(ServerRequests):
         finally:
             self._left, self._address = address, None
             self._changed.clear()
-            self._client = self._connection = None
+            self._client = self._connection = self._shared = None
+            if attaching is not None:
+                attaching.cancel()
             connection.abort("session over")
+
+    async def _attach(self, path: str, record_id: str) -> None:
+        try:
+            self._shared = await attach(path, record_id)
+        except (OSError, ValueError) as e:
+            self._quiet.warn("cannot share memory with the server process; reads will be slower", reason=str(e))
 
     def _end_overdue(self) -> None:
         """Fail each write that `begin_write` started and that is past its deadline."""

@@ -88,6 +88,7 @@ class Driver:
             return
         started = self.perf()
         self._turn()
+        self.role.on_read_state()
         self.counters.turn.add(self.perf() - started)
 
     def _turn(self) -> None:

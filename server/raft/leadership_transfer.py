@@ -21,13 +21,20 @@ class LeadershipTransfer:
     """Runs the leader's leadership transfers, one at a time.
 
     While `in_progress` is True, the leader appends no entries, so that the target server can catch up.
+    `on_offer()` runs when an offer has voided the lease, before the offer is sent.
     """
 
     def __init__(
-        self, syncobj: SyncObjAdapter, journal: Journal, links: Links, replication: Replication, timing: Timing
+        self,
+        syncobj: SyncObjAdapter,
+        journal: Journal,
+        links: Links,
+        replication: Replication,
+        timing: Timing,
+        on_offer: Callable[[], None],
     ) -> None:
         self._syncobj, self._journal, self._links, self._replication = syncobj, journal, links, replication
-        self._timing = timing
+        self._timing, self._on_offer = timing, on_offer
         self.in_progress = False
         self.offers: dict[str, tuple[int, int]] = {}  # transferee -> (term, last round before the offer)
         self.begun = 0
@@ -47,6 +54,7 @@ class LeadershipTransfer:
                 is_caught_up = syncobj.commit_index() == last and syncobj.match_index(node) == last
                 if is_caught_up and loop.time() >= offer_at:
                     self.offers[transferee] = (term, self._replication.round)
+                    self._on_offer()  # SHARED
                     self.begun += offer_at == 0.0
                     self._links.post(transferee, {"type": "timeout_now", "term": term})
                     self._links.flush()

@@ -25,8 +25,12 @@ class Lease:
 
     def is_valid(self) -> bool:
         """Return whether no other server can be the leader now, and all writes of earlier terms are applied here."""
+        return self.clock() < self.end_ns()
+
+    def end_ns(self) -> int:
+        """Return the time at which the lease expires unless it is extended or given up, or 0 if there is no lease."""
         if not self.syncobj.is_established():
-            return False
+            return 0
         if self.transfer.offers and not self.transfer.are_declined():
-            return False
-        return self.clock() < self.replication.quorum_round() + self.duration_ns
+            return 0
+        return self.replication.quorum_round() + self.duration_ns

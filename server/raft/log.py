@@ -56,6 +56,8 @@ class RaftLog:
     - `members` is the initial member list. A list in the log or in a snapshot overrides it.
     - `dial(member)` returns an authenticated connection.
     - `on_role_change(is_leader, leader_id, term)` and `on_members(members)` run on the event loop.
+    - `on_read_state()` runs after each turn of the main loop, and when `applied_all` becomes False on the leader or the
+      lease is given up: before any entry is applied, and before any message tells another server.
     - `on_opened()` runs when the journal (the log on disk) exists, before any message is sent.
     - `starts` counts this server's starts from 1. `lineage` has the IDs of its latest starts, the current one last.
     - `reached` is a journal position that was durable in an earlier run. `on_position(position)` reports newer
@@ -79,6 +81,7 @@ class RaftLog:
         limits: Limits = Limits(),  # noqa: B008 (frozen)
         on_role_change: Callable[[bool, str | None, int], None],
         on_members: Callable[[Members], None] = lambda _members: None,
+        on_read_state: Callable[[], None] = lambda: None,
         on_opened: Callable[[], None] = lambda: None,
         starts: int = 0,
         lineage: tuple[str, ...] = (),
@@ -101,6 +104,7 @@ class RaftLog:
         self._state, self._dial, self._timing, self._limits = state, dial, timing, limits
         self._clock, self._perf, self._chance = clock, perf, chance or random.Random()  # noqa: S311
         self._on_role_change, self._on_members, self._on_opened = on_role_change, on_members, on_opened
+        self._on_read_state = on_read_state
         self.run_state, self._on_log_lost = RunState(fail_stop), on_log_lost or fail_stop
         self._starts, self._lineage = starts, lineage
         self._is_started = False
@@ -177,7 +181,9 @@ class RaftLog:
         replication = self._replication = Replication(
             syncobj, journal, clock=clock, send=send, deliver=deliver, needs_snapshot=snapshots.send_to
         )
-        transfer = self._transfer = LeadershipTransfer(syncobj, journal, links, replication, timing)
+        transfer = self._transfer = LeadershipTransfer(
+            syncobj, journal, links, replication, timing, self._on_read_state
+        )
         self._lease = Lease(syncobj, replication, transfer, clock, int(timing.election_min_s * LEASE * 1e9))
         elections = self._elections = Elections(
             syncobj,
@@ -228,6 +234,7 @@ class RaftLog:
             reads,
             clock,
             self._on_role_change,
+            self._on_read_state,
         )
         driver = self._driver = Driver(
             self.run_state,
@@ -450,6 +457,10 @@ class RaftLog:
     def lease_valid(self) -> bool:
         """Return whether this server holds the leader lease, and so may answer reads without a heartbeat round."""
         return self.run_state.is_running and self._lease.is_valid()
+
+    def lease_end_ns(self) -> int:
+        """Return the time on the lease clock at which the leader lease expires, or 0 if this server has no lease."""
+        return self._lease.end_ns() if self.run_state.is_running else 0
 
     def announce_commit(self) -> None:
         """Send the commit index now instead of with the next batch, because a follower is waiting for it."""

@@ -34,7 +34,8 @@ class _Counters:
 class Role:
     """Implements the callbacks through which pysyncobj starts elections, sends heartbeats and applies entries.
 
-    Calls `on_role_change(is_leader, leader_id, term)` when any of those three values changes.
+    Calls `on_role_change(is_leader, leader_id, term)` when any of those three values changes. `RaftLog` describes
+    `on_read_state`.
     """
 
     syncobj: SyncObjAdapter
@@ -48,6 +49,7 @@ class Role:
     reads: ReadIndex
     clock: Callable[[], int]
     on_role_change: Callable[[bool, str | None, int], None]
+    on_read_state: Callable[[], None]
     led_ns: int = -(1 << 62)  # when this server was last the leader
     counters: _Counters = field(default_factory=_Counters)
     _role: tuple[bool, str | None, int] = (False, None, 0)
@@ -61,6 +63,8 @@ class Role:
         self.replication.send_appends()
 
     def apply_committed(self) -> None:
+        if self.syncobj.applied_index() < self.syncobj.commit_index():
+            self.on_read_state()  # SHARED: before a result or the commit index leaves this process
         self.applying.run()
 
     def state_changed(self, old: int, new: int) -> None:
@@ -68,6 +72,7 @@ class Role:
             self.counters.leaderships += 1
             self.replication.lead()
         elif old == LEADER:
+            self.on_read_state()  # SHARED: before this server votes for another
             self.counters.step_downs += 1
             self.led_ns = self.clock()
             self.amnesia.note_acknowledged(self.replication.followers)

@@ -20,10 +20,8 @@ its memory.
 from __future__ import annotations
 
 import asyncio
-import os
 import socket
 import ssl
-import struct
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Protocol
@@ -50,11 +48,12 @@ from rostra.server.rpc.agent_sessions import Agents
 from rostra.server.rpc.arguments import Peer, text_in
 from rostra.server.rpc.capacity import Capacity
 from rostra.server.rpc.dispatch import REMOVED, STREAMS_MAX, Dispatcher, not_a_server
-from rostra.server.rpc.listeners import has_hung_up, listen_locally
+from rostra.server.rpc.listeners import has_hung_up, listen_locally, peer_process
 from rostra.server.rpc.method import MethodHandler
 from rostra.server.rpc.outcomes import unforeseen
 from rostra.server.state.cluster_ca import is_trusted
 from rostra.server.state.dedup import clients_max
+from rostra.wire.barrier_record import HELLO_FIELD, RECORD_LEVEL
 from rostra.wire.bounds import NODE_NAME_RULE, is_node_name
 from rostra.wire.codec import Unknown
 from rostra.wire.connection import FrameConnection
@@ -131,6 +130,7 @@ class Endpoint:
         self._enrol, self._accept_raft = enrol, accept_raft
         self._refusal = refusal  # returns why a node would not be admitted, or ""
         self._about = about
+        self._record_id = ""
         self._protocols: dict[str, Serve] = {
             "rpc": self._serve_agent,
             "peer": self._serve_peer,
@@ -195,7 +195,9 @@ class Endpoint:
     def _admits_outsider(self, address: str) -> bool:
         return address in self._wan_networks and (self._has_wan_networks or bool(self._links and self._links.is_in_use))
 
-    def listen_unix(self, path: Path) -> None:
+    def listen_unix(self, path: Path, record_id: str = "") -> None:
+        """Accept this host's agent at `path`. `record_id` identifies the record of `shared_barrier.py`, if any."""
+        self._record_id = record_id
         listener = listen_locally(path)
         listener.setblocking(False)
         self._sockets.append(listener)
@@ -331,11 +333,11 @@ class Endpoint:
         await self._greet(connection, first, peer, self._serve_site if is_of_a_site else None)
 
     async def _local(self, accepted: socket.socket, address: str) -> None:
-        pid, uid, _ = struct.unpack("3i", accepted.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-        if uid not in (0, os.geteuid()):
+        process = peer_process(accepted)
+        if not process.is_trusted:
             accepted.close()
             self.rejected += 1
-            self._rejects.warn("rejected a connection on the local socket", uid=uid, pid=pid)
+            self._rejects.warn("rejected a connection on the local socket", uid=process.uid, pid=process.pid)
             return
         connection, first = self._expecting(address)
         connection.is_of_the_cluster()
@@ -516,7 +518,8 @@ class Endpoint:
         connection.on_frame = served.on_frame
         connection.on_lost = lost
         connection.raise_bound(PEER_FRAME_BYTES_MAX if peer.role == "server" else RPC_FRAME_BYTES_MAX)
-        connection.send(hello("ok", **self._about()))
+        shared = {HELLO_FIELD: self._record_id} if peer.local and self._record_id and peer.level >= RECORD_LEVEL else {}
+        connection.send(hello("ok", **self._about(), **shared))
         while not peer.local and len(of_node) > CONNECTIONS_OF_A_NODE_MAX:
             next(iter(of_node)).abort("too many connections of one node")
         return served

@@ -5,8 +5,10 @@ from __future__ import annotations
 import errno
 import os
 import socket
+import struct
 import tempfile
 from pathlib import Path
+from typing import NamedTuple
 
 from rostra.wire.errors import Conflict
 
@@ -40,6 +42,22 @@ def listen_locally(path: Path) -> socket.socket:
         os.umask(old)
     listener.listen(128)
     return listener
+
+
+class PeerProcess(NamedTuple):
+    pid: int
+    uid: int
+
+    @property
+    def is_trusted(self) -> bool:
+        """True if the process runs as root or as this process's user."""
+        return self.uid in (0, os.geteuid())
+
+
+def peer_process(accepted: socket.socket) -> PeerProcess:
+    """Return the process at the other end of a Unix socket."""
+    pid, uid, _ = struct.unpack("3i", accepted.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+    return PeerProcess(pid, uid)
 
 
 def has_hung_up(accepted: socket.socket) -> bool:

@@ -1,0 +1,82 @@
+"""Answers read barriers from the record that the server process on this host publishes in shared memory.
+
+`wire/barrier_record.py` defines the record. Whenever the record cannot be used, the agent sends the barrier instead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import mmap
+import os
+import socket
+import time
+from pathlib import Path
+
+from rostra.agent.cluster.interface import Barrier, Mode
+from rostra.wire.barrier_record import NEVER, SIZE_BYTES, SOCKET_NAME, WITHDRAWN, BarrierRecord, greeting, read_record
+
+_GREETING_BYTES_MAX = 1024
+
+
+class SharedBarrier:
+    """The reading side of one server process's barrier record."""
+
+    __slots__ = ("_barrier", "_data", "_memory", "_record")
+
+    def __init__(self, memory: mmap.mmap) -> None:
+        self._memory = memory
+        # The last copy of the memory, and what it means.
+        self._data = WITHDRAWN
+        self._record: BarrierRecord | None = None
+        self._barrier: Barrier | None = None
+
+    def now(self, mode: Mode, reported_index: int) -> Barrier | None:
+        """Return the barrier that the server would reply now, or None if the server must be asked.
+
+        `reported_index` is the index up to which this server has reported invalidations to the agent.
+        """
+        data = self._memory[:]
+        if data != self._data:
+            self._data, self._record, self._barrier = data, read_record(data), None
+        if self._record is None or mode == "consistent":
+            return None
+        index, stale_until_ns, default_until_ns, token_expiry_ms, leader_heard_ns, known_leader = self._record
+        if index != reported_index:
+            return None
+        now_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+        if now_ns >= (default_until_ns if mode == "default" else stale_until_ns):
+            return None
+        if token_expiry_ms != NEVER and time.time() * 1000 >= token_expiry_ms:
+            return None  # a barrier reports an expired token before a command removes it
+        if leader_heard_ns != NEVER:
+            return Barrier(index, known_leader, (now_ns - leader_heard_ns) // 1_000_000)
+        if self._barrier is None:
+            self._barrier = Barrier(index, known_leader, 0)
+        return self._barrier
+
+
+async def attach(rpc_socket: str, record_id: str) -> SharedBarrier:
+    """Map the record of the server process that listens at `rpc_socket`, and that sent `record_id` in its hello.
+
+    Raises OSError or ValueError. Waits for as long as the server process takes to respond.
+    """
+    loop, expected = asyncio.get_running_loop(), greeting(record_id)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
+        connection.setblocking(False)
+        connection.connect(str(Path(rpc_socket).with_name(SOCKET_NAME)))  # a Unix socket connects or fails at once
+        readable = asyncio.Event()
+        loop.add_reader(connection.fileno(), readable.set)
+        try:
+            await readable.wait()
+        finally:
+            loop.remove_reader(connection.fileno())
+        message, fds, _, _ = socket.recv_fds(connection, _GREETING_BYTES_MAX, 1)
+    try:
+        if not fds:
+            raise ValueError("the server process sent no memory")
+        if message != expected:
+            raise ValueError("the memory belongs to another server process, or to one in another time namespace")
+        return SharedBarrier(mmap.mmap(fds[0], SIZE_BYTES, access=mmap.ACCESS_READ))
+    finally:
+        for fd in fds:
+            os.close(fd)

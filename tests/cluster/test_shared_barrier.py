@@ -1,0 +1,277 @@
+"""`barrier_now` answers from the server's shared memory only when a barrier that is sent would say the same.
+
+An agent is another process, so it may read the memory in the middle of a step of the server. These tests read it from
+hooks in such steps.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rostra.agent.cluster import shared_barrier
+from rostra.agent.cluster.interface import Barrier, Mode
+from rostra.agent.cluster.server_link import ServerLink
+from rostra.server.raft.elections import boottime_ns
+from rostra.server.raft.log import RaftLog
+from rostra.server.rpc import shared_barrier as publishing
+from rostra.server.run import Server
+from rostra.server.state.kv import SetKey
+from rostra.wire import rpc
+from rostra.wire.barrier_record import SOCKET_NAME, BarrierRecord, read_record
+from tests.support.servers import Cluster
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.cluster
+
+
+async def shared(link: ServerLink, mode: Mode = "default") -> Barrier:
+    """Send barriers until the next one can be answered from memory, and return that answer."""
+    async with asyncio.timeout(30):
+        while (barrier := link.barrier_now(mode)) is None:
+            await link.barrier(mode)
+    return barrier
+
+
+def record_of(server: Server) -> BarrierRecord | None:
+    return read_record(server._shared_barrier._memory[:])
+
+
+def grants_default(server: Server) -> bool:
+    record = record_of(server)
+    return record is not None and boottime_ns() < record.default_until_ns
+
+
+def before(patch: pytest.MonkeyPatch, owner: object, method: str, look: Callable[..., None]) -> None:
+    """Call `look` with the arguments of each call of a method, before the method runs."""
+    original = getattr(owner, method)
+
+    def looking(*arguments: Any) -> Any:
+        look(*arguments)
+        return original(*arguments)
+
+    patch.setattr(owner, method, looking)
+
+
+async def test_only_the_leaders_own_agent_gets_default_barriers_from_memory(tmp_path: Path) -> None:
+    async with Cluster(tmp_path) as cluster:
+        leader = await cluster.leading()
+        own, beside_follower = cluster.session(leader), cluster.session(cluster.followers()[0])
+        remote = cluster.session(leader, "client")
+        assert own.barrier_now("default") is None, "it is not connected yet"
+
+        assert await shared(own) == Barrier(leader.node.store.index, True, 0)
+        assert own.barrier_now("stale") == own.barrier_now("default")
+        assert own.barrier_now("consistent") is None
+
+        await beside_follower.barrier("default")
+        stale = await shared(beside_follower, "stale")
+        assert beside_follower.barrier_now("default") is None
+        known, contact_ms = cluster.followers()[0].node.contact()
+        assert stale.known_leader == known
+        assert abs(stale.last_contact_ms - contact_ms) <= 200
+
+        await remote.barrier("default")
+        assert (remote.barrier_now("default"), remote.barrier_now("stale")) == (None, None)
+        assert "barrier_record" not in remote.server_hello
+
+
+async def test_a_write_needs_a_barrier_that_reports_it(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, size=1) as cluster:
+        server = await cluster.leading()
+        reader, writer = cluster.session(server), cluster.session(server)
+        earlier = await shared(reader)
+
+        await writer.write(SetKey("k", b""))
+
+        await eventually(lambda: grants_default(server))
+        assert (reader.barrier_now("default"), reader.barrier_now("stale")) == (None, None)
+        assert (await shared(reader)).index > earlier.index
+
+
+@pytest.mark.parametrize("size", [1, 3])
+async def test_the_record_is_withdrawn_before_an_entry_is_applied(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int
+) -> None:
+    async with Cluster(tmp_path, size) as cluster:
+        link, seen = cluster.session(await cluster.leading()), []
+        for server in cluster.servers.values():
+            before(monkeypatch, server.node.store, "apply_all", lambda _, at=server: seen.append(record_of(at)))
+
+        for _ in range(5):
+            await shared(link)
+            await link.write(SetKey("k", b""))
+
+        assert len(seen) >= 5
+        assert set(seen) == {None}
+
+
+async def test_no_record_while_a_follower_is_ahead_of_the_leaders_state(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Cluster(tmp_path) as cluster:
+        leader, follower = await cluster.leading(), cluster.followers()[0]
+        link = cluster.session(leader)
+        await shared(link)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(leader.node.raft._applying, "run", lambda: None)  # as while a snapshot copies the state
+            write = asyncio.ensure_future(link.write(SetKey("k", b"")))
+            await eventually(lambda: "k" in follower.node.tables.kv.rows)
+            assert "k" not in leader.node.tables.kv.rows
+            assert link.barrier_now("default") is None
+
+        await write
+        await shared(link)
+
+
+async def test_the_lease_is_withdrawn_before_leadership_is_offered(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Cluster(tmp_path) as cluster:
+        leader, granted = await cluster.leading(), []
+
+        def look(_peer: str, message: dict[str, Any]) -> None:
+            if message["type"] == "timeout_now":
+                granted.append(grants_default(leader))
+
+        before(monkeypatch, leader.node.raft._links, "post", look)
+        await shared(cluster.session(leader))
+
+        await leader.node.raft.transfer()
+
+        assert set(granted) == {False}
+
+
+async def test_the_lease_is_withdrawn_when_the_leader_steps_down(tmp_path: Path) -> None:
+    async with Cluster(tmp_path) as cluster:
+        leader = await cluster.leading()
+        link = cluster.session(leader)
+        await shared(link)
+
+        leader.node.raft._syncobj.step_down()
+
+        assert link.barrier_now("default") is None
+
+
+async def test_the_record_expires_with_the_lease(tmp_path: Path) -> None:
+    async with Cluster(tmp_path) as cluster:
+        leader = await cluster.leading()
+        link, raft = cluster.session(leader), leader.node.raft
+        await shared(link)
+
+        raft._links.on_message = lambda *_: None
+
+        async with asyncio.timeout(30):
+            while raft.lease_valid():
+                await asyncio.sleep(0)
+        assert link.barrier_now("default") is None
+
+
+async def test_a_restarted_server_waits_until_the_previous_record_has_expired(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(publishing, "_RECORD_NS", 300_000_000)  # longer than a start takes
+    async with Cluster(tmp_path, size=1) as cluster:
+        server, started = await cluster.leading(), []
+        last = await eventually(lambda: record_of(server))  # a killed process would leave this behind
+        await cluster.stop("s1")
+        before(monkeypatch, RaftLog, "start", lambda _: started.append(boottime_ns()))
+
+        await cluster.start("s1")
+
+        await eventually(lambda: started)
+        assert started[0] >= last.default_until_ns
+
+
+async def test_the_agent_follows_a_restarted_server(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, size=1) as cluster:
+        link = cluster.session(await cluster.leading())
+        await shared(link)
+
+        await cluster.stop("s1")
+        assert (link.barrier_now("default"), link.barrier_now("stale")) == (None, None)
+        assert not list(tmp_path.rglob(SOCKET_NAME))
+        await cluster.start("s1")
+        server = await cluster.leading()
+
+        assert (await shared(link)).index == server.node.store.index
+
+
+async def test_the_record_follows_a_snapshot_from_the_leader(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, size=1) as cluster:
+        server = await cluster.leading()
+        link = cluster.session(server)
+        await shared(link, "stale")
+        loading = server.node.loader()
+        for chunk in filter(None, server.node.capture()):
+            loading.feed(chunk)
+        swap = loading.finish()
+        loading._loader.index += 1
+
+        swap()
+
+        assert link.barrier_now("stale") is None
+
+
+async def test_the_record_names_the_first_expiry_of_a_token(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Cluster(tmp_path, size=1) as cluster:
+        server = await cluster.leading()
+        link, expiry_ms = cluster.session(server), server.node.wall_ms() + 3_600_000
+        server.node.tables.ends.update([(expiry_ms + 1000, "later"), (expiry_ms, "first")])
+        server._shared_barrier.publish()
+        await shared(link)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(time, "time", lambda: (expiry_ms + 0.5) / 1000)
+            assert (link.barrier_now("default"), link.barrier_now("stale")) == (None, None)
+
+
+async def test_the_record_is_renewed_between_slow_heartbeats(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, size=1)
+    server = await cluster.start("s1", heartbeat_s=1.0, election_min_s=4.0, election_max_s=7.0)
+    try:
+        await eventually(lambda: grants_default(server))
+        server.node.raft._role.on_read_state = lambda: None
+        until_ns = boottime_ns() + 2 * publishing._RECORD_NS
+
+        await eventually(lambda: record_of(server).default_until_ns > until_ns)
+    finally:
+        await cluster.stop("s1")
+
+
+def no_memory(*_: object) -> int:
+    raise OSError(errno.ENOSYS, "Function not implemented")
+
+
+@pytest.mark.parametrize("obstacle", ["no memfd", "an older agent", "no socket", "another process or clock"])
+async def test_barriers_are_sent_if_the_memory_cannot_be_shared(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, obstacle: str
+) -> None:
+    if obstacle == "no memfd":  # to the agent, this looks like an older server
+        monkeypatch.setattr(os, "memfd_create", no_memory)
+    async with Cluster(tmp_path, size=1) as cluster:
+        server = await cluster.leading()
+        if obstacle == "an older agent":
+            monkeypatch.setattr(rpc, "LEVEL", 4)
+        elif obstacle == "no socket":
+            next(tmp_path.rglob(SOCKET_NAME)).unlink()
+        elif obstacle == "another process or clock":
+            monkeypatch.setattr(shared_barrier, "greeting", lambda record_id: b"another")
+        link, warned = cluster.session(server), []
+        monkeypatch.setattr(link._quiet, "warn", lambda event, **_: warned.append(event))
+
+        assert (await link.barrier("default")).known_leader
+
+        if obstacle in ("no memfd", "an older agent"):
+            assert "barrier_record" not in link.server_hello
+        else:
+            await eventually(lambda: warned)
+        assert link._shared is None
