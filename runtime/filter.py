@@ -21,12 +21,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from rostra.runtime.flags import BOOLEANS
 from rostra.wire.errors import BadRequest
 from rostra.wire.pattern import pattern
+from rostra.wire.sized_cache import sized_cache
 
 if TYPE_CHECKING:
     import lark
 
 #: Parsing an expression of this length takes 4 ms.
 EXPRESSION_CHARS_MAX = 2048
+#: The memory of a compiled expression, for each character of its text.
+BYTES_PER_CHAR = 100
 #: Maximum nesting of parentheses and `not`.
 DEPTH_MAX = 32
 #: Time limit per object. An instance may have a thousand checks, with outputs crafted to be slow to match.
@@ -74,7 +77,7 @@ class ByName:
     value: Kind | Fields
 
 
-@functools.lru_cache(maxsize=512)
+@sized_cache(8 << 20, bytes_per_char=BYTES_PER_CHAR)
 def compiled(expression: str, fields: Fields, unknown: Paths = frozenset()) -> Test:
     """Compile a filter expression into a predicate on objects. The objects may omit empty fields. Raises BadRequest.
 
@@ -376,14 +379,14 @@ class _Leaf:
 
     def _pattern(self) -> Test:
         try:
-            fits = pattern(self.wanted)
+            pattern(self.wanted)
         except BadRequest as e:
             raise BadRequest(f'Failed to compile regular expression "{self.wanted}": {e.message}') from None
-        clock = self.clock
+        clock, wanted = self.clock, self.wanted
 
         def test(value: str | None) -> bool:
             clock.check()
-            return fits(value or "")
+            return pattern(wanted)(value or "")  # not kept here: a compiled one may take 256 KiB
 
         return test
 

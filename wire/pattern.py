@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from rostra.wire.errors import BadRequest
 
@@ -18,6 +18,8 @@ WORK_MAX = 500_000
 #: The limits on the program size and groups of an expression whose groups are extracted, which costs ten times as much
 #: as matching. `^web-(.*?)-([^-]+)$` has 24 steps and 2 groups. A text of 255 characters takes at most 2 ms.
 _STEPS_MAX, _GROUPS_MAX = 400, 16
+#: Compiled expressions in the cache. With `_MEMORY_BYTES_MAX`, they take at most 32 MiB.
+_CACHED_MAX = 128
 
 
 def pattern(text: str) -> Callable[[str], bool]:
@@ -27,18 +29,18 @@ def pattern(text: str) -> Callable[[str], bool]:
     length times the size of the RE2 program exceeds WORK_MAX. An ordinary expression has about 30 instructions, and
     stays within that limit on any check output.
     """
-    return _bounded(text, _compiled(text).search)
+    return _compiled(text).search
 
 
 def whole_pattern(text: str) -> Callable[[str], bool]:
     """Compile a regular expression into a function that tests whether it matches a whole string. Raises like
     `pattern`.
     """
-    return _bounded(text, _compiled(text).fullmatch)
+    return _compiled(text).fullmatch
 
 
-def _bounded(text: str, search: Callable[[str], object]) -> Callable[[str], bool]:
-    chars_max = WORK_MAX // _compiled(text).programsize
+def _bounded(text: str, search: Callable[[str], object], steps: int) -> Callable[[str], bool]:
+    chars_max = WORK_MAX // steps
 
     def fits(given: str) -> bool:
         if len(given) > chars_max:
@@ -57,7 +59,7 @@ def groups(text: str) -> Callable[[str], tuple[str, ...]]:
     The function gives "" for a group that did not participate, and () if nothing matches. Raises BadRequest like
     `pattern`, and also if the expression is too complex for its groups to be extracted quickly.
     """
-    compiled = _compiled(text)
+    compiled = _compiled(text).regexp
     if compiled.programsize > _STEPS_MAX or compiled.groups > _GROUPS_MAX:
         raise BadRequest(f"the regular expression takes too long: at most {_GROUPS_MAX} groups, and few repetitions")
 
@@ -68,8 +70,14 @@ def groups(text: str) -> Callable[[str], tuple[str, ...]]:
     return groups_in
 
 
-@functools.lru_cache(maxsize=256)
-def _compiled(text: str) -> Any:
+class _Compiled(NamedTuple):
+    regexp: Any
+    search: Callable[[str], bool]
+    fullmatch: Callable[[str], bool]
+
+
+@functools.lru_cache(maxsize=_CACHED_MAX)
+def _compiled(text: str) -> _Compiled:
     import re2  # takes some milliseconds, which most agents never need
 
     if len(text) > PATTERN_CHARS_MAX:
@@ -79,8 +87,11 @@ def _compiled(text: str) -> Any:
     options = re2.Options()
     options.log_errors, options.max_mem = False, _MEMORY_BYTES_MAX
     try:
-        return re2.compile(text, options)
+        regexp = re2.compile(text, options)
     except re2.error as e:
         reason = e.args[0]
         shown = reason.decode(errors="replace") if isinstance(reason, bytes) else reason
         raise BadRequest(f"error parsing regexp: {shown}") from None
+    re2.purge()  # its own cache would keep as many expressions again
+    steps = regexp.programsize
+    return _Compiled(regexp, _bounded(text, regexp.search, steps), _bounded(text, regexp.fullmatch, steps))

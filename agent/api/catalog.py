@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import lru_cache, partial
+from functools import partial
 from typing import Any
 
 import orjson
@@ -51,6 +51,7 @@ from rostra.server.state.health import ConnectInstances, ServiceInstances
 from rostra.server.state.rows import BESIDE_DEFINITION, ServiceRow, read_row
 from rostra.wire.durations import format_duration
 from rostra.wire.errors import BadRequest, Conflict
+from rostra.wire.sized_cache import sized_cache
 
 #: Maximum number of nodes whose services `services?node-meta=` reads. Further matching nodes are ignored.
 _NODES_MAX = 5000
@@ -191,7 +192,7 @@ async def _answer_instances(
     return await answer_services(request, agent, of(name), view, cacheable=True)
 
 
-@lru_cache(maxsize=256)
+@sized_cache(1 << 20)
 def _instances(tags: tuple[str, ...], metas: tuple[str, ...]) -> Rendering:
     return _INSTANCE.view(tags, metas, rules=rules_for(tags=tags, metas=metas))
 

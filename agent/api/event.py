@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import re
 import uuid
 import zlib
@@ -21,6 +20,7 @@ from rostra.server.state.event import EventRow, Events, FireEvent
 from rostra.server.state.rows import read_row
 from rostra.wire.errors import BadRequest
 from rostra.wire.pattern import pattern
+from rostra.wire.sized_cache import sized_cache
 
 #: The event of `rostra exec`. It is listed only if requested by name, which only agents do.
 _OF_EXEC = "_rexec"
@@ -115,7 +115,7 @@ def _filter(request: Request, which: str) -> str:
     return text
 
 
-@functools.lru_cache(maxsize=16_384)
+@sized_cache(16 << 20, bytes_per_char=4)
 def _matches(filter_: str, text: str) -> bool:
     """Return whether a filter matches `text`. An empty filter matches everything, and an invalid one nothing."""
     try:

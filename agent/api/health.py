@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from functools import lru_cache, partial
+from functools import partial
 
 from rostra.agent.api.central_config import answer_services
 from rostra.agent.checks.check import aggregate
@@ -37,6 +37,7 @@ from rostra.server.state.gateway import GatewayInstances
 from rostra.server.state.health import Checks, ConnectInstances, NodeChecks, ServiceInstances
 from rostra.server.state.protocols import Query
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow, read_row
+from rostra.wire.sized_cache import sized_cache
 
 _SERVICE_ID = CheckRow._fields.index("service_id")
 _NAME, _ID = NodeRow._fields.index("name"), ServiceRow._fields.index("id")
@@ -156,7 +157,7 @@ async def _nodes_changed(request: Request, agent: Agent, index: int) -> None:
         await live.wait_change(live.version, 60.0)
 
 
-@lru_cache(maxsize=256)
+@sized_cache(1 << 20)
 def _instances(passing: bool, tags: tuple[str, ...], metas: tuple[str, ...]) -> Rendering:
     return _INSTANCE.view(passing, tags, metas, rules=rules_for(passing=passing, tags=tags, metas=metas))
 

@@ -6,7 +6,6 @@ Check-and-set and locking are implemented in the servers' state machine.
 from __future__ import annotations
 
 import re
-from functools import lru_cache
 
 from rostra.agent.api.lock import why
 from rostra.agent.cluster.interface import Key, Row
@@ -19,6 +18,7 @@ from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.views.api_json import Shape, as_array, dump_kv
 from rostra.server.state.kv import DeleteKey, DeleteTree, GetKey, KeyNames, ListKeys, SetKey
 from rostra.wire.errors import BadRequest
+from rostra.wire.sized_cache import sized_cache
 
 VALUE_BYTES_MAX = 512 * 1024
 _ROWS = Shape(lambda key, row: row, dump=dump_kv).all
@@ -86,7 +86,7 @@ async def delete(request: Request, agent: Agent) -> Response:
     return json_response(await write(agent.servers, DeleteKey(key, cas), request.caller))
 
 
-@lru_cache(64)
+@sized_cache(1 << 20)
 def _names(prefix_length: int, separator: str) -> Shape:
     """Return the JSON format (`Shape`) for `?keys`: key names, cut after the first separator that follows the
     prefix.

@@ -39,6 +39,7 @@ from rostra.server.state.rows import (
     session_row,
 )
 from rostra.wire.durations import format_duration
+from rostra.wire.sized_cache import sized_cache
 
 Json = dict[str, Any]
 
@@ -342,7 +343,7 @@ def api_names(value: object) -> Any:
     return [api_names(v) for v in value] if isinstance(value, (list, tuple)) else value
 
 
-@lru_cache(4096)
+@sized_cache(2 << 20)
 def _api_name(key: str) -> str:
     return api_name(key) if key and (key[0].islower() or "_" in key) else key
 

@@ -7,7 +7,6 @@ equal rules share one `PolicyAuthorizer`.
 
 from __future__ import annotations
 
-import functools
 import hashlib
 import hmac
 import time
@@ -26,6 +25,7 @@ from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied, NoLeader
 from rostra.wire.hcl import SyntaxProblem, parse_entries
+from rostra.wire.sized_cache import sized_cache
 
 #: The number of cached tokens. The limit protects memory, yet allows for a token per node of a large fleet.
 KNOWN_MAX = 32_768
@@ -67,7 +67,7 @@ def stored_hash(tables: Tables, secret: str) -> str:
     return next((one for one in hashes if one in tables.accessors), own)
 
 
-@functools.lru_cache(maxsize=512)
+@sized_cache(32 << 20)
 def grants_in(rules: str) -> tuple[Grant, ...]:
     """Return what a stored policy grants. Its syntax was checked when it was written."""
     try:

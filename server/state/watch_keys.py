@@ -32,11 +32,18 @@ def hide_watch_keys(secret: bytes) -> None:
     _secret = secret
 
 
-@functools.lru_cache(maxsize=65536)
 def watch_key_hash(watch_key: str) -> int:
     """Return the 64-bit hash by which agents know a watch key. Hashes of `table:` keys are not salted."""
+    # A client chooses the key, which may be 16,384 characters long. With short ones only, the cache stays below 20 MiB.
+    return _cached_hash(watch_key) if len(watch_key) <= 128 and watch_key.isascii() else _hash(watch_key)
+
+
+def _hash(watch_key: str) -> int:
     key = b"" if watch_key.startswith("table:") else _secret
     return int.from_bytes(blake2b(watch_key.encode(), digest_size=8, key=key).digest(), "big")
+
+
+_cached_hash = functools.lru_cache(maxsize=65536)(_hash)
 
 
 def directories(key: str) -> list[str]:
