@@ -11,13 +11,14 @@ import resource
 import sys
 import tempfile
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from bench.compare import programs, report, rows
 from bench.compare.alternate import Plan, measure
 from bench.compare.cluster import Place
-from bench.compare.row import Result
+from bench.compare.isolation import is_isolated, isolate
+from bench.compare.row import Result, Row
 from bench.compare.side import Side
 from bench.processes import DNS, HTTP, ROSTRA, guarded
 
@@ -33,6 +34,7 @@ def main() -> int:
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     sides = _sides(options)
+    _prepare(selected)
     versions = " beside ".join(programs.version(side.program) for side in sides)
     heading = f"{versions}: {options.runs} runs of {options.dur} s on {os.cpu_count()} cores"
     print(f"{heading}; load average {os.getloadavg()[0]:.1f}", flush=True)
@@ -90,6 +92,16 @@ def _sides(options: argparse.Namespace) -> list[Side]:
     return [rostra] if options.alone else [rostra, Side("Consul", programs.find("consul"), theirs, is_consul=True)]
 
 
+def _prepare(selected: list[Row]) -> None:
+    """Unpack missing programs while there is a network, and then leave the network if Vault will run."""
+    needs = {name for row in selected for name in row.needs}
+    for name in sorted(needs):
+        with suppress(programs.Missing):  # the rows report it
+            programs.find(name)
+    if "vault" in needs and programs.installed("vault"):
+        isolate()
+
+
 def _hold(sides: list[Side], results: list[Result], seconds: int) -> None:
     """Print what a profiler needs, and wait."""
     for side in sides:
@@ -102,6 +114,8 @@ def _hold(sides: list[Side], results: list[Result], seconds: int) -> None:
         for result in results:
             for sample in result.samples.get(side.name, [])[-1:]:
                 print(f"  {result.row.name}: {sample.command or 'no command'}")
+    if is_isolated():
+        print(f"\nThe clusters are in a network namespace: use `nsenter --net --target {os.getpid()} COMMAND`.")
     print(f"\nholding for {seconds} s; to stop earlier, press Ctrl-C or run `kill {os.getpid()}`", flush=True)
     time.sleep(seconds)
 

@@ -4,21 +4,28 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
+from itertools import product
 
-from bench.compare import datasets, loads, teams
+from bench.compare import datasets, loads, teams, vault
 from bench.compare.cluster import Place
 from bench.compare.dns_rate import DnsRate
+from bench.compare.failover import failover
 from bench.compare.http_rate import HttpRate
+from bench.compare.idle import IdleMemory, idle_cpu
 from bench.compare.loads import Items
-from bench.compare.row import Row
+from bench.compare.proxy_rate import ProxyBulk, ProxyHttp, through_envoy
+from bench.compare.row import PER_S, Row
+from bench.compare.watches import wake_time
 from bench.processes import Failure
 
 GROUPS = {
     "targets": "varied loads that have a target",
     "varied": "other varied loads",
     "basic": "writes, repeated reads, blocking queries, failover and the proxy",
+    "idle": "memory and CPU use without load",
+    "envoy": "the built-in proxy beside Envoy",
 }
-TARGETS, VARIED, BASIC = ((name,) for name in GROUPS)
+TARGETS, VARIED, BASIC, IDLE, ENVOY = ((name,) for name in GROUPS)
 
 WRITE_SHARE = 0.05
 #: About 5% of the rate at which Consul answers DNS queries on two cores.
@@ -33,7 +40,7 @@ def select(patterns: Sequence[str]) -> list[Row]:
     def matches(row: Row, pattern: str) -> bool:
         return pattern in row.groups or fnmatchcase(row.name, pattern)
 
-    rows = [*_key_reads(), *_discovery()]
+    rows = [*_empty_cluster(), *_key_reads(), *_writes(), *_vault(), *_proxy(), *_beside_envoy(), *_discovery()]
     for pattern in patterns:
         if not any(matches(row, pattern) for row in rows):
             raise Failure(f"no row or group matches {pattern!r}: --list shows them")
@@ -43,6 +50,14 @@ def select(patterns: Sequence[str]) -> list[Row]:
 def _at(place: Place, name: str, title: str, clients: int = teams.TEAMS) -> tuple[str, str]:
     """Return the name and title of a row that is measured in several places."""
     return f"{name}-{clients}-{place.name.lower()}", f"{title}, {clients} client{'s' * (clients > 1)}, at {place}"
+
+
+def _empty_cluster() -> Iterator[Row]:
+    yield Row("idle-cpu", "CPU use of an idle server", idle_cpu, IDLE, unit="%", needs=())
+    for name, what, place in (("server", "server", Place.FOLLOWER), ("client", "client agent", Place.CLIENT)):
+        yield Row(f"idle-memory-{name}", f"Memory of an idle {what}", IdleMemory(place), IDLE, unit="MB", needs=())
+    title = "Leader killed with `kill -9`: time to the next acknowledged write"
+    yield Row("failover", title, failover, BASIC, unit="s", needs=(), has_warm_up=False)
 
 
 def _key_reads() -> Iterator[Row]:
@@ -56,8 +71,8 @@ def _key_reads() -> Iterator[Row]:
             rate = HttpRate(loads.key_reads(keys), place, clients, datasets.keys)
             yield Row(*_at(place, name, title, clients), rate, TARGETS if target else VARIED, target)
     for place in (Place.LEADER, Place.CLIENT):
-        rate = HttpRate(loads.key_reads(Items(100)), place, dataset=datasets.keys)
-        yield Row(*_at(place, "get-repeated", "`GET` of the same 100 keys"), rate, BASIC)
+        rate = HttpRate(loads.key_reads(Items(100)), place, dataset=datasets.keys, is_shared=True)
+        yield Row(*_at(place, "get-repeated", "`GET` of the same 100 keys with one token"), rate, BASIC)
     with_writes = loads.mixed(loads.key_reads(_KEYS), loads.key_writes(_KEYS), WRITE_SHARE)
     zipf_with_writes = loads.mixed(loads.key_reads(_ZIPF_KEYS), loads.key_writes(_ZIPF_KEYS), WRITE_SHARE)
     for name, title, load, reconnects in (
@@ -68,6 +83,44 @@ def _key_reads() -> Iterator[Row]:
     ):
         rate = HttpRate(load, Place.CLIENT, dataset=datasets.keys, reconnects=reconnects)
         yield Row(*_at(Place.CLIENT, name, title), rate, VARIED)
+
+
+def _writes() -> Iterator[Row]:
+    for name, title, load, places, counts in (
+        ("put", "`PUT` of a key", loads.key_writes(_KEYS), (Place.LEADER, Place.CLIENT), (64, 1)),
+        ("register", "Register and deregister a service", loads.agent_registrations, (Place.CLIENT,), (16, 1)),
+        ("catalog-register", "Register in the catalog", loads.catalog_registrations, (Place.LEADER,), (64,)),
+    ):
+        for clients, place in product(counts, places):
+            yield Row(*_at(place, name, title, clients), HttpRate(load, place, clients), BASIC)
+
+
+def _vault() -> Iterator[Row]:
+    for name, load in (("read", vault.secret_reads), ("write", vault.secret_writes)):
+        title = f"Vault without its cache {name}s 1,000 secrets at random, {vault.CLIENTS} clients"
+        yield Row(f"vault-{name}", title, vault.VaultRate(load), TARGETS, target=1.0, needs=("wrk", "vault"))
+
+
+def _proxy() -> Iterator[Row]:
+    for name, title, rate, unit in (
+        ("http", "HTTP requests over 64 connections", ProxyHttp(64), PER_S),
+        ("reconnect", "new connections, 16 clients", ProxyHttp(16, reconnects=True), PER_S),
+        ("memory", "memory after new connections", ProxyHttp(16, reconnects=True, reports_memory=True), "MB"),
+    ):
+        yield Row(f"proxy-{name}", f"Built-in proxy: {title}", rate, BASIC, unit=unit, needs=("wrk", "nginx"))
+
+
+def _beside_envoy() -> Iterator[Row]:
+    for name, title, rate in (
+        ("bulk-1", "Bulk transfer, 1 stream", ProxyBulk(1)),
+        ("bulk-4", "Bulk transfer, 4 streams", ProxyBulk(4)),
+        ("http", "HTTP, 64 connections", ProxyHttp(64)),
+        ("reconnect", "New connections, resumed", ProxyHttp(16, reconnects=True)),
+        ("handshake", "New connections, full handshake", ProxyHttp(16, reconnects=True, resumes_sessions=False)),
+    ):
+        unit, generator = ("Gbit/s", "iperf3") if isinstance(rate, ProxyBulk) else (PER_S, "wrk")
+        needs = ("envoy", "nginx", generator)
+        yield Row(f"envoy-{name}", title, rate, ENVOY, unit=unit, needs=needs, peer=through_envoy(rate))
 
 
 def _discovery() -> Iterator[Row]:
@@ -88,8 +141,10 @@ def _discovery() -> Iterator[Row]:
         needs=("dnsperf",),
     )
     large = loads.repeated(loads.health_read(teams.service(datasets.LARGE)))
-    rate = HttpRate(large, Place.CLIENT, dataset=datasets.single_services)
-    yield Row(*_at(Place.CLIENT, "health-repeated", "Health of one service of 100 instances"), rate, BASIC)
+    rate = HttpRate(large, Place.CLIENT, dataset=datasets.single_services, is_shared=True)
+    yield Row(
+        *_at(Place.CLIENT, "health-repeated", "Health of one service of 100 instances with one token"), rate, BASIC
+    )
     yield Row(
         "dns-repeated",
         "DNS SRV queries for one service of 10 instances, at a client agent",
@@ -97,3 +152,5 @@ def _discovery() -> Iterator[Row]:
         BASIC,
         needs=("dnsperf",),
     )
+    title = "Median time to wake 1,000 blocking queries at a client agent"
+    yield Row("watch", title, wake_time, BASIC, unit="ms", needs=())
