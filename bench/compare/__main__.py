@@ -40,6 +40,7 @@ def main() -> int:
     print(f"{heading}; load average {os.getloadavg()[0]:.1f}", flush=True)
     options.out.mkdir(parents=True, exist_ok=True)
     results: list[Result] = []
+    started = time.monotonic()
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rostra-compare-")))
         for side in sides:
@@ -47,7 +48,7 @@ def main() -> int:
         plan = Plan(sides, options.runs, options.dur, directory, keeps_files=bool(options.hold))
         for row in selected:
             results.append(measure(row, plan))
-            print(report.progress(results[-1]), flush=True)
+            print(f"{time.monotonic() - started:4.0f} s  {report.progress(results[-1])}", flush=True)
             (options.out / "results.jsonl").write_text("".join(report.json_line(one) + "\n" for one in results))
             tables = report.markdown(results, [side.name for side in sides])
             (options.out / "report.md").write_text(f"{heading}\n\n{tables}")

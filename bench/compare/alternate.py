@@ -19,7 +19,7 @@ from bench.processes import Failure, OutOfTime, cpu_s, descendants
 
 #: The lowest acceptable ratio to another build of Rostra. Smaller differences are noise.
 REGRESSION_RATIO = 0.85
-_WARM_UP_S_MAX = 2
+_WARM_UP_S = 1
 _QUIET_CORES, _QUIET_STEP_S, _QUIET_STEPS_MAX = 0.5, 0.1, 30
 
 
@@ -59,7 +59,7 @@ def _alternate(result: Result, plan: Plan) -> None:
     with ExitStack() as stack:
         samplers = {name: stack.enter_context(turn) for name, turn in turns.items()}
         for number in range(0 if row.has_warm_up else 1, plan.runs + 1):
-            duration_s = plan.duration_s if number else min(plan.duration_s, _WARM_UP_S_MAX)
+            duration_s = plan.duration_s if number else _WARM_UP_S
             run = Run(number, duration_s, plan.directory / f"{row.name}.{number}")
             run.directory.mkdir()
             for name, sampler in samplers.items():

@@ -18,8 +18,8 @@ from bench.processes import HTTP
 class HttpRate:
     """Each client has one connection and one token. With `reconnects`, it opens a new connection for each request.
 
-    With `is_shared`, all clients use the first token. wrk then needs a third of the CPU time, which matters at the rates
-    of repeated requests.
+    With `is_shared`, all clients use the first token. wrk then needs a third of the CPU time, which matters at the
+    rates of repeated requests.
     """
 
     load: Load

@@ -13,13 +13,13 @@ from bench.compare.samples import Sample
 
 def progress(result: Result) -> str:
     if note := _note(result):
-        return f"{result.row.name:<26}{note}"
+        return f"{result.row.name:<28}{note}"
     sides = [
         f"{side} {_value(samples, result.row.unit)} (p99 {_p99(samples)} ms, CPU {_cpu(samples)} µs)"
         for side, samples in result.samples.items()
     ]
     ratios = f"  ratio {_ratio(result)}  {_target(result)}" if result.ratios else ""
-    return f"{result.row.name:<26}{'  '.join(sides)}{ratios}".rstrip()
+    return f"{result.row.name:<28}{'  '.join(sides)}{ratios}".rstrip()
 
 
 def json_line(result: Result) -> str:

@@ -18,7 +18,7 @@ from bench.compare.cluster import PATIENCE_S, Place
 from bench.compare.daemon import daemon
 from bench.compare.isolation import is_isolated
 from bench.compare.loads import Items, Load, Request, put_json
-from bench.compare.samples import Sampler
+from bench.compare.samples import Run, Sample, Sampler
 from bench.compare.side import Side
 from bench.processes import HTTP, Failure, eventually
 
@@ -45,12 +45,17 @@ class Vault:
         return json.loads(body or "null")
 
 
+def secret_write(item: int, random: Random) -> Request:
+    secret = {"username": f"app{item}", "password": random.randbytes(32).hex()}
+    return put_json(f"/v1/secret/data/app{item}", {"data": secret})
+
+
 def secret_reads(_: int, random: Random) -> Iterator[Request]:
     return (Request("GET", f"/v1/secret/data/app{item}") for item in Items(SECRETS).draw(random))
 
 
 def secret_writes(_: int, random: Random) -> Iterator[Request]:
-    return (_write(item, random) for item in Items(SECRETS).draw(random))
+    return (secret_write(item, random) for item in Items(SECRETS).draw(random))
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,35 +66,59 @@ class VaultRate:
 
     @contextmanager
     def __call__(self, side: Side) -> Iterator[Sampler]:
-        if not is_isolated():
-            raise programs.Missing("Vault runs only in a network namespace: allow user namespaces, or run as root")
-        cluster, token = side.cluster, str(uuid4())
-        cluster.create_token(f"vault-{uuid4()}", STORAGE_RULES, token)
-        agent = cluster.node(Place.CLIENT)
-        storage = {"address": f"{agent.address}:{HTTP}", "token": token}
-        with running_vault(agent.address, storage, cluster.fleet.directory) as vault:
-            clients = wrk.Clients(self.load, wrk.token_headers([vault.token] * CLIENTS, "X-Vault-Token"))
-            yield lambda run: wrk.send(clients, f"{vault.host}:{PORT}", run, cluster.pids())
+        vault, cluster = side.start_once(_filled_vault), side.cluster
+        clients = wrk.Clients(self.load, wrk.token_headers([vault.token] * CLIENTS, "X-Vault-Token"))
+
+        def sample(run: Run) -> Sample:
+            found = wrk.send(clients, f"{vault.host}:{PORT}", run, cluster.pids())
+            if found.errors:  # wrk shows no response, so raise Vault's reason if the error persists
+                vault.send(next(self.load(0, Random(0))))
+            return found
+
+        yield sample
 
 
 @contextmanager
-def running_vault(host: str, storage: Mapping[str, str], directory: Path) -> Iterator[Vault]:
-    """Start a Vault with `SECRETS` secrets in a version 2 KV engine, and give it with an application's token.
-
-    Its cache is disabled, because reads would otherwise never reach the storage.
-    """
+def running_vault(host: str, storage: Mapping[str, str], directory: Path, *, has_cache: bool) -> Iterator[Vault]:
+    """Start a Vault with a version 2 KV engine and the policy `app`, and give it with its root token."""
+    if not is_isolated():
+        raise programs.Missing("Vault runs only in a network namespace: allow user namespaces, or run as root")
     settings = {
-        "storage": {"consul": {**storage, "path": f"vault/{uuid4().hex[:8]}/", "disable_registration": "true"}},
+        "storage": {"consul": {**storage, "disable_registration": "true"}},
         "listener": [{"tcp": {"address": f"{host}:{PORT}", "tls_disable": True}}],
         "api_addr": f"http://{host}:{PORT}",
-        "disable_cache": True,
+        "disable_cache": not has_cache,
         "disable_mlock": True,
         "log_level": "warn",
     }
     (config := directory / "vault.json").write_text(json.dumps(settings))
     command = [str(programs.find("vault")), "server", f"-config={config}"]
     with daemon(command, directory / "vault.log", {"HOME": str(directory)}):
-        yield _fill(_unseal(Vault(host)))
+        root = _unseal(Vault(host))
+        root.send(put_json("/v1/sys/mounts/secret", {"type": "kv-v2"}))
+        root.send(put_json("/v1/sys/policies/acl/app", {"policy": _POLICY}))
+        eventually("the KV engine is ready", PATIENCE_S, lambda: root.send(secret_write(0, Random(0))), every_s=0.1)
+        yield root
+
+
+def log_in(root: Vault) -> Vault:
+    """Return the same Vault with a new token of an application."""
+    created = root.send(put_json("/v1/auth/token/create", {"policies": ["app"]}))
+    return replace(root, token=created["auth"]["client_token"])
+
+
+@contextmanager
+def _filled_vault(side: Side) -> Iterator[Vault]:
+    """Give a Vault with `SECRETS` secrets. Its cache is disabled, or reads would never reach the storage."""
+    cluster, token, random = side.cluster, str(uuid4()), Random(0)
+    cluster.create_token(f"vault-{uuid4()}", STORAGE_RULES, token)
+    agent = cluster.node(Place.CLIENT)
+    storage = {"address": f"{agent.address}:{HTTP}", "token": token, "path": f"vault/{uuid4().hex[:8]}/"}
+    with running_vault(agent.address, storage, cluster.fleet.directory, has_cache=False) as root:
+        vault = log_in(root)
+        with ThreadPoolExecutor(CLIENTS) as pool:
+            list(pool.map(vault.send, [secret_write(item, random) for item in range(SECRETS)]))
+        yield vault
 
 
 def _unseal(vault: Vault) -> Vault:
@@ -99,19 +128,3 @@ def _unseal(vault: Vault) -> Vault:
     root = replace(vault, token=keys["root_token"])
     eventually("Vault is active", PATIENCE_S, lambda: root.send(Request("GET", "/v1/sys/mounts")), every_s=0.1)
     return root
-
-
-def _fill(root: Vault) -> Vault:
-    root.send(put_json("/v1/sys/mounts/secret", {"type": "kv-v2"}))
-    root.send(put_json("/v1/sys/policies/acl/app", {"policy": _POLICY}))
-    created = root.send(put_json("/v1/auth/token/create", {"policies": ["app"]}))
-    vault, random = replace(root, token=created["auth"]["client_token"]), Random(0)
-    eventually("the KV engine is ready", PATIENCE_S, lambda: vault.send(_write(0, random)), every_s=0.1)
-    with ThreadPoolExecutor(CLIENTS) as pool:
-        list(pool.map(vault.send, [_write(item, random) for item in range(SECRETS)]))
-    return vault
-
-
-def _write(item: int, random: Random) -> Request:
-    secret = {"username": f"app{item}", "password": random.randbytes(32).hex()}
-    return put_json(f"/v1/secret/data/app{item}", {"data": secret})
