@@ -2,9 +2,9 @@
 
 Answers are built from the agent's local copies of catalog data (see `source.py`), and cached at two levels. The first
 cache holds the records for each name, type and reply size, encoded in several orders for round-robin (`_Rotation`).
-These records are reshuffled every second. The second cache, `fast_path`, holds whole replies, keyed by the query packet
-without its ID. Both caches are invalidated as soon as a service changes. A query for an unregistered name is answered
-from memory and never cached, so a flood of such queries is cheap.
+These records are reshuffled every second, or in turns if many names are in use. The second cache, `fast_path`, holds
+whole replies, keyed by the query packet without its ID. Both caches are invalidated as soon as a service changes. A
+query for an unregistered name is answered from memory and never cached, so a flood of such queries is cheap.
 
 Names of other datacenters take the same path, with that datacenter's source; see `datacenters.py`.
 """
@@ -15,7 +15,8 @@ import math
 import random
 import time
 from bisect import bisect_right
-from collections.abc import Callable, Sequence
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import accumulate, count, cycle, islice
@@ -81,7 +82,14 @@ ROTATIONS = 16
 #: Limit of orders per record in a round, if weights differ.
 _WEIGHED_MAX = 64
 #: Memory limit for one plan's encoded orders, and the overhead of each order.
-ROUND_BYTES_MAX, _ORDER_BYTES = 256 << 10, 100
+ROUND_BYTES_MAX, _ORDER_BYTES = 256 << 10, 200
+#: The memory of a cached answer before any order is encoded: for the answer, and for each of its records.
+_ANSWER_BYTES, _RECORD_BYTES = 1500, 150
+#: Encoded orders that one `tick` discards for a reshuffle. Encoding one again costs several fast path replies.
+RENEWED_ORDERS_MAX = 500
+#: An answer with up to this many records enters the fast path at once, where its remaining orders are encoded. A larger
+#: one waits until all are encoded, because the fast path does not share the event loop's time with other work.
+_SMALL_RECORDS_MAX = 16
 #: Sizes that replies are encoded for; a client's own size is rounded down to one of them.
 SIZE_CLASSES = (4096, 2048, 1452, 1400, 1232, 1024, 512)
 SERVERS_SERVICE = "consul"
@@ -214,11 +222,13 @@ class _Rotation:
         "_step",
         "_weighted",
         "_wheel",
+        "fast_path_bytes",
         "fast_path_keys",
         "made",
         "most",
         "offset",
         "plan",
+        "room",
         "size",
         "take",
         "wanted",
@@ -227,12 +237,13 @@ class _Rotation:
 
     def __init__(self, plan: AnswerPlan, key: _Key, limits: _Limits, watched: tuple[_Watched, ...]) -> None:
         self.plan = plan
-        _, take, most = limits
+        self.room, take, most = limits
         self.take = 1 if plan.is_cname else len(plan.records) if plan.needs_all_records else take
         self.most = min(len(plan.records), 1 if plan.is_cname else most)
         self.offset = 12 + len(key.name) + 4
-        self.size = 0
+        self.size = 0  # memory of the encoded orders
         self.fast_path_keys: list[bytes] = []
+        self.fast_path_bytes = 0
         self.watched = watched
         self.made: list[tuple[Sections, bool]] = []
         self._next = 0
@@ -249,20 +260,23 @@ class _Rotation:
         is_shuffled = len(plan.records) > 1 and not (plan.needs_all_records or plan.is_ordered)
         self.wanted = self._round if is_shuffled else 1
 
-    def draw(self, room: int, chance: Callable[[], float]) -> tuple[Sections, bool]:
+    @property
+    def bytes_used(self) -> int:
+        return _ANSWER_BYTES + _RECORD_BYTES * len(self.plan.records) + self.size
+
+    def draw(self, chance: Callable[[], float]) -> tuple[Sections, bool]:
         """Return the next reply's sections, and whether `udp_answer_limit` left records out. Encodes at most one new
         order.
         """
         made = self.made
         if len(made) < self.wanted:
-            made.append(self._encode(room, chance))
+            made.append(self._encode(chance))
             return made[-1]
         self._next = (self._next + 1) % len(made)
         return made[self._next]
 
     def renew(self) -> int:
         """Discard the encoded replies, so that later queries get the records in new orders. Return the bytes freed."""
-        self.fast_path_keys.clear()
         if self.wanted == 1:
             return 0
         freed, self.size = self.size, 0
@@ -271,17 +285,17 @@ class _Rotation:
             self._shuffled, self._groups, self._wheel, self._dealt = [], [], None, 0
         return freed
 
-    def _encode(self, room: int, chance: Callable[[], float]) -> tuple[Sections, bool]:
+    def _encode(self, chance: Callable[[], float]) -> tuple[Sections, bool]:
         plan = self.plan
         order = self._order(chance)
         chosen = order[: self.take]
-        room -= len(plan.edns_option)
+        room = self.room - len(plan.edns_option)
         sections = assemble(chosen, plan.authority, plan.additional, self.offset, room, plan.lead, plan.extras)
         if not self._dealt:
             self._step = max(sections.counts[0] - len(plan.lead), 1)
             self.wanted = min(self.wanted, max(ROTATIONS, ROUND_BYTES_MAX // (len(sections.tail) + _ORDER_BYTES)))
         self._dealt += 1
-        self.size += len(sections.tail)
+        self.size += len(sections.tail) + _ORDER_BYTES
         return sections, len(chosen) < self.most
 
     def _order(self, chance: Callable[[], float]) -> Sequence[Record]:
@@ -342,10 +356,11 @@ class Resolver:
         self._counts: dict[str, int] = {}
         self._clock = clock
         self._chance = chance or random.Random().random  # noqa: S311 - spreads load, guards nothing
-        self._cache: dict[_Key, _Rotation] = {}
+        self._cache: OrderedDict[_Key, _Rotation] = OrderedDict()  # least recently shuffled first
         self._cache_bytes = 0
         self._fast_path_bytes = 0
         self._watched: dict[_WatchKey, _Watched] = {}
+        self._unwatched_answers: list[_Rotation] = []  # in the fast path until the next tick: no watch invalidates them
         self._nodes: _Watched | None = None
         self._datacenters: _Watched | None = None
         self._now = 0
@@ -404,8 +419,7 @@ class Resolver:
         if query.qclass not in (CLASS_IN, CLASS_ANY) or query.qtype in (TYPE_AXFR, TYPE_IXFR):
             return self._refuse(packet, query, REFUSED)
         limits = self._limits(query, tcp)
-        room = limits[0]
-        key = _Key(query.name, query.qtype, room)
+        key = _Key(query.name, query.qtype, limits[0])
         rotation = self._cache.get(key)
         if rotation is None:
             if query.qtype == TYPE_TXT and may_ask and query.name.startswith(_EXPLAIN) and self._is_ours(query.name):
@@ -428,14 +442,12 @@ class Resolver:
         else:
             for watched in rotation.watched:
                 watched.used = self._now
-        size = rotation.size
-        sections, is_cut = rotation.draw(room, self._chance)
-        if rotation.plan.is_cacheable:
-            self._cache_bytes += rotation.size - size
+        sections, is_cut = self._draw(rotation)
         reply = self._encode(query, rotation.plan.rcode, sections, is_cut, tcp, rotation.plan.edns_option)
-        is_complete = len(rotation.made) == rotation.wanted
-        if query.is_plain and not tcp and is_complete and rotation.plan.is_cacheable:
+        if query.is_plain and not tcp and rotation.plan.is_cacheable:
             self._add_to_fast_path(packet[2:], query, rotation)
+        while self._cache and (len(self._cache) > self._cache_max or self._cache_bytes > self._cache_bytes_max):
+            self._invalidate(next(iter(self._cache)))
         return packet[:2] + reply
 
     def fail(self, packet: bytes) -> bytes | None:
@@ -455,8 +467,9 @@ class Resolver:
         queried.
         """
         self._now += 1
-        self.fast_path.clear()
-        self._fast_path_bytes = 0
+        while self._unwatched_answers:
+            self._leave_fast_path(self._unwatched_answers.pop())
+        orders_left = RENEWED_ORDERS_MAX
         for key, rotation in list(self._cache.items()):
             if rotation.plan.authority:
                 self._invalidate(key)  # its SOA carries the time
@@ -464,8 +477,11 @@ class Resolver:
                 rotation.plan.edns_option or any(watched.view.age_s for watched in rotation.watched)
             ):
                 self._invalidate(key)  # it carries the age of its data, or must do so now
-            else:
+            elif orders_left > 0 and (rotation.fast_path_keys or (rotation.made and rotation.wanted > 1)):
+                orders_left -= len(rotation.made)
+                self._leave_fast_path(rotation)  # so the next query also marks its watches as used
                 self._cache_bytes -= rotation.renew()
+                self._cache.move_to_end(key)
         if self._now % 60 == 0 and not self._source.age_s:  # without servers, a released view could not be reloaded
             for watched_key, watched in list(self._watched.items()):
                 is_last_known = watched.view.is_ready and watched.view.age_s
@@ -490,8 +506,9 @@ class Resolver:
         for watched in filter(None, (self._nodes, self._datacenters)):
             watched.remove()
         self._nodes = self._datacenters = None
-        self.fast_path.clear()
+        self._clear_fast_path()
         self._cache.clear()
+        self._cache_bytes = 0
 
     # -- from a question to a rotation --------------------------------------------------------------------------
 
@@ -514,12 +531,18 @@ class Resolver:
         plan, watched = planned
         rotation = _Rotation(plan, key, limits, watched)
         if plan.is_cacheable and watched:
-            while self._cache and (len(self._cache) >= self._cache_max or self._cache_bytes > self._cache_bytes_max):
-                self._invalidate(next(iter(self._cache)))
             self._cache[key] = rotation
+            self._cache_bytes += rotation.bytes_used
             for each in watched:
                 each.keys.add(key)
         return rotation
+
+    def _draw(self, rotation: _Rotation) -> tuple[Sections, bool]:
+        size = rotation.size
+        drawn = rotation.draw(self._chance)
+        if rotation.plan.is_cacheable and rotation.watched:
+            self._cache_bytes += rotation.size - size
+        return drawn
 
     def _plan(
         self, name: bytes, labels: Sequence[str], qtype: int, client: Subnet | None = None
@@ -808,8 +831,10 @@ class Resolver:
             if view is None:
                 return None
             if len(self._watched) >= self._watched_max:
-                oldest = min(self._watched, key=lambda n: self._watched[n].used)
-                self._unwatch(oldest, self._watched[oldest])
+                # Several at once, because finding them takes a millisecond.
+                by_use = sorted(self._watched.items(), key=lambda item: item[1].used)
+                for oldest in by_use[: 1 + self._watched_max // 64]:
+                    self._unwatch(*oldest)
             watched = self._watched[key] = _Watched(view)
             watched.remove = view.on_change(lambda: self._changed(watched))
         watched.used = self._now
@@ -842,11 +867,10 @@ class Resolver:
 
     def _invalidate(self, key: _Key) -> None:
         rotation = self._cache.pop(key)
-        self._cache_bytes -= rotation.size
+        self._cache_bytes -= rotation.bytes_used
         for watched in rotation.watched:
             watched.keys.discard(key)
-        for fast_path_key in rotation.fast_path_keys:
-            self.fast_path.pop(fast_path_key, None)
+        self._leave_fast_path(rotation)
 
     # -- encoding -----------------------------------------------------------------------------------------------
 
@@ -861,16 +885,41 @@ class Resolver:
         return encode_reply(query, rcode, flags, sections, option)
 
     def _add_to_fast_path(self, fast_path_key: bytes, query: Query, rotation: _Rotation) -> None:
-        # Encode each reply on first use: a thousand at once would block the event loop.
-        rcode, option = rotation.plan.rcode, rotation.plan.edns_option
-        replies = (self._encode(query, rcode, s, is_cut, False, option) for s, is_cut in rotation.made)
-        self._fast_path_bytes += rotation.size + len(rotation.made) * len(fast_path_key) + 600
-        if self._fast_path_bytes > self._fast_path_bytes_max:
-            self.fast_path.clear()
-            self._fast_path_bytes = 0
+        is_small = len(rotation.plan.records) <= _SMALL_RECORDS_MAX and rotation.wanted <= ROTATIONS
+        if fast_path_key in self.fast_path or not (is_small or len(rotation.made) == rotation.wanted):
             return
-        self.fast_path[fast_path_key] = cycle(replies).__next__
+        size = _ANSWER_BYTES + rotation.wanted * (rotation.size // len(rotation.made) + len(fast_path_key))
+        if not rotation.watched:
+            size += rotation.bytes_used
+        if self._fast_path_bytes + size > self._fast_path_bytes_max:
+            self._clear_fast_path()
+            return
+        if not rotation.watched:
+            self._unwatched_answers.append(rotation)
+        self._fast_path_bytes += size
+        rotation.fast_path_bytes += size
         rotation.fast_path_keys.append(fast_path_key)
+        self.fast_path[fast_path_key] = cycle(self._replies(query, rotation)).__next__
+
+    def _replies(self, query: Query, rotation: _Rotation) -> Iterator[bytes]:
+        """Yield a reply for each order, beginning after the last one that was sent. Each is encoded on first use."""
+        rcode, option, made = rotation.plan.rcode, rotation.plan.edns_option, rotation.made
+        first = len(made)
+        for n in range(first, first + rotation.wanted):
+            sections, is_cut = self._draw(rotation) if len(made) <= n < rotation.wanted else made[n % len(made)]
+            yield self._encode(query, rcode, sections, is_cut, False, option)
+
+    def _leave_fast_path(self, rotation: _Rotation) -> None:
+        for fast_path_key in rotation.fast_path_keys:
+            self.fast_path.pop(fast_path_key, None)
+        rotation.fast_path_keys.clear()
+        self._fast_path_bytes -= rotation.fast_path_bytes
+        rotation.fast_path_bytes = 0
+
+    def _clear_fast_path(self) -> None:
+        for rotation in (*self._cache.values(), *self._unwatched_answers):
+            self._leave_fast_path(rotation)
+        self._unwatched_answers.clear()
 
     def _nothing(self, query: Query, plan: AnswerPlan, tcp: bool) -> bytes:
         """Encode an NXDOMAIN or NODATA reply.

@@ -1,5 +1,6 @@
 """Caches whose keys come from clients stay within a limit in bytes, however long and many the keys are."""
 
+import gc
 import tracemalloc
 import weakref
 
@@ -32,6 +33,7 @@ def test_many_long_keys_stay_within_the_limit(cache):
     try:
         for n in range(count):
             call(n)
+        gc.collect()  # a `Shape` refers to itself
         kept, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

@@ -130,14 +130,15 @@ class FakeCatalog:
         self.nodes.changed()
 
 
+RESOLVER_OPTIONS = ("watched_max", "cache_max", "cache_bytes_max", "fast_path_bytes_max", "chance")
+
+
 class Asker:
     """Asks a resolver over packets. `ask` gives a dnslib record, or the resolver's word for it."""
 
     def __init__(self, catalog: FakeCatalog, **config: Any) -> None:
         self.counts: dict[str, int] = {}
-        options = {
-            k: config.pop(k) for k in list(config) if k in ("watched_max", "cache_max", "fast_path_bytes_max", "chance")
-        }
+        options = {k: config.pop(k) for k in list(config) if k in RESOLVER_OPTIONS}
         self.resolver = Resolver(
             DnsConfig(**config), catalog, count=self._count, clock=lambda: 1_700_000_000.0, **options
         )

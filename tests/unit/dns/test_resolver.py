@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import random
+import tracemalloc
 from collections import Counter
 from typing import Any
 
@@ -13,7 +15,7 @@ from hypothesis import strategies as st
 
 from rostra.dns.answer import DnsConfig
 from rostra.dns.message import read_answers
-from rostra.dns.resolver import Forward, Wait
+from rostra.dns.resolver import RENEWED_ORDERS_MAX, Forward, Wait
 from rostra.dns.source import Instance
 from tests.support.dns_floods import query
 from tests.unit.dns.conftest import FakeQuery
@@ -151,6 +153,51 @@ def test_caches_are_bounded_by_count_and_bytes(catalog: Any, asking: Any) -> Non
         asker.ask("web.service.consul", edns=4096)
     assert len(asker.resolver._cache) <= 100
     assert len(asker.resolver.fast_path) < 300
+
+
+@pytest.mark.parametrize(("instances", "names"), [(1, 300), (10, 100), (100, 20)])
+def test_byte_limits_cover_the_real_memory(catalog: Any, asking: Any, instances: int, names: int) -> None:
+    catalog.set("web", many(instances, tags=[f"t{n}" for n in range(names)]))
+    asker = asking(catalog, cache_bytes_max=200_000, fast_path_bytes_max=200_000)
+    tracemalloc.start()
+    try:
+        for n in range(names):
+            for name in (f"t{n}.web.service.consul", f"{n:08x}.addr.consul", f"none{n}.service.consul"):
+                packet = query(name)
+                asker.raw(packet)
+                if draw := asker.resolver.fast_path.get(packet[2:]):
+                    for _ in range(instances):
+                        draw()
+        gc.collect()
+        kept, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert kept < 400_000
+
+
+def test_many_answers_are_reshuffled_in_turns(catalog: Any, asking: Any) -> None:
+    for n in range(RENEWED_ORDERS_MAX * 2):
+        catalog.set(f"s{n}", many(2))
+    asker, packets = asking(catalog), [query(f"{name}.service.consul") for name in catalog.services]
+    never_renewed = {packet[2:] for packet in packets}
+    for _ in range(2):
+        for packet in packets:
+            if packet[2:] not in asker.resolver.fast_path:
+                asker.raw(packet)
+        asker.resolver.tick()
+        assert len(asker.resolver.fast_path) == RENEWED_ORDERS_MAX
+        never_renewed &= asker.resolver.fast_path.keys()
+    assert not never_renewed
+
+
+def test_change_removes_every_reply_of_the_service_from_the_fast_path(web: Any, asking: Any) -> None:
+    asker = asking(web)
+    for name in ("web.service.consul", "v1.web.service.consul", "n1.node.consul"):
+        asker.raw(query(name))
+    asker.raw(query("web.service.consul", flags=0))
+    assert len(asker.resolver.fast_path) == 4
+    web.set("web", many(1))
+    assert list(asker.resolver.fast_path) == [query("n1.node.consul")[2:]]
 
 
 def test_least_recently_used_watch_is_evicted(catalog: Any, asking: Any) -> None:
