@@ -1,4 +1,4 @@
-"""Measure what a fleet of agents costs three servers, at rest and during failures. See bench/README.md.
+"""Measure what a fleet of agents costs the servers, at rest and during failures. See bench/README.md.
 
     python -m bench.fleet rest [--agents 2000] [--seconds 20] [--virtual]
 
@@ -38,10 +38,11 @@ SCENARIOS: dict[str, dict[str, Any]] = {
     "cold": {"seconds": 0.0},
     "restart": {},
     "cut": {},
+    "stall": {},
     "certificates": {"patience": 180.0},
     "intention": {"rate": 0.5},
 }
-ONLY_REAL = ("model", "catalog", "cold", "restart", "certificates", "intention")
+ONLY_REAL = ("model", "catalog", "cold", "restart", "stall", "certificates", "intention")
 
 
 def model() -> None:
@@ -56,6 +57,9 @@ def read_options(argv: list[str]) -> argparse.Namespace:
     add = parser.add_argument
     add("scenario", choices=SCENARIOS, metavar="SCENARIO")
     add("--agents", type=int, default=2000)
+    add("--servers", type=int, default=3, choices=(3, 5, 7), help="voters")
+    add("--replicas", type=int, default=0, choices=range(9), metavar="0..8", help="read replicas")
+    add("--acls", action="store_true", help="default deny, with a token for each agent")
     add("--seconds", type=float, default=20.0, help="for how long it is measured")
     add("--virtual", action="store_true", help="on the virtual clock, with measured costs; no agent serves DNS there")
     add("--instances", type=int, default=2, help="on each agent")
@@ -63,7 +67,7 @@ def read_options(argv: list[str]) -> argparse.Namespace:
     add("--watched", type=int, default=2, help="services that each agent watches")
     add("--hot", type=int, default=0, help="instances of one more service, which all watch")
     add("--rate", type=float, default=0.0, help="changes a second")
-    add("--share", type=float, default=0.0, help="of the agents, that flap or are cut off")
+    add("--share", type=float, default=0.0, help="of the agents, that flap, stall or are cut off")
     add("--filled", type=int, default=200_000, help="instances of `catalog`")
     add("--no-dns", action="store_true", help="agents serve no DNS, for which each watches the names of services")
     add("--all-nodes", action="store_true", help="each agent watches all nodes, as after a question for one of them")
@@ -80,6 +84,8 @@ def read_options(argv: list[str]) -> argparse.Namespace:
         options.within = max(600.0, 0.15 * options.agents)
     if options.virtual and options.scenario in ONLY_REAL:
         parser.error(f"{options.scenario} needs real processes: leave out --virtual")
+    if options.replicas and (options.virtual or options.scenario == "model"):
+        parser.error("read replicas need real processes: leave out --replicas or --virtual")
     if not 0 < options.agents <= 60_000 or min(options.per_process, options.per_service, options.within) < 1:
         parser.error("--agents is from 1 to 60000; --per-process, --per-service and --within are at least 1")
     return options
@@ -153,6 +159,9 @@ def play(options: argparse.Namespace) -> int:
         has_dns=not (options.no_dns or options.virtual),
         has_proxies=options.scenario == "intention",
         watches_nodes=options.all_nodes,
+        has_acls=options.acls,
+        voters=options.servers,
+        replicas=options.replicas,
     )
     if options.scenario == "catalog":
         ENVIRONMENT["ROSTRA_LOOP_TICK_MS"] = "1"
@@ -168,7 +177,9 @@ def play(options: argparse.Namespace) -> int:
 
         made = real_stage(layout, options.per_process)
     how = "on the virtual clock" if options.virtual else "on real sockets"
-    verdicts = Verdicts(f"{options.scenario}: {options.agents} agents {how}, {'with' if layout.has_dns else 'no'} DNS")
+    features = f"{'with' if layout.has_dns else 'no'} DNS, {'with' if layout.has_acls else 'no'} ACLs"
+    servers = f"{layout.voters} voters, {layout.replicas} replicas"
+    verdicts = Verdicts(f"{options.scenario}: {options.agents} agents {how}, {servers}, {features}")
     with made as stage, verdicts.kept():
         results = _play_of(options.scenario)(stage, options, verdicts)
         status = verdicts.finish()

@@ -16,11 +16,13 @@ from typing import Any
 
 from bench.fleet.layout import BEACON, PREFIX, STAMP, Layout
 from bench.fleet.light import SPEAKER, LightAgent, Tally
+from bench.fleet.tokens import MANAGEMENT
 from rostra.runtime.tasks import Tasks
 from rostra.server.state.catalog import SERF_HEALTH, Nodes, Register, ServiceNames
 from rostra.server.state.health import Checks, ServiceInstances
 from rostra.server.state.intention import SetIntention
 from rostra.server.state.rows import CheckRow, read_row
+from rostra.wire.caller import Caller
 from rostra.wire.errors import RostraError
 
 LOOK_S = 0.05
@@ -33,6 +35,7 @@ class Crowd:
         self._layout, self._tally = layout, Tally()
         self._agents = {number: make(number, self._tally) for number in numbers}
         self._tasks = Tasks("crowd")
+        self._operator = Caller(MANAGEMENT if layout.has_acls else "")
         self._made: dict[str, float] = {}  # stamp -> when
         self._late_s, self._sessions = 0.0, 0
         self._tasks.supervise("how late the loop is", self._feel_pulse)
@@ -72,9 +75,9 @@ class Crowd:
             if with_dns:
                 await agent.serve_dns()
             for name in self._layout.watched_by(agent.number):
-                agent.parts.results.live(ServiceInstances(name)).on_change(_nothing)
+                agent.live(ServiceInstances(name)).on_change(_nothing)
             if self._layout.watches_nodes:
-                agent.parts.results.live(Nodes()).on_change(_nothing)
+                agent.live(Nodes()).on_change(_nothing)
             while self._layout.has_proxies:
                 with suppress(RostraError):
                     served = await agent.parts.proxies.wait(PROXY)
@@ -113,7 +116,7 @@ class Crowd:
     async def _until_ready(self, agent: LightAgent) -> None:
         await asyncio.sleep(0)  # watches that were just asked for begin
         for query in [q for q in agent.queries if type(q) in (ServiceInstances, Nodes, ServiceNames)]:
-            while not await agent.parts.results.live(query).ready(60):
+            while not await agent.live(query).ready(60):
                 pass
 
     async def _be_proxy(self, agent: LightAgent, known: str) -> None:
@@ -181,11 +184,12 @@ class Crowd:
         """Register a beacon instance of each watched service, avoiding the server `not_at`."""
         link, layout = self._link(not_at, last), self._layout
         names = {BEACON}.union(*map(layout.watched_by, range(layout.agents)))
-        await _write_all(link, (Register(BEACON, "192.0.2.1", service={"id": n, "name": n}) for n in sorted(names)))
+        beacons = (Register(BEACON, "192.0.2.1", service={"id": n, "name": n}) for n in sorted(names))
+        await _write_all(link, beacons, self._operator)
 
     async def deny(self, stamp: str) -> None:
         self._made[stamp] = time.monotonic()
-        await _write_all(self._link(), [SetIntention(stamp, "mesh", "deny")])
+        await _write_all(self._link(), [SetIntention(stamp, "mesh", "deny")], self._operator)
 
     async def fill(self, first: int, last: int, services: int, per_node: int, status: str = "passing") -> None:
         """Register the instances with these numbers on nodes without an agent."""
@@ -198,19 +202,18 @@ class Crowd:
             address = f"10.{node >> 16}.{node >> 8 & 255}.{node & 255}"
             return Register(f"filled-{node}", address, service=service, checks=(check,))
 
-        await _write_all(self._link(), map(register, range(first, last)))
+        await _write_all(self._link(), map(register, range(first, last)), self._operator)
 
     async def act(self, kind: str) -> Any:
-        return await self._link().call(kind, {}, timeout_s=60)
+        return await self._link().call(kind, {}, caller=self._operator, timeout_s=60)
 
     async def health(self) -> dict[str, tuple[str, int]]:
         """Return each simulated agent's serfHealth status and the index of its last change, by node name."""
         while True:
             with suppress(RostraError):
                 index = (await self._link().barrier("default")).index
-                checks = (
-                    read_row(CheckRow, row) for _, row in (await self._link().read(Checks(), min_index=index)).rows
-                )
+                answer = await self._link().read(Checks(), min_index=index, token=self._operator.token)
+                checks = (read_row(CheckRow, row) for _, row in answer.rows)
                 ours = (check for check in checks if check.id == SERF_HEALTH and check.node.startswith(PREFIX))
                 return {check.node: (check.status, check.modify_index) for check in ours}
             await asyncio.sleep(0.5)
@@ -221,7 +224,7 @@ class Crowd:
         return next((one for one in links if one.connected and one.server_hello["name"] != not_at), links[0])
 
 
-async def _write_all(link: Any, commands: Iterable[Any]) -> None:
+async def _write_all(link: Any, commands: Iterable[Any], caller: Caller) -> None:
     """Write the commands, retrying each until it succeeds or the scenario times out."""
     left = iter(commands)
 
@@ -229,7 +232,7 @@ async def _write_all(link: Any, commands: Iterable[Any]) -> None:
         for command in left:
             while True:
                 try:
-                    await link.write(command)
+                    await link.write(command, caller=caller)
                     break
                 except RostraError as error:
                     if error.code not in ("no_leader", "timeout"):
@@ -242,7 +245,7 @@ async def _write_all(link: Any, commands: Iterable[Any]) -> None:
 def _is_current(agent: LightAgent) -> bool:
     for query in agent.queries:
         if type(query) in (ServiceInstances, Nodes, ServiceNames):
-            live = agent.parts.results.live_if_ready(query)
+            live = agent.live_if_ready(query)
             if live is None or ((BEACON, query.name) if type(query) is ServiceInstances else BEACON) not in live.rows:
                 return False
     return agent.parts.servers.connected

@@ -28,6 +28,14 @@ class Layout:
     has_dns: bool
     has_proxies: bool
     watches_nodes: bool
+    has_acls: bool
+    voters: int
+    replicas: int
+
+    @property
+    def servers(self) -> list[str]:
+        """The names of the voters, followed by those of the read replicas."""
+        return [f"s{n + 1}" for n in range(self.voters)] + [f"r{n + 1}" for n in range(self.replicas)]
 
     @property
     def services(self) -> list[str]:

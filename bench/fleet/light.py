@@ -21,7 +21,7 @@ from weakref import WeakSet
 
 from bench.fleet.layout import STAMP
 from rostra.agent import wiring
-from rostra.agent.cluster.cache import Results
+from rostra.agent.cluster.cache import Live, Results
 from rostra.agent.cluster.interface import Delta
 from rostra.agent.cluster.server_link import ServerLink
 from rostra.agent.config import Config
@@ -87,6 +87,13 @@ class LightAgent(wiring.RunningAgent):
     async def learn_the_fleet(self) -> None:
         """Fetch the size of the fleet, which a real agent learns within a minute."""
         await self._known.learn(self._link)
+
+    def live(self, query: Any) -> Live[Any]:
+        """Return the watch that DNS would use for a query, and start it if needed."""
+        return self.parts.results.live(query, token=self.parts.tokens.dns)
+
+    def live_if_ready(self, query: Any) -> Live[Any] | None:
+        return self.parts.results.live_if_ready(query, token=self.parts.tokens.dns)
 
     @property
     def is_enrolled(self) -> bool:
@@ -156,7 +163,7 @@ class _Link(ServerLink):
                                 tally.counts["row_bytes"] = len(pack((key, row)))
 
     def _says_something(self, query: Any, delta: Delta) -> bool:
-        live = self._of.parts.results.live_if_ready(query)
+        live = self._of.live_if_ready(query)
         if live is None or delta.removed:
             return True
         shown = _without_indexes if type(query) is ServiceInstances else tuple

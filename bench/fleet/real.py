@@ -1,4 +1,4 @@
-"""The stage with real processes: three servers, and simulated agents in `worker.py` processes.
+"""The stage with real processes: the servers, and simulated agents in `worker.py` processes.
 
 `__main__.py` has put this process into its own namespaces, so it may change addresses, the firewall and mounts.
 """
@@ -7,19 +7,24 @@ from __future__ import annotations
 
 import json
 import math
+import signal
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from bench.fleet.layout import Layout, address_of
 from bench.fleet.stage import Used
-from bench.processes import ENVIRONMENT, Failure, Fleet, eventually, rss_mb
+from bench.fleet.tokens import MANAGEMENT, SERVER_SETTINGS, token_of
+from bench.processes import ENVIRONMENT, Failure, Fleet, Node, eventually, rss_mb
 from bench.raft.writes import Line
+from rostra.wire.caller import Caller
+from rostra.wire.codec import encode_value
 
 #: The number of agents per process that enroll, or fetch their first results, at a time.
 GENTLY = 4
@@ -27,15 +32,38 @@ GENTLY = 4
 
 @contextmanager
 def real_stage(layout: Layout, per_process: int) -> Iterator[Real]:
-    with Fleet(clients=0, keep=True) as fleet:
+    with Servers(layout) as fleet:
         stage = Real(layout, fleet)
         try:
+            if layout.has_acls:
+                stage.create_tokens()
             stage.spawn(math.ceil(layout.agents / per_process))
             yield stage
         finally:
             for worker in stage.workers:
                 worker.kill()
                 worker.wait()
+
+
+class Servers(Fleet):
+    """The voters and read replicas of a layout."""
+
+    def __init__(self, layout: Layout) -> None:
+        super().__init__(servers=layout.voters, clients=0, keep=True, extra=SERVER_SETTINGS if layout.has_acls else {})
+        self._voters, self._replicas = self.servers, layout.servers[layout.voters :]
+        own = ("-node=", "-bind=", "-client=", "-data-dir=", "-bootstrap-expect=")
+        common = [argument for argument in self["s1"].arguments if not argument.startswith(own)]
+        for number, name in enumerate(self._replicas, layout.voters + 1):
+            address, data_dir = f"127.0.2.{number}", self.directory / name
+            arguments = [f"-node={name}", f"-bind={address}", f"-client={address}", f"-data-dir={data_dir}"]
+            self.nodes[name] = Node(name, address, True, self.directory, [*arguments, *common, "-non-voting-server"])
+
+    def settle(self, within_s: float = 60.0) -> None:
+        leader = eventually("a leader", within_s, lambda: self.leader(self._voters))
+        for name in self._replicas:
+            admit = partial(leader.ask, "POST", f"/v1/operator/raft/peer?name={name}")
+            eventually(f"{name} is admitted", within_s, lambda admit=admit: admit()[0] == 200, every_s=0.5)
+        super().settle(within_s)
 
 
 class Real:
@@ -47,7 +75,14 @@ class Real:
         self.layout, self.fleet = layout, fleet
         self.servers = list(fleet.nodes)
         self.workers: list[subprocess.Popen[str]] = []
+        self._operator = Caller(MANAGEMENT if layout.has_acls else "").packed()
         self._log = fleet.directory / "agents.log"
+
+    def create_tokens(self) -> None:
+        with self._line(eventually("a leader", 30, self.fleet.leader).name) as line:
+            for agent in range(self.layout.agents):
+                kind, args = encode_value(token_of(self.layout, agent))
+                line.ask("write", ("tokens", agent + 1, agent + 1), kind, args, self._operator)
 
     def spawn(self, processes: int) -> None:
         # Agents have disks of their own: their syncs must not wait with those of the servers.
@@ -100,11 +135,13 @@ class Real:
 
     def metrics(self, server: str) -> dict[str, Any]:
         def ask() -> Any:
-            path = (self.fleet[server].data_dir / "server" / "socket").read_text().strip()
-            with Line(path, server) as line:
-                return line.ask("act", "server.metrics", {}, "")
+            with self._line(server) as line:
+                return line.ask("act", "server.metrics", {}, self._operator)
 
         return eventually(f"the numbers of {server}", 120, ask, every_s=0.2)
+
+    def _line(self, server: str) -> Line:
+        return Line((self.fleet[server].data_dir / "server" / "socket").read_text().strip(), server)
 
     def agents_used(self) -> tuple[float, int]:
         read = (Path(f"/proc/{worker.pid}/io").read_text().split()[1] for worker in self.workers)
@@ -117,6 +154,14 @@ class Real:
     def start(self, server: str) -> None:
         self.fleet[server].start()
         self.servers = sorted([*self.servers, server])
+
+    def stall(self, processes: int, seconds: float) -> None:
+        """Give the last processes of agents no CPU time for a while. Their kernel still accepts connections."""
+        for worker in self.workers[-processes:]:
+            worker.send_signal(signal.SIGSTOP)
+        self.sleep(seconds)
+        for worker in self.workers[-processes:]:
+            worker.send_signal(signal.SIGCONT)
 
     def cut(self, agents: int) -> None:
         if not agents:

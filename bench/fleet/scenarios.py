@@ -239,7 +239,8 @@ def _lose(stage: Stage, options: Namespace, to: Verdicts, server: str) -> None:
     window = Window(stage)
     stage.kill(server)
     stage.ask("set_beacons", not_at=server)
-    _judge_views(stage, options, to, f"{server} is killed with {held} sessions", window.began, bar_s=10)
+    bar_s = 30 if stage.layout.watches_nodes else 10
+    _judge_views(stage, options, to, f"{server} is killed with {held} sessions", window.began, bar_s)
     stage.sleep(max(0.0, window.began + options.watch_s - stage.now()))
     _judge_fault(stage, to, window.close(), health, has_bars=True)
 
@@ -275,6 +276,18 @@ def cut(stage: Stage, options: Namespace, to: Verdicts) -> None:
     _judge_fault(stage, to, window.close(), {name: one for name, one in health.items() if _number(name) >= count})
 
 
+def stall(stage: Any, options: Namespace, to: Verdicts) -> None:
+    """Give half of the agents' processes no CPU time for --seconds, as on overloaded hosts."""
+    _populate(stage)
+    health, window = stage.ask("health"), Window(stage)
+    processes = math.ceil(len(stage.workers) * (options.share or 0.5))
+    stage.stall(processes, options.seconds)
+    resumed = stage.now()
+    stage.ask("set_beacons")
+    _judge_views(stage, options, to, f"{processes} of {len(stage.workers)} processes of agents run again", resumed)
+    _judge_fault(stage, to, window.close(), health)
+
+
 def _judge_views(
     stage: Stage, options: Namespace, to: Verdicts, what: str, since: float, bar_s: float | None = None
 ) -> None:
@@ -293,6 +306,7 @@ def _judge_fault(stage: Stage, to: Verdicts, window: Window, before: dict[str, A
     to.add("full answers of watches", figure, *(("0", not full) if has_bars else ()))
     each = window.counted("watch_bytes_resumed") / max(1, window.counts["resumed"])
     to.add("  bytes of a resumed one", f"{each:.0f}")
+    to.add("probe rounds; answered", f"{window.counted('probe_rounds')}; {window.counted('probe_rounds_answered')}")
     window.judge_cpu(to)
     window.judge_calm(to, has_fault=True)
 
@@ -395,7 +409,7 @@ def _all_pass(stage: Stage) -> bool:
 
 
 def _a_server(stage: Stage, *, leads: bool) -> str:
-    """Return the follower with the most connections."""
+    """Return the leader, or the follower or read replica with the most connections."""
     numbers = {name: stage.metrics(name) for name in stage.servers}
     if not (such := [name for name in numbers if numbers[name]["is_leader"] == leads]):
         raise Failure("the servers have no leader")

@@ -1,4 +1,4 @@
-"""The interface of what a scenario runs on: three servers and a fleet. `real.py` and `virtual.py` implement it."""
+"""The interface of what a scenario runs on: the servers and a fleet. `real.py` and `virtual.py` implement it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The stage on the virtual clock: three `Server` objects and all simulated agents in this process (see `busy.py`).
+"""The stage on the virtual clock: the `Server` objects and all simulated agents in this process (see `busy.py`).
 
 The Raft log, state, connections, codec, watches and leader duties are Rostra's own. TLS is replaced by the costs from
 `costs.py`, and the disk is the simulator's. Members are written to the log before their agents start, and setup takes
@@ -30,6 +30,7 @@ from bench.fleet.crowd import Crowd
 from bench.fleet.layout import Layout, address_of, name_of
 from bench.fleet.light import SPEAKER, LightAgent, Tally, lighten
 from bench.fleet.stage import Used
+from bench.fleet.tokens import MANAGEMENT, token_of, with_token
 from bench.fleet.virtual_time import Hands
 from bench.processes import Failure
 from rostra import __version__
@@ -51,7 +52,6 @@ from rostra.wire.frames import pack
 from tests.sim.disk import EXECUTOR, OpenDisk, VirtualDisk
 from tests.sim.world import World
 
-SERVERS = {f"s{n}": f"127.0.2.{n}" for n in (1, 2, 3)}
 RPC_PORT, JOIN_PORT = 8300, 8301
 #: The agents start within so long, and so their pings are spread evenly.
 STARTS_S = 0.5
@@ -86,7 +86,9 @@ def _leave_the_machine() -> None:
 class Server:
     def __init__(self, stage: Virtual, name: str, directory: Path, secret: str) -> None:
         self.loop = loop = BusyLoop(stage.world, name)
-        self.host = Host(SERVERS[name], loop, None, self._accept)
+        layout = stage.layout
+        addresses = {server: f"127.0.2.{n}" for n, server in enumerate(layout.servers, 1)}
+        self.host = Host(addresses[name], loop, None, self._accept)
         disk = OpenDisk(VirtualDisk(stage.world, name), loop)
         loop.process = {"disk": disk, "clock": loop.boottime_ns, "retire": lambda path: None}
         loop.executor = partial(disk.submit, EXECUTOR)
@@ -94,10 +96,13 @@ class Server:
         settings = ServerSettings(
             node_name=name,
             data_dir=str(directory / name),
-            bind=SERVERS[name],
-            advertise=SERVERS[name],
-            bootstrap_expect=len(SERVERS),
-            candidates=tuple(f"{address}:{RPC_PORT}" for address in SERVERS.values()),
+            bind=addresses[name],
+            advertise=addresses[name],
+            bootstrap_expect=layout.voters,
+            candidates=tuple(f"{address}:{RPC_PORT}" for address in addresses.values()),
+            acl_enabled=layout.has_acls,
+            acl_default_allow=not layout.has_acls,
+            acl_management=MANAGEMENT if layout.has_acls else "",
             secrets=(secret,),
             version=__version__,
         )
@@ -121,9 +126,8 @@ class Agent(LightAgent):
 
     def __init__(self, stage: Virtual, number: int, tally: Tally) -> None:
         name, address = name_of(number), address_of(number)
-        super().__init__(
-            number, replace(stage.config, node_name=name, bind_addr=address, advertise_addr=address), tally
-        )
+        config = replace(stage.config, node_name=name, bind_addr=address, advertise_addr=address)
+        super().__init__(number, with_token(config, number) if stage.layout.has_acls else config, tally)
         self._stage, self._identity = stage, _identity_of(number)
         self.host = stage.hosts[address] = Host(address, stage.loop, self._identity, self._answer_probe)
 
@@ -156,12 +160,12 @@ class Virtual:
     """A `Stage` on the virtual clock."""
 
     def __init__(self, layout: Layout, costs: Costs, directory: Path) -> None:
-        self.layout, self._costs, self.servers = layout, costs, list(SERVERS)
+        self.layout, self._costs, self.servers = layout, costs, layout.servers
         self.world = Hands.world = World(0)
         self.world.now = 1000.0
         run.RaftLog = lambda **given: RaftLog(**given | asyncio.get_running_loop().process)
         secret = generate_secret()
-        self.cores = {name: Server(self, name, directory, secret) for name in SERVERS}
+        self.cores = {name: Server(self, name, directory, secret) for name in self.servers}
         self.hosts = {server.host.address: server.host for server in self.cores.values()}
         self.config = replace(load([f"-data-dir={directory}", "-bind=127.0.0.1", f"-encrypt={secret}"]), data_dir="")
         self.loop = FreeLoop(self.world, "agents")
@@ -196,7 +200,7 @@ class Virtual:
         while not all(server.core.node.tables.roots.rows for server in self.cores.values()):
             self.sleep(LOOK_S)
         leader = next(server for server in self.cores.values() if server.core.node.is_leader)
-        self._run(leader.loop, _enrol(leader.core.node, self.layout.agents))
+        self._run(leader.loop, _enrol(leader.core.node, self.layout))
         self._crowd = self._run(self.loop, gather())
         self.ask("start", at_once=self.layout.agents, over_s=STARTS_S)
         self.ask("watch", at_once=100)
@@ -228,7 +232,7 @@ class Virtual:
             self.hosts[address_of(number)].is_cut = number < agents
 
 
-async def _enrol(node: Any, agents: int) -> None:
+async def _enrol(node: Any, layout: Layout) -> None:
     """Write all members at once. Real enrollment would write them one by one, at a cost that grows with the fleet."""
 
     async def enrol(number: int) -> None:
@@ -239,6 +243,8 @@ async def _enrol(node: Any, agents: int) -> None:
         await node.own_write(
             BindNode(name=one.node_name, key_hash=one.key_hash, role="client", address=address, **about)
         )
+        if layout.has_acls:
+            await node.own_write(token_of(layout, number))
 
-    for first in range(0, agents, 1000):
-        await asyncio.gather(*map(enrol, range(first, min(agents, first + 1000))))
+    for first in range(0, layout.agents, 1000):
+        await asyncio.gather(*map(enrol, range(first, min(layout.agents, first + 1000))))

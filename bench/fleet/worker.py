@@ -19,6 +19,7 @@ import uvloop
 from bench.fleet.crowd import Crowd
 from bench.fleet.layout import Layout, address_of, name_of
 from bench.fleet.light import SPEAKER, LightAgent, Tally, lighten
+from bench.fleet.tokens import with_token
 from rostra.agent.config import load
 from rostra.runtime import log as logging
 from rostra.wire import scheduler
@@ -47,7 +48,7 @@ def gather(layout: dict[str, Any], numbers: list[int], config_file: str, directo
             dns_addrs=(address,),
             retry_join=(joins[number % len(joins)],),
         )
-        return LightAgent(number, config, tally)
+        return LightAgent(number, with_token(config, number) if layout["has_acls"] else config, tally)
 
     return Crowd(Layout(**layout), numbers, make)
 
