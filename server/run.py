@@ -280,6 +280,7 @@ class Server:
             sessions=self._agents.ages,
             has_agent=(self._directory / "agent.lock").exists,
             start_round=lambda *round_: self._spawn(self._probing.carry_out(*round_)),
+            start_port_check=lambda *check: self._spawn(self._probing.check_port(*check)),
             probe=self._probing.answers,
             remove_server=lambda node_id: self._roster.remove(node_id=node_id),
             is_leaving=self._roster.leaving.__contains__,

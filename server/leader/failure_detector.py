@@ -4,6 +4,11 @@ A node that no server has heard from recently is *suspect*. Each suspect is queu
 number of probe rounds. The node has failed if it responds to none of the probes. The trial is repeated once if its
 result is in doubt: many nodes are silent, the node's host is still up, or the leader has stalled.
 
+A *port check* is a plain TCP connection to a node's join port. The kernel accepts it however slow the agent is, and does
+not once the agent or its host is dead. If several nodes are silent at once, or the leader itself stalls, overload is the
+likely cause. A node with an open port then counts as *slow*, and its trial is postponed. Probes would only add to the
+overload, because each is a TLS handshake, and so would failures, because each is a change for many watches.
+
 The detector does no I/O. The caller (`node_health.py`) supplies the time and the followers' reports of connected
 agents, and has `probing.py` send the probes. Periodically the caller passes all members to `look`, in batches of any
 size, and then calls `plan` once.
@@ -38,6 +43,12 @@ ROUNDS_EACH_SECOND, ROUNDS_AT_ONCE = 200.0, 100.0
 SUSPECTS_MAX_SHARE, RETRY_S = 0.05, 2.0
 #: Above both that share and this number of suspects, the probes themselves are a significant load.
 CROWD = 50
+#: This many silent nodes suggest overload, until CALM_S after their number has fallen.
+SEVERAL, CALM_S = 10, 10.0
+#: A node that has been silent for this long no longer counts as slow, even if its port is open.
+SLOW_MAX_S = 60.0
+#: The rate and burst of port checks before trials. Each costs the leader about a tenth of a probe.
+CHECKS_EACH_SECOND, CHECKS_AT_ONCE = 400.0, 200.0
 #: A longer gap between plans means that the leader stalled. Its probes were late, and responses may be unread.
 STALL_S = 1.0
 #: After an election every agent gets this long to be heard again: its server may be the one that died.
@@ -69,13 +80,14 @@ class Round(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """The probes to start and the nodes to mark as failed.
+    """The probes and port checks to start, and the nodes to mark as failed.
 
     `too_many` is normally 0. If so many nodes are suspect that a network problem is the likely cause, it is the number
-    of suspects.
+    of silent nodes.
     """
 
     rounds: list[Round]
+    port_checks: list[MemberRow]
     failed: list[MemberRow]
     too_many: int
 
@@ -87,6 +99,7 @@ class _Suspect:
     rounds: int = 0
     due: float = 0.0  # its next round, or its verdict
     is_host_up: bool = False
+    port_open_at: float = -math.inf
 
     @property
     def is_late(self) -> bool:
@@ -112,12 +125,16 @@ class FailureDetector:
         self._via: dict[Node, str] = {}  # the follower that heard it last
         self._expected: dict[Node, float] = {}  # nodes never heard -> when they were first missed
         self._reported: dict[str, tuple[float, float]] = {}  # follower -> (last report, last before a gap)
+        self._new: dict[Node, _Suspect] = {}  # suspects in the order of their port checks
         self._waiting: dict[Node, _Suspect] = {}  # suspects in the order of their trials
         self._trials: dict[Node, _Suspect] = {}
         self._seeking: dict[Node, float] = {}  # when it answered a probe while many were silent
+        self._slow: dict[Node, float] = {}  # silent nodes whose trial is postponed -> when their port was open
         self._is_crowded = False  # many nodes are silent
         self._respite_s = 0.0
-        self._doubted_at, self._planned_at = -math.inf, now
+        self._doubted_at = self._stalled_at = self._several_at = -math.inf
+        self._planned_at = now
+        self._checks = TokenBucket(CHECKS_EACH_SECOND, CHECKS_AT_ONCE)
         self._allowance = TokenBucket(ROUNDS_EACH_SECOND, ROUNDS_AT_ONCE)
         self._turn = 0
 
@@ -155,11 +172,22 @@ class FailureDetector:
         if (suspect := self._trials.get(node)) is not None and suspect.is_late:
             suspect.is_host_up = True
 
+    def port_is_open(self, node: Node, now: float) -> None:
+        """Record that a suspect's join port has accepted a connection, so its agent exists."""
+        self.host_is_up(node)
+        if (suspect := self._trials.get(node) or self._waiting.get(node)) is not None:
+            suspect.port_open_at = now
+
     def expect_restart(self, key_hash: str, now: float) -> None:
         self._restarting[key_hash] = now
 
     def forget(self, node: Node) -> None:
-        for known in (self.heard_at, self._via, self._expected, self._seeking, self._waiting, self._trials):
+        for known in (self.heard_at, self._via, self._expected, self._seeking):
+            known.pop(node, None)
+        self._clear_suspicion(node)
+
+    def _clear_suspicion(self, node: Node) -> None:
+        for known in (self._new, self._waiting, self._trials, self._slow):
             known.pop(node, None)
 
     def keep_only(self, members: Sequence[MemberRow]) -> None:
@@ -176,7 +204,12 @@ class FailureDetector:
 
     @property
     def suspects(self) -> int:
-        return len(self._waiting) + len(self._trials)
+        """The number of silent nodes that await a verdict, including the slow ones."""
+        return len(self._new) + len(self._waiting) + len(self._trials) + len(self._slow)
+
+    @property
+    def slow(self) -> int:
+        return len(self._slow)
 
     # -- what follows -----------------------------------------------------------------------------------------
 
@@ -187,19 +220,27 @@ class FailureDetector:
         """
         self._respite_s = respite_s(fleet)
         alive, lately, heard_at = 0, now - SILENT_S - self._respite_s, self.heard_at
+        has_suspects = bool(self.suspects)
         for member in members:
             node, is_alive = (member.name, member.key_hash), member.status == "alive"
             alive += is_alive
             if is_alive and heard_at.get(node, -math.inf) < lately and now > self._excused_until(node, fleet, now):
-                suspect = self._trials.get(node) or self._waiting.get(node)
-                if suspect is None:
-                    self._waiting[node] = _Suspect(member, now)
-                else:
-                    suspect.member = member
-            elif self._waiting or self._trials:
-                self._waiting.pop(node, None)
-                self._trials.pop(node, None)
+                self._suspect(node, member, fleet, now)
+            elif has_suspects:
+                self._clear_suspicion(node)
         return alive
+
+    def _suspect(self, node: Node, member: MemberRow, fleet: int, now: float) -> None:
+        """Make a silent node a suspect, unless it is one already or was recently found to be slow."""
+        if (suspect := self._trials.get(node) or self._waiting.get(node) or self._new.get(node)) is not None:
+            suspect.member = member
+        elif now > self._slow.get(node, -math.inf) + MOVING_S + spread_s(fleet) or not self._may_be_slow(node, now):
+            self._slow.pop(node, None)
+            self._new[node] = _Suspect(member, now)
+
+    def _may_be_slow(self, node: Node, now: float) -> bool:
+        """Return whether a node has been silent for less than `SLOW_MAX_S`."""
+        return now < self.heard_at.get(node, self._expected.get(node, now)) + SLOW_MAX_S
 
     def _excused_until(self, node: Node, fleet: int, now: float) -> float:
         """Return the time until which a silent node is not suspected.
@@ -228,27 +269,56 @@ class FailureDetector:
         """
         self._restarting = {key: since for key, since in self._restarting.items() if now < since + RESTART_S}
         too_many = self.suspects if self.suspects > max(1, alive * SUSPECTS_MAX_SHARE) else 0
-        if too_many or now - self._planned_at > STALL_S:
+        if now - self._planned_at > STALL_S:
+            self._stalled_at = self._doubted_at = now
+        if too_many:
             self._doubted_at = now
+        if self.suspects >= SEVERAL:
+            self._several_at = now
         self._planned_at, self._is_crowded = now, too_many > CROWD
-        plan = Plan([], [], too_many)
+        plan = Plan([], [], [], too_many)
         # Serve running trials first, or none would finish while more nodes fall silent.
+        self._continue_trials(plan, servers, now)
+        self._check_ports(plan, now)
+        self._start_trials(plan, servers, now)
+        return plan
+
+    def _continue_trials(self, plan: Plan, servers: Sequence[str], now: float) -> None:
         for node, suspect in list(self._trials.items()):
             is_doubted = suspect.is_host_up or self._doubted_at >= suspect.since
             if not self.is_silent(suspect.member, now):
                 del self._trials[node]
+            elif self._is_slow(node, suspect, now):
+                self._slow[node] = self._trials.pop(node).port_open_at
             elif now < suspect.due + (RETRY_S if is_doubted and suspect.rounds == ROUNDS else 0.0):
                 continue
             elif suspect.rounds == (2 * ROUNDS if is_doubted else ROUNDS):
                 plan.failed.append(self._trials.pop(node).member)
             elif self._allowance.takes(now):
                 plan.rounds.append(self._round(suspect, servers, now))
-        for node in list(islice(self._waiting, int(ROUNDS_AT_ONCE))):
-            if not self._allowance.takes(now):
-                break
-            suspect = self._trials[node] = self._waiting.pop(node)
-            plan.rounds.append(self._round(suspect, servers, now))
-        return plan
+
+    def _check_ports(self, plan: Plan, now: float) -> None:
+        """Queue the new suspects for their trials. During an overload, check their ports first."""
+        for node in list(islice(self._new, int(CHECKS_AT_ONCE))):
+            if now < self._several_at + CALM_S and self._may_be_slow(node, now):
+                if not self._checks.takes(now):
+                    break
+                self._new[node].due = now + ROUND_S
+                plan.port_checks.append(self._new[node].member)
+            self._waiting[node] = self._new.pop(node)
+
+    def _start_trials(self, plan: Plan, servers: Sequence[str], now: float) -> None:
+        for node, suspect in list(islice(self._waiting.items(), int(CHECKS_AT_ONCE))):
+            if self._is_slow(node, suspect, now):
+                self._slow[node] = self._waiting.pop(node).port_open_at
+            elif now >= suspect.due and self._allowance.takes(now):
+                self._trials[node] = self._waiting.pop(node)
+                plan.rounds.append(self._round(suspect, servers, now))
+
+    def _is_slow(self, node: Node, suspect: _Suspect, now: float) -> bool:
+        """Return whether overload explains a suspect's silence: that of many hosts, or the leader's own."""
+        is_overloaded = now < self._several_at + CALM_S or self._stalled_at >= suspect.port_open_at
+        return is_overloaded and suspect.port_open_at >= suspect.since and self._may_be_slow(node, now)
 
     def _round(self, suspect: _Suspect, servers: Sequence[str], now: float) -> Round:
         suspect.rounds += 1

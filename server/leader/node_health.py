@@ -36,6 +36,8 @@ REPORT_EVERY_S = 0.5
 COMPARED_SLICES = 1
 #: The number of members whose changes are written concurrently.
 CHANGED_AT_ONCE = 16
+#: The number of port checks that start in one event loop iteration.
+PORT_CHECKS_AT_ONCE = 8
 #: A write for a node that the state machine refused is tried again after this long.
 REFUSED_S = 10.0
 #: An enrolled name whose node never reported its trust anchors is removed after it has been failed for this long.
@@ -74,6 +76,7 @@ class NodeHealth:
         sessions: Callable[[], Iterable[tuple[Node, float]]],
         has_agent: Callable[[], bool],
         start_round: Callable[[Round, Callable[[], None], Callable[[], None]], object],
+        start_port_check: Callable[[MemberRow, Callable[[], None]], object],
         probe: Callable[[MemberRow], Awaitable[bool]],
         remove_server: Callable[[str], Awaitable[object]],
         is_leaving: Callable[[str], bool],
@@ -81,16 +84,17 @@ class NodeHealth:
         """Store the callbacks that this class needs.
 
         `wake` makes the leader's task loop run again early. `sessions` (`Agents.ages`) lists the connected agents and
-        the seconds since each was heard. `start_round` starts a round of probes (`Probing.carry_out`). `has_agent`
-        tells whether an agent has ever run on this host.
+        the seconds since each was heard. `start_round` starts a round of probes (`Probing.carry_out`), and
+        `start_port_check` a port check (`Probing.check_port`). `has_agent` tells whether an agent has ever run on this
+        host.
         """
         self._node, self._wake, self._sessions, self._probe = node, wake, sessions, probe
         self._remove_server, self._is_leaving = remove_server, is_leaving
-        self._has_agent, self._start_round = has_agent, start_round
+        self._has_agent, self._start_round, self._start_port_check = has_agent, start_round, start_port_check
         self._liveness = FailureDetector()
         self._followers: dict[str, tuple[bool, bool]] = {}  # id -> (has_agent, has_witnesses)
         self._compared = self._looked_at = 0  # the slice to compare next; the last round's index
-        self._doubted = RateLimited(log, 60.0)
+        self._doubted, self._postponed = RateLimited(log, 60.0), RateLimited(log, 60.0)
         self._parting: dict[str, float] = {}  # key of a leaving node -> until when it is ignored
         self._replaced = (0, math.inf)  # the index of the last restore; when its grace period ends
         self._last_report = 0.0
@@ -372,11 +376,20 @@ class NodeHealth:
         plan = self._liveness.plan(alive, [node.node_id, *servers], node.clock())
         if plan.too_many:
             self._doubted.warn("many nodes are unreachable at once: probing each twice", nodes=plan.too_many, of=alive)
+        if slow := self._liveness.slow:
+            self._postponed.warn("nodes are silent but their ports are open: assuming overload", nodes=slow, of=alive)
+        for at, member in enumerate(plan.port_checks, 1):
+            self._start_port_check(member, partial(self._port_is_open, (member.name, member.key_hash)))
+            if at % PORT_CHECKS_AT_ONCE == 0:
+                await asyncio.sleep(0)
         for round_ in plan.rounds:
             suspect = round_.member.name, round_.member.key_hash
-            self._start_round(round_, partial(self._answered, suspect), partial(self._liveness.host_is_up, suspect))
+            self._start_round(round_, partial(self._answered, suspect), partial(self._port_is_open, suspect))
             await asyncio.sleep(0)
         await self._change_all([(member, partial(self._fail, member)) for member in plan.failed])
+
+    def _port_is_open(self, suspect: Node) -> None:
+        self._liveness.port_is_open(suspect, self._node.clock())
 
     def _answered(self, suspect: Node) -> None:
         if suspect[1] not in self._parting:

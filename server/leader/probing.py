@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+import socket
 import ssl
 from collections.abc import Callable
 from contextlib import suppress
@@ -55,11 +56,11 @@ class Probing:
         """Probe a member directly, and return whether it responds."""
         return await answers(member, self._context(), timeout_s)
 
-    async def carry_out(self, round_: Round, alive: Callable[[], None], host_is_up: Callable[[], None]) -> None:
+    async def carry_out(self, round_: Round, alive: Callable[[], None], port_is_open: Callable[[], None]) -> None:
         """Probe a suspect node once, both directly and through other agents.
 
         Call `alive` when the first response arrives. If the node is about to be declared failed, also check its port,
-        and call `host_is_up` if the port accepts connections.
+        and call `port_is_open` if the port accepts connections.
         """
         member, has_answered = round_.member, False
         self._node.counts["probe_rounds"] += 1
@@ -83,11 +84,13 @@ class Probing:
                 if not has_answered and is_proof(proof, member.name, member.key_hash, nonce):
                     answered()
 
-        async def check_port() -> None:
-            if round_.is_late and await _is_open(member):
-                host_is_up()
+        port_check = [self.check_port(member, port_is_open)] if round_.is_late else []
+        await asyncio.gather(own(), *port_check, *map(through, round_.through))
 
-        await asyncio.gather(own(), check_port(), *map(through, round_.through))
+    async def check_port(self, member: MemberRow, port_is_open: Callable[[], None]) -> None:
+        """Call `port_is_open` if a member's join port accepts a TCP connection."""
+        if await _is_open(member):
+            port_is_open()
 
     async def _through(self, server_id: str, member: MemberRow, nonce: bytes) -> object:
         if server_id == self._node.node_id:
@@ -156,12 +159,17 @@ class Probing:
 async def _is_open(member: MemberRow) -> bool:
     """Return whether a member's port accepts TCP connections. A stalled agent's port still does; a dead agent's does
     not.
+
+    The result is the kernel's, so it is right even if this process was too busy to see the connection in time.
     """
+    address = member.address, member.serf_port
     try:
-        async with asyncio.timeout(PROBE_S):
-            loop = asyncio.get_running_loop()
-            transport, _ = await loop.create_connection(asyncio.Protocol, member.address, member.serf_port)
-    except (OSError, TimeoutError, ValueError, OverflowError):  # the last two mean an invalid address
+        with socket.socket(socket.AF_INET6 if ":" in member.address else socket.AF_INET) as connection:
+            connection.setblocking(False)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(PROBE_S):
+                    await asyncio.get_running_loop().sock_connect(connection, address)
+            connection.getpeername()  # raises OSError unless the connection is established
+    except (OSError, ValueError, OverflowError):  # the last two mean an invalid address
         return False
-    transport.abort()
     return True

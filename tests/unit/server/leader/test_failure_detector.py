@@ -28,7 +28,9 @@ class Fleet:
         self.sessions = {name: SERVERS[n % 3] for n, name in enumerate(self.members)}
         self.servers = list(SERVERS)
         self.answers: Callable[[str, str], bool] = lambda name, through: False
-        self.hosts_up: set[str] = set()  # whose agents do not answer
+        self.hosts_up: set[str] = set()  # whose server processes are connected, while their agents do not answer
+        self.open_ports: set[str] = set()  # whose agents exist, but may get no CPU time
+        self.port_checks: list[tuple[float, str]] = []
         self.failed: dict[str, float] = {}
         self.rounds: list[tuple[float, Round]] = []
         self.now, self.liveness = 1000.0, FailureDetector()
@@ -47,8 +49,13 @@ class Fleet:
                 self._report()
             alive = self.liveness.look(self.members.values(), len(self.members), self.now)
             plan = self.liveness.plan(alive, self.servers, self.now)
+            for member in plan.port_checks:
+                self.port_checks.append((self.now, member.name))
+                self._check_port(member)
             for one in plan.rounds:
                 self.rounds.append((self.now, one))
+                if one.is_late:
+                    self._check_port(one.member)
                 if any(self.answers(one.member.name, through) for through in ("", *one.through)):
                     self.liveness.answered((one.member.name, one.member.key_hash), self.now)
                 elif one.is_late and one.member.name in self.hosts_up:
@@ -56,6 +63,14 @@ class Fleet:
             for member in plan.failed:
                 self.members[member.name] = member._replace(status="failed")
                 self.failed[member.name] = self.now
+
+    def _check_port(self, member: MemberRow) -> None:
+        if member.name in self.open_ports:
+            self.liveness.port_is_open((member.name, member.key_hash), self.now)
+
+    def stall(self, *names: str) -> float:
+        self.open_ports.update(names)
+        return self.cut(*names)
 
     def _report(self) -> None:
         for server in self.servers[1:]:
@@ -112,9 +127,10 @@ def test_contact_at_the_end_of_suspicion_prevents_failure() -> None:
     assert not fleet.failed
 
 
-def test_agent_on_a_live_host_may_stall_eight_seconds_but_not_ten() -> None:
+@pytest.mark.parametrize("evidence", ["hosts_up", "open_ports"])
+def test_agent_on_a_live_host_may_stall_eight_seconds_but_not_ten(evidence: str) -> None:
     fleet = Fleet(30)
-    fleet.hosts_up.add("n1")
+    getattr(fleet, evidence).add("n1")
     fleet.cut("n1")
     fleet.run(8)
     assert not fleet.failed
@@ -139,6 +155,88 @@ def test_stalled_leader_probes_once_more() -> None:
     assert not fleet.failed
     fleet.run(3)
     assert list(fleet.failed) == ["n1"]
+
+
+@pytest.mark.parametrize(("size", "slow"), [(30, 10), (1000, 385), (2000, 90), (2000, 2000)])
+def test_many_slow_agents_are_neither_probed_nor_failed(size: int, slow: int) -> None:
+    fleet = Fleet(size)
+    connected = dict(fleet.sessions)
+    fleet.stall(*list(connected)[:slow])
+    fleet.run(55)
+    fleet.sessions = connected
+    fleet.run(10)
+    assert (len(fleet.failed), len(fleet.rounds)) == (0, 0)
+
+
+def test_agents_that_slow_down_and_recover_one_by_one_do_not_fail() -> None:
+    fleet = Fleet(300)
+    for name in (names := list(fleet.members)[:40]):
+        fleet.stall(name)
+        fleet.run(0.5)
+    for name in names:
+        fleet.sessions[name] = LEADER
+        fleet.run(0.75)
+    assert not fleet.failed
+
+
+def test_many_hung_agents_fail_after_a_minute() -> None:
+    fleet, names = Fleet(300), [f"n{n}" for n in range(50)]
+    stalled_at = fleet.stall(*names)
+    fleet.run(80)
+    assert fleet.failed.keys() == set(names)
+    assert 60 < min(fleet.failed.values()) - stalled_at <= max(fleet.failed.values()) - stalled_at < 70
+
+
+def test_dead_hosts_fail_on_time_among_slow_agents() -> None:
+    fleet, rack = Fleet(1000), [f"n{n}" for n in range(500, 540)]
+    fleet.stall(*(f"n{n}" for n in range(385)))
+    fleet.run(8)
+    cut_at = fleet.cut("n999")
+    fleet.run(12)
+    assert fleet.failed.keys() == {"n999"}
+    assert fleet.failed["n999"] - cut_at <= 10
+    cut_at = fleet.cut(*rack)
+    fleet.run(12)
+    assert fleet.failed.keys() == {"n999", *rack}
+
+
+def test_slow_agent_that_dies_fails_after_its_next_port_check() -> None:
+    fleet = Fleet(300)
+    fleet.stall(*(f"n{n}" for n in range(50)))
+    fleet.run(4)
+    fleet.open_ports.remove("n7")
+    fleet.run(18)
+    assert list(fleet.failed) == ["n7"]
+
+
+@pytest.mark.parametrize(("size", "within_s"), [(1000, 6.0), (300, 10.0)])
+def test_lost_rack_fails_in_the_documented_time(size: int, within_s: float) -> None:
+    fleet, rack = Fleet(size), [f"n{n}" for n in range(40)]
+    fleet.cut(*rack)
+    fleet.run(within_s)
+    assert fleet.failed.keys() == set(rack)
+
+
+def test_hung_agent_fails_on_time_again_after_an_overload() -> None:
+    fleet = Fleet(300)
+    connected = dict(fleet.sessions)
+    fleet.stall(*list(connected)[:50])
+    fleet.run(20)
+    fleet.sessions = connected
+    fleet.run(15)
+    fleet.stall("n1")
+    fleet.run(10)
+    assert list(fleet.failed) == ["n1"]
+
+
+def test_overloaded_leader_fails_a_dead_host_but_no_agent_with_an_open_port() -> None:
+    fleet = Fleet(30)
+    fleet.stall("n0")  # its heartbeats and its responses to probes lie unread
+    fleet.cut("n3")
+    fleet.run(45, tick_s=1.5)
+    assert list(fleet.failed) == ["n3"]
+    fleet.run(15)
+    assert list(fleet.failed) == ["n3", "n0"]
 
 
 def test_large_fleet_allows_longer_silence_but_still_detects_a_dead_node() -> None:
@@ -166,7 +264,7 @@ def test_disconnected_nodes_that_respond_get_a_limited_grace_period() -> None:
 def test_busy_leader_keeps_its_probe_rate() -> None:
     fleet, names = Fleet(2500), [f"n{n}" for n in range(100)]
     fleet.cut(*names)
-    fleet.run(5 + respite_s(2500), tick_s=0.5)
+    fleet.run(5.5 + respite_s(2500), tick_s=0.5)
     assert fleet.failed.keys() == set(names)
 
 
