@@ -25,6 +25,7 @@ from rostra.server.node.watch_queue import SLICE_ROWS, Answer, Answers, Offer
 from rostra.server.state.acl import PERMISSIONS_KEY
 from rostra.server.state.protocols import Query
 from rostra.server.state.store import Invalidations, Store
+from rostra.server.state.transaction import CatalogQuery
 from rostra.server.state.watch_keys import parent_directories, watch_key_hash
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Internal, NoLeader, RostraError, Timeout
@@ -68,7 +69,7 @@ class _Subscriber:
     A server has several of these per connected agent, so the class avoids closures, which cost 250 bytes each.
     """
 
-    __slots__ = ("answering", "caller", "can", "missed", "offer", "once", "started", "stream", "watch")
+    __slots__ = ("answering", "caller", "can", "missed", "offer", "once", "sees", "started", "stream", "watch")
 
     def __init__(
         self,
@@ -80,6 +81,9 @@ class _Subscriber:
         offer: Offer | None,
     ) -> None:
         self.watch, self.stream, self.can, self.once, self.caller, self.offer = watch, stream, can, once, caller, offer
+        #: The authorizer that filters its rows. Agents have a token each, and can share encoded results only if
+        #: they all get the same authorizer here.
+        self.sees = EVERYTHING if isinstance(watch.query, CatalogQuery) and watch.query.sees_all(can) else can
         self.answering: asyncio.Task[object] | None = None  # sends the first result
         self.started = False  # its first result has been taken from the watch's rows
         #: The keys that changed while the first result was sent or the stream was blocked. None once the subscriber is
@@ -342,13 +346,13 @@ class SharedWatch:
     def _deliver(self, subscriber: _Subscriber, change: _Change) -> None:
         if self._hub.is_checking and not self._check(subscriber):
             return  # its permissions changed, so it must not see this change
-        seen = change.seen.get(subscriber.can)
+        seen = change.seen.get(subscriber.sees)
         if seen is None:
-            shown, gone = self._filter_change(subscriber.can, change.changed, change.removed)
+            shown, gone = self._filter_change(subscriber.sees, change.changed, change.removed)
             part = tuple([key for key, _ in shown]), tuple(gone)
             if part not in change.chunks:
                 change.chunks[part] = list(self._delta(shown, gone, self.index))
-            seen = change.seen[subscriber.can] = part[0] + part[1], change.chunks[part]
+            seen = change.seen[subscriber.sees] = part[0] + part[1], change.chunks[part]
         keys, chunks = seen
         if not chunks:
             return
@@ -418,10 +422,10 @@ class SharedWatch:
         subscriber.started = True
         if self._copy is None:
             self._copy = self.rows.copy()
-        visible = None if subscriber.can is EVERYTHING else partial(self.query.visible, subscriber.can)
+        visible = None if subscriber.sees is EVERYTHING else partial(self.query.visible, subscriber.sees)
         offer, subscriber.offer = subscriber.offer, None
         hashes, is_shared = hashes_of(self.watch_keys), len(self.subscribers) > 1
-        edition = self._revision, subscriber.can
+        edition = self._revision, subscriber.sees
         answer = Answer(self._copy, self.index, hashes, visible, offer, subscriber.once, is_shared, edition)
         subscriber.answering = self._hub.spawn(self._first_answer(subscriber, answer))
 
@@ -445,7 +449,7 @@ class SharedWatch:
                 if not await stream.more():
                     return
                 part = keys[at : at + SLICE_ROWS]
-                shown = {key for key in part if self._is_visible(subscriber.can, key)}
+                shown = {key for key in part if self._is_visible(subscriber.sees, key)}
                 changed = [(key, self.rows[key]) for key in part if key in shown]
                 removed = [key for key in part if key not in shown]
                 self._send(stream, self._delta(changed, removed, index, done=at + SLICE_ROWS >= len(keys)))

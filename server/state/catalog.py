@@ -23,7 +23,7 @@ from rostra.server.state.normalize import canonical, check_fields, service_field
 from rostra.server.state.resource import Pair, Resource, Table, add, discard, move, take
 from rostra.server.state.rows import PROXY_PROBLEM, SERVICE_MAINTENANCE, CheckRow, NodeRow, ServiceRow, is_maintenance
 from rostra.server.state.session import end_session, end_sessions_of_check
-from rostra.server.state.transaction import PublicQuery, Tables, Tx, View
+from rostra.server.state.transaction import CatalogQuery, PublicQuery, Tables, Tx, View
 from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.feature_level import Since
 
@@ -239,7 +239,7 @@ class Deregister:
 
 
 @dataclass(frozen=True, slots=True)
-class Nodes(PublicQuery):
+class Nodes(CatalogQuery):
     """Query {name: NodeRow} of all nodes."""
 
     kind: ClassVar[str] = "catalog.nodes"
@@ -256,7 +256,7 @@ class Nodes(PublicQuery):
 
 
 @dataclass(frozen=True, slots=True)
-class ServiceNames(PublicQuery):
+class ServiceNames(CatalogQuery):
     """Query {service name: (the sorted tags of all its instances,)}.
 
     If `with_tags` is False the tags are empty, but an older server ignores that field and includes them.
@@ -282,7 +282,7 @@ BARE_SERVICE_NAMES = ServiceNames(with_tags=False)
 
 
 @dataclass(frozen=True, slots=True)
-class ServiceAddresses(PublicQuery):
+class ServiceAddresses(CatalogQuery):
     """Query {(node, service id): (address, service name)} of the instances that have an address of their own."""
 
     kind: ClassVar[str] = "catalog.addresses"

@@ -11,7 +11,7 @@ from typing import ClassVar, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.resource import Resource, Table
-from rostra.server.state.transaction import PublicQuery, ServerCommand, Tx, View
+from rostra.server.state.transaction import CatalogQuery, ServerCommand, Tx, View
 
 
 class CoordinateRow(NamedTuple):
@@ -43,7 +43,7 @@ class UpdateCoordinates(ServerCommand):
 
 
 @dataclass(frozen=True, slots=True)
-class Coordinates(PublicQuery):
+class Coordinates(CatalogQuery):
     """Query {node in lower case: CoordinateRow}."""
 
     kind: ClassVar[str] = "coordinate.list"

@@ -17,13 +17,13 @@ from rostra.server.state.catalog import mesh_destination, note_odd, other_spelli
 from rostra.server.state.health_guard_decision import as_last_good
 from rostra.server.state.resource import Pair, Resource, Table, add, move, take
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow
-from rostra.server.state.transaction import PublicQuery, Tables, View
+from rostra.server.state.transaction import CatalogQuery, PublicQuery, Tables, View
 
 Instance = tuple[NodeRow, ServiceRow, tuple[CheckRow, ...]]
 
 
 @dataclass(frozen=True, slots=True)
-class ServiceInstances(PublicQuery):
+class ServiceInstances(CatalogQuery):
     """Query {(node, service id): Instance} of the services called `name`."""
 
     kind: ClassVar[str] = "health.service"
@@ -46,7 +46,7 @@ class ServiceInstances(PublicQuery):
 
 
 @dataclass(frozen=True, slots=True)
-class ConnectInstances(PublicQuery):
+class ConnectInstances(CatalogQuery):
     """Query {(node, service id): Instance} of the instances that accept mesh connections for the service `name`."""
 
     kind: ClassVar[str] = "health.connect"
@@ -89,7 +89,7 @@ class NodeChecks(PublicQuery):
 
 
 @dataclass(frozen=True, slots=True)
-class Checks(PublicQuery):
+class Checks(CatalogQuery):
     """Query {(node, check id): CheckRow} of all checks."""
 
     kind: ClassVar[str] = "health.state"
@@ -107,7 +107,7 @@ class Checks(PublicQuery):
 
 
 @dataclass(frozen=True, slots=True)
-class AilingChecks(PublicQuery):
+class AilingChecks(CatalogQuery):
     """Query {(node, check id): CheckRow} of the checks that do not pass."""
 
     kind: ClassVar[str] = "health.ailing"

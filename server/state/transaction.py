@@ -76,6 +76,16 @@ class PublicQuery:
         return True
 
 
+class CatalogQuery(PublicQuery):
+    """A public query whose `visible` needs nothing but read permission on nodes and services."""
+
+    __slots__ = ()
+
+    def sees_all(self, can: Authorizer) -> bool:
+        """Return True if `visible` is true for every possible row, as it is for the usual token of an agent."""
+        return can.node_read_all("") and can.service_read_all("")
+
+
 class UnfilteredQuery:
     """A query whose rows are not filtered: a caller who is `allowed` sees them all."""
 

@@ -17,6 +17,9 @@ from typing import Any
 import pytest
 
 from rostra.acl.authorizer import EVERYTHING
+from rostra.acl.policy_authorizer import PolicyAuthorizer
+from rostra.acl.rules import read_rules
+from rostra.acl.templates import grants_of
 from rostra.agent.cluster import server_link
 from rostra.agent.cluster.cache import Live, Results
 from rostra.agent.cluster.server_link import ServerAddress, ServerLink
@@ -24,7 +27,7 @@ from rostra.runtime.tasks import Tasks
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.endpoint import Endpoint
 from rostra.server.state.acl import DeleteTokens
-from rostra.server.state.catalog import Deregister, Register, ServiceNames
+from rostra.server.state.catalog import Deregister, Nodes, Register, ServiceNames
 from rostra.server.state.cluster import Bootstrap
 from rostra.server.state.health import Checks, ServiceInstances
 from rostra.server.state.kv import DeleteKey, DeleteTree, GetKey, KeyNames, ListKeys, SetKey
@@ -318,6 +321,44 @@ async def test_equal_offers_are_compared_once(directory: Path, monkeypatch: pyte
         assert [await move(links[n], lives[n + 1]) for n in (0, 1)] == [304, 0]
         await at_the_second_alone(DeleteKey("a/3"))
         assert [await move(links[n], lives[n + 1]) for n in (2, 3)] == [303, 0]
+
+
+def agent_rights(node: str, rules: dict[str, Any] | None = None) -> PolicyAuthorizer:
+    grants = *grants_of("node", node), *grants_of("builtin/dns"), *read_rules(rules or {}).grants
+    return PolicyAuthorizer(frozenset(grants))
+
+
+async def test_agents_with_a_token_each_share_a_comparison_unless_rows_are_hidden(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rostra.server.node.watch_queue.PACKED_S", 600.0)
+    rights = {name: agent_rights(name) for name in ("n0", "n1", "n2")}
+    rights["limited"] = agent_rights("n3", {"node": {"n7": {"policy": "deny"}}})
+    monkeypatch.setattr(Server, "_rights", lambda self, caller: rights[caller.token])
+    async with world_in(directory) as world, AsyncExitStack() as stack:
+        for n in range(150):
+            world.do(Register(node=f"n{n}", address="10.0.0.1"))
+        world.catch_up()
+        second, lives = world.servers[1], dict[str, Live]()
+        links = {token: world.session(second if token == "n0" else None) for token in rights}
+        for token, link in links.items():
+            results = Results(link)
+            stack.push_async_callback(results.close)
+            lives[token] = results.live(Nodes(), token=token)
+        await eventually(lambda: all(live.is_ready for live in lives.values()))
+
+        world.at = second
+        for token in ("n1", "n2", "limited"):
+            links[token]._connection.abort("its server is gone")  # type: ignore[union-attr]
+        await eventually(lambda: second.node.watches.counts["watch_resumes"] == 3)
+        await eventually(lambda: not second.node.watches.answers.under_way)
+        assert len(second.node.watches.answers._compared) == 2
+
+        for node in ("n7", "n8"):
+            world.do(Register(node=node, address="10.0.0.2"))
+        world.catch_up()
+        await eventually(lambda: all("10.0.0.2" in live.rows["n8"] for live in lives.values()))
+        assert [("n7" in live.rows, live.hides) for live in lives.values()] == [(True, False)] * 3 + [(False, True)]
 
 
 @pytest.mark.parametrize("bound", ["rostra.wire.resume.ROWS_MAX", "rostra.server.node.watch_queue.OFFERED_BYTES_MAX"])
