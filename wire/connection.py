@@ -115,6 +115,11 @@ class FrameConnection(asyncio.Protocol):
         return self._transport is not None and not self._lost
 
     @property
+    def has_unhandled_input(self) -> bool:
+        """True while received frames wait for the scheduler. The socket is not read, so `heard_at` stands still."""
+        return self._waits
+
+    @property
     def queued_bytes(self) -> int:
         waiting = sum(map(len, self._out))
         return waiting + (self._transport.get_write_buffer_size() if self.open and self._transport else 0)

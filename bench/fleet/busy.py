@@ -13,7 +13,7 @@ from collections.abc import Callable
 from time import thread_time
 from typing import Any, NamedTuple
 
-from rostra.runtime.tls.contexts import HANDSHAKES_AT_ONCE, yield_to_established
+from rostra.runtime.tls.contexts import AGENTS_GIVE_WAY_S, HANDSHAKES_AT_ONCE, yield_to_established
 from rostra.wire import scheduler
 from tests.sim.world import Clock, Handle, Loop, World
 
@@ -167,7 +167,7 @@ class Host:
     async def _let_in(self, accepted: Callable[[], None]) -> None:
         """Simulate a paced TLS handshake: few at a time, after established connections, two loop iterations each."""
         async with self._places:
-            await yield_to_established()
+            await yield_to_established(AGENTS_GIVE_WAY_S)
             accepted()
             await asyncio.sleep(0)
 

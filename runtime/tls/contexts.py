@@ -43,6 +43,8 @@ HANDSHAKE_S = 3.0
 PLACE_S = 0.02
 #: Maximum time that a handshake yields to established connections: it may be a returning server, or a probe.
 GIVE_WAY_S = 0.1
+#: The same for an agent at a server. While connected agents wait this long, the server admits eight more a second.
+AGENTS_GIVE_WAY_S = 2.0
 #: Limit on stalled handshakes, which cost 50 KiB each. Above it, one of the oldest is evicted.
 STALLED_MAX = 256
 #: Limit on unauthenticated connections. Above it, one of the oldest is evicted.
@@ -340,16 +342,21 @@ class Pace(NamedTuple):
     """A listener's limits on concurrent TLS handshakes.
 
     `at_once` is the number of handshake slots. A handshake holds its slot for at most `place_s` seconds. If `gives_way`
-    is set, established connections are served before a handshake starts.
+    is set, established connections are served before a handshake starts. The handshake waits for them for at most
+    `give_way_s` seconds, by default `GIVE_WAY_S`.
     """
 
     at_once: int
     place_s: float
     gives_way: bool
+    give_way_s: float | None = None
 
 
 #: Node handshakes yield. Otherwise agents whose pings wait behind them would reconnect, and add more handshakes.
 OF_NODES = Pace(HANDSHAKES_AT_ONCE, PLACE_S, gives_way=True)
+#: Each slot waits in the same queue as the requests of connected agents. So the longer that queue is, the fewer agents
+#: a server admits, and each brings its watches only when the server has opened those of the agents before it.
+OF_AGENTS = OF_NODES._replace(give_way_s=AGENTS_GIVE_WAY_S)
 
 
 class Handshakes:
@@ -436,7 +443,7 @@ class Handshakes:
                 with contextlib.ExitStack() as place:  # closed once, by the timer or at the end
                     place.callback(self._places.release)
                     if self._pace.gives_way:
-                        await yield_to_established()
+                        await yield_to_established(self._pace.give_way_s)
                     if accepted in self._pending:  # time in the queue does not count toward the timeout
                         limit.reschedule(loop.time() + left_s)
                     place.callback(loop.call_later(self._pace.place_s, place.close).cancel)
@@ -470,10 +477,13 @@ class Handshakes:
             del shaken  # it holds its exception, whose traceback holds this frame
 
 
-async def yield_to_established() -> None:
-    """Wait until established connections with queued input have been served, but for at most `GIVE_WAY_S` seconds."""
+async def yield_to_established(within_s: float | None = None) -> None:
+    """Wait until established connections with queued input have been served, but for at most `within_s` seconds.
+
+    The default is `GIVE_WAY_S`.
+    """
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(GIVE_WAY_S):
+        async with asyncio.timeout(within_s or GIVE_WAY_S):
             await get_scheduler().yield_to_waiting()
 
 

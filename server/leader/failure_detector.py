@@ -4,10 +4,10 @@ A node that no server has heard from recently is *suspect*. Each suspect is queu
 number of probe rounds. The node has failed if it responds to none of the probes. The trial is repeated once if its
 result is in doubt: many nodes are silent, the node's host is still up, or the leader has stalled.
 
-A *port check* is a plain TCP connection to a node's join port. The kernel accepts it however slow the agent is, and does
-not once the agent or its host is dead. If several nodes are silent at once, or the leader itself stalls, overload is the
-likely cause. A node with an open port then counts as *slow*, and its trial is postponed. Probes would only add to the
-overload, because each is a TLS handshake, and so would failures, because each is a change for many watches.
+A *port check* is a plain TCP connection to a node's join port. The kernel accepts it however slow the agent is, but
+not once the agent or its host is dead. If several nodes are silent at once, or the leader itself stalls, overload is
+the likely cause. A node with an open port then counts as *slow*, and its trial is postponed. Probes would only add to
+the overload, because each is a TLS handshake, and so would failures, because each is a change for many watches.
 
 The detector does no I/O. The caller (`node_health.py`) supplies the time and the followers' reports of connected
 agents, and has `probing.py` send the probes. Periodically the caller passes all members to `look`, in batches of any

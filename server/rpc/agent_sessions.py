@@ -60,12 +60,14 @@ class Agents:
         """Yield ((node name, key hash), seconds since its last message) for each agent that has recently sent a
         message.
 
-        The caller may await between items.
+        An agent whose requests wait for this server counts as just heard, because its silence is the server's own
+        doing. The caller may await between items.
         """
         for node in list(self.sessions):
-            served = self.sessions.get(node)
-            if served is not None and (age_s := self._now() - served.connection.heard_at) <= FRESH_S:
-                yield node, age_s
+            if (served := self.sessions.get(node)) is not None:
+                connection = served.connection
+                if (age_s := 0.0 if connection.has_unhandled_input else self._now() - connection.heard_at) <= FRESH_S:
+                    yield node, age_s
 
     def is_heard(self, peer: Peer) -> bool:
         served = self.sessions.get((peer.name, peer.key_hash))

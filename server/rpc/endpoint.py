@@ -31,6 +31,7 @@ from rostra.runtime.log import RateLimited, get
 from rostra.runtime.networks import OUTSIDE, OUTSIDE_WAN, Networks
 from rostra.runtime.tls.contexts import (
     HANDSHAKE_S,
+    OF_AGENTS,
     ClosedWithoutData,
     Handshakes,
     begins_with_proxy_header,
@@ -176,7 +177,7 @@ class Endpoint:
         """
         listener.setblocking(False)
         self._sockets.append(listener)
-        servers, others, outsiders = Handshakes(context), Handshakes(context), Handshakes(context)
+        servers, others, outsiders = Handshakes(context), Handshakes(context, pace=OF_AGENTS), Handshakes(context)
         self._networks, self._wan_networks = Networks(networks), Networks(wan_networks)
         self._has_wan_networks = bool(wan_networks)
 

@@ -18,7 +18,7 @@ from rostra.agent.cluster.token_join import join
 from rostra.runtime.tasks import Tasks
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.join_token import parse_join_token
-from rostra.server.leader import duties, failure_detector, node_health, slices
+from rostra.server.leader import duties, failure_detector, node_health, probing, slices
 from rostra.server.leader.failure_detector import Round
 from rostra.server.rpc.arguments import Peer
 from rostra.server.run import Server
@@ -133,6 +133,27 @@ async def test_open_port_of_stalled_agent_shows_host_is_up(tmp_path: Path, monke
             assert await probed(port) == []
             port.listen()  # and nobody accepts
             assert await eventually(lambda: probed(port)) == ["up"]
+
+
+async def test_port_check_succeeds_although_the_leader_misses_its_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(probing, "PROBE_S", 0.0)
+    with socket.create_server(("127.0.0.1", 0)) as port:
+        member = MemberRow("slow", "i", "client", "127.0.0.1", "k", serf_port=port.getsockname()[1])
+        await eventually(lambda: probing._is_open(member))
+
+
+async def test_leader_postpones_the_trials_of_many_silent_nodes_with_open_ports(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(failure_detector, "GRACE_S", 0.0)
+    async with Cluster(tmp_path, 1) as cluster:
+        server, names = cluster.servers["s1"], [f"n{n}" for n in range(failure_detector.SEVERAL)]
+        await eventually(lambda: status(server, "s1"))
+        with socket.create_server(("127.0.0.1", 0), backlog=512) as port:  # and nobody accepts
+            binds = (BindNode(name, name, "client", "127.0.0.1", serf_port=port.getsockname()[1]) for name in names)
+            await asyncio.gather(*map(server.node.own_write, binds))
+            await eventually(lambda: server._leader.health._liveness.slow == len(names))
+            assert {server.node.tables.members.rows[name].status for name in names} == {"alive"}
 
 
 async def test_the_node_of_a_server_fails_with_its_agent_and_stays_a_voter(

@@ -12,7 +12,7 @@ import time
 import pytest
 import uvloop
 
-from rostra.runtime.tls.contexts import ClosedWithoutData, Handshakes, NotTls
+from rostra.runtime.tls.contexts import OF_AGENTS, ClosedWithoutData, Handshakes, NotTls
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.secret import Secret
 from rostra.wire.scheduler import get_scheduler
@@ -196,6 +196,33 @@ async def test_a_handshake_waits_for_connected_peers_and_loses_none_of_its_time_
         theirs.sendall(hello_of(b))
         await eventually(lambda: waiting_then)
         assert (handshakes._pending[ours].when() or 0) > due
+        shaking.cancel()
+        await asyncio.gather(shaking, return_exceptions=True)
+    assert waiting_then == [0]
+
+
+async def test_agent_is_not_admitted_while_connected_agents_wait_beyond_the_usual_limit(tmp_path, monkeypatch):
+    monkeypatch.setattr("rostra.runtime.tls.contexts.GIVE_WAY_S", 1e-6)
+    a, b = nodes(tmp_path)
+    waiting, waiting_then = [None] * 200, []
+
+    def context() -> ssl.SSLContext:
+        waiting_then.append(len(waiting))
+        return a.server_context()
+
+    def open_a_watch() -> None:
+        waiting.pop()
+        while get_scheduler().has_budget():  # its whole slice
+            pass
+
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        handshakes = Handshakes(context, pace=OF_AGENTS, timeout_s=600)
+        for _ in waiting:
+            get_scheduler().queue(open_a_watch, of_many=True)
+        theirs.sendall(hello_of(b))
+        shaking = asyncio.create_task(handshakes.handshake(ours, asyncio.Protocol))
+        await eventually(lambda: waiting_then)
         shaking.cancel()
         await asyncio.gather(shaking, return_exceptions=True)
     assert waiting_then == [0]
