@@ -23,8 +23,9 @@ from rostra.wire.scheduler import get_scheduler
 MARK_BYTES = 12
 #: The maximum number of marks in one request. The server sends any further rows again.
 ROWS_MAX = 75_000
-#: How many rows one step of the event loop hashes, and how many it sorts.
-_SLICE_ROWS, _SORTED_ROWS = 50, 1000
+#: How many rows one step of the event loop hashes, and how many it sorts. Rows mostly arrive in order, and then
+#: sorting them takes linear time.
+_SLICE_ROWS, _SORTED_ROWS = 50, 4096
 
 
 def mark_of(packed_row: bytes) -> bytes:
@@ -40,12 +41,13 @@ def mark_of_row(pair: tuple[object, object]) -> bytes:
 class Held:
     """The rows that one watch has received so far, including those of an incomplete result."""
 
-    __slots__ = ("_came", "_offer", "_rows", "is_resumed")
+    __slots__ = ("_came", "_offer", "_offered", "_rows", "is_resumed")
 
     def __init__(self) -> None:
         self._rows: dict[Any, object] | None = None
         self._came: list[tuple[object, object]] | None = None  # the rows of an incomplete resumed result
         self._offer: bytes | None = None  # cached until the next chunk, because a starting server is retried often
+        self._offered: list[Any] = []  # the keys of the marks in `_offer`, until the server has responded
         self.is_resumed = False  # whether the latest initial result was resumed
 
     async def offer(self) -> bytes | None:
@@ -60,13 +62,18 @@ class Held:
             if at:
                 await get_scheduler().wait_turn()
             runs.append(sorted(keys[at : at + _SORTED_ROWS]))
-        rows, marks = {}, []
-        for n, key in enumerate(islice(heapq.merge(*runs), ROWS_MAX), 1):
-            rows[key] = row = self._rows[key]
-            marks.append(mark_of_row((key, row)))
-            if n % _SLICE_ROWS == 0:
-                await get_scheduler().wait_turn()
-        self._rows, self._offer = rows, b"".join(marks)
+        rows, scheduler = self._rows, get_scheduler()
+        in_order = islice(runs[0] if len(runs) == 1 else heapq.merge(*runs), ROWS_MAX)
+        offered: list[Any] = []
+        marks: list[bytes] = []
+        while part := list(islice(in_order, _SLICE_ROWS)):
+            if offered:
+                await scheduler.wait_turn()
+            offered += part
+            marks += map(mark_of_row, zip(part, map(rows.__getitem__, part), strict=True))
+        if len(offered) < len(rows):  # the server sends the others again
+            self._rows = {key: rows[key] for key in offered}
+        self._offered, self._offer = offered, b"".join(marks)
         return self._offer
 
     def take(self, chunk: Chunk) -> Chunk | None:
@@ -81,7 +88,7 @@ class Held:
             self.is_resumed = bool(chunk.flags & RESUMED)
             self._came = [] if self.is_resumed else None
             if self._came is None or self._rows is None:
-                self._rows = {}
+                self._rows, self._offered = {}, []
         rows, came = self._rows, self._came
         if came is None:
             rows.update(chunk.rows)
@@ -91,9 +98,8 @@ class Held:
         came += chunk.rows
         if not chunk.flags & DONE:
             return None
-        offered = list(rows)
         for place in chunk.removed:
-            del rows[offered[place]]
+            del rows[self._offered[place]]
         rows.update(came)
-        self._came = None
+        self._came, self._offered = None, []
         return Chunk(chunk.flags | FULL, chunk.index, chunk.watch_keys, rows.items(), ())
