@@ -41,6 +41,7 @@ from rostra.runtime import log as logging
 from rostra.runtime.tls.contexts import peer_key_hash
 from rostra.runtime.tls.secret import generate_secret
 from rostra.server import run
+from rostra.server.leader import probing
 from rostra.server.raft.log import RaftLog
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.endpoint import Endpoint
@@ -78,9 +79,21 @@ def _leave_the_machine() -> None:
     pysyncobj.syncobj.monotonicTime = lambda: Hands.world.now
     wiring.JoinListener = lambda *_, **__: SimpleNamespace(start=lambda *_: asyncio.sleep(0), stop=None)
     Endpoint.listen_tcp = Endpoint.listen_unix = lambda *_: None
+    probing._is_open = _is_open
     for module in [m for name, m in sys.modules.items() if name.startswith("rostra.")]:
         if getattr(module, "peer_key_hash", None) is peer_key_hash:
             module.peer_key_hash = lambda wire: wire.there.identity.key_hash
+
+
+async def _is_open(member: Any) -> bool:
+    """Simulate the leader's port check, which needs a real socket."""
+    try:
+        async with asyncio.timeout(probing.PROBE_S):
+            wire, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, member.address, JOIN_PORT)
+    except OSError:
+        return False
+    wire.abort()
+    return True
 
 
 class Server:

@@ -268,6 +268,9 @@ class FailureDetector:
         whose agents can probe indirectly.
         """
         self._restarting = {key: since for key, since in self._restarting.items() if now < since + RESTART_S}
+        # `look` renews the entries of members, so an old entry is that of a node that was removed or renamed.
+        while self._slow and now > self._slow[oldest := next(iter(self._slow))] + SLOW_MAX_S:
+            del self._slow[oldest]
         too_many = self.suspects if self.suspects > max(1, alive * SUSPECTS_MAX_SHARE) else 0
         if now - self._planned_at > STALL_S:
             self._stalled_at = self._doubted_at = now

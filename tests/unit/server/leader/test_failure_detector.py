@@ -200,6 +200,17 @@ def test_dead_hosts_fail_on_time_among_slow_agents() -> None:
     assert fleet.failed.keys() == {"n999", *rack}
 
 
+def test_slow_nodes_that_are_no_longer_members_stop_counting_as_suspects() -> None:
+    fleet, names = Fleet(300), [f"n{n}" for n in range(20)]
+    fleet.stall(*names)
+    fleet.run(5)
+    assert fleet.liveness.slow == len(names)
+    for name in names:  # as when a snapshot is restored
+        del fleet.members[name]
+    fleet.run(65)
+    assert fleet.liveness.suspects == 0
+
+
 def test_slow_agent_that_dies_fails_after_its_next_port_check() -> None:
     fleet = Fleet(300)
     fleet.stall(*(f"n{n}" for n in range(50)))
