@@ -88,7 +88,8 @@ def test_web_ui_switches_sites_and_keeps_the_last_known_data(pair: Pair) -> None
         tab.field("Value").fill("in the UI")
         assert "rostra kv put -datacenter=dc1 " in tab.command("Save")
         tab.press("Save")
-        eventually("the key is in dc1", lambda: pair.primary.api.keys("made"))
+        tab.page.wait_for_url("**/ui/kv?key=made&dc=dc1")
+        assert pair.primary.api.keys("made")
         assert pair.follower.api.get("/v1/kv/made").status == 404
 
         tab.open("nodes?dc=dc1", "s1")

@@ -386,6 +386,27 @@ def test_key_edit_conflict_shows_both_values_and_keeps_flags(tab: Visit, shop: S
     assert shop.api.get("/v1/kv/shop/motto").json()[0]["Flags"] == 2**64 - 1
 
 
+def test_a_slow_save_does_not_undo_a_later_navigation(tab: Visit, shop: Shop) -> None:
+    tab.open("kv?new=true")
+    tab.field("Key").fill("slow")
+    with tab.holding("**/v1/kv/slow?cas=*"):
+        tab.press("Save")
+        tab.open("nodes", "legacy")
+    eventually("the key is saved", lambda: shop.api.get("/v1/kv/slow").status == 200)
+    tab.sees("Saved.")
+    assert tab.page.url == f"{tab.origin}/ui/nodes"
+
+
+def test_a_slow_login_opens_the_view_that_was_chosen_last(visitor: Visit) -> None:
+    visitor.open("services", "ACL token")
+    visitor.field("SecretID").fill(MANAGEMENT)
+    with visitor.holding("**/v1/acl/token/self"):
+        visitor.press("Log in")
+        visitor.open("nodes")
+    visitor.sees("Log out", within="header")
+    assert visitor.page.url == f"{visitor.origin}/ui/nodes"
+
+
 def test_copied_command_has_no_control_characters(tab: Visit, shop: Shop) -> None:
     role = {"Name": "pasted", "Description": "it's\x15\x1b[201~\r\x9b\u202e%s\\"}
     made = shop.api.put("/v1/acl/role", role).json()

@@ -8,7 +8,7 @@ import pytest
 from tests.e2e.test_acl import MANAGEMENT
 from tests.e2e.test_acl_management import api  # noqa: F401 - a fixture
 from tests.support.browser import Visit, chromium
-from tests.support.processes import ROSTRA, eventually, run
+from tests.support.processes import ROSTRA, run
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
@@ -55,7 +55,7 @@ def results(agent, tab, path, view, edit, action):
     assert agent("PUT", "config" if path.startswith("config") else path, before)[0] == 200
     open_and_edit()
     tab.press(action)
-    eventually("it is saved", lambda: read() != before)
+    tab.page.locator("dialog").wait_for(state="detached")  # the editor closes once it has saved
     return before, by_command, read()
 
 

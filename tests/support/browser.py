@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.processes import REPO, Api
+from tests.support.processes import REPO, Api, eventually
 
 AXE = REPO / "tests/e2e/node_client/node_modules/axe-core/axe.min.js"
 PATIENCE_MS = 60_000
@@ -85,6 +85,17 @@ class Visit:
         group = self.page.get_by_role("group", name=action, exact=True).first
         group.get_by_role("button", name="as CLI", disabled=False).press("Enter")
         return str(group.locator("pre").text_content())
+
+    @contextmanager
+    def holding(self, url: str) -> Iterator[None]:
+        """Delay the requests that match the glob `url` until the block ends. There must be at least one."""
+        held: list[Any] = []
+        self.page.route(url, lambda route: held.append(route))
+        yield
+        eventually(f"a request to {url}", lambda: self.page.title() and held)  # `title` lets Playwright run handlers
+        for route in held:
+            route.continue_()
+        self.page.unroute(url)
 
     def violations(self) -> list[str]:
         """Return axe-core's violations. A scan takes many steps, so it is valid only if the page did not change

@@ -17,6 +17,15 @@ export function go(address, { replace = false } = {}) {
   dispatchEvent(new Event("popstate"));
 }
 
+let navigations = 0;
+addEventListener("popstate", () => navigations++);
+
+/** Returns a function that tells whether the user has navigated since. Call it before navigating after an `await`. */
+export function watchNavigation() {
+  const before = navigations;
+  return () => navigations !== before;
+}
+
 /** Changes parameters without a step in the history: for filters. */
 export const amend = (changed) => go(here(changed), { replace: true });
 

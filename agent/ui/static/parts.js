@@ -3,7 +3,7 @@
 import { h } from "./vendor/preact.js";
 import { useId, useLayoutEffect, useRef, useState } from "./vendor/hooks.js";
 import htm from "./vendor/htm.js";
-import { here, to } from "./address.js";
+import { here, to, watchNavigation } from "./address.js";
 import { announce, refresh } from "./api.js";
 
 export const html = htm.bind(h);
@@ -151,24 +151,32 @@ export function CopyAsCli({ command, disabled, label = "Copy as CLI" }) {
     ${clicks > 0 && html`<pre class="command" ref=${shown}>${command}</pre>`}`;
 }
 
-/** Every change is one of these. `sure`: a question that comes first. `done` gets what `run` gave. */
+/**
+ * The button of every change. `sure` is a question to confirm first.
+ * `done` gets the result of `run`. It is not called if the user has left the editor meanwhile, because it may navigate.
+ */
 export function Action({ label, run, command, sure, done, disabled, kind = sure ? "" : "primary" }) {
   const [{ isBusy, error }, setState] = useState({});
+  const group = useRef();
   async function act() {
     if (sure && !confirm(sure)) return;
+    const hasNavigated = watchNavigation();
+    // Neither sign is enough: a filter changes the URL, and a live query may remove the button of what was deleted.
+    const hasLeft = () => hasNavigated() && !group.current;
     setState({ isBusy: true });
     try {
       const result = await run();
       setState({});
       announce({ Save: "Saved.", Delete: "Deleted." }[label.split(" ")[0]] ?? "Done.");
-      done?.(result);
+      if (!hasLeft()) done?.(result);
     } catch (error) {
       setState({ error });
+      if (hasLeft()) announce(`${label} failed: ${error.message}`);
     }
     refresh();
   }
   return html`
-    <div class="row action" role="group" aria-label=${label}>
+    <div class="row action" role="group" aria-label=${label} ref=${group}>
       <button class=${kind} disabled=${disabled || isBusy} onClick=${act}>${label}</button>
       <${CopyAsCli} command=${command} disabled=${disabled} label=${sure && `Copy "${label}" as CLI`} />
       <${Problem} error=${error} />

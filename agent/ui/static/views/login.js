@@ -1,11 +1,14 @@
 // Logging in with a token, or at an OpenID provider, which sends the browser back to /ui/oidc/callback.
 
 import { useEffect, useState } from "../vendor/hooks.js";
+import { watchNavigation } from "../address.js";
 import { call, keepToken, token } from "../api.js";
 import { Card, Field, Heading, Problem, html } from "../parts.js";
 
 const CALLBACK = "/ui/oidc/callback";
 const INVALID = "Invalid token. Enter the SecretID of a token that exists and has not expired.";
+
+const currentAddress = () => location.pathname + location.search;
 
 /** Reloads the UI, so that nothing remains of what another token could read. */
 function enter(secret, back) {
@@ -16,16 +19,19 @@ function enter(secret, back) {
 async function withToken(secret, back) {
   // `fetch` cannot send other characters in a header.
   if (!/^[!-~]+$/.test(secret)) throw new Error(INVALID);
+  const hasNavigated = watchNavigation();
   await call("GET", "acl/token/self", undefined, { secret })
     .catch((error) => Promise.reject(error.status === 403 ? new Error(INVALID) : error));
   sessionStorage.removeItem("made-here");
-  enter(secret, back);
+  enter(secret, hasNavigated() ? currentAddress() : back);
 }
 
 async function leaveForProvider(AuthMethod, back) {
   const ClientNonce = crypto.getRandomValues(new Uint32Array(6)).join("-");
   const asked = { AuthMethod, ClientNonce, RedirectURI: location.origin + CALLBACK };
+  const hasNavigated = watchNavigation();
   const { AuthURL } = await call("POST", "acl/oidc/auth-url", asked);
+  if (hasNavigated()) return;
   sessionStorage.setItem("oidc", JSON.stringify({ AuthMethod, ClientNonce, back }));
   localStorage.setItem("auth-method", AuthMethod);
   location.assign(AuthURL);
@@ -38,9 +44,10 @@ async function comeBack({ state, code, error, error_description }) {
   history.replaceState(null, "", "/ui/login");
   if (!begun.ClientNonce) throw new Error("This login did not begin in this tab. Log in again.");
   if (!code) throw new Error(`The provider refused the login: ${error_description ?? error}`);
+  const hasNavigated = watchNavigation();
   const made = await call("POST", "acl/oidc/callback", { ...begun, State: state, Code: code });
   sessionStorage.setItem("made-here", "yes");
-  enter(made.SecretID, back);
+  enter(made.SecretID, hasNavigated() ? currentAddress() : back);
 }
 
 export default function Login({ query, me }) {
@@ -50,7 +57,7 @@ export default function Login({ query, me }) {
   useEffect(() => {
     if (location.pathname === CALLBACK) comeBack(query).catch(setError);
   }, []);
-  const back = query.back ?? location.pathname + location.search;
+  const back = query.back ?? currentAddress();
   function skip() {
     sessionStorage.setItem("anonymous", "yes");
     enter("", back);
