@@ -42,7 +42,7 @@ STAGED_S = 120.0
 
 
 class IndexHistory:
-    """Samples of the state's index over time, since this server became the leader."""
+    """Samples of the state's index over time, since this server started."""
 
     def __init__(self) -> None:
         self._notes: deque[tuple[float, int]] = deque()  # (monotonic time, index), oldest first
@@ -128,6 +128,9 @@ class LeaderDuties:
     async def _tick(self) -> None:
         node = self._node
         now = self._node.clock()
+        # Followers keep the history too. Otherwise, frequent leader changes would keep tombstones from being reaped.
+        self._past.note(now, node.store.index)
+        expired_index = self._past.before(now - TOMBSTONE_S)
         if not node.is_leader:
             self._leading = self._prepared = False
             self._coordinates.clear()
@@ -136,7 +139,6 @@ class LeaderDuties:
         if not self._leading:
             self._leading = True
             self.health.became_leader(now)
-            self._past = IndexHistory()
         await node.leader_index("default")  # raises NoLeader unless leadership is established
         if not self._prepared:
             await self._ensure_roots()
@@ -153,8 +155,7 @@ class LeaderDuties:
             await node.own_write(checkpoint, hold_s=2)
         await self.sessions.log_renewals()
         await self._log_coordinates(now)
-        self._past.note(now, node.store.index)
-        await self._forget_deletions(self._past.before(now - TOMBSTONE_S) + 1)
+        await self._forget_deletions(expired_index + 1)
         await self._drop_staged(now)
 
     async def _log_coordinates(self, now: float) -> None:

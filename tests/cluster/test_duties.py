@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import time
 import uuid
 from collections import Counter
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +20,7 @@ from rostra.server.state.cluster import BindNode
 from rostra.server.state.kv import DeleteKey, ListKeys, SetKey
 from rostra.server.state.session import CreateSession, DestroySession, ExpireSession, SessionInfo
 from rostra.wire.codec import encode_value
-from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, NotFound
+from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, NotFound, RostraError
 from rostra.wire.feature_level import FIRST_LEVEL, LEVEL
 from tests.support.servers import Cluster
 from tests.support.waiting import eventually
@@ -340,6 +342,30 @@ async def test_old_tombstones_are_reaped_and_indexes_never_decrease(
         assert all(node.store.evaluate(query).index >= was for query, was in zip(queries, before, strict=True))
         # Nothing is left to write.
         assert not any(node.store.reapable(floor, node.store.index + 1, 1) for floor in tables.deletions)
+
+
+async def test_tombstones_are_reaped_despite_frequent_leader_changes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(duties, "TOMBSTONE_S", 2.0)
+    monkeypatch.setattr(duties, "NOTED_EVERY_S", 0.05)
+    async with Cluster(tmp_path) as cluster:
+        node = (await cluster.leading()).node
+        await node.own_write(SetKey("a", b""))
+        await node.own_write(DeleteKey("a"))
+        assert node.store.tables.tombstones.rows
+
+        async def keep_transferring() -> None:
+            for name in itertools.cycle(cluster.servers):
+                with suppress(RostraError):  # that server leads already, or no server does
+                    await cluster.call("raft.transfer-leader", {"name": name})
+                await asyncio.sleep(0.5)
+
+        transfers = asyncio.create_task(keep_transferring())
+        try:
+            await eventually(lambda: not node.store.tables.tombstones.rows, 10)
+        finally:
+            transfers.cancel()
 
 
 async def test_only_kv_tombstones_are_reaped_at_first_feature_level(
