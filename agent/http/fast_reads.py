@@ -95,6 +95,7 @@ class FastReads:
     _results: Results
     _metrics: Metrics
     _date: Callable[[], bytes]
+    _inserts_until_sweep: int = field(default=0, init=False)
     bytes_max: int = 16 << 20
     bytes_used: int = 0
     enabled: bool = True
@@ -105,6 +106,7 @@ class FastReads:
     def remember(self, request: bytes, answer: CachedResponse) -> None:
         if not self.enabled:
             return
+        self._drop_invalid_if_due()
         self.forget(request)
         self.answers[request] = answer
         self.bytes_used += answer.cost
@@ -115,6 +117,18 @@ class FastReads:
         old = self.answers.pop(request, None)
         if old is not None:
             self.bytes_used -= old.cost
+
+    def _drop_invalid_if_due(self) -> None:
+        """Drop invalid responses, which keep their query results alive, at a constant amortized cost per insertion.
+
+        Responses from watches are skipped: they hold no result, and testing one would keep its watch from expiring.
+        """
+        self._inserts_until_sweep -= 1
+        if self._inserts_until_sweep <= 0:
+            for request, answer in list(self.answers.items()):
+                if answer.mode not in ("rights", None) and not answer.source.valid:
+                    self.forget(request)
+            self._inserts_until_sweep = max(64, len(self.answers))
 
     def clear(self) -> None:
         self.answers.clear()
