@@ -14,6 +14,7 @@ import errno
 import os
 import signal
 import ssl
+import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
@@ -183,6 +184,7 @@ class RunningAgent:
         self._tasks.supervise("reload when files change", reload.when_files_change)
         self._tasks.supervise("push to statsd", partial(push_to_statsd, agent))
         self._tasks.supervise("tell systemd", systemd.run_watchdog)
+        self._tasks.supervise("garbage collection", tuning.collect_periodically)
         tuning.freeze_startup_objects()
         log.info("agent is running", node=config.node_name, http=http_url, dns=dns_port, server=is_server)
 
@@ -725,6 +727,8 @@ class RunningAgent:
             metrics.gauge("core.up", lambda: int(link.connected if server_process.attached else server_process.is_up))
         for name in ("runtime.rss_bytes", "runtime.alloc_bytes", "runtime.sys_bytes"):  # the last two are Consul's
             metrics.gauge(name, tuning.resident_bytes)
+        metrics.gauge("runtime.heap_objects", sys.getallocatedblocks)
+        metrics.gauge("runtime.tasks", lambda: len(asyncio.all_tasks()))
         metrics.gauge("agent.tls.cert.expiry", self._certificate_ends_in_s)
         metrics.gauge("version", 1, {"version": __version__})
 

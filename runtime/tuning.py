@@ -24,6 +24,9 @@ MEMORY_CHECK_INTERVAL_S = 5.0
 QUICK_BLOCKS_MAX = 600_000
 #: The range of the random delay before a longer collection. Servers must not pause together, or the quorum is lost.
 LONG_COLLECTION_DELAY_S = (60.0, 300.0)
+PERIODIC_INTERVAL_S = 120.0
+#: An agent that has allocated more blocks than this since its start skips periodic collections, which would be long.
+PERIODIC_BLOCKS_MAX = 400_000
 
 
 def shorten_thread_switch_interval() -> None:
@@ -49,6 +52,21 @@ def freeze_startup_objects(*, collect_first: bool = True) -> None:
     if collect_first:
         gc.collect()
     gc.freeze()
+
+
+async def collect_periodically() -> None:
+    """Run a full collection every `PERIODIC_INTERVAL_S` while it is short, until cancelled.
+
+    Ended watches, checks and proxies leave reference cycles. They have often reached an older generation, which the
+    thresholds of `collect_rarely` leave unscanned for hours. Start this just before `freeze_startup_objects`.
+    """
+    import asyncio  # here, because the proxy imports this module, and loads neither asyncio nor logging
+
+    at_start = sys.getallocatedblocks()
+    while True:
+        await asyncio.sleep(PERIODIC_INTERVAL_S)
+        if sys.getallocatedblocks() - at_start <= PERIODIC_BLOCKS_MAX:
+            gc.collect()
 
 
 def disable_automatic_collection() -> None:

@@ -5,7 +5,9 @@ The `consul` map has the metrics that Consul dashboards use, under Consul's name
 
 from __future__ import annotations
 
+import asyncio
 import resource
+import sys
 import time
 
 from rostra.runtime.metrics import Histogram, plain
@@ -48,6 +50,8 @@ def measured(
             "longest_ms": steps.high,
         },
         "rss_bytes": usage.ru_maxrss * 1024,
+        "heap_objects": sys.getallocatedblocks(),
+        "tasks": len(asyncio.all_tasks()),
         "uptime_s": time.monotonic() - started_s,
         "consul": {
             "gauges": _of_state(node) | {name: raft[name.removeprefix("raft.")] for name in _GAUGES if raft},

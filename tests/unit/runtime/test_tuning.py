@@ -1,9 +1,11 @@
-"""The collection policy of the server process, and the rule that collector and thread settings are in one module."""
+"""The collection policies, and the rule that collector and thread settings are in one module."""
 
 import asyncio
+import gc
 import re
 import subprocess
 import sys
+import weakref
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -84,6 +86,34 @@ asyncio.run(main())
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
     assert done.stdout.split() == ["skipped", "freed"]
+
+
+async def test_agent_frees_old_cycles_without_waiting_for_more_allocations(monkeypatch):
+    monkeypatch.setattr(tuning, "PERIODIC_INTERVAL_S", 0.01)
+    monkeypatch.setattr(tuning, "PERIODIC_BLOCKS_MAX", 1 << 62)
+    cycle = Heap()  # its detector refers to it
+    gc.collect()  # moves it to the oldest generation
+    reference = weakref.ref(cycle)
+    del cycle
+    task = asyncio.create_task(tuning.collect_periodically())
+    await eventually(lambda: reference() is None)
+    task.cancel()
+
+
+async def test_periodic_collection_skips_a_large_heap(monkeypatch):
+    limit, collected_at = tuning.PERIODIC_BLOCKS_MAX, []
+    readings = [100, 100 + limit + 1, 100 + limit]  # the first is the baseline
+
+    def blocks():
+        return readings.pop(0) if readings else 1 << 62
+
+    monkeypatch.setattr(tuning, "sys", SimpleNamespace(getallocatedblocks=blocks))
+    monkeypatch.setattr(tuning, "gc", SimpleNamespace(collect=lambda: collected_at.append(len(readings))))
+    monkeypatch.setattr(tuning, "PERIODIC_INTERVAL_S", 0)
+    task = asyncio.create_task(tuning.collect_periodically())
+    await eventually(lambda: not readings)
+    task.cancel()
+    assert collected_at == [0]
 
 
 @pytest.mark.parametrize(
