@@ -2,7 +2,7 @@
 PYTHON ?= python3
 VENV := .venv
 
-.PHONY: compiled demo test test-slow test-programs test-all unit lab attack fuzz-http fuzz-api fuzz-dns sim sim-links torture torture-sites mutants check check-ansible check-envoy-api envoy-api xds-protos docs wheelhouse deb envoy-deb release sbom advisories bench venv clean
+.PHONY: compiled demo test test-slow test-programs test-all unit lab attack fuzz-http fuzz-api fuzz-dns sim sim-links torture torture-sites soak mutants check check-ansible check-envoy-api envoy-api xds-protos docs wheelhouse deb envoy-deb release sbom advisories bench venv clean
 
 demo: compiled  ## the whole product on this machine, step by step, each step verified
 	@$(VENV)/bin/python deploy/local/demo.py
@@ -43,6 +43,9 @@ fuzz-dns: venv  ## N=100000 mutated DNS packets over UDP and TCP: no crash, no h
 
 torture: venv  ## real processes, MINUTES=10 of kill -9, stops, partitions, torn tails, full and slow disks; SEED=, SERVERS=3,5
 	@$(VENV)/bin/python -m tests.torture --minutes $(or $(MINUTES),10) $(if $(SEED),--seed $(SEED)) $(if $(SERVERS),--servers $(SERVERS))
+
+soak: venv  ## a secured cluster under light load for MINUTES=120: no process may grow, no call may fail; results in build/soak
+	@$(VENV)/bin/python -m tests.soak --minutes $(or $(MINUTES),120)
 
 torture-sites: venv  ## three datacenters, 40 ms apart, MINUTES=30 of link cuts, leader kills and restarts; SEED=
 	@$(VENV)/bin/python -m tests.torture.sites --minutes $(or $(MINUTES),30) $(if $(SEED),--seed $(SEED))
