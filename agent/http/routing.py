@@ -205,7 +205,8 @@ class Query:
         return self._pairs.keys()
 
     def drop(self, name: str) -> None:
-        del self._pairs[name]
+        """Remove a parameter, if the request has it."""
+        self._pairs.pop(name, None)
 
     def __bool__(self) -> bool:
         return bool(self._pairs)

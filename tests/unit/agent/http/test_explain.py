@@ -334,6 +334,11 @@ async def test_what_cannot_be_explained_is_refused_in_one_line(api):
         assert (reply.status, reply.text) == (400, text)
 
 
+async def test_services_of_a_peer_are_explained_without_a_filter(api):
+    reply = await api.get("/v1/catalog/services?peer=other&node-meta=rack:a&explain")
+    assert reply.json["Candidates"] == []
+
+
 async def test_every_list_of_the_catalog_and_of_health_can_be_explained(api):
     paths = {route.path for route in all_routes() if route.query and "explain" in route.query}
     paths.remove("/v1/discovery-chain/{service}")  # no list
