@@ -61,6 +61,15 @@ class NoLeader(RostraError):
         super().__init__(message)
 
 
+class Overloaded(NoLeader):
+    """The request was not carried out, because a server has too much work. HTTP clients get 429.
+
+    Over RPC it has the code of NoLeader, which every version knows, and is recognized by the start of its message.
+    """
+
+    PREFIX = "The server is overloaded: "
+
+
 class Timeout(RostraError):
     """The request timed out, and may or may not have been carried out.
 
@@ -83,4 +92,6 @@ _BY_CODE: dict[str, type[RostraError]] = {
 
 def from_wire(code: str, message: str) -> RostraError:
     """Rebuild the error that a peer sent as (code, message). An unknown code becomes Internal."""
+    if code == Overloaded.code and message.startswith(Overloaded.PREFIX):
+        return Overloaded(message)
     return _BY_CODE.get(code, Internal)(message)

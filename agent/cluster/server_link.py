@@ -7,6 +7,7 @@ This module keeps the connection, and sends reads and read barriers. `server_req
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 import ssl
 import time
@@ -29,7 +30,7 @@ from rostra.wire.barrier_record import HELLO_FIELD
 from rostra.wire.caller import Caller
 from rostra.wire.codec import encode_value
 from rostra.wire.connection import FrameConnection
-from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError, Timeout
+from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, Overloaded, RostraError, Timeout
 from rostra.wire.frames import ANSWER_FRAME_BYTES_MAX
 from rostra.wire.jitter import patience_s, respite_s, spread_s
 from rostra.wire.outcome import Outcome
@@ -112,6 +113,7 @@ class ServerLink(ServerRequests):
         self.reconnects = 0
         self._quiet = RateLimited(log, REFUSED_TELL_S)
         self._leaderless = False  # the server that was left last knew no leader, and none has since
+        self._leader_known_at = -math.inf  # when the latest response to a ping reported a leader
 
     # -- the port ---------------------------------------------------------------------------------------------
 
@@ -152,10 +154,16 @@ class ServerLink(ServerRequests):
                 async with asyncio.timeout(max(0.0, deadline - time.monotonic())):
                     return await self._told(self._read(client, kind, args, min_index, Caller(token)))
             except (Timeout, TimeoutError):
-                raise NoLeader from None
+                raise self._late_read_error() from None
             except Lost:
                 if time.monotonic() >= deadline:
                     raise
+
+    def _late_read_error(self) -> NoLeader:
+        """Return the error of a read that timed out: Overloaded if the server responds to pings and has a leader."""
+        if self._loop.time() - self._leader_known_at > LEADERLESS_S:
+            return NoLeader()
+        return Overloaded(f"{Overloaded.PREFIX}a read took more than {HOLD_S:g} s; retry later, or ask for less")
 
     async def _read(self, client: RpcClient, kind: str, args: object, min_index: int, caller: Caller) -> ReadAnswer[R]:
         stream = client.stream("read", kind, args, min_index, caller.packed())
@@ -328,6 +336,7 @@ class ServerLink(ServerRequests):
                     log.warn("the server does not respond; trying another", server=str(address))
                     return
                 now = self._loop.time()
+                self._leader_known_at = now if known_leader else -math.inf
                 if known_leader or address.path:
                     led = now
                     if self._leaderless:

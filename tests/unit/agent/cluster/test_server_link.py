@@ -13,13 +13,15 @@ import pytest
 
 from rostra.agent.cluster import server_link as servers
 from rostra.agent.cluster.server_link import ServerAddress, ServerLink
+from rostra.agent.http.errors import error_response
+from rostra.agent.http.errors import outcome as outcome_header
 from rostra.server.leader.failure_detector import MOVING_S
 from rostra.server.state.catalog import ServiceNames
 from rostra.server.state.kv import SetKey
 from rostra.wire.caller import ANONYMOUS
 from rostra.wire.codec import encode_value
 from rostra.wire.connection import FrameConnection
-from rostra.wire.errors import Conflict, Denied, NoLeader, Timeout
+from rostra.wire.errors import Conflict, Denied, NoLeader, Overloaded, Timeout
 from rostra.wire.frames import pack, unpack
 from rostra.wire.jitter import FIRST_SPREAD_MAX_S, RESPITE_MAX_S, patience_s
 from rostra.wire.rpc import DONE as WHOLE
@@ -37,6 +39,7 @@ class Server:
         self.path, self.script = path, list(script)
         self.writes: list[tuple[Any, ...]] = []
         self.refuses_sessions = self.ignores_pings = False
+        self.knows_leader = True
         #: It answers no ping, and sends other frames all the time; the most pings that one connection has brought so.
         self.is_busy, self.pings_max = False, 0
         #: For each watch in turn: rows and then the end of the stream, or a refusal. And the indexes that they name.
@@ -63,7 +66,7 @@ class Server:
                 if len(pings) == 1:
                     send_more()
             elif verb == "ping" and not self.ignores_pings:
-                connection.send(pack((number, "ok", (True, 0))))
+                connection.send(pack((number, "ok", (self.knows_leader, 0))))
             elif verb == "barrier":
                 connection.send(pack((number, "ok", (50, b"", True, 0))))
             elif verb == "watch":
@@ -175,6 +178,26 @@ async def test_a_write_that_no_leader_took_is_not_done(start: Any, write: Any) -
     session, _ = await start(NO_LEADER)
     with pytest.raises(NoLeader):
         await write(session, 5)
+
+
+async def test_write_that_an_overloaded_leader_refused_gets_429(start: Any, write: Any) -> None:
+    session, _ = await start(("err", "no_leader", f"{Overloaded.PREFIX}too many writes"))
+    with pytest.raises(NoLeader) as raised:
+        await write(session, 5)
+    assert (error_response(raised.value).status, outcome_header(raised.value)) == (429, "not-done")
+
+
+@pytest.mark.parametrize(("knows_leader", "status"), [(True, 429), (False, 500)])
+async def test_late_read_gets_429_only_if_there_is_a_leader(
+    start: Any, monkeypatch: pytest.MonkeyPatch, knows_leader: bool, status: int
+) -> None:
+    session, server = await start()
+    server.knows_leader = knows_leader
+    await session.barrier("default")  # its response follows that of the first ping
+    monkeypatch.setattr(servers, "HOLD_S", 0.1)
+    with pytest.raises(NoLeader) as raised:
+        await session.read(ServiceNames())
+    assert error_response(raised.value).status == status
 
 
 async def test_a_write_that_was_sent_to_no_server_is_not_done(start: Any, write: Any) -> None:
