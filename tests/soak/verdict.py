@@ -15,7 +15,7 @@ from tests.soak.records import Record
 
 GROWTH_MAX = 0.05
 WINDOWS_PER_RUN = 12
-#: Measures that must not grow, with their titles.
+#: The measures that are compared, with their titles.
 MEASURES = {
     "memory_bytes": "Memory",
     "heap_objects": "Heap objects",
@@ -26,7 +26,9 @@ MEASURES = {
 }
 #: Measures that rise and fall by more than GROWTH_MAX with the requests in progress or with Raft snapshots. They have
 #: grown only if their final median also exceeds the baseline's peak.
-FLUCTUATING = frozenset({"descriptors", "threads", "tasks", "disk_bytes"})
+FLUCTUATING = frozenset({"descriptors", "tasks", "disk_bytes"})
+#: Shown but not judged: a pool starts a thread whenever its concurrency reaches a new peak, and one thread is over 5%.
+INFORMATIVE = frozenset({"threads"})
 #: Logs that take longer than an hour to fill, with their titles. Samples state each one's limit as `NAME_max`.
 LIMITED = {"registration_log_bytes": "Registration log", "flow_log_bytes": "Flow log"}
 
@@ -47,7 +49,9 @@ class Change:
 
     @property
     def is_excessive(self) -> bool:
-        return self.growth > GROWTH_MAX and (self.measure not in FLUCTUATING or self.after > self.peak_before)
+        if self.measure in INFORMATIVE or (self.measure in FLUCTUATING and self.after <= self.peak_before):
+            return False
+        return self.growth > GROWTH_MAX
 
 
 class Verdict:
