@@ -5,26 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from rostra.acl.authorizer import DENIED, Authorizer
+from rostra.acl.required_permissions import RecordingAuthorizer
 from rostra.acl.rules import SINGLE, Grant
-
-
-class _RecordingAuthorizer:
-    """An authorizer wrapper that records the first denied check."""
-
-    def __init__(self, can: Authorizer) -> None:
-        self._can = can
-        self.refused: tuple[str, str] | None = None  # the check's method, and the name it was called with
-
-    def __getattr__(self, question: str) -> Callable[..., bool]:
-        ask = getattr(self._can, question)
-
-        def listen(*name: str) -> bool:
-            answer: bool = ask(*name)
-            if not answer and self.refused is None:
-                self.refused = question, name[0] if name else ""
-            return answer
-
-        return listen
 
 
 def refusal(who: str, can: Authorizer, allowed: Callable[[Authorizer], bool], asked: str) -> str:
@@ -34,10 +16,10 @@ def refusal(who: str, can: Authorizer, allowed: Callable[[Authorizer], bool], as
     caller, such as "anonymous token". `asked` is the text of the request. The message names a resource only if that
     name occurs in `asked`, because the caller may not be allowed to know other names.
     """
-    recorder = _RecordingAuthorizer(can)
+    recorder = RecordingAuthorizer(can)
     if allowed(recorder) or recorder.refused is None:  # no rule could allow it, or it was just granted
         return DENIED
-    question, name = recorder.refused
+    question, name, *_ = *recorder.refused, ""
     resource, verb, *all_below = question.split("_")
     is_told = name in asked
     on = f' on "{name}"' if is_told and resource not in SINGLE else ""

@@ -28,6 +28,7 @@ from typing import Any
 #: 5: links to other datacenters, and following a primary.
 #:    Imported services, and the trust bundles of linked sites.
 #:    Peerings, and `Peer` in a prepared query's `Failover.Targets`.
+#:    The verb "fetch", a barrier with a batch of reads.
 LEVEL = 5
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2

@@ -13,8 +13,8 @@ from rostra.agent.api.central_config import answer_services
 from rostra.agent.api.health import named_instance, names_with
 from rostra.agent.api.ui import in_turns, read_lists
 from rostra.agent.checks import kinds
-from rostra.agent.cluster.cache import Rendering
 from rostra.agent.cluster.interface import Key, Row
+from rostra.agent.cluster.row_set import Rendering
 from rostra.agent.context import Agent
 from rostra.agent.definitions import types
 from rostra.agent.definitions.fields import stored

@@ -6,8 +6,8 @@ from contextlib import suppress
 from dataclasses import replace
 
 from rostra.agent.api.ui import in_turns, read_lists
-from rostra.agent.cluster.cache import Rendering
 from rostra.agent.cluster.interface import Key, Mode, Row
+from rostra.agent.cluster.row_set import Rendering
 from rostra.agent.context import Agent
 from rostra.agent.definitions.proxy_kinds import PROXIES, SIDECAR
 from rostra.agent.http.reads import answer, read_options

@@ -20,8 +20,8 @@ import orjson
 
 from rostra.acl.authorizer import Authorizer
 from rostra.agent.api.site_warnings import site_warnings
-from rostra.agent.cluster.cache import RowSet
 from rostra.agent.cluster.interface import Key, Row
+from rostra.agent.cluster.row_set import RowSet
 from rostra.agent.config.check_entries import read_entry_in_turns
 from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError, write

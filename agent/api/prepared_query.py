@@ -15,8 +15,9 @@ from dataclasses import replace
 from itertools import zip_longest
 from typing import Any, NamedTuple
 
-from rostra.agent.cluster.cache import Live, Rendering, RowSet
 from rostra.agent.cluster.interface import Barrier, Key, Row
+from rostra.agent.cluster.live import Live
+from rostra.agent.cluster.row_set import Rendering, RowSet
 from rostra.agent.context import Agent
 from rostra.agent.definitions import types
 from rostra.agent.definitions.fields import drop_empty_unknown, given

@@ -13,8 +13,9 @@ from collections.abc import AsyncGenerator, Callable, Mapping
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-from rostra.agent.cluster.cache import Live, RowSet
 from rostra.agent.cluster.interface import Key, Row
+from rostra.agent.cluster.live import Live
+from rostra.agent.cluster.row_set import RowSet
 from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.parameters import parameters, read_parameters

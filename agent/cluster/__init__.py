@@ -3,7 +3,8 @@
 interface.py        what the rest of the agent may ask of the servers
 server_link.py      the RPC connection to one server
 shared_barrier.py   read barriers from the memory of the server process on this host
-cache.py            the result cache and shared watches
+cache.py            the result cache: `entries.py` keeps what `read_batches.py` reads; `live.py` has the watches
+row_set.py          the rows of a result, and the response bodies that are rendered from them
 known_servers.py    the servers that this agent knows; `server_order.py` chooses among them
 join.py             the join port, 8301; `discovery.py` and `clouds.py` find servers
 token_join.py       joins with a join token; `enrolment.py` obtains and renews the node's certificate

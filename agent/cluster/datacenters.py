@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
-from rostra.agent.cluster.cache import Live, Results
-from rostra.agent.cluster.interface import Barrier, Mode, R, ReadAnswer, Servers
+from rostra.agent.cluster.cache import Results
+from rostra.agent.cluster.interface import Barrier, Fetched, Mode, R, Read, ReadAnswer, Servers
+from rostra.agent.cluster.live import Live
 from rostra.agent.cluster.remote_results import RemoteResults
 from rostra.agent.cluster.server_link import ServerLink
 from rostra.agent.cluster.server_requests import ServerRequests
@@ -54,6 +55,9 @@ class RemoteServers(ServerRequests):
         return False
 
     async def read(self, query: Query[R], *, min_index: int = 0, token: str = "") -> ReadAnswer[R]:
+        raise BadRequest(f"reads from datacenter {self.datacenter} go through its result cache")
+
+    async def fetch(self, mode: Mode, reads: Sequence[Read], first_came: float) -> tuple[Barrier, list[Fetched]]:
         raise BadRequest(f"reads from datacenter {self.datacenter} go through its result cache")
 
     async def barrier(self, mode: Mode) -> Barrier:

@@ -5,13 +5,16 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, Literal, Protocol, TypeVar
+from typing import Any, Generic, Literal, NamedTuple, Protocol, TypeVar
 
+from rostra.acl.policy_authorizer import PolicyAuthorizer
+from rostra.acl.required_permissions import Permission
 from rostra.server.state.protocols import Command, Query
 from rostra.server.state.rows import WireRow
 from rostra.wire.caller import ANONYMOUS, Caller
+from rostra.wire.errors import RostraError
 from rostra.wire.methods import Method, Reply, Request, RequestOf, StreamMethod
 from rostra.wire.outcome import Outcome
 
@@ -22,17 +25,33 @@ Result = TypeVar("Result")
 R = TypeVar("R", covariant=True)
 
 
-@dataclass(frozen=True, slots=True)
+class Read(NamedTuple):
+    """One read of a batch. With `wants_rules`, the server also sends the ACL rules of the token."""
+
+    query: Query[object]
+    token: str
+    wants_rules: bool = False
+
+
+@dataclass(slots=True)
 class ReadAnswer(Generic[R]):
     """The result of running a query once. `rows` come in any order.
 
     `watch_keys` are 64-bit hashes that identify the data that the query read. `hides` is true if ACLs hid some rows.
+    `requires` are the permissions with which another token may use the result, or None if no other token may.
+    `authorizer` has the rules of the token, if the read asked for them and the server sent them.
     """
 
     index: int
     watch_keys: tuple[int, ...]
     rows: list[tuple[Key, WireRow[R]]]
     hides: bool = False
+    requires: tuple[Permission, ...] | None = None
+    authorizer: PolicyAuthorizer | None = None
+
+
+#: The outcome of one read of a batch. None means that the server did not evaluate it, and `Servers.read` is needed.
+Fetched = ReadAnswer[Any] | RostraError | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +101,13 @@ class Servers(Protocol):
 
     async def read(self, query: Query[R], *, min_index: int = 0, token: str = "") -> ReadAnswer[R]:
         """Evaluate `query` on a server whose index is at least `min_index`. Raises RostraError."""
+
+    async def fetch(self, mode: Mode, reads: Sequence[Read], first_came: float) -> tuple[Barrier, list[Fetched]]:
+        """Run a barrier and evaluate `reads` at its index, in one round trip. Raises NoLeader.
+
+        Return the barrier and the outcomes of the first reads, of at least one. The timeout counts from `first_came`,
+        in monotonic seconds. No other task runs between the callbacks of `on_invalidated` and the return.
+        """
 
     def barrier(self, mode: Mode) -> Awaitable[Barrier]:
         """Ask a server for the index that a read in the consistency `mode` must reflect. Raises NoLeader.

@@ -17,8 +17,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from rostra.agent.cluster.cache import Entry, Live, Results
+from rostra.agent.cluster.cache import Results
+from rostra.agent.cluster.entries import Entry
 from rostra.agent.cluster.interface import Barrier, Delta, Key, Mode, R, ReadAnswer, Servers
+from rostra.agent.cluster.live import Live
 from rostra.runtime.tasks import backoff
 from rostra.server.state.protocols import Query
 from rostra.server.state.rows import WireRow
@@ -72,7 +74,7 @@ class RemoteResults(Results):
         deadline, permissions_version = time.monotonic() + CONNECT_S, self.local.permissions_version
         while True:
             client = await self.connected_by(deadline)
-            held = self._entries.get(key)
+            held = self.entries.get(key)
             validator = held.validator if isinstance(held, RemoteEntry) else b""
             request = *encode_value(key[0]), Caller(token).packed(), mode, validator
             stream = client.stream("dc", self.datacenter, "read", *request)
@@ -88,7 +90,7 @@ class RemoteResults(Results):
             finally:
                 stream.close()
         entry.permissions_version = max(entry.permissions_version, permissions_version)
-        self._store(key, entry)
+        self.entries.store(key, entry)
         self.last_barrier = Barrier(entry.index, status.known_leader, status.last_contact_ms)
         age_s = None if status.age_ms is None else status.age_ms / 1000
         return entry, Barrier(entry.index, status.known_leader, status.last_contact_ms, age_s)

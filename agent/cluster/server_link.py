@@ -11,12 +11,13 @@ import math
 import random
 import ssl
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
-from rostra.agent.cluster.interface import Barrier, Key, Mode, R, ReadAnswer
+from rostra.agent.cluster.fetch_codec import decode_answer, encode_read
+from rostra.agent.cluster.interface import Barrier, Fetched, Key, Mode, R, Read, ReadAnswer
 from rostra.agent.cluster.server_requests import HOLD_S, NOT_IN_TIME, UNKNOWN, WRITE_S, ServerRequests, by_deadline
 from rostra.agent.cluster.shared_barrier import SharedBarrier, attach
 from rostra.runtime.log import RateLimited, get
@@ -31,6 +32,7 @@ from rostra.wire.caller import Caller
 from rostra.wire.codec import encode_value
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, Overloaded, RostraError, Timeout
+from rostra.wire.fetch import FETCH_LEVEL
 from rostra.wire.frames import ANSWER_FRAME_BYTES_MAX
 from rostra.wire.jitter import patience_s, respite_s, spread_s
 from rostra.wire.outcome import Outcome
@@ -176,6 +178,10 @@ class ServerLink(ServerRequests):
             raise Lost
         finally:
             stream.close()
+
+    async def fetch(self, mode: Mode, reads: Sequence[Read], first_came: float) -> tuple[Barrier, list[Fetched]]:
+        barrier, answers = await self._ask(mode, first_came, [encode_read(read) for read in reads])
+        return barrier, [decode_answer(answer) for answer in answers]
 
     def barrier(self, mode: Mode) -> asyncio.Future[Barrier]:
         return self._barriers[mode].join()
@@ -404,13 +410,21 @@ class ServerLink(ServerRequests):
         Raises NoLeader on timeout. The timeout counts from `first_came`, the time at which the oldest request of the
         batch arrived.
         """
+        return (await self._ask(mode, first_came, None))[0]
+
+    async def _ask(self, mode: str, first_came: float, reads: list[bytes] | None) -> tuple[Barrier, Sequence[object]]:
+        """Run a barrier, and report its invalidations. Also return the answers to the encoded `reads`, if any."""
         # A request that waited for the end of the last round has used up that part of its time.
         deadline = max(first_came + HOLD_S, time.monotonic() + ASK_MIN_S)
         while True:
             client = await self.connected_by(deadline)
             since = self._since
             try:
-                index, packed, known, contact_ms = await by_deadline(client.call("barrier", mode, since), deadline)
+                if reads is not None and client.level >= FETCH_LEVEL:
+                    reply, answers = await by_deadline(client.call("fetch", mode, since, reads), deadline)
+                else:
+                    reply = await by_deadline(client.call("barrier", mode, since), deadline)
+                    answers = [None] * len(reads or ())
             except Timeout:
                 raise NoLeader from None
             except Lost:
@@ -419,6 +433,7 @@ class ServerLink(ServerRequests):
                 continue
             if client is not self._client:
                 continue  # the connection was replaced, so its invalidations do not apply
+            index, packed, known, contact_ms = reply
             if packed is None or index < since:
                 touched = None
             else:
@@ -426,7 +441,7 @@ class ServerLink(ServerRequests):
             self._since = max(index, self._since)
             for callback in self._invalidation_callbacks:
                 callback(index, touched)
-            return Barrier(index, known, contact_ms)
+            return Barrier(index, known, contact_ms), answers
 
 
 @dataclass(slots=True)

@@ -15,8 +15,9 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from typing import NamedTuple
 
-from rostra.agent.cluster.cache import Live, Rendering
 from rostra.agent.cluster.interface import Key, Row
+from rostra.agent.cluster.live import Live
+from rostra.agent.cluster.row_set import Rendering
 from rostra.agent.context import Agent
 from rostra.agent.http.explain import about_site, about_sites
 from rostra.agent.http.reads import (

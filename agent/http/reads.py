@@ -17,8 +17,11 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from rostra.agent.cluster.cache import Entry, Live, Moment, Rendered, Rendering, Results, RowSet
+from rostra.agent.cluster.cache import Results
+from rostra.agent.cluster.entries import Entry
 from rostra.agent.cluster.interface import Barrier, Mode
+from rostra.agent.cluster.live import Live, Moment
+from rostra.agent.cluster.row_set import Rendered, Rendering, RowSet
 from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.explain import explained, with_source

@@ -11,8 +11,9 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from weakref import WeakSet
 
-from rostra.agent.cluster.cache import Results, RowSet
+from rostra.agent.cluster.cache import Results
 from rostra.agent.cluster.interface import Barrier, Mode
+from rostra.agent.cluster.row_set import RowSet
 from rostra.agent.context import Agent
 from rostra.agent.http.peer_reads import read_import_age_s
 from rostra.agent.http.reads import ReadOptions, read_barrier

@@ -33,7 +33,8 @@ from rostra.wire.errors import BadRequest, Denied, Internal, NoLeader, RostraErr
 from rostra.wire.methods.ca import SIGN_LEAF
 
 if TYPE_CHECKING:
-    from rostra.agent.cluster.cache import Live, Results
+    from rostra.agent.cluster.cache import Results
+    from rostra.agent.cluster.live import Live
 
 #: Jitter of a host's renewals after a root change. The old root stays trusted for longer than this.
 ROOT_CHANGE_SPREAD_S = 30.0

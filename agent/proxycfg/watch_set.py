@@ -17,7 +17,8 @@ from rostra.server.state.protocols import Query
 from rostra.wire.errors import BadRequest, Denied
 
 if TYPE_CHECKING:
-    from rostra.agent.cluster.cache import Live, Results
+    from rostra.agent.cluster.cache import Results
+    from rostra.agent.cluster.live import Live
 
 #: Per watch set. A proxy needs one for the chain of each of its 256 upstreams, two for each of 17 targets, and a few.
 WATCHES_MAX: Final = 10_000

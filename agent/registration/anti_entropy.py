@@ -40,7 +40,8 @@ from rostra.wire.caller import Caller
 from rostra.wire.errors import Conflict, Denied, RostraError
 
 if TYPE_CHECKING:
-    from rostra.agent.cluster.cache import Live, Results
+    from rostra.agent.cluster.cache import Results
+    from rostra.agent.cluster.live import Live
     from rostra.agent.registration.local import LocalAgent
     from rostra.agent.registration.registered import LocalService
 

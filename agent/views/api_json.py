@@ -17,8 +17,8 @@ from typing import Any
 
 import orjson
 
-from rostra.agent.cluster.cache import Rendering
 from rostra.agent.cluster.interface import Key, Row
+from rostra.agent.cluster.row_set import Rendering
 from rostra.agent.definitions.schema import api_name
 from rostra.agent.views.row_filters import Rule, guarded, keep_by
 from rostra.mesh.kinds.intentions import open_connections

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from rostra.agent.cluster.cache import Live
+from rostra.agent.cluster.live import Live
 from rostra.agent.views.peers import import_age_s
 
 

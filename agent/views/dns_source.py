@@ -44,7 +44,8 @@ from rostra.wire.durations import SECOND, parse_duration
 from rostra.wire.errors import BadRequest, Denied, RostraError
 
 if TYPE_CHECKING:
-    from rostra.agent.cluster.cache import Live, Results
+    from rostra.agent.cluster.cache import Results
+    from rostra.agent.cluster.live import Live
     from rostra.agent.settings.table import Config
 
 SLICE_ROWS = 100

@@ -9,8 +9,9 @@ import asyncio
 import math
 from collections.abc import Mapping
 
-from rostra.agent.cluster.cache import Rendering, Results
+from rostra.agent.cluster.cache import Results
 from rostra.agent.cluster.interface import Key, Row
+from rostra.agent.cluster.row_set import Rendering
 from rostra.server.state.catalog import Nodes
 from rostra.server.state.coordinate import Coordinates
 from rostra.server.state.health import Checks, ConnectInstances, ServiceInstances

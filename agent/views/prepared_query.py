@@ -12,8 +12,8 @@ from collections.abc import Callable, Mapping, Sequence
 from itertools import zip_longest
 from weakref import WeakKeyDictionary
 
-from rostra.agent.cluster.cache import RowSet
 from rostra.agent.cluster.interface import Key, Row
+from rostra.agent.cluster.row_set import RowSet
 from rostra.agent.definitions.definition import meta_problem
 from rostra.dns.name import PEER
 from rostra.server.state.prepared_query import TEMPLATE, QueryRow

@@ -21,8 +21,9 @@ from weakref import WeakSet
 
 from bench.fleet.layout import STAMP
 from rostra.agent import wiring
-from rostra.agent.cluster.cache import Live, Results
+from rostra.agent.cluster.cache import Results
 from rostra.agent.cluster.interface import Delta
+from rostra.agent.cluster.live import Live
 from rostra.agent.cluster.server_link import ServerLink
 from rostra.agent.config import Config
 from rostra.agent.context import Agent

@@ -18,6 +18,7 @@ from rostra.server.node.handover import write_after_handover
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.watches import bytes_of, hashes_of
 from rostra.server.rpc.arguments import Peer, caller_of_peer, index_in, origin_in
+from rostra.server.rpc.fetch import answer_reads, check_reads
 from rostra.server.rpc.method import MethodHandler
 from rostra.server.rpc.outcomes import AgentWrite, Proposed, settle, unforeseen
 from rostra.server.state.acl import PERMISSIONS_KEY, last_expiry_ms
@@ -44,6 +45,7 @@ from rostra.wire.rpc import (
     ServedStream,
     pack_rows,
 )
+from rostra.wire.scheduler import get_scheduler
 
 log = get("rpc")
 
@@ -103,6 +105,10 @@ class Dispatcher:
             mode, since = arguments
             served.count_question()
             self._barrier(served, request_id, mode, index_in(since))
+        elif verb == "fetch":
+            mode, since, reads = arguments
+            served.count_question()
+            self._fetch(served, request_id, mode, index_in(since), check_reads(reads))
         elif verb == "watch":
             kind, args, caller, *seen = arguments
             query, min_index = _query(served, kind, args), index_in(seen[0]) if seen else 0
@@ -256,12 +262,32 @@ class Dispatcher:
         flags = FULL | DONE | END | (HIDES if evaluation.hides else 0)
         stream.send(pack_rows(flags, evaluation.index, hashes_of(evaluation.watch_keys), rows, ()), end=True)
 
+    def _is_current(self, mode: str) -> bool:
+        """Return True if a read in this consistency mode may use the state as it is now."""
+        raft = self._node.raft
+        return raft is not None and (
+            mode == "stale" or (mode == "default" and raft.is_leader and raft.lease_valid() and raft.applied_all)
+        )
+
+    def _fetch(self, served: Served, request_id: int, mode: str, since: int, reads: Sequence[bytes]) -> None:
+        def answer() -> object:
+            return self._barrier_reply(served, since), answer_reads(self._node, reads, self._disabled)
+
+        async def later() -> object:
+            await self._node.barrier(mode)
+            await get_scheduler().wait_turn()  # one round of the barrier can release the batches of many agents
+            return answer()
+
+        if self._is_current(mode):
+            self._node.counts["barriers"] += 1
+            served.reply(request_id, answer())
+        else:
+            self._spawn(settle(*_answers(served, request_id), later))
+
     def _barrier(self, served: Served, request_id: int, mode: str, since: int) -> None:
         node = self._node
         raft = node.raft
-        if raft is not None and (
-            mode == "stale" or (mode == "default" and raft.is_leader and raft.lease_valid() and raft.applied_all)
-        ):
+        if self._is_current(mode):
             node.counts["barriers"] += 1
             self._reply_barrier(served, request_id, since)
         elif mode == "consistent" and raft is not None and raft.is_leader:
@@ -282,6 +308,10 @@ class Dispatcher:
         self._spawn(settle(lambda _: self._reply_barrier(served, request_id, since), fail, work))
 
     def _reply_barrier(self, served: Served, request_id: int, since: int) -> None:
+        served.reply(request_id, self._barrier_reply(served, since))
+
+    def _barrier_reply(self, served: Served, since: int) -> tuple[int, bytes | None, bool, int]:
+        """Return the state's index, the watch keys that were invalidated after `since`, and the leader status."""
         store = self._node.store
         touched = store.invalidated_since(since) if since else None
         if store.tables.ends:
@@ -292,7 +322,7 @@ class Dispatcher:
                 touched |= {watch_key_hash(PERMISSIONS_KEY)}
         known, contact_ms = self._node.contact()
         packed = None if touched is None else b"".join(h.to_bytes(8, "big") for h in touched)
-        served.reply(request_id, (store.index, packed, known, contact_ms))
+        return store.index, packed, known, contact_ms
 
     def _call_method(
         self, served: Served, request_id: int, kind: str, args: dict[str, object], caller: Caller | None

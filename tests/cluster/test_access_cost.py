@@ -36,6 +36,9 @@ COUNTED = (
     "/agent/api/",
     "/agent/views/",
     "/agent/cluster/cache",
+    "/agent/cluster/entries",
+    "/agent/cluster/live",
+    "/agent/cluster/row_set",
     "/mesh/",
     "/acl/",
 )

@@ -12,8 +12,9 @@ from typing import Any
 
 import pytest
 
-from rostra.agent.cluster.cache import Live, Results
+from rostra.agent.cluster.cache import Results
 from rostra.agent.cluster.datacenters import Datacenters
+from rostra.agent.cluster.live import Live
 from rostra.agent.http.app import HttpServer
 from rostra.agent.routes import all_routes
 from rostra.server.federation.reads import inbound_reads, last_known, mirror, outbound_watches, remote_rows

@@ -97,6 +97,10 @@ class LocalServers:
             raise NoLeader
         return self._answer(query)
 
+    async def fetch(self, mode: Mode, reads: Any, first_came: float) -> tuple[Barrier, list[None]]:
+        """Like a server that leaves every read to `read`. tests/cluster/test_read_batches.py has real batches."""
+        return await self.barrier(mode), [None] * len(reads)
+
     def barrier_now(self, mode: Mode) -> Barrier | None:
         return None
 

@@ -19,8 +19,8 @@ from rostra.acl.intention import ANY, Origin, applies, decide, is_local_deny, qu
 from rostra.acl.permission import HttpIntention
 from rostra.agent.api.config_entry import as_header, entry_in, warnings_header
 from rostra.agent.api.connect.source_sites import decide_for_site, linked_sites
-from rostra.agent.cluster.cache import Rendering
 from rostra.agent.cluster.interface import Key, Row
+from rostra.agent.cluster.row_set import Rendering
 from rostra.agent.context import Agent
 from rostra.agent.definitions import types
 from rostra.agent.definitions.fields import listed

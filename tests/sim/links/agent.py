@@ -13,7 +13,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from rostra.agent.cluster.cache import Live, Results
+from rostra.agent.cluster.cache import Results
+from rostra.agent.cluster.live import Live
 from rostra.agent.cluster.remote_results import RemoteResults
 from rostra.server.node.server_pool import dial
 from rostra.server.state.kv import GetKey, ListKeys

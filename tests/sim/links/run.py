@@ -21,7 +21,7 @@ from collections import Counter, deque
 from types import SimpleNamespace
 from typing import Any
 
-from rostra.agent.cluster import cache, remote_results
+from rostra.agent.cluster import remote_results, row_set
 from rostra.runtime import log as logging
 from rostra.server.federation.imports import export_feed, importer
 from rostra.server.federation.link import channel, handshake, own_site, site_card
@@ -97,7 +97,7 @@ def _patches(world: World) -> list[tuple[Any, str, Any]]:
         (site_card, "is_link_ca", bool),
         (handshake, "server_name_in", bytes.decode),
         (channel, "time", VirtualTime),
-        (cache, "time", VirtualTime),
+        (row_set, "time", VirtualTime),
         (remote_results, "time", VirtualTime),
         (watch_queue.WorkQueue.__init__, "__defaults__", (watch_queue.BUDGET_S, VirtualTime.perf_counter)),
         (importer, "uuid", SimpleNamespace(uuid4=lambda: f"import {next(numbers)}")),

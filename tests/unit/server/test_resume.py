@@ -21,7 +21,8 @@ from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.rules import read_rules
 from rostra.acl.templates import grants_of
 from rostra.agent.cluster import server_link
-from rostra.agent.cluster.cache import Live, Results
+from rostra.agent.cluster.cache import Results
+from rostra.agent.cluster.live import Live
 from rostra.agent.cluster.server_link import ServerAddress, ServerLink
 from rostra.runtime.tasks import Tasks
 from rostra.server.node.server_node import ServerNode

@@ -5,8 +5,11 @@ import gc
 
 import pytest
 
-from rostra.agent.cluster.cache import Entry, Live, Rendering, Results, RowSet
+from rostra.agent.cluster.cache import Results
+from rostra.agent.cluster.entries import Entry
 from rostra.agent.cluster.interface import Delta, Key, ReadAnswer, Row
+from rostra.agent.cluster.live import Live
+from rostra.agent.cluster.row_set import Rendering, RowSet
 from rostra.runtime.loop_lag import LoopSteps
 from rostra.server.state.catalog import Register
 from rostra.server.state.health import ServiceInstances
@@ -98,7 +101,7 @@ async def test_concurrent_identical_reads_are_deduplicated(servers, results):
     servers.apply(SetKey("a", b"1"))
     servers.read_gate = asyncio.Event()
     calls = [asyncio.create_task(results.fetch(GetKey("a"))) for _ in range(10)]
-    await until(lambda: servers.reads >= 1 and servers.barriers == 10)
+    await until(lambda: servers.reads >= 1)
     await asyncio.sleep(0)
     servers.read_gate.set()
     assert len({id(await call) for call in calls}) == 1
@@ -123,7 +126,7 @@ async def test_cancelled_caller_does_not_cancel_a_shared_read(servers, results):
     servers.apply(SetKey("a", b"1"))
     servers.read_gate = asyncio.Event()
     gives_up, stays = (asyncio.create_task(results.fetch(GetKey("a"))) for _ in range(2))
-    await until(lambda: servers.reads == 1 and servers.barriers == 2)
+    await until(lambda: servers.reads == 1)
     gives_up.cancel()
     await asyncio.sleep(0)
     servers.read_gate.set()
@@ -161,22 +164,22 @@ async def test_the_cache_is_bounded_by_bytes_and_drops_the_least_used(servers):
     for i in range(1, 100):
         await results.fetch(GetKey(f"k{i}"))
         await results.fetch(GetKey("k0"))
-        assert results.bytes_used <= 20_000
+        assert results.entries.bytes_used <= 20_000
     assert kept.valid
-    assert results.bytes_used == sum(e.bytes_used for e in results._entries.values())
+    assert results.entries.bytes_used == sum(e.bytes_used for e in results.entries._entries.values())
     await results.close()
 
 
 async def test_rendered_bytes_count_towards_the_size_limit(servers, results):
     servers.apply(SetKey("a", b"x" * 10_000))
     entry = await results.fetch(GetKey("a"))
-    before = results.bytes_used
+    before = results.entries.bytes_used
     await entry.render(VALUES)
-    assert results.bytes_used >= before + 10_000
+    assert results.entries.bytes_used >= before + 10_000
 
 
 async def test_invalidation_history_is_limited_and_overflow_invalidates(servers, results, monkeypatch):
-    monkeypatch.setattr("rostra.agent.cluster.cache.INVALIDATED_MAX", 10)
+    monkeypatch.setattr("rostra.agent.cluster.entries.INVALIDATED_MAX", 10)
     servers.apply(SetKey("a", b"1"))
     servers.read_gate = asyncio.Event()
     slow = asyncio.create_task(results.fetch(GetKey("a")))
@@ -186,7 +189,7 @@ async def test_invalidation_history_is_limited_and_overflow_invalidates(servers,
         await servers.barrier("default")
     servers.read_gate.set()
     assert not (await slow).valid  # it may have been touched: nobody remembers
-    assert len(results._invalidated) <= 10
+    assert len(results.entries._invalidated) <= 10
 
 
 # -- rendering ---------------------------------------------------------------------------------------------------------

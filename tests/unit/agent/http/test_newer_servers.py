@@ -56,6 +56,6 @@ async def test_unknown_row_field_changes_no_response(api, path):
         return replace(answer, rows=[(key, widened(row)) for key, row in answer.rows])
 
     api.servers.read = read_of_a_newer_one
-    api.agent.results._forget_everything(0)
+    api.agent.results.entries.invalidate(0, None)
     after = await api.get(path)
     assert (after.status, after.json) == (before.status, before.json)

@@ -1,0 +1,204 @@
+"""The results of single reads, which the agent keeps until a barrier reports that their data has changed.
+
+A result belongs to the token that read it. If the server has also said which permissions the result requires, any other
+token with those permissions may use it: the server would have sent that token the same rows. Every change of
+permissions, and every token that expires, clears the results and all that is known about tokens.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from itertools import islice
+from operator import itemgetter
+from typing import Any
+
+from rostra.acl.policy_authorizer import PolicyAuthorizer
+from rostra.acl.required_permissions import has_permissions
+from rostra.agent.cluster.interface import Key, R, ReadAnswer
+from rostra.agent.cluster.row_set import RowSet, ViewState
+from rostra.server.state.acl import PERMISSIONS_KEY
+from rostra.server.state.protocols import Query
+from rostra.server.state.rows import WireRow
+from rostra.server.state.watch_keys import watch_key_hash
+
+#: The number of watch keys whose last invalidation is remembered, for the reads that are in flight.
+INVALIDATED_MAX = 65536
+#: The number of ACL rules that are kept, of all tokens together. Each takes about 300 bytes.
+RULES_MAX = 16384
+_PERMISSIONS_HASH = watch_key_hash(PERMISSIONS_KEY)
+
+#: A query, and the hash of the token that its result belongs to. The hash is None if tokens share the result.
+CacheKey = tuple[Query[object], bytes | None]
+
+
+class Entry(RowSet[R]):
+    """The immutable result of one read. `valid` becomes False when one of its watch keys is invalidated."""
+
+    def __init__(self, answer: ReadAnswer[R], reader: bytes = b"") -> None:
+        """`reader` is the hash of the token with which the result was read."""
+        super().__init__()
+        self.index = max(1, answer.index)
+        self.hides = answer.hides
+        # A server that keeps the list for watches has new keys at its end.
+        self.rows = dict(sorted(answer.rows, key=itemgetter(0)))
+        self.keys = list(self.rows)
+        self.watch_keys = answer.watch_keys
+        self.reader, self.requires = reader, answer.requires
+        self.valid = True
+        self.permissions_version = -1  # that of `Entries` when the result was read
+        self.bytes_used = 256 + _estimate(answer.rows)
+        self.on_grown: Callable[[int], None] | None = None
+
+    def _joined(self, state: ViewState) -> None:
+        state.parts.clear()
+        assert state.rendered is not None
+        shape = self._encoded.get(state.view.shape, {})
+        if len(shape) <= 1:
+            self._encoded.pop(state.view.shape, None)  # one fragment is the body again
+        grown = 200 + 2 * len(state.rendered.body)
+        self.bytes_used += grown
+        if self.on_grown is not None:
+            self.on_grown(grown)
+
+
+def _estimate(rows: list[tuple[Key, WireRow[R]]]) -> int:
+    """Estimate the memory use of decoded rows from a sample, plus the size of all byte values."""
+    if not rows:
+        return 0
+    step = max(1, len(rows) // 16)
+    sample = rows[::step]
+    size = sum(sum(60 + len(f) if isinstance(f, (str, bytes)) else 120 for f in row) + 200 for _, row in sample)
+    size = size * len(rows) // len(sample)
+    if any(isinstance(f, bytes) for f in rows[0][1]):
+        size += sum(len(f) for _, row in rows for f in row if isinstance(f, bytes))
+    return size
+
+
+class Entries:
+    """The valid results, within a size limit. The least recently used ones are evicted first."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self.bytes_max = bytes_max
+        self.bytes_used = 0
+        #: Grows whenever the permissions of any token may have changed, which includes every new connection.
+        self.permissions_version = 0
+        self._entries: OrderedDict[CacheKey, Entry[Any]] = OrderedDict()  # least recently used first
+        self._by_watch_key: dict[int, dict[CacheKey, None]] = {}
+        self._invalidated: dict[int, int] = {}  # watch key → index at or after its last invalidation; oldest first
+        self._floor = 0  # any other watch key may have been invalidated up to this index
+        self._authorizers: dict[bytes, PolicyAuthorizer] = {}  # by the hash of the token
+        self._rules = 0
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+    def get(self, key: CacheKey) -> Entry[Any] | None:
+        """Return the entry that was stored under exactly this key, or None."""
+        return self._entries.get(key)
+
+    def find(self, query: Query[R], reader: bytes) -> Entry[R] | None:
+        """Return a result of `query` that the token with the hash `reader` may use, or None."""
+        key: CacheKey = query, None
+        entry = self._entries.get(key)
+        if entry is None or not (entry.reader == reader or self._may_share(entry, reader)):
+            key = query, reader
+            if (entry := self._entries.get(key)) is None:
+                return None
+        self._entries.move_to_end(key)
+        return entry
+
+    def _may_share(self, entry: Entry[object], reader: bytes) -> bool:
+        can = self._authorizers.get(reader)
+        return can is not None and entry.requires is not None and has_permissions(can, entry.requires)
+
+    def needs_rules(self, query: Query[object], reader: bytes) -> bool:
+        """Return True if knowing the token's ACL rules could let it use a result that another token has read."""
+        return reader not in self._authorizers and (query, None) in self._entries
+
+    def remember_rules(self, reader: bytes, can: PolicyAuthorizer) -> None:
+        """Keep a token's ACL rules, which must be as of the latest barrier, until any permissions change."""
+        rules = len(can.grants) + 4  # an authorizer without rules takes memory too
+        if self._rules + rules > RULES_MAX:
+            self._forget_rules()
+        self._authorizers[reader] = can
+        self._rules += rules
+
+    def add(self, query: Query[R], entry: Entry[R], evaluated_at: int) -> None:
+        """Store a result that a server evaluated at the index `evaluated_at` or later, or mark it as not valid.
+
+        It is not valid if a barrier has reported a later change of its data, or of any permissions.
+        """
+        invalidated, floor = self._invalidated, self._floor
+        if (
+            not entry.watch_keys
+            or entry.permissions_version != self.permissions_version
+            or any(invalidated.get(watch_key, floor) > evaluated_at for watch_key in entry.watch_keys)
+        ):
+            entry.valid = False
+        elif entry.requires is not None and (query, None) not in self._entries:
+            self.store((query, None), entry)
+        else:
+            self.store((query, entry.reader), entry)
+
+    def store(self, key: CacheKey, entry: Entry[object]) -> None:
+        """Store `entry` under `key` without checking that it is current. One entry may take half of the size limit."""
+        if key in self._entries:
+            self._drop(key)
+        if entry.bytes_used > self.bytes_max // 2:
+            entry.valid = False
+            return
+        self._entries[key] = entry
+        entry.on_grown = self._grow
+        for watch_key in entry.watch_keys:
+            if watch_key != _PERMISSIONS_HASH:
+                self._by_watch_key.setdefault(watch_key, {})[key] = None
+        self._grow(entry.bytes_used)
+
+    def invalidate(self, index: int, hashes: frozenset[int] | None) -> None:
+        """Drop the results that depend on the watch keys with these hashes, or all results if `hashes` is None."""
+        invalidated = self._invalidated
+        if hashes is None or _PERMISSIONS_HASH in hashes:
+            self._drop_all()
+        if hashes is None:
+            invalidated.clear()
+            self._floor = index
+            return
+        for watch_key in hashes:
+            # Barriers of two modes can overlap: what the later one reports may be older.
+            invalidated[watch_key] = max(index, invalidated.pop(watch_key, 0))
+            for key in list(self._by_watch_key.get(watch_key, ())):
+                self._drop(key)
+        if len(invalidated) > INVALIDATED_MAX:
+            # Many at once: to find the first key of a dict costs as much as there were keys before it.
+            for oldest in list(islice(invalidated, len(invalidated) - INVALIDATED_MAX + INVALIDATED_MAX // 64)):
+                self._floor = max(self._floor, invalidated.pop(oldest))
+
+    def _grow(self, n: int) -> None:
+        self.bytes_used += n
+        while self.bytes_used > self.bytes_max and self._entries:
+            self._drop(next(iter(self._entries)))
+
+    def _drop(self, key: CacheKey) -> None:
+        entry = self._entries.pop(key)
+        entry.valid, entry.on_grown = False, None
+        self.bytes_used -= entry.bytes_used
+        for watch_key in entry.watch_keys:
+            keys = self._by_watch_key.get(watch_key)
+            if keys is not None:
+                keys.pop(key, None)
+                if not keys:
+                    del self._by_watch_key[watch_key]
+
+    def _drop_all(self) -> None:
+        for entry in self._entries.values():
+            entry.valid, entry.on_grown = False, None
+        self._entries.clear()
+        self._by_watch_key.clear()
+        self._forget_rules()
+        self.permissions_version += 1
+        self.bytes_used = 0
+
+    def _forget_rules(self) -> None:
+        self._authorizers.clear()
+        self._rules = 0

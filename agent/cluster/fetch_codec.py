@@ -1,0 +1,35 @@
+"""Encodes the reads of a "fetch" request, and decodes the server's answers. `wire/fetch.py` describes both."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from rostra.acl.policy_authorizer import PolicyAuthorizer
+from rostra.acl.rules import Grant
+from rostra.agent.cluster.interface import Fetched, Read, ReadAnswer
+from rostra.wire.codec import encode_value
+from rostra.wire.errors import Denied
+from rostra.wire.fetch import READ_BYTES_MAX
+from rostra.wire.frames import pack, unpack
+
+
+def encode_read(read: Read) -> bytes:
+    """Encode one read. One that does not fit into a batch becomes empty, which the server leaves unanswered."""
+    try:
+        encoded = pack((*encode_value(read.query), read.token, read.wants_rules))
+    except (ValueError, OverflowError):  # `Servers.read` reports this to the one request that it concerns
+        return b""
+    return encoded if len(encoded) <= READ_BYTES_MAX else b""
+
+
+def decode_answer(answer: Any) -> Fetched:
+    if answer is None:
+        return None
+    if isinstance(answer, str):
+        return Denied(answer)
+    index, watch_keys, rows, hides, requires, rules, *_ = answer
+    authorizer = None
+    if rules is not None:
+        grants, default_allow, lists_keys = rules
+        authorizer = PolicyAuthorizer(frozenset(Grant(*grant) for grant in grants), default_allow, lists_keys)
+    return ReadAnswer(index, watch_keys, [unpack(row) for row in rows], hides, requires, authorizer)

@@ -1,0 +1,328 @@
+"""A watch at the agent: a query result that a server keeps current by sending the rows that change."""
+
+from __future__ import annotations
+
+import asyncio
+import weakref
+from bisect import bisect_left, insort
+from collections.abc import AsyncIterator, Callable
+from itertools import islice
+from typing import Protocol
+
+from rostra.agent.cluster.entries import Entry
+from rostra.agent.cluster.interface import Delta, Key, R, Servers
+from rostra.agent.cluster.row_set import RowSet
+from rostra.runtime.log import get
+from rostra.runtime.tasks import Tasks
+from rostra.server.state.protocols import Query
+from rostra.server.state.rows import WireRow
+from rostra.wire.errors import Denied, RostraError
+
+log = get("agent.results")
+
+#: Waiters are resumed in batches of at most this many, and of at most so many bytes of bodies, per turn of the loop.
+WAKE_BATCH = 25
+WAKE_BYTES = 512 << 10
+
+
+class WatchOwner(Protocol):
+    """What a watch needs from the result cache that starts it (`cache.Results`)."""
+
+    servers: Servers
+    tasks: Tasks
+    #: When the agent was last seen to be connected to a server, by the event loop's clock.
+    connected_at: float
+
+    @property
+    def permissions_version(self) -> int: ...
+
+
+class Live(RowSet[R]):
+    """A watch shared by all readers of the same query and token. Rows are replaced, never modified in place.
+
+    `version` is incremented whenever rows change. `epoch` is incremented when rows change without an increase of the
+    Raft index, as after a snapshot restore or a change of permissions.
+    """
+
+    def __init__(self, results: WatchOwner, query: Query[R], token: str) -> None:
+        super().__init__()
+        self._results = results
+        self._query = query
+        self._token = token
+        self._loop = asyncio.get_running_loop()
+        self.is_ready = False
+        self._ready_or_error = asyncio.Event()
+        self.error: RostraError | None = None
+        self.refusal: Denied | None = None  # set while the token is denied; the rows stay unchanged
+        self.epoch = 0
+        self._permissions_version = results.permissions_version  # the last one at which its token could see these rows
+        self.last_used = self._loop.time()
+        #: Keys of the rows that the latest change added, replaced or removed. For callbacks of `on_change`.
+        self.changed_keys: list[Key] = []
+        self.watch_keys: tuple[int, ...] = ()
+        self._fresh_at = self._loop.time()
+        self._callbacks: dict[object, Callable[[], None]] = {}
+        self._waiters: dict[asyncio.Future[bool], int] = {}  # → the version that it has seen
+        self._waking = False
+        self._building: tuple[bool, list[tuple[Key, WireRow[R]]], list[Key]] | None = None
+        self._task = results.tasks.supervise(f"watch {type(query).__name__}", self._follow)
+
+    # -- for readers ----------------------------------------------------------------------------------------------
+
+    @property
+    def is_current(self) -> bool:
+        """True if the watch has a result, no error, and a connection to a server."""
+        return self.is_ready and self.error is None and self._results.servers.connected
+
+    @property
+    def is_confirmed(self) -> bool:
+        """True if the token's permissions are not known to have changed since the watch began or was last confirmed."""
+        return self._permissions_version == self._results.permissions_version
+
+    def confirm(self, entry: Entry[object]) -> bool:
+        """Confirm that the token may still see the watch's rows after a change of permissions. Return `is_confirmed`.
+
+        `entry` is a fresh read of the same query with the same token. The watch is confirmed if both have the same
+        rows.
+        """
+        if entry.permissions_version > self._permissions_version and (self.hides, self.rows) == (
+            entry.hides,
+            entry.rows,
+        ):
+            self._permissions_version = entry.permissions_version
+        return self.is_confirmed
+
+    @property
+    def age_s(self) -> float:
+        """Seconds since the rows were last known to be up to date. This is 0 while the watch is connected and has no
+        error.
+        """
+        if self.is_current:
+            return 0.0
+        return self._loop.time() - max(self._fresh_at, self._results.connected_at if self.is_ready else 0.0)
+
+    async def ready(self, timeout_s: float) -> bool:
+        """Wait for the first result; return False on timeout. Raises the servers' error if they refuse the watch."""
+        self.touch()
+        if self.is_ready:
+            return True
+        try:
+            async with asyncio.timeout(timeout_s):
+                while not self.is_ready:
+                    if self.error is not None:
+                        raise self.error
+                    await self._ready_or_error.wait()
+        except TimeoutError:
+            return False
+        return True
+
+    async def wait_change(self, version: int, timeout_s: float) -> bool:
+        """Wait until the version differs from `version`; return False on timeout. Raises the watch's error."""
+        self.touch()
+        if self.version != version:
+            return True
+        if self.error is not None:
+            raise self.error
+        waiter: asyncio.Future[bool] = self._loop.create_future()
+        timer = self._loop.call_later(max(0.0, timeout_s), _resolve, waiter, False)
+        self._waiters[waiter] = version
+        try:
+            moved = await waiter
+        finally:
+            timer.cancel()
+            self._waiters.pop(waiter, None)
+            self.touch()
+        if moved and self.version == version and self.error is not None:
+            raise self.error
+        return moved
+
+    def on_change(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Register a callback, and return a function that removes it. The watch stays open while it has a callback.
+
+        The callback is called after the first result or error, after each change, and when the servers begin or cease
+        to refuse the watch's token.
+        """
+        handle = object()
+        self._callbacks[handle] = callback
+
+        def remove() -> None:
+            self._callbacks.pop(handle, None)
+            self.touch()
+
+        return remove
+
+    def touch(self) -> None:
+        self.last_used = self._loop.time()
+
+    @property
+    def held(self) -> bool:
+        return bool(self._callbacks or self._waiters)
+
+    # -- the watch ------------------------------------------------------------------------------------------------
+
+    def _deltas(self) -> AsyncIterator[Delta[R]]:
+        return self._results.servers.watch(self._query, token=self._token)
+
+    async def _follow(self) -> None:
+        self._building, pause_s, was_refused = None, 0.2, False
+        while True:
+            try:
+                async for delta in self._deltas():
+                    pause_s = 0.2
+                    version = self.version
+                    was_refused |= self.is_ready and self.refusal is not None
+                    if self.error is not None:
+                        self.error = self.refusal = None
+                        if not self.is_ready:
+                            self._ready_or_error.clear()
+                    self._take(delta)
+                    if was_refused and delta.done:
+                        was_refused = False
+                        if self.version == version:
+                            self._tell()
+            except RostraError as e:
+                self.error = e
+                self._ready_or_error.set()
+                self._schedule_wake()
+                before, self.refusal = self.refusal, e if isinstance(e, Denied) else self.refusal
+                if not self.is_ready or (self.refusal and not before):
+                    self._tell()
+            self._building = None
+            await asyncio.sleep(pause_s)
+            pause_s = min(5.0, pause_s * 2)
+
+    def _take(self, delta: Delta[R]) -> None:
+        if delta.full or self._building is None:
+            self._building = (delta.full, [], [])
+        full, rows, removed = self._building
+        if full:
+            # Compare a full result chunk by chunk. Unchanged rows keep their identity, so that data derived from them
+            # stays valid.
+            old = self.rows
+            rows.extend(
+                (key, row if (known := old.get(key)) != row or known is None else known) for key, row in delta.rows
+            )
+        else:
+            rows.extend(delta.rows)
+        removed.extend(delta.removed)
+        if not delta.done:
+            return
+        self._building = None
+        if full:
+            self.hides = delta.hides
+        self.watch_keys = delta.watch_keys or self.watch_keys
+        if full:
+            self._replace(delta.index, rows)
+        else:
+            self._change(max(1, delta.index), rows, removed)
+        self._fresh_at = self._loop.time()
+        self._ready_or_error.set()
+        if not self.is_ready:
+            self.is_ready = True
+            self._tell()
+
+    def _replace(self, index: int, rows: list[tuple[Key, WireRow[R]]]) -> None:
+        new = dict(rows)
+        changed = [key for key, row in rows if self.rows.get(key) is not row]
+        removed = [key for key in self.keys if key not in new]
+        # Different rows at the same index mean a restored state or changed permissions. Waiters would miss them.
+        went_back = self.is_ready and (index < self.index or (index == self.index and bool(changed or removed)))
+        self.rows, self.keys, self.index = new, sorted(new), max(1, index)
+        self.changed_keys = [*changed, *removed]
+        self._forget_rows(changed, removed)
+        if went_back:
+            self.epoch += 1
+        if changed or removed or went_back:
+            self._changed()
+
+    def _change(self, index: int, rows: list[tuple[Key, WireRow[R]]], removed: list[Key]) -> None:
+        came = {key for key, _ in rows}
+        gone = [key for key in dict.fromkeys(removed) if key in self.rows and key not in came]
+        changed = [(key, row) for key, row in rows if self.rows.get(key) != row]
+        self.index = index
+        if not gone and not changed:
+            return
+        new_keys = [key for key, _ in changed if key not in self.rows]
+        for key in gone:
+            del self.rows[key]
+        for key, row in changed:
+            self.rows[key] = row
+        if len(gone) + len(new_keys) > 64:
+            self.keys = sorted(self.rows)
+        else:
+            for key in gone:
+                del self.keys[bisect_left(self.keys, key)]
+            for key in new_keys:
+                insort(self.keys, key)
+        self.changed_keys = [*(key for key, _ in changed), *gone]
+        self._forget_rows([key for key, _ in changed], gone)
+        self._changed()
+
+    def _changed(self) -> None:
+        self.version += 1
+        if self.is_ready:
+            self._tell()
+        self._schedule_wake()
+
+    def _tell(self) -> None:
+        for callback in list(self._callbacks.values()):
+            try:
+                callback()
+            except Exception:
+                log.err("a watch's callback failed", query=type(self._query).__name__, exc_info=True)
+
+    def _schedule_wake(self) -> None:
+        if self._waiters and not self._waking:
+            self._waking = True
+            self._loop.call_soon(self._wake)
+
+    def _wake(self) -> None:
+        """Resume one batch of the waiters that have not seen the latest version.
+
+        If more are waiting, schedule the next batch for the next iteration of the event loop.
+        """
+        heaviest = max((len(s.rendered.body) for s in self._views.values() if s.rendered), default=0)
+        batch = max(1, min(WAKE_BATCH, WAKE_BYTES // (heaviest + 1)))
+        behind = (w for w, seen in self._waiters.items() if (seen != self.version or self.error) and not w.done())
+        due = list(islice(behind, batch + 1))
+        for waiter in due[:batch]:
+            waiter.set_result(True)
+        self._waking = len(due) > batch
+        if self._waking:
+            self._loop.call_soon(self._wake)
+
+    async def close(self) -> None:
+        self._task.cancel()
+        for waiter in list(self._waiters):
+            _resolve(waiter, False)
+        await asyncio.gather(self._task, return_exceptions=True)
+
+
+class Moment:
+    """A marker for testing later whether a watch has changed.
+
+    `valid` is true while the watch is unchanged and connected. Reading `valid` also resets the watch's idle timeout.
+    """
+
+    __slots__ = ("_has_acls", "_live", "_shown")
+
+    def __init__(self, live: Live[object], *, has_acls: bool = False) -> None:
+        """Mark the watch's current state. With `has_acls`, a change of permissions also invalidates the marker."""
+        self._has_acls = has_acls
+        self._live = weakref.ref(live)  # do not keep the rows of an ended watch alive
+        self._shown = live.version, live.index, live.hides
+
+    @property
+    def valid(self) -> bool:
+        live = self._live()
+        if live is None or live._task.done() or not live.is_current:
+            return False
+        if self._has_acls and not live.is_confirmed:
+            return False
+        live.touch()
+        return (live.version, live.index, live.hides) == self._shown
+
+
+def _resolve(waiter: asyncio.Future[bool], value: bool) -> None:
+    if not waiter.done():
+        waiter.set_result(value)

@@ -1,0 +1,77 @@
+"""Answers the reads of a "fetch" request. `wire/fetch.py` describes the messages; `dispatch.py` runs the barrier."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Container, Sequence
+
+from rostra.acl.policy_authorizer import PolicyAuthorizer
+from rostra.acl.required_permissions import RecordingAuthorizer
+from rostra.server.node.server_node import ServerNode
+from rostra.server.node.watches import hashes_of
+from rostra.server.state.commands import QUERY_VOCABULARY
+from rostra.server.state.protocols import Query
+from rostra.wire.bounds import check_arguments
+from rostra.wire.caller import Caller, read_caller
+from rostra.wire.errors import BadRequest, Denied
+from rostra.wire.fetch import READ_BYTES_MAX, READS_MAX, ROWS_BYTES_MAX, ROWS_MAX, RULES_MAX
+from rostra.wire.frames import pack, unpack_first
+
+#: After this long, the server answers no further read of a batch, so that other connections get their turn.
+SLICE_S = 0.001
+
+
+def check_reads(reads: object) -> Sequence[bytes]:
+    """Return the encoded reads of a request. Raises BadRequest if they exceed the limits."""
+    if type(reads) is not tuple or len(reads) > READS_MAX:
+        raise BadRequest(f"a fetch has a list of at most {READS_MAX} reads")
+    if any(type(read) is not bytes or len(read) > READ_BYTES_MAX for read in reads):
+        raise BadRequest(f"each read of a fetch is encoded in at most {READ_BYTES_MAX} bytes")
+    return reads
+
+
+def answer_reads(node: ServerNode, reads: Sequence[bytes], disabled: Container[str]) -> list[object]:
+    """Answer as many reads as fit into the time slice, and at least one. Queries in `disabled` are not evaluated."""
+    if node.store.is_partly_applied:
+        return [None] * len(reads)
+    answers: list[object] = []
+    until = time.perf_counter() + SLICE_S
+    for read in reads:
+        try:
+            kind, fields, token, wants_rules = unpack_first(read)
+            query = QUERY_VOCABULARY.decode(kind, fields)
+            check_arguments(fields)
+            answers.append(None if kind in disabled else _answer(node, query, read_caller(token), bool(wants_rules)))
+        except Denied as e:
+            answers.append(e.message)
+        except Exception:  # the verb "read" reports the error to the agent, and logs it if it is a bug
+            answers.append(None)
+        if time.perf_counter() > until:
+            break
+    node.counts["reads"] += len(answers) - answers.count(None)
+    return answers
+
+
+def _answer(node: ServerNode, query: Query[object], caller: Caller, wants_rules: bool) -> object:
+    """Evaluate one read. Return None if its result is too large for a batch. Raises Denied."""
+    can = node.can(caller)
+    recording = rules = None
+    if isinstance(can, PolicyAuthorizer):
+        if wants_rules and len(can.grants) <= RULES_MAX:
+            rules = list(can.grants), can.default_allow, can.lists_keys
+        recording = RecordingAuthorizer(can)
+        can = recording
+    if not query.allowed(can, node.store.tables):
+        node.check_query(query, caller)  # raises Denied, with the name of the missing permission
+        return None
+    evaluation = node.store.evaluate(query, can)
+    if len(evaluation.keys) > ROWS_MAX:
+        return None
+    rows, size = [], 0
+    for row in evaluation.step(ROWS_MAX):
+        rows.append(pack(row))
+        size += len(rows[-1])
+        if size > ROWS_BYTES_MAX:
+            return None
+    requires = None if recording is None or evaluation.hides else recording.required
+    return evaluation.index, hashes_of(evaluation.watch_keys), rows, evaluation.hides, requires, rules

@@ -1,0 +1,226 @@
+"""Cache misses in batches, and results that tokens share, between a real server and an agent's cache."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+
+import pytest
+
+from rostra.agent.cluster.cache import Results
+from rostra.server.rpc import fetch
+from rostra.server.state.catalog import NodeServices, ServiceNames
+from rostra.server.state.health import Checks, ServiceInstances
+from rostra.server.state.kv import GetKey, KeyNames, ListKeys, SetKey
+from rostra.wire.caller import Caller
+from rostra.wire.errors import BadRequest, Denied, NoLeader, TooLarge
+from rostra.wire.fetch import FETCH_LEVEL, READS_MAX, ROWS_BYTES_MAX, ROWS_MAX, RULES_MAX
+from tests.support.acl_cluster import MANAGEMENT_TOKEN, acl_cluster, manage
+from tests.support.waiting import eventually
+
+READ_ALL = 'key_prefix "" { policy = "read" }\n'
+
+
+class World:
+    def __init__(self, server, api):
+        self.server, self.api, self.link = server, api, api.agent.servers
+        self.results: Results = api.agent.results
+        self.policies = 0
+
+    @property
+    def reads(self):
+        return self.server.node.counts["reads"]
+
+    async def put(self, key, value=b"1"):
+        await self.link.write(SetKey(key, value), caller=Caller(MANAGEMENT_TOKEN))
+
+    async def token(self, rules, **fields):
+        self.policies += 1
+        policy = await manage(self.api, "PUT", "acl/policy", {"Name": f"p{self.policies}", "Rules": rules})
+        return await manage(self.api, "PUT", "acl/token", {"Policies": [{"ID": policy["ID"]}], **fields})
+
+    async def secret(self, rules):
+        return (await self.token(rules))["SecretID"]
+
+    async def get(self, key, token=MANAGEMENT_TOKEN):
+        return await self.results.fetch(GetKey(key), token=token)
+
+
+@pytest.fixture
+async def world(tmp_path, monkeypatch):
+    monkeypatch.setattr(fetch, "SLICE_S", 60.0)  # batches must not depend on the speed of the machine
+    async with acl_cluster(tmp_path) as (server, (api,)):
+        yield World(server, api)
+
+
+@pytest.mark.parametrize("mode", ["default", "stale", "consistent"])
+async def test_misses_that_arrive_together_take_one_round_trip(world, mode):
+    await asyncio.gather(*(world.put(f"k{n}", b"%d" % n) for n in range(READS_MAX)))
+    barriers, reads = world.server.node.counts["barriers"], world.reads
+    asked = [GetKey(f"k{n}") for n in range(READS_MAX)] * 2
+    entries = await asyncio.gather(*(world.results.fetch(q, mode=mode, token=MANAGEMENT_TOKEN) for q in asked))
+    assert [entry.rows[q.key][1] for q, entry in zip(asked, entries)] == [q.key[1:].encode() for q in asked]
+    assert (world.server.node.counts["barriers"] - barriers, world.reads - reads) == (1, READS_MAX)
+
+
+async def test_reads_beyond_the_servers_time_slice_are_sent_again_in_order(world, monkeypatch):
+    monkeypatch.setattr(fetch, "SLICE_S", -1.0)
+    finished = []
+
+    async def get(n):
+        await world.get(f"k{n}")
+        finished.append(n)
+
+    await asyncio.gather(*map(get, range(READS_MAX + 10)))
+    assert finished == list(range(READS_MAX + 10))
+
+
+async def test_each_read_of_a_batch_has_its_own_outcome(world):
+    token = await world.secret(READ_ALL + 'key "secret" { policy = "deny" }')
+    await asyncio.gather(*(world.put(f"many/{n}") for n in range(ROWS_MAX + 1)))
+    for key, value in (("small", b"1"), ("large", b"x" * (ROWS_BYTES_MAX + 1)), ("k" * 4000, b"2")):
+        await world.put(key, value)
+    small, many, large, long_key, denied, unknown, too_long, malformed = await asyncio.gather(
+        world.get("small", token),
+        world.results.fetch(ListKeys("many/"), token=token),
+        world.get("large", token),
+        world.get("k" * 4000, token),
+        world.get("secret", token),
+        world.get("small", "no such token"),
+        world.get("k" * 20_000, token),
+        world.get("small", "t" * 300),
+        return_exceptions=True,
+    )
+    assert (small.keys, len(many.keys), large.keys, long_key.keys) == (["small"], ROWS_MAX + 1, ["large"], ["k" * 4000])
+    assert [type(error) for error in (denied, unknown, too_long, malformed)] == [Denied, Denied, TooLarge, BadRequest]
+    assert "key:read" in denied.message
+    assert unknown.message == "ACL not found"
+
+
+async def test_an_older_server_gets_a_barrier_and_a_read(world, monkeypatch):
+    await world.put("a")
+    client = await world.link.connected_by(time.monotonic() + 10)
+    monkeypatch.setattr(client, "level", FETCH_LEVEL - 1)
+    monkeypatch.setattr("rostra.server.rpc.dispatch.check_reads", lambda reads: pytest.fail("a fetch was sent"))
+    entry = await world.get("a")
+    assert entry.keys == ["a"]
+    assert await world.get("a") is entry
+
+
+async def test_a_cancelled_read_leaves_the_queue_and_spares_the_others(world):
+    await world.put("a")
+    reads = world.reads
+    leaves, stays, alone = (asyncio.ensure_future(world.get(key)) for key in ("a", "a", "b"))
+    await asyncio.sleep(0)
+    leaves.cancel()
+    alone.cancel()
+    assert (await stays).keys == ["a"]
+    assert world.reads - reads <= 2
+    assert not world.results._batches["default"]._queue
+
+
+async def test_a_failed_round_trip_fails_the_reads_that_were_queued_before_it(world, monkeypatch):
+    rounds = []
+
+    async def unreachable(mode, reads, first_came):
+        rounds.append(len(reads))
+        raise NoLeader
+
+    monkeypatch.setattr(world.link, "fetch", unreachable)
+    errors = await asyncio.gather(*(world.get(f"k{n}") for n in range(3 * READS_MAX)), return_exceptions=True)
+    assert ({type(error) for error in errors}, rounds) == ({NoLeader}, [READS_MAX])
+
+
+async def test_a_token_uses_the_results_of_others_once_its_rules_are_known(world):
+    one, two = await world.secret(READ_ALL), await world.secret(READ_ALL + 'key "c" { policy = "deny" }')
+    for key in "abc":
+        await world.put(key)
+    a, b, _ = [await world.get(key, one) for key in "abc"]
+    assert await world.get("a", two) is a  # the server confirms it, and sends the rules
+    reads = world.reads
+    assert await world.get("b", two) is b
+    assert world.reads == reads
+    with pytest.raises(Denied):
+        await world.get("c", two)
+
+
+async def test_a_token_with_very_many_rules_has_its_own_results(world):
+    rules = READ_ALL + "".join(f'key "own/{n}" {{ policy = "write" }}\n' for n in range(RULES_MAX))
+    token = await world.secret(rules)
+    shared, own = await world.get("a"), await world.get("a", token)
+    assert own is not shared
+    assert await world.get("a", token) is own
+
+
+@pytest.mark.parametrize("how", ["policy", "deletion", "expiry"])
+async def test_a_token_that_loses_its_permission_loses_shared_results_at_once(world, monkeypatch, how):
+    made = await world.token(READ_ALL, ExpirationTTL="1h")
+    token = made["SecretID"]
+    await world.put("a")
+    assert await world.get("a") is await world.get("a", token)
+    if how == "policy":
+        await manage(world.api, "PUT", f"acl/policy/{made['Policies'][0]['ID']}", {"Name": "none", "Rules": ""})
+    elif how == "deletion":
+        await manage(world.api, "DELETE", f"acl/token/{made['AccessorID']}")
+    else:
+        node, later = world.server.node, time.time() + 3601
+        monkeypatch.setattr(node, "wall_ms", lambda: int(later * 1000))
+        monkeypatch.setattr(node._authorize, "_wall", lambda: later)
+        monkeypatch.setattr(world.link, "barrier_now", lambda mode: None)  # that reads the real clock
+    await world.get("a")
+    with pytest.raises(Denied):
+        await world.get("a", token)
+
+
+async def test_every_token_gets_what_the_server_would_send_it(world):
+    """Random reads and writes by tokens with random rules. Each cached result is compared with a direct read."""
+    rng = random.Random(40)
+    names = ["a", "a/b", "b", "web", "db"]
+    resources = ("key", "key_prefix", "node", "node_prefix", "service", "service_prefix")
+
+    def rules():
+        chosen = {(rng.choice(resources), rng.choice(names)): rng.choice(("read", "deny")) for _ in range(2)}
+        broad = {(resource, ""): "read" for resource in resources[1::2] if rng.random() < 0.8}
+        return "\n".join(
+            f'{kind} "{name}" {{ policy = "{level}" }}' for (kind, name), level in (broad | chosen).items()
+        )
+
+    async def register():
+        node, service = rng.choice(("a", "b")), rng.choice(("web", "db"))
+        check = {"Name": service, "ServiceID": service, "Status": rng.choice(("passing", "critical"))}
+        body = {"Node": node, "Address": "192.0.2.1", "Service": {"Service": service}, "Check": check}
+        await manage(world.api, "PUT", "catalog/register", body)
+
+    async def outcome(read):
+        try:
+            return await read
+        except Denied as e:
+            return e.message
+
+    tokens = ["", MANAGEMENT_TOKEN, *[await world.secret(rules()) for _ in range(8)]]
+    await eventually(lambda: world.server.node.tables.nodes.rows, what="the server has registered itself")
+    queries = [of(name) for of in (GetKey, ListKeys, KeyNames, ServiceInstances, NodeServices) for name in names]
+    queries += [ServiceNames(), Checks()]
+    shared = 0
+    for step in range(1500):
+        if step % 50 == 0:
+            await (world.put(rng.choice(names), b"%d" % step) if step % 100 else register())
+        query, token = rng.choice(queries), rng.choice(tokens)
+        cached = await outcome(world.results.fetch(query, token=token))
+        direct = await outcome(world.link.read(query, token=token))
+        if isinstance(direct, str):
+            assert cached == direct, (step, query)
+        else:
+            assert (cached.rows, cached.hides, cached.index) == (dict(direct.rows), direct.hides, direct.index), query
+            shared += cached.reader != world.results._token_key(token)
+    assert shared > 300
+
+
+@pytest.mark.parametrize("reads", [None, [b""] * (READS_MAX + 1), ["text"], [b"x" * 3000]])
+async def test_a_fetch_beyond_the_limits_is_refused(world, reads):
+    client = await world.link.connected_by(time.monotonic() + 10)
+    with pytest.raises(BadRequest, match="at most"):
+        await client.call("fetch", "default", 0, reads)
+    _, answers = await client.call("fetch", "default", 0, [b"", b"\xdc\xff\xff", b"\x94\x01\x02\x03\x04"])
+    assert answers == (None, None, None)

@@ -1,0 +1,28 @@
+"""The verb "fetch": a read barrier and a batch of small reads in one round trip.
+
+The request is `[id, "fetch", mode, since, reads]`. `mode` and `since` are those of the verb "barrier". Each read is
+encoded on its own, as `[kind, fields, token, wants_rules]`, so that a malformed read does not affect the others.
+
+The response is `[barrier, answers]`. The server evaluates the reads in order, at the barrier's index, until its time
+slice ends. It answers at least one, and the agent sends the others again. Each answer is one of these:
+
+    nil                  the server did not answer this read: the agent sends it with the verb "read"
+    message              the token may not run the query
+    [index, watch_keys, rows, hides, requires, rules]
+
+- Each of the `rows` is encoded on its own, as `[key, row]`.
+- `requires` lists the permissions that another token needs to use the result (`acl/required_permissions.py`). It is nil
+  if ACLs are disabled, or if they hid rows.
+- `rules` is `[grants, default_allow, lists_keys]` of the token. It is nil unless the agent wants them.
+"""
+
+from __future__ import annotations
+
+#: The feature level of a server that knows the verb.
+FETCH_LEVEL = 5
+#: The limits of a request: the number of its reads, and the size of each.
+READS_MAX, READ_BYTES_MAX = 64, 2048
+#: The limits of one answer. A larger result is streamed by the verb "read".
+ROWS_MAX, ROWS_BYTES_MAX = 32, 64 << 10
+#: The rules of a token that has more than these are not sent, so it uses only its own results.
+RULES_MAX = 256
