@@ -1,7 +1,7 @@
 """Compute a value from the results of several queries, and watch those queries for changes.
 
 The function that computes the value asks a `WatchSet` for each query that it needs, and which queries it needs may
-depend on earlier results. The set subscribes to a host-wide shared watch for each query (`agent/cluster/cache.py`), and
+depend on earlier results. The set subscribes to a host-wide shared watch for each query (`agent/cluster/live.py`), and
 unsubscribes when the function no longer asks for that query. No value is returned until every query has a result, so a
 value is never based on partial results.
 """

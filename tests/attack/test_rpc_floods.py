@@ -118,6 +118,7 @@ VIOLATIONS = {
     "pings that wait for no answer": (repeated(frame(pack((7, "ping")))), "too many pings"),
     "barriers that wait for no answer": (repeated(frame(pack((7, "barrier", "default", 0)))), "too many pings"),
     "consistent barriers": (repeated(frame(pack((7, "barrier", "consistent", 0)))), "too many pings"),
+    "batches of reads": (repeated(frame(pack((7, "fetch", "default", 0, [b"x"] * 64)))), "too many pings"),
     "a request of 400,000 short texts": (
         repeated(frame(pack((7, "act", "x", {"a": ["é"] * (RPC_FRAME_BYTES_MAX // 3 - 20)}, "")))),
         "malformed request",
