@@ -117,8 +117,8 @@ sim: venv  ## simulated clusters: SEEDS=n of them, from SEED on; SEED=x alone re
 sim-links: venv  ## the same with two or three linked sites
 	@$(VENV)/bin/python -m tests.sim.links.run $(if $(SEEDS),--seeds $(SEEDS)) $(if $(SEED),--seed $(SEED))
 
-bench: venv  ## the harness against Rostra and the real Consul, side by side (needs ROSTRA_SHARED)
-	@bash bench/side_by_side.sh
+bench: venv  ## Rostra beside the consul on the PATH; takes ROWS, RUNS, DUR and AGAINST (another rostra)
+	@$(VENV)/bin/python -m bench.compare $(ROWS) $(if $(RUNS),--runs $(RUNS)) $(if $(DUR),--dur $(DUR)) $(if $(AGAINST),--against $(AGAINST))
 
 venv: $(VENV)/.installed
 

@@ -23,6 +23,12 @@ def keys(cluster: Cluster) -> None:
     write_keys(cluster, {teams.key(item): b"v" * teams.VALUE_BYTES for item in range(teams.KEYS)})
 
 
+def many_keys(cluster: Cluster) -> None:
+    cluster.load(keys)
+    items = range(teams.KEYS, teams.MANY_KEYS)
+    write_keys(cluster, {teams.key(item): b"v" * teams.VALUE_BYTES for item in items})
+
+
 def many_services(cluster: Cluster) -> None:
     _register(cluster, dict.fromkeys(range(teams.SERVICES), teams.INSTANCES))
 

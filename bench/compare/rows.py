@@ -14,6 +14,7 @@ from bench.compare.http_rate import HttpRate
 from bench.compare.idle import IdleMemory, idle_cpu
 from bench.compare.loads import Items
 from bench.compare.proxy_rate import ProxyBulk, ProxyHttp, through_envoy
+from bench.compare.replay_rate import ReplayRate
 from bench.compare.row import PER_S, Row
 from bench.compare.watches import wake_time
 from bench.processes import Failure
@@ -40,7 +41,8 @@ def select(patterns: Sequence[str]) -> list[Row]:
     def matches(row: Row, pattern: str) -> bool:
         return pattern in row.groups or fnmatchcase(row.name, pattern)
 
-    rows = [*_empty_cluster(), *_key_reads(), *_writes(), *_vault(), *_proxy(), *_beside_envoy(), *_discovery()]
+    parts = (_empty_cluster, _key_reads, _writes, _recorded, _vault, _proxy, _beside_envoy, _discovery, _many_keys)
+    rows = [row for part in parts for row in part()]
     for pattern in patterns:
         if not any(matches(row, pattern) for row in rows):
             raise Failure(f"no row or group matches {pattern!r}: --list shows them")
@@ -69,7 +71,8 @@ def _key_reads() -> Iterator[Row]:
     ):
         for place, target in zip(Place, targets):
             rate = HttpRate(loads.key_reads(keys), place, clients, datasets.keys)
-            yield Row(*_at(place, name, title, clients), rate, TARGETS if target else VARIED, target)
+            groups = (TARGETS if target else VARIED) + (BASIC if keys.count == 1 else ())
+            yield Row(*_at(place, name, title, clients), rate, groups, target)
     for place in (Place.LEADER, Place.CLIENT):
         rate = HttpRate(loads.key_reads(Items(100)), place, dataset=datasets.keys, is_shared=True)
         yield Row(*_at(place, "get-repeated", "`GET` of the same 100 keys with one token"), rate, BASIC)
@@ -93,6 +96,14 @@ def _writes() -> Iterator[Row]:
     ):
         for clients, place in product(counts, places):
             yield Row(*_at(place, name, title, clients), HttpRate(load, place, clients), BASIC)
+
+
+def _recorded() -> Iterator[Row]:
+    for name, title, clients in (
+        ("vault", "Recorded requests of Vault's storage backend", vault.CLIENTS),
+        ("nomad", "Recorded requests of Nomad's service sync", 1),
+    ):
+        yield Row(*_at(Place.CLIENT, f"replay-{name}", title, clients), ReplayRate(name, clients), VARIED)
 
 
 def _vault() -> Iterator[Row]:
@@ -145,12 +156,15 @@ def _discovery() -> Iterator[Row]:
     yield Row(
         *_at(Place.CLIENT, "health-repeated", "Health of one service of 100 instances with one token"), rate, BASIC
     )
-    yield Row(
-        "dns-repeated",
-        "DNS SRV queries for one service of 10 instances, at a client agent",
-        DnsRate([datasets.SMALL], "SRV", datasets.single_services),
-        BASIC,
-        needs=("dnsperf",),
-    )
+    for name, kind, service, size in (("srv", "SRV", datasets.SMALL, 10), ("large", "A", datasets.LARGE, 100)):
+        title = f"DNS {kind} queries for one service of {size} instances, at a client agent"
+        queries = DnsRate([service], kind, datasets.single_services)
+        yield Row(f"dns-repeated-{name}", title, queries, BASIC, needs=("dnsperf",))
     title = "Median time to wake 1,000 blocking queries at a client agent"
     yield Row("watch", title, wake_time, BASIC, unit="ms", needs=())
+
+
+def _many_keys() -> Iterator[Row]:
+    """This row runs last, because its keys would slow down the snapshots and garbage collections of other rows."""
+    rate = HttpRate(loads.key_reads(Items(teams.MANY_KEYS)), Place.CLIENT, dataset=datasets.many_keys)
+    yield Row(*_at(Place.CLIENT, "get-many", "`GET` of 200,000 keys at random"), rate, VARIED)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 
@@ -14,6 +14,10 @@ class Run:
     number: int
     duration_s: int
     directory: Path
+
+    def only_for(self, side: str) -> Run:
+        """Return this run with a directory of its own, for requests that hold a token or an ID of one side."""
+        return replace(self, directory=self.directory / side / self.directory.name)  # the name is the random seed
 
 
 @dataclass(frozen=True, slots=True)

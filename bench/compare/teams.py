@@ -10,6 +10,8 @@ from uuid import uuid4
 
 TEAMS = 64
 KEYS = 20_000
+#: More than fit into the cache of a Rostra agent.
+MANY_KEYS = 200_000
 SERVICES = 1_000
 INSTANCES = 10
 HOSTS = 200

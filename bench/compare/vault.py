@@ -70,7 +70,7 @@ class VaultRate:
         clients = wrk.Clients(self.load, wrk.token_headers([vault.token] * CLIENTS, "X-Vault-Token"))
 
         def sample(run: Run) -> Sample:
-            found = wrk.send(clients, f"{vault.host}:{PORT}", run, cluster.pids())
+            found = wrk.send(clients, f"{vault.host}:{PORT}", run.only_for(side.name), cluster.pids())
             if found.errors:  # wrk shows no response, so raise Vault's reason if the error persists
                 vault.send(next(self.load(0, Random(0))))
             return found

@@ -16,8 +16,7 @@ from bench.compare.samples import Run, Sample, nonzero
 from bench.processes import Failure, cpu_s
 
 SCRIPT = Path(__file__).with_name("replay.lua")
-#: Requests prepared for each second of a run, in all and for one client. A faster client repeats its requests.
-_PREPARED_PER_S, _PREPARED_PER_CLIENT_S = 64_000, 20_000
+_PREPARED_PER_CLIENT_S = 20_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,13 +24,16 @@ class Clients:
     """Clients that each send their next request when the previous one is answered.
 
     Client `n` sends `headers[n]`. wrk can tell connections apart only by their thread, so each client has a thread.
-    With `is_shared`, one thread drives all connections, with the requests and headers of client 0.
+    With `is_shared`, one thread drives all connections, with the requests and headers of client 0. With `allows_404`,
+    a missing key is no error. `prepared_per_s` requests are prepared for each second; faster clients repeat theirs.
     """
 
     load: Load
     headers: Sequence[str]
     reconnects: bool = False
     is_shared: bool = False
+    allows_404: bool = False
+    prepared_per_s: int = 64_000
 
     @property
     def threads(self) -> int:
@@ -49,6 +51,7 @@ def send(clients: Clients, address: str, run: Run, pids: Sequence[int]) -> Sampl
         write_requests(clients, run, directory)
     command = [str(programs.find("wrk")), f"-t{clients.threads}", f"-c{len(clients.headers)}", f"-d{run.duration_s}s"]
     command += ["--timeout=10s", f"--script={SCRIPT}", f"http://{address}", "--", str(directory)]
+    command += ["allow-404"] if clients.allows_404 else []
     before_s = cpu_s(pids)
     output = programs.output(command, timeout_s=run.duration_s + 60)
     used_s = cpu_s(pids) - before_s
@@ -68,7 +71,7 @@ def send(clients: Clients, address: str, run: Run, pids: Sequence[int]) -> Sampl
 def write_requests(clients: Clients, run: Run, directory: Path) -> None:
     """Write each thread's requests as `replay.lua` reads them. They depend on the run and the client, not the side."""
     directory.mkdir(parents=True)
-    count = min(_PREPARED_PER_S // clients.threads, _PREPARED_PER_CLIENT_S) * run.duration_s
+    count = min(clients.prepared_per_s // clients.threads, _PREPARED_PER_CLIENT_S) * run.duration_s
     for client in range(clients.threads):
         headers = clients.headers[client] + ("Connection: close\r\n" if clients.reconnects else "")
         requests = islice(clients.load(client, Random(f"{run.directory.name} {client}")), count)
