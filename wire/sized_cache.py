@@ -42,10 +42,13 @@ def sized_cache(bytes_max: int, *, bytes_per_char: int = 8) -> Callable[[F], F]:
     return decorate
 
 
-def chars_in(value: object) -> int:
-    """Return the length of all strings in `value`, which may be nested tuples and frozensets. Each item adds 16."""
+def chars_in(value: object, per_item: int = 16) -> int:
+    """Return the length of all strings in `value`, which may be nested tuples and frozensets.
+
+    Each item of a tuple or set adds `per_item`.
+    """
     if isinstance(value, (str, bytes)):
         return len(value)
     if isinstance(value, (tuple, frozenset)):
-        return sum(16 + chars_in(item) for item in value)
+        return sum(per_item + chars_in(item, per_item) for item in value)
     return 0

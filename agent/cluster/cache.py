@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -26,14 +26,18 @@ from rostra.agent.cluster.entries import Entries, Entry
 from rostra.agent.cluster.interface import Barrier, Mode, R, Servers
 from rostra.agent.cluster.live import Live
 from rostra.agent.cluster.read_batches import ReadBatches
+from rostra.agent.cluster.watch_views import WatchViews
 from rostra.runtime.metrics import Metrics
 from rostra.runtime.tasks import Tasks
 from rostra.server.state.protocols import Query
+from rostra.wire.caller import TOKEN_CHARS_MAX
 from rostra.wire.errors import NoLeader, RostraError
 
 #: Size limit of the cache. One entry may take half of it, which a list of 100,000 keys needs.
 BYTES_MAX = 64 << 20
 LIVES_MAX = 4096
+#: Size limit of the long queries of all watches. Beyond it, unused watches with a long query end.
+LIVE_QUERY_BYTES_MAX = 4 << 20
 #: An unused watch whose token is refused ends this soon, so that it does not keep retrying.
 REFUSED_IDLE_S = 2.0
 #: How long a cached read waits for the barrier that reports changed permissions. After that, the servers count as
@@ -67,6 +71,8 @@ class Results:
         self._awaiting_servers: asyncio.Task[None] | None = None  # since a barrier of `check_permissions` was late
         self._reads: dict[_CacheKey, _Read] = {}
         self._lives: dict[_CacheKey, Live[Any]] = {}
+        self._live_query_bytes = 0
+        self.watch_views = WatchViews()
         self._token_keys: dict[str, bytes] = {"": b""}
         self._janitor: asyncio.Task[None] | None = None
         #: Called with the query and the token of each watch that is started.
@@ -144,7 +150,9 @@ class Results:
         if found is None:
             if len(self._token_keys) > 1024:
                 self._token_keys = {"": b""}
-            found = self._token_keys[token] = hashlib.sha256(token.encode()).digest()
+            found = hashlib.sha256(token.encode()).digest()
+            if len(token) <= TOKEN_CHARS_MAX:  # the servers refuse a longer one
+                self._token_keys[token] = found
         return found
 
     # -- watches --------------------------------------------------------------------------------------------------
@@ -155,8 +163,13 @@ class Results:
         found = self._lives.get(key)
         if found is None:
             if len(self._lives) >= LIVES_MAX:
-                self._end_one()
-            found = self._lives[key] = self._new_live(query, token)
+                self._end_one(self._lives.items())
+            found = self._new_live(query, token)
+            self._live_query_bytes += found.long_query_bytes
+            while found.long_query_bytes and self._live_query_bytes > LIVE_QUERY_BYTES_MAX:
+                if not self._end_one(item for item in self._lives.items() if item[1].long_query_bytes):
+                    break
+            self._lives[key] = found
             self.on_new_watch(query, token)
             if self._janitor is None:
                 self._janitor = self.tasks.supervise("watch janitor", self._sweep)
@@ -232,15 +245,21 @@ class Results:
                 self.connected_at = now
             for key, live in list(self._lives.items()):
                 idle_s = self.idle_s if live.refusal is None else min(self.idle_s, REFUSED_IDLE_S)
-                if not live.held and now - live.last_used > idle_s:
-                    del self._lives[key]
+                if not live.held and now - live.last_used > idle_s and self._lives.get(key) is live:
+                    self._pop_live(key)
                     await live.close()
 
-    def _end_one(self) -> None:
-        idle = [(live.last_used, i, key) for i, (key, live) in enumerate(self._lives.items()) if not live.held]
+    def _end_one(self, among: Iterable[tuple[_CacheKey, Live[Any]]]) -> bool:
+        """End the least recently used of these watches that nobody holds. Return False if all are held."""
+        idle = [(live.last_used, i, key) for i, (key, live) in enumerate(among) if not live.held]
         if idle:
-            live = self._lives.pop(min(idle)[2])
-            live._task.cancel()
+            self._pop_live(min(idle)[2])._task.cancel()
+        return bool(idle)
+
+    def _pop_live(self, key: _CacheKey) -> Live[Any]:
+        live = self._lives.pop(key)
+        self._live_query_bytes -= live.long_query_bytes
+        return live
 
     async def close(self) -> None:
         """End every watch and read."""
@@ -251,4 +270,5 @@ class Results:
         closing = [part.close() for part in self._batches.values()] + [live.close() for live in self._lives.values()]
         await asyncio.gather(*tasks, *closing, return_exceptions=True)
         self._lives.clear()
+        self._live_query_bytes = 0
         self.entries.invalidate(0, None)

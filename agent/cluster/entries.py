@@ -7,8 +7,9 @@ permissions, and every token that expires, clears the results and all that is kn
 
 from __future__ import annotations
 
+import sys
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from itertools import islice
 from operator import itemgetter
 from typing import Any
@@ -17,6 +18,7 @@ from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.required_permissions import has_permissions
 from rostra.agent.cluster.interface import Key, R, ReadAnswer
 from rostra.agent.cluster.row_set import RowSet, ViewState
+from rostra.agent.cluster.watch_views import view_bytes
 from rostra.server.state.acl import PERMISSIONS_KEY
 from rostra.server.state.protocols import Query
 from rostra.server.state.rows import WireRow
@@ -26,6 +28,8 @@ from rostra.server.state.watch_keys import watch_key_hash
 INVALIDATED_MAX = 65536
 #: The number of ACL rules that are kept, of all tokens together. Each takes about 300 bytes.
 RULES_MAX = 16384
+#: The memory of an entry without rows.
+_ENTRY_BYTES_MIN = 1000
 _PERMISSIONS_HASH = watch_key_hash(PERMISSIONS_KEY)
 
 #: A query, and the hash of the token that its result belongs to. The hash is None if tokens share the result.
@@ -47,19 +51,30 @@ class Entry(RowSet[R]):
         self.reader, self.requires = reader, answer.requires
         self.valid = True
         self.permissions_version = -1  # that of `Entries` when the result was read
-        self.bytes_used = 256 + _estimate(answer.rows)
+        self.bytes_used = max(_ENTRY_BYTES_MIN, 256 + _estimate(answer.rows))
         self.on_grown: Callable[[int], None] | None = None
+
+    def _adding_view(self, key: Hashable) -> None:
+        self._grow(view_bytes(key))
 
     def _joined(self, state: ViewState) -> None:
         state.parts.clear()
+        state.stale.clear()  # it is empty, but still has a slot for each row
         assert state.rendered is not None
         shape = self._encoded.get(state.view.shape, {})
         if len(shape) <= 1:
             self._encoded.pop(state.view.shape, None)  # one fragment is the body again
-        grown = 200 + 2 * len(state.rendered.body)
+        self._grow(2 * len(state.rendered.body))
+
+    def _grow(self, grown: int) -> None:
         self.bytes_used += grown
         if self.on_grown is not None:
             self.on_grown(grown)
+
+
+def query_bytes(query: Query[object]) -> int:
+    """Estimate the memory of a query, whose keys and names a client chooses."""
+    return sys.getsizeof(repr(query))
 
 
 def _estimate(rows: list[tuple[Key, WireRow[R]]]) -> int:
@@ -145,6 +160,7 @@ class Entries:
         """Store `entry` under `key` without checking that it is current. One entry may take half of the size limit."""
         if key in self._entries:
             self._drop(key)
+        entry.bytes_used += query_bytes(key[0])
         if entry.bytes_used > self.bytes_max // 2:
             entry.valid = False
             return

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import weakref
 from bisect import bisect_left, insort
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Hashable
 from itertools import islice
 from typing import Protocol
 
-from rostra.agent.cluster.entries import Entry
+from rostra.agent.cluster.entries import Entry, query_bytes
 from rostra.agent.cluster.interface import Delta, Key, R, Servers
 from rostra.agent.cluster.row_set import RowSet
+from rostra.agent.cluster.watch_views import WatchViews
 from rostra.runtime.log import get
 from rostra.runtime.tasks import Tasks
 from rostra.server.state.protocols import Query
@@ -23,6 +24,8 @@ log = get("agent.results")
 #: Waiters are resumed in batches of at most this many, and of at most so many bytes of bodies, per turn of the loop.
 WAKE_BATCH = 25
 WAKE_BYTES = 512 << 10
+#: A query and its token are *long* if they take more memory than this.
+LONG_QUERY_BYTES = 1024
 
 
 class WatchOwner(Protocol):
@@ -30,6 +33,7 @@ class WatchOwner(Protocol):
 
     servers: Servers
     tasks: Tasks
+    watch_views: WatchViews
     #: When the agent was last seen to be connected to a server, by the event loop's clock.
     connected_at: float
 
@@ -49,6 +53,8 @@ class Live(RowSet[R]):
         self._results = results
         self._query = query
         self._token = token
+        size = query_bytes(query) + len(token)
+        self.long_query_bytes = size if size > LONG_QUERY_BYTES else 0
         self._loop = asyncio.get_running_loop()
         self.is_ready = False
         self._ready_or_error = asyncio.Event()
@@ -150,6 +156,9 @@ class Live(RowSet[R]):
             self.touch()
 
         return remove
+
+    def _adding_view(self, key: Hashable) -> None:
+        self._results.watch_views.add(self, key)
 
     def touch(self) -> None:
         self.last_used = self._loop.time()

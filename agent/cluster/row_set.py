@@ -86,6 +86,7 @@ class RowSet(Generic[R]):
             if state is None:
                 if len(self._views) >= VIEWS_MAX:
                     del self._views[next(iter(self._views))]
+                self._adding_view(view.key)
                 state = self._views[view.key] = ViewState(view, dict.fromkeys(self.keys))
             if state.version == self.version and state.rendered is not None:
                 return state.rendered, self.index
@@ -142,6 +143,12 @@ class RowSet(Generic[R]):
         state.version = self.version
         self._joined(state)
         return state.rendered
+
+    def forget_view(self, key: Hashable) -> None:
+        self._views.pop(key, None)
+
+    def _adding_view(self, key: Hashable) -> None:
+        """Hook called before a view is stored. Subclasses override it to account for the view's memory."""
 
     def _joined(self, state: ViewState) -> None:
         """Hook called after a response body was rendered.
