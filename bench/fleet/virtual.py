@@ -45,6 +45,7 @@ from rostra.server.leader import probing
 from rostra.server.raft.log import RaftLog
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.endpoint import Endpoint
+from rostra.server.rpc.shared_barrier import SharedBarrier
 from rostra.server.settings import ServerSettings
 from rostra.server.state.catalog import SERF_HEALTH, Register
 from rostra.server.state.cluster import BindNode
@@ -79,6 +80,7 @@ def _leave_the_machine() -> None:
     pysyncobj.syncobj.monotonicTime = lambda: Hands.world.now
     wiring.JoinListener = lambda *_, **__: SimpleNamespace(start=lambda *_: asyncio.sleep(0), stop=None)
     Endpoint.listen_tcp = Endpoint.listen_unix = lambda *_: None
+    SharedBarrier.open = lambda *_: False
     probing._is_open = _is_open
     for module in [m for name, m in sys.modules.items() if name.startswith("rostra.")]:
         if getattr(module, "peer_key_hash", None) is peer_key_hash:
