@@ -1,7 +1,7 @@
 """`barrier_now` answers from the server's shared memory only when a barrier that is sent would say the same.
 
 An agent is another process, so it may read the memory in the middle of a step of the server. These tests read it from
-hooks in such steps.
+hooks in such steps. A record expires within 0.1 s, so they stop the lease clock while they examine one.
 """
 
 from __future__ import annotations
@@ -10,7 +10,8 @@ import asyncio
 import errno
 import os
 import time
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -26,18 +27,39 @@ from rostra.server.run import Server
 from rostra.server.state.kv import SetKey
 from rostra.wire import rpc
 from rostra.wire.barrier_record import SOCKET_NAME, BarrierRecord, read_record
+from rostra.wire.errors import Timeout
 from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.cluster
 
 
+@contextmanager
+def clock_at(now_ns: int) -> Iterator[None]:
+    """Stop the lease clock at `now_ns`. The block must not await, because the servers use the same clock."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(time, "clock_gettime_ns", lambda _clock: now_ns)
+        yield
+
+
+@asynccontextmanager
+async def sharing(link: ServerLink, mode: Mode = "default") -> AsyncIterator[Barrier]:
+    """Send barriers until one can be answered from memory. Yield that answer, with the lease clock stopped."""
+
+    async def usable() -> tuple[int, Barrier] | None:
+        await link.barrier(mode)
+        with clock_at(now_ns := boottime_ns()):
+            barrier = link.barrier_now(mode)
+        return None if barrier is None else (now_ns, barrier)
+
+    now_ns, barrier = await eventually(usable)
+    with clock_at(now_ns):
+        yield barrier
+
+
 async def shared(link: ServerLink, mode: Mode = "default") -> Barrier:
-    """Send barriers until the next one can be answered from memory, and return that answer."""
-    async with asyncio.timeout(30):
-        while (barrier := link.barrier_now(mode)) is None:
-            await link.barrier(mode)
-    return barrier
+    async with sharing(link, mode) as barrier:
+        return barrier
 
 
 def record_of(server: Server) -> BarrierRecord | None:
@@ -62,25 +84,37 @@ def before(patch: pytest.MonkeyPatch, owner: object, method: str, look: Callable
 
 async def test_only_the_leaders_own_agent_gets_default_barriers_from_memory(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
-        leader = await cluster.leading()
-        own, beside_follower = cluster.session(leader), cluster.session(cluster.followers()[0])
+        leader, follower = await cluster.leading(), cluster.followers()[0]
+        own, beside_follower = cluster.session(leader), cluster.session(follower)
         remote = cluster.session(leader, "client")
         assert own.barrier_now("default") is None, "it is not connected yet"
 
-        assert await shared(own) == Barrier(leader.node.store.index, True, 0)
-        assert own.barrier_now("stale") == own.barrier_now("default")
-        assert own.barrier_now("consistent") is None
+        async with sharing(own) as barrier:
+            assert barrier == own.barrier_now("stale") == Barrier(leader.node.store.index, True, 0)
+            assert own.barrier_now("consistent") is None
 
-        await beside_follower.barrier("default")
-        stale = await shared(beside_follower, "stale")
-        assert beside_follower.barrier_now("default") is None
-        known, contact_ms = cluster.followers()[0].node.contact()
-        assert stale.known_leader == known
-        assert abs(stale.last_contact_ms - contact_ms) <= 200
+        async with sharing(beside_follower, "stale") as barrier:
+            assert (barrier.index, barrier.known_leader) == (follower.node.store.index, True)
+            assert beside_follower.barrier_now("default") is None
 
-        await remote.barrier("default")
+        await eventually(lambda: remote.barrier("default"))
         assert (remote.barrier_now("default"), remote.barrier_now("stale")) == (None, None)
         assert "barrier_record" not in remote.server_hello
+
+
+async def test_a_stale_barrier_reports_the_time_since_the_last_contact(tmp_path: Path) -> None:
+    async with Cluster(tmp_path) as cluster:
+        follower = cluster.followers()[0]
+        link = cluster.session(follower)
+        await eventually(lambda: link.barrier("stale"))
+        await eventually(lambda: link._shared)
+        await eventually(lambda: follower.node.raft.applied_all)
+
+        with clock_at(now_ns := boottime_ns()):
+            follower._shared_barrier.publish()
+            _, contact_ms = follower.node.contact()
+        with clock_at(now_ns + 30_000_000):
+            assert link._shared.now("stale", follower.node.store.index).last_contact_ms == contact_ms + 30
 
 
 async def test_a_write_needs_a_barrier_that_reports_it(tmp_path: Path) -> None:
@@ -145,7 +179,9 @@ async def test_the_lease_is_withdrawn_before_leadership_is_offered(
         before(monkeypatch, leader.node.raft._links, "post", look)
         await shared(cluster.session(leader))
 
-        await leader.node.raft.transfer()
+        while not granted:
+            with suppress(Timeout):  # on a busy machine, the other server may be too slow
+                await leader.node.raft.transfer()
 
         assert set(granted) == {False}
 
@@ -154,25 +190,34 @@ async def test_the_lease_is_withdrawn_when_the_leader_steps_down(tmp_path: Path)
     async with Cluster(tmp_path) as cluster:
         leader = await cluster.leading()
         link = cluster.session(leader)
-        await shared(link)
 
-        leader.node.raft._syncobj.step_down()
+        async with sharing(link):
+            leader.node.raft._syncobj.step_down()
 
-        assert link.barrier_now("default") is None
+            assert link.barrier_now("default") is None
 
 
 async def test_the_record_expires_with_the_lease(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         leader = await cluster.leading()
         link, raft = cluster.session(leader), leader.node.raft
-        await shared(link)
 
-        raft._links.on_message = lambda *_: None
+        async with sharing(link):
+            end_ns = raft.lease_end_ns()
+            with clock_at(end_ns - 1):
+                leader._shared_barrier.publish()
+                assert link.barrier_now("default") is not None
+            with clock_at(end_ns):
+                assert link.barrier_now("default") is None
 
-        async with asyncio.timeout(30):
-            while raft.lease_valid():
-                await asyncio.sleep(0)
-        assert link.barrier_now("default") is None
+
+async def test_the_record_of_a_paused_or_killed_process_expires(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, size=1) as cluster:
+        link = cluster.session(await cluster.leading())
+
+        async with sharing(link):
+            with clock_at(boottime_ns() + publishing._RECORD_NS):  # the server has not run since
+                assert (link.barrier_now("default"), link.barrier_now("stale")) == (None, None)
 
 
 async def test_a_restarted_server_waits_until_the_previous_record_has_expired(
@@ -188,7 +233,7 @@ async def test_a_restarted_server_waits_until_the_previous_record_has_expired(
         await cluster.start("s1")
 
         await eventually(lambda: started)
-        assert started[0] >= last.default_until_ns
+        assert started[0] >= last.stale_until_ns
 
 
 async def test_the_agent_follows_a_restarted_server(tmp_path: Path) -> None:
@@ -209,16 +254,17 @@ async def test_the_record_follows_a_snapshot_from_the_leader(tmp_path: Path) -> 
     async with Cluster(tmp_path, size=1) as cluster:
         server = await cluster.leading()
         link = cluster.session(server)
-        await shared(link, "stale")
-        loading = server.node.loader()
-        for chunk in filter(None, server.node.capture()):
-            loading.feed(chunk)
-        swap = loading.finish()
-        loading._loader.index += 1
 
-        swap()
+        async with sharing(link, "stale"):
+            loading = server.node.loader()
+            for chunk in filter(None, server.node.capture()):
+                loading.feed(chunk)
+            swap = loading.finish()
+            loading._loader.index += 1
 
-        assert link.barrier_now("stale") is None
+            swap()
+
+            assert link.barrier_now("stale") is None
 
 
 async def test_the_record_names_the_first_expiry_of_a_token(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -227,11 +273,11 @@ async def test_the_record_names_the_first_expiry_of_a_token(tmp_path: Path, monk
         link, expiry_ms = cluster.session(server), server.node.wall_ms() + 3_600_000
         server.node.tables.ends.update([(expiry_ms + 1000, "later"), (expiry_ms, "first")])
         server._shared_barrier.publish()
-        await shared(link)
 
-        with monkeypatch.context() as patch:
-            patch.setattr(time, "time", lambda: (expiry_ms + 0.5) / 1000)
-            assert (link.barrier_now("default"), link.barrier_now("stale")) == (None, None)
+        async with sharing(link):
+            with monkeypatch.context() as patch:
+                patch.setattr(time, "time", lambda: (expiry_ms + 0.5) / 1000)
+                assert (link.barrier_now("default"), link.barrier_now("stale")) == (None, None)
 
 
 async def test_the_record_is_renewed_between_slow_heartbeats(tmp_path: Path) -> None:
@@ -242,7 +288,7 @@ async def test_the_record_is_renewed_between_slow_heartbeats(tmp_path: Path) -> 
         server.node.raft._role.on_read_state = lambda: None
         until_ns = boottime_ns() + 2 * publishing._RECORD_NS
 
-        await eventually(lambda: record_of(server).default_until_ns > until_ns)
+        await eventually(lambda: (record := record_of(server)) and record.default_until_ns > until_ns)
     finally:
         await cluster.stop("s1")
 
@@ -268,7 +314,7 @@ async def test_barriers_are_sent_if_the_memory_cannot_be_shared(
         link, warned = cluster.session(server), []
         monkeypatch.setattr(link._quiet, "warn", lambda event, **_: warned.append(event))
 
-        assert (await link.barrier("default")).known_leader
+        assert (await eventually(lambda: link.barrier("default"))).known_leader
 
         if obstacle in ("no memfd", "an older agent"):
             assert "barrier_record" not in link.server_hello
