@@ -56,6 +56,7 @@ from rostra.agent.handlers import Handlers
 from rostra.agent.http.app import HttpServer
 from rostra.agent.listener_tls import ListenerTls
 from rostra.agent.proxies.connections import serve_connection_commands
+from rostra.agent.proxies.denied_connections import close_denied_connections
 from rostra.agent.proxies.sidecars import Sidecars
 from rostra.agent.proxies.site_trust_report import report_site_roots
 from rostra.agent.proxies.supervisor import find_processes
@@ -267,6 +268,7 @@ class RunningAgent:
             bind_address=config.bind_addr,
             default_allow=config.intentions_default_allow,
             counts_flows=config.ledger_mb > 0,
+            tcp_engine=config.tcp_engine,
             tokens=tokens,
         )
         current_config = CurrentConfig(config)
@@ -336,6 +338,8 @@ class RunningAgent:
         self._stop_steps += [("proxy snapshots", agent.proxies.stop), ("leaves", agent.leaves.stop)]
         self._stop_steps += [("envoys", envoys.stop), ("flows", agent.flows.stop), ("ads", ports.stop)]
         await self._listen_grpc(ports, reload)
+        if config.tcp_engine == "envoy":
+            self._tasks.supervise("denied connections of Envoy", partial(close_denied_connections, envoys))
         self._tasks.start("try Envoy", envoys.try_program())
         self._tasks.supervise("problems of Envoy", partial(report_problems, envoys))
         self._tasks.supervise("canary stats of Envoy", partial(report_canary_stats, envoys, agent.servers))

@@ -26,6 +26,7 @@ from grpclib.server import Server, Stream
 from rostra.acl.authorizer import DENIED
 from rostra.agent.cluster.authorizers import Known
 from rostra.agent.cluster.token_watches import TokenState
+from rostra.agent.envoy import sockets
 from rostra.agent.envoy.instances import Envoys
 from rostra.agent.envoy.stream import Feed, closed_routes
 from rostra.agent.proxycfg.envoy_snapshots import Setting
@@ -104,6 +105,9 @@ class Ads(Server):
         if self._is_own:
             shares_ports = SHARES_PORTS in request.node.metadata.fields
             feed = _feed_of(envoys, partial(envoys.served_by, name), is_delta, name=name, shares_ports=shares_ports)
+            if envoys.configs.tcp_engine == "envoy":
+                feed.pid = sockets.peer_pid(_connection.get().transport.get_extra_info("socket"))
+                feed.cannot_reset = sockets.why_not_permitted(feed.pid)
         else:
             token = str(stream.metadata.get("x-consul-token", "")) if stream.metadata else ""
             token_check = _TokenCheck(envoys, name, token)
@@ -274,12 +278,22 @@ def _feed_of(
         # Envoy refuses a listener whose log it cannot open.
         flow_log = f"../{name}.flows" if name in envoys.counted else ""
         records = f"../{name}.records" if name in envoys.recorded else ""
+        connections = f"../{name}.connections" if name in envoys.reporting and not feed.cannot_reset else ""
         address = config.advertise_addr or config.bind_addr
         return Setting(
-            by_hand, takes_hatches, config.node_meta, envoys.loopbacks, flow_log, records, address, shares_ports
+            by_hand,
+            takes_hatches,
+            config.node_meta,
+            envoys.loopbacks,
+            flow_log,
+            records,
+            address,
+            shares_ports,
+            connections,
         )
 
-    return Feed(envoys.configs, Session(is_delta, envoys.updates.add), proxy_ids, setting, envoys.compiling, is_shared)
+    feed = Feed(envoys.configs, Session(is_delta, envoys.updates.add), proxy_ids, setting, envoys.compiling, is_shared)
+    return feed
 
 
 def _still(envoys: Envoys, proxy_id: str, service: str) -> list[str]:

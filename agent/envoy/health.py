@@ -32,6 +32,10 @@ LOOKS_MIN = 5
 ALARM_S = 14 * 86400
 _FILE_BYTES_MAX = 64 << 10
 _UNREADABLE = re.compile("unable to read file|Invalid path|unable to add filesystem watch")
+_CANNOT_RESET = (
+    "the agent cannot reset Envoy's connections ({}), so a deny closes all TCP connections to this service after a "
+    "minute. Let the agent call pidfd_getfd on Envoy (systemd: SystemCallFilter=pidfd_getfd), or unset proxy.tcp_engine"
+)
 
 log = _log.get("agent.envoy")
 
@@ -119,8 +123,12 @@ def problems_of(envoys: Envoys, proxy_id: str) -> Iterator[str]:
         yield str(problem)
     elif feed := envoys.feed_of(proxy_id):
         yield from (_with_user(envoys, proxy_id, text) for text in feed.refusals(proxy_id))
+        if feed.cannot_reset and feed.proxies[proxy_id].followed.row.kind == SIDECAR:
+            yield _CANNOT_RESET.format(feed.cannot_reset)
     elif envoys.needs_envoy(proxy_id) and envoys.lack:
         relayed = "its requests are relayed as TCP, without routes, limits or permissions"
+        if envoys.configs.tcp_engine == "envoy":
+            relayed = f"proxy.tcp_engine has no effect: the built-in proxy serves it, and {relayed}"
         yield f"{envoys.lack}. Until then {relayed if envoys.runs_builtin(proxy_id) else 'it is closed'}"
     elif envoys.needs_envoy(proxy_id):
         yield "Envoy is not running or has not connected: see the log of the agent or of rostra-proxies.service"

@@ -31,9 +31,16 @@ from rostra.agent.proxycfg.snapshots import ProxyConfigs
 from rostra.agent.proxycfg.upstreams import with_defaults
 from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.registration.local import LocalAgent
-from rostra.agent.registration.proxy_choice import ProxyChoice, divide, service_of, settings_of, wants_supervision
+from rostra.agent.registration.proxy_choice import (
+    ProxyChoice,
+    divide,
+    service_of,
+    settings_of,
+    wants_supervision,
+    with_tcp_engine,
+)
 from rostra.agent.settings.table import Config
-from rostra.agent.xds.program import find_envoy, unusable
+from rostra.agent.xds.program import TRACEABLE, find_envoy, unusable
 from rostra.mesh.fields import Json
 from rostra.mesh.proxy_config import PAGE
 from rostra.runtime.metrics import Histogram, Metrics
@@ -93,6 +100,7 @@ class _Divided:
         except RostraError:
             proxy = None if self.division else given
         if proxy is not None:
+            proxy = with_tcp_engine(proxy, self._owner.configs.tcp_engine)
             division = divide(self.row.kind, proxy, self._owner.config().proxy_escape_hatches, not self._owner.lack)
             is_other, self.division = division != self.division, division
             self.wanted = wanted_by(proxy) if self.row.kind == SIDECAR else {}
@@ -129,6 +137,8 @@ class Envoys:
     counted: set[str] = field(default_factory=set)
     #: The names of the Envoys whose spans and access logs the agent reads.
     recorded: set[str] = field(default_factory=set)
+    #: The names of the Envoys whose reports of open connections the agent reads.
+    reporting: set[str] = field(default_factory=set)
     #: Set while pushes are traced: see agent/telemetry/control_spans.py.
     trace_push: Callable[[str, str, int, float, bool], None] | None = None
     #: For callbacks of `on_change`: the IDs of the proxies that the change concerns, or None for all.
@@ -320,6 +330,8 @@ class Envoys:
         service = "" if self.is_shared(name) else service_of(one.row)
         given = one.division.at_start if one.division else {}
         at_start = {key: value for key, value in given.items() if not key.endswith("_bind_addr")}  # sent by xDS
+        if config.tcp_engine == "envoy":
+            at_start[TRACEABLE] = True
         sockets = f"unix://../{ADS_SOCKET}", f"unix://{ADMIN_SOCKET}"
         return {
             "directory": str(self.directory / name),

@@ -94,6 +94,9 @@ class Feed:
     is_shared: bool = False
     version: str = ""
     process_token: Known | None = None
+    #: Envoy's process if the agent is to reset its denied connections, else 0; and why the agent cannot reset them.
+    pid: int = 0
+    cannot_reset: str = ""
     proxies: dict[str, Fed] = field(default_factory=dict)
     _closed_routes: set[str] = field(default_factory=set)
     _woken: asyncio.Event = field(default_factory=asyncio.Event)

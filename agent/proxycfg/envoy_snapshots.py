@@ -42,7 +42,7 @@ from rostra.agent.proxycfg.upstreams import (
 )
 from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.registration.bounds import ports_of
-from rostra.agent.registration.proxy_choice import settings_of, uses_envoy
+from rostra.agent.registration.proxy_choice import settings_of, uses_envoy, with_tcp_engine
 from rostra.agent.registration.registered import LocalService
 from rostra.agent.xds.clusters import targets_of
 from rostra.agent.xds.traffic import Inbound, Linked, Outbound, Priorities, Traffic
@@ -80,6 +80,7 @@ class Setting(NamedTuple):
     records: str = ""
     node_address: str = ""
     shares_ports: bool = False
+    connections_log: str = ""
 
 
 class View(NamedTuple):
@@ -210,7 +211,7 @@ class EnvoyProxy(FollowedProxy):
             kind, self._own._replace(config=config), has_pages=not self.setting.is_whole, flow_log=self.setting.flow_log
         )
         if kind == SIDECAR:
-            traffic = self._of_sidecar(traffic, proxy, here, sites)
+            traffic = self._of_sidecar(traffic, with_tcp_engine(proxy, self._owner.tcp_engine), here, sites)
         elif kind == gateways.TERMINATING:
             traffic = traffic._replace(binds=self._binds(config), linked=tuple(self._of_terminating()))
         else:
@@ -272,6 +273,7 @@ class EnvoyProxy(FollowedProxy):
             has_public=step(proxy).envoy_serves,
             drains_public=step(proxy).envoy_serves and not step(proxy).envoy_listens,
             shares_ports=self.setting.shares_ports,
+            connections_log=self.setting.connections_log,
         )
 
     def _exposed(self, proxy: Json) -> Iterator[Json]:

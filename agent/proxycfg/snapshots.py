@@ -44,7 +44,7 @@ from rostra.agent.proxycfg.upstreams import (
 )
 from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.registration.local import LocalAgent
-from rostra.agent.registration.proxy_choice import service_of, wants_supervision
+from rostra.agent.registration.proxy_choice import service_of, wants_supervision, with_tcp_engine
 from rostra.agent.registration.registered import LocalService
 from rostra.agent.xds.program import user_ids
 from rostra.connect_proxy.snapshot import (
@@ -283,7 +283,7 @@ class FollowedProxy:
         # Only a proxy stored by an earlier release can exceed this. Refuse it before opening a watch per upstream.
         if not self._is_divided and (count := len(upstreams_of(self.row.proxy or {}))) > UPSTREAMS_MAX:
             raise SnapshotError(f"has {count} entries; the limit is {UPSTREAMS_MAX}", "Upstreams")
-        proxy = with_defaults(self.row.proxy or {}, self._of_entries)
+        proxy = with_tcp_engine(with_defaults(self.row.proxy or {}, self._of_entries), self._owner.tcp_engine)
         here = Options(self._owner.datacenter, trust_domain, self._owner.datacenter)
         placement, resolved, sites = self._owner.placement_of(self.row.id), [], Sites(self._of_entries, here)
 
@@ -382,6 +382,7 @@ class ProxyConfigs:
     tokens: Tokens = field(default_factory=Tokens)
     has_envoy: bool = False
     counts_flows: bool = False
+    tcp_engine: str = "builtin"
     on_page: list[Callable[[], None]] = field(default_factory=list)
     with_page: set[FollowedProxy] = field(default_factory=set)  # the proxies whose `metrics_config` is not empty
     #: Which proxy has each listener of a supervised sidecar. `envoy/instances.py` sets it.

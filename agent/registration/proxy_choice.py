@@ -2,7 +2,7 @@
 
 A sidecar may therefore run both, and changing one upstream's protocol closes no connections to the others. Mesh
 gateways use only the built-in proxy; other gateways and transparent proxies use only Envoy. `proxy.config.engine`
-forces one proxy for a whole sidecar.
+forces one proxy for a whole sidecar. The agent's setting `proxy.tcp_engine` can make Envoy the default of that key.
 """
 
 from __future__ import annotations
@@ -53,6 +53,13 @@ def settings_of(proxy: ServiceRow) -> Json:
     """Return the `proxy` block of a registration, ready to be merged with the central defaults."""
     given = proxy.proxy or {}
     return given if proxy.kind == SIDECAR else {"destination_service_name": proxy.name, "config": _config(given)}
+
+
+def with_tcp_engine(proxy: Json, tcp_engine: str) -> Json:
+    """Apply the agent's `proxy.tcp_engine` to a merged `proxy` block, unless that block chooses its own engine."""
+    if tcp_engine != "envoy" or _config(proxy).get("engine") == "builtin":
+        return proxy
+    return proxy | {"config": _config(proxy) | {"engine": "envoy"}}
 
 
 def uses_envoy(proxy: Json, listener: Json) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rostra.agent.xds import flows, jwt, limits, rbac, routes, shapes, tls
+from rostra.agent.xds import flows, jwt, limits, open_connections, rbac, routes, shapes, tls
 from rostra.agent.xds.shapes import DENIED, ROUTES, UNSENT, Compiled, duration, extension, header, local_reply, some
 from rostra.agent.xds.traffic import Inbound
 from rostra.mesh.fields import Json
@@ -42,7 +42,8 @@ def filters(compiled: Compiled, inbound: Inbound, name: str, action: Json) -> li
     relay = shapes.tcp_proxy(
         compiled.own.stat(name), action["cluster"], **flows.of_connections(compiled.own, inbound.service)
     )
-    return [rbac.of_connections(compiled.own, inbound), *limited, relay]
+    intentions = open_connections.discovered(compiled, name, rbac.of_connections(compiled.own, inbound))
+    return [intentions, *limited, open_connections.reported(compiled.own, relay, is_inbound=True)]
 
 
 def _of_requests(compiled: Compiled, inbound: Inbound, name: str, action: Json) -> Json:

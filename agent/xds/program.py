@@ -43,7 +43,10 @@ UNNAMED_USER_ID = 60900
 PACKAGED = "/usr/lib/rostra-envoy"
 #: Without this flag, an instance looks idle while requests wait to connect, so one that hangs attracts nearly all.
 _COUNTS_PENDING = "envoy.reloadable_features.least_request_lb_count_pending_requests"
+#: A key of `Start.config`: the agent needs access to this Envoy's sockets (`agent/envoy/sockets.py`).
+TRACEABLE = "rostra_traceable"
 _PR_SET_NO_NEW_PRIVS, _PR_CAP_AMBIENT, _PR_CAP_AMBIENT_CLEAR_ALL = 38, 47, 4
+_PR_SET_PTRACER, _PR_SET_PTRACER_ANY = 0x59616D61, -1
 
 
 def find_envoy() -> str:
@@ -121,9 +124,11 @@ def user_ids() -> tuple[int, int]:
     return user.pw_uid, user.pw_gid
 
 
-def become_envoy(directory: Path, memory_bytes: int, arguments: Sequence[str], lifeline: int) -> None:
+def become_envoy(
+    directory: Path, memory_bytes: int, arguments: Sequence[str], lifeline: int, *, is_traceable: bool = False
+) -> None:
     """Set limits, drop privileges and exec Envoy. Returns only if the parent has exited. Raises OSError."""
-    import ctypes  # imported late: the agent does not need it
+    import ctypes  # imported late: most agents do not need it
 
     if not (path := find_envoy()):
         raise FileNotFoundError(unusable(path))
@@ -162,6 +167,8 @@ def become_envoy(directory: Path, memory_bytes: int, arguments: Sequence[str], l
     libc = ctypes.CDLL(None)
     libc.prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
     libc.prctl(_PR_CAP_AMBIENT, _PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0)
+    if is_traceable:  # by processes of the same user; Yama would otherwise require the agent to be Envoy's ancestor
+        libc.prctl(_PR_SET_PTRACER, ctypes.c_long(_PR_SET_PTRACER_ANY), 0, 0, 0)
     os.execve(program, ["envoy", *arguments], {})  # noqa: S606 - without our environment, which may have tokens
 
 
@@ -172,6 +179,7 @@ def main(directory: str, memory_bytes: str, start_fd: str, *rest: str) -> None:
     try:
         start = Start(*json.loads(file.read_text()))._replace(features=features_of(find_envoy()), shares_ports=True)
         file.write_text(json.dumps(bootstrap(start)))
-        become_envoy(Path(directory), int(memory_bytes), ["-c", str(file), *rest[:-2]], int(rest[-1]))
+        arguments, is_traceable = ["-c", str(file), *rest[:-2]], TRACEABLE in start.config
+        become_envoy(Path(directory), int(memory_bytes), arguments, int(rest[-1]), is_traceable=is_traceable)
     except (OSError, ValueError) as error:
         sys.exit(f"rostra: cannot start Envoy: {error}")

@@ -15,7 +15,7 @@ from typing import Any
 from google.protobuf import descriptor_pb2, descriptor_pool, json_format, message_factory
 
 from rostra.agent.xds.session import Asked, Encoded, Update
-from rostra.agent.xds.shapes import CLUSTERS, ENDPOINTS, LISTENERS, ROUTES, SECRETS
+from rostra.agent.xds.shapes import CLUSTERS, ENDPOINTS, EXTENSIONS, LISTENERS, ROUTES, SECRETS
 from rostra.mesh.fields import Json
 
 _POOL = descriptor_pool.DescriptorPool()
@@ -30,6 +30,7 @@ def _message(name: str) -> Any:
 
 _MESSAGES = {
     SECRETS: _message("extensions.transport_sockets.tls.v3.Secret"),
+    EXTENSIONS: _message("config.core.v3.TypedExtensionConfig"),
     CLUSTERS: _message("config.cluster.v3.Cluster"),
     ENDPOINTS: _message("config.endpoint.v3.ClusterLoadAssignment"),
     LISTENERS: _message("config.listener.v3.Listener"),

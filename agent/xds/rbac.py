@@ -103,7 +103,7 @@ def callers(compiled: Compiled, inbound: Inbound, site: Site | None = None) -> l
 
 
 def of_connections(own: Own, inbound: Inbound) -> Json:
-    """Return the network RBAC filter. Changing it drains the open connections."""
+    """Return the network RBAC filter. Changing it inside a listener drains the open connections."""
     denied = [(source, who) for source, who, one, default in _sources(own, inbound) if not _connects(default, one)]
     rules = _denying((source, who, ALL) for source, who in denied)
     return extension("filters.network.rbac.v3.RBAC", stat_prefix="connect_authz", rules=rules)

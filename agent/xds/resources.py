@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from rostra.agent.xds import bootstrap, gateways, mesh_gateway, sidecar, telemetry, tls
-from rostra.agent.xds.shapes import KINDS, Compiled, Own
+from rostra.agent.xds.shapes import EXTENSIONS, KINDS, Compiled, Own
 from rostra.agent.xds.traffic import Traffic
 from rostra.connect_proxy.snapshot import Address, ProxySnapshot
 from rostra.mesh.fields import Json
@@ -33,6 +33,8 @@ class Compiler:
         s, mesh = snapshot, traffic.own.entries.get(("mesh", "mesh"), {})
         own = Own(s.service, s.trust_domain, s.datacenter, s.default_allow, mesh, s.targets, self._scope, is_behind)
         own = own._replace(flow_log=traffic.flow_log, shares_ports=traffic.shares_ports)
+        if traffic.connections_log:
+            own = own._replace(connections_log=traffic.connections_log, proxy_id=s.proxy_id)
         if is_observed := any(traffic.telemetry):
             own = own._replace(telemetry=traffic.telemetry, records=traffic.records, proxy_id=s.proxy_id)
         whole, before, self._parts = Compiled(own, problems=list(traffic.problems)), self._parts, {}
@@ -58,7 +60,8 @@ class Compiler:
 def dump(compiled: Compiled) -> Json:
     """Return the resources grouped by kind, for display. Private keys and local JWKS are redacted."""
     ordered = sorted(compiled.resources.items())
-    return {kind: [_redacted(body) for (its, _), body in ordered if its == kind] for kind in KINDS}
+    grouped = {kind: [_redacted(body) for (its, _), body in ordered if its == kind] for kind in KINDS}
+    return {kind: bodies for kind, bodies in grouped.items() if bodies or kind != EXTENSIONS}
 
 
 def _redacted(value: object) -> object:

@@ -16,7 +16,8 @@ from rostra.mesh.fields import Json
 from rostra.mesh.kinds.telemetry import Policy
 from rostra.wire.durations import MILLISECOND, SECOND
 
-SECRETS, CLUSTERS, ENDPOINTS, LISTENERS, ROUTES = KINDS = ("secrets", "clusters", "endpoints", "listeners", "routes")
+KINDS = ("secrets", "extensions", "clusters", "endpoints", "listeners", "routes")
+SECRETS, EXTENSIONS, CLUSTERS, ENDPOINTS, LISTENERS, ROUTES = KINDS
 #: The kind and name of a resource.
 Key = tuple[str, str]
 BY_ADS = {"ads": {}, "resource_api_version": "V3"}
@@ -69,6 +70,8 @@ class Own(NamedTuple):
     proxy_id: str = ""
     #: Whether the listeners that can move to the built-in proxy allow it to listen on their ports.
     shares_ports: bool = False
+    #: The FIFO to which Envoy reports a sidecar's open TCP connections, or "". See `open_connections.py`.
+    connections_log: str = ""
 
     def stat(self, name: str) -> str:
         """Return the stat prefix for `name`.

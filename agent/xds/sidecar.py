@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from rostra.agent.xds import clusters, flows, inbound, rbac, routes, shapes
+from rostra.agent.xds import clusters, flows, inbound, open_connections, rbac, routes, shapes
 from rostra.agent.xds.shapes import CLUSTERS, LISTENERS, ROUTES, UNSENT, Compiled, duration, extension
 from rostra.agent.xds.traffic import Inbound, Outbound
 from rostra.connect_proxy.snapshot import CONNECT_TIMEOUT_MS, PORT_SUFFIX, Address, Endpoint, NamedPort
@@ -140,7 +140,7 @@ def _id(compiled: Compiled, outbound: Outbound) -> str:
 
 def _to_upstream(compiled: Compiled, outbound: Outbound, config: Json) -> Json:
     if not outbound.is_http:
-        return routes.of_connections(compiled, outbound)
+        return open_connections.reported(compiled.own, routes.of_connections(compiled, outbound), is_inbound=False)
     counting = shapes.grpc_stats(outbound.chain["Protocol"])
     return shapes.http_proxy(
         routes.stat_of(compiled, outbound),

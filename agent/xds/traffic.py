@@ -133,3 +133,4 @@ class Traffic(NamedTuple):
     drains_public: bool = False  # the built-in proxy has taken that listener, and open connections need its routes
     shares_ports: bool = False  # see `Own`
     mesh_gateway: GatewaySnapshot | None = None
+    connections_log: str = ""  # see `Own`
