@@ -1,7 +1,7 @@
 """Status of the HTTP fast path, and the reason if it is off, for the log and `rostra doctor`.
 
-The fast path answers repeated reads and simple key writes without aiohttp's parser. It depends on aiohttp's internals,
-which `agent/http/connection.py` tests at startup, and it cannot apply settings that examine each request.
+The fast path answers repeated reads and simple key writes without parsing them, so it cannot apply settings that
+examine each request.
 """
 
 from __future__ import annotations
@@ -16,21 +16,8 @@ class FastPath:
     """The fast path's status, set by the HTTP server. `/v1/agent/version` shows it to local clients."""
 
     def __init__(self) -> None:
-        #: Why it cannot work with the installed aiohttp, or "".
-        self.problem = ""
         #: The settings that turn it off.
         self.disabled_by: tuple[str, ...] = ()
-
-    def report_incompatible(self) -> None:
-        """Record that the startup test of aiohttp's internals has failed, and log a warning."""
-        from importlib.metadata import version
-
-        self.problem = f"aiohttp {version('aiohttp')} does not behave as this version of Rostra expects"
-        log.warn(
-            "HTTP fast path is off: requests are slower, and one client's flood can delay others",
-            reason=self.problem,
-            fix="install the version of aiohttp that Rostra's constraints.txt names, and restart the agent",
-        )
 
     def follow(self, config: Config) -> None:
         """Record which settings turn the fast path off, and log a change."""
@@ -44,5 +31,5 @@ class FastPath:
         before, self.disabled_by = self.disabled_by, tuple(name for name, is_set in settings.items() if is_set)
         if self.disabled_by and self.disabled_by != before:
             log.info("HTTP fast path is off because of settings", settings=", ".join(self.disabled_by))
-        elif before and not self.disabled_by and not self.problem:
+        elif before and not self.disabled_by:
             log.info("HTTP fast path is on again")

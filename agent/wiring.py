@@ -315,7 +315,6 @@ class RunningAgent:
         """
         http = HttpServer(agent, routes=all_routes())
         reload.parts.append(http.follow)
-        await http.start()
         # Stopped after HTTP and before the server process, so that no task looks for a process that is exiting.
         self._stop_steps.append(("background tasks", lambda: self._tasks.stop(0.5)))
         self._stop_steps.append(("http", lambda: http.close(0.3)))

@@ -122,6 +122,11 @@ class Scheduler:
         if not self.begin():
             await self._in_line()
 
+    async def wait_after_slice(self) -> None:
+        """Wait like a reader that has used its slice and has more input. Such readers are resumed less often."""
+        self._had_some = True
+        await self._in_line(of_many=False)
+
     async def yield_to_waiting(self) -> None:
         """Wait until the queued connections that have not run yet have been served. Call this before starting expensive
         work.
@@ -129,7 +134,7 @@ class Scheduler:
         if self._waiting:
             await self._in_line()
 
-    async def _in_line(self) -> None:
+    async def _in_line(self, *, of_many: bool = True) -> None:
         mine: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         def resume() -> None:
@@ -137,7 +142,7 @@ class Scheduler:
                 self._backlog_ends -= self._slice_s  # the task runs a little later, so charge its slice now
                 mine.set_result(None)
 
-        self.queue(resume, of_many=True)
+        self.queue(resume, of_many=of_many)
         await mine
 
     def _next_turn(self) -> None:

@@ -144,9 +144,8 @@ class AgentStatus(NamedTuple):
     envoy_problems: tuple[str, ...] = ()
     #: Proxies that are closed because a token is refused: what was found, and what to do.
     proxy_token_problems: tuple[tuple[str, str], ...] = ()
-    #: Why the HTTP fast path cannot work, or ""; and the settings that turn it off.
-    fast_path_problem: str | None = None
-    fast_path_disabled_by: tuple[str, ...] = ()
+    #: The settings that turn the HTTP fast path off, or None if the agent does not report them.
+    fast_path_disabled_by: tuple[str, ...] | None = None
     #: The agent's `consul_api`, and the responses that depended on it: (count, route, User-Agent, row of the table).
     consul_api: str = ""
     api_differences: tuple[tuple[int, str, str, str], ...] = ()

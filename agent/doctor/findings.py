@@ -350,11 +350,12 @@ def _agent_version(facts: Facts) -> Verdict:
 
 
 def _fast_path(facts: Facts) -> Verdict:
+    """Pass whenever the agent reports its fast path. Only valid settings turn it off, so this test only adds notes."""
     if facts.api is None or facts.api.error:
         return _no_api(facts)
-    if (problem := facts.api.fast_path_problem) is None:
+    if facts.api.fast_path_disabled_by is None:
         return NotRun("the agent reports this only on its socket or a loopback address, and only since version 0.2")
-    return [Problem(f"the HTTP fast path is off, so requests are slower: {problem}")] if problem else []
+    return []
 
 
 def _fast_path_settings(facts: Facts) -> Sequence[str]:
@@ -782,8 +783,8 @@ TESTS = (
     ),
     Test(
         "http-fast-path",
-        "the HTTP fast path works with the installed aiohttp",
-        "install the version of aiohttp in Rostra's `constraints.txt`, and restart the agent",
+        "the agent reports whether settings turn its HTTP fast path off",
+        "remove the settings that the notes name, if you need speed more than their limits",
         _fast_path,
         notes=_fast_path_settings,
     ),

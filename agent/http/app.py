@@ -1,4 +1,4 @@
-"""The agent's HTTP server: aiohttp's connections with Rostra's router, and common limits and error handling.
+"""The agent's HTTP server: its listeners, its router, and common limits and error handling.
 
 A request is read completely (up to a size limit), routed, and handled within a deadline. `errors.py` maps a handler's
 exceptions to statuses. A blocking query ends when its client disconnects. The server listens on TCP, TLS and Unix
@@ -17,17 +17,16 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Iterable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 from urllib.parse import unquote
-
-from aiohttp.web_request import BaseRequest
 
 from rostra.agent.context import Agent
 from rostra.agent.http.access import READS, AccessRules
 from rostra.agent.http.auth_throttle import DENIED_PER_SECOND, AuthThrottle
 from rostra.agent.http.compression import BYTES_MIN as COMPRESSED_BYTES_MIN
 from rostra.agent.http.compression import Compression
-from rostra.agent.http.connection import Connection, ConnectionReaper, Connections, PayloadBroken, aiohttp_is_compatible
+from rostra.agent.http.connection import Connection, ServerParts
 from rostra.agent.http.consul_api import respond
 from rostra.agent.http.datacenter import agent_for
 from rostra.agent.http.errors import (
@@ -39,15 +38,17 @@ from rostra.agent.http.errors import (
     error_response,
     outcome,
 )
-from rostra.agent.http.fast_reads import CachedResponse, FastReads, key_of
+from rostra.agent.http.fast_reads import FastReads
 from rostra.agent.http.fast_writes import FastWrites
 from rostra.agent.http.indent import indented
 from rostra.agent.http.interrupt import blocking_answer, next_piece
 from rostra.agent.http.not_found import clean_path, moved, no_endpoint, origin_form, other_method
+from rostra.agent.http.open_connections import OpenConnections
 from rostra.agent.http.parameters import WARNING_HEADER, check_parameters, warning
+from rostra.agent.http.parser import MalformedRequest, RequestHead
 from rostra.agent.http.permissions import May, anybody, at_servers, check_permissions
 from rostra.agent.http.rate_limit import BlockingQueryLimit, RequestRateLimit, RpcRateLimit, TooManyRequests
-from rostra.agent.http.reply import REASONS, Reply, WriteScheduler, date_line, header_lines, response_head
+from rostra.agent.http.reply import WriteScheduler, encode_response
 from rostra.agent.http.routing import (
     JSON_TYPE,
     Request,
@@ -55,7 +56,6 @@ from rostra.agent.http.routing import (
     Route,
     Router,
     check_escapes,
-    remote_address,
 )
 from rostra.agent.http.static_files import StaticFiles
 from rostra.agent.settings.table import Config
@@ -70,7 +70,6 @@ from rostra.wire.scheduler import get_scheduler
 log = get("http")
 
 BACKLOG = 1024
-KEEPALIVE_S = 300.0
 REQUEST_S = 30.0
 #: Refusals are logged at most this often for each address, with a count of those skipped.
 REFUSED_EVERY_S = 1.0
@@ -82,11 +81,6 @@ REAUTHORIZE_EVERY_S = 0.5
 #: Time limit for receiving and processing a streamed request body.
 BODY_S = 3600.0
 
-_TOO_MANY = (
-    b"HTTP/1.1 429 Too Many Requests\r\nContent-Type: text/plain\r\nRetry-After: 1\r\nConnection: close\r\n\r\n"
-    b"Your IP is issuing too many concurrent connections, please rate limit your calls\n"
-)
-_SPLIT_AT = ("X-Consul-KnownLeader", "X-Consul-LastContact")
 _BLOCKS = ("index", "hash", "wait")
 
 
@@ -94,26 +88,27 @@ class HttpServer:
     def __init__(self, agent: Agent, *, routes: Iterable[Route]) -> None:
         self._agent = agent
         self._routes = list(routes)
-        self._clients: dict[str, int] = {}
         self.write_scheduler = WriteScheduler()
         self._deadlines = Deadlines()
         self._unknown_token_throttle, self._denied_throttle = AuthThrottle(), AuthThrottle(per_second=DENIED_PER_SECOND)
         self._refusals = RateLimited(log, REFUSED_EVERY_S)
-        self.fast_reads = FastReads(agent.results, agent.metrics, date_line)
+        self.fast_reads = FastReads(agent.results, agent.metrics)
         self._histograms: dict[str, Histogram] = {}
-        self.fast_writes = FastWrites(agent.servers, date_line, self._refused, self._histogram("PUT /v1/kv/{key}"))
+        self.fast_writes = FastWrites(agent.servers, self._refused, self._histogram("PUT /v1/kv/{key}"))
         agent.tokens.on_change.append(self._clear_fast_path)
-        self._reaper = ConnectionReaper()
-        self._blocking_queries = BlockingQueryLimit(self._reaper.evict_half_closed_among)
+        self.connections = OpenConnections()
+        self._blocking_queries = BlockingQueryLimit(self.connections.evict_half_closed_among)
         self._compression = Compression()
         self._static_files = StaticFiles()
-        self._fits = True
-        self._server = Connections(self.handle, self._connection, self.gone, keepalive_s=KEEPALIVE_S)
+        parts = ServerParts(
+            self.handle, self.connections, self.fast_reads, self.fast_writes, self.write_scheduler, agent.metrics
+        )
+        self._new_connection = partial(Connection, parts)
         self._listeners: list[asyncio.Server] = []
         self._tls_ports = Tasks("http")
         self._unix_paths: list[str] = []
         metrics = agent.metrics
-        metrics.gauge("http.connections", lambda: float(len(self._server.connections)))
+        metrics.gauge("http.connections", lambda: float(len(self.connections.all)))
         metrics.gauge("http.hot.bytes", lambda: float(self.fast_reads.bytes_used))
         self.follow(agent.config)
 
@@ -125,7 +120,7 @@ class HttpServer:
         self._access = AccessRules(
             config.http_block_endpoints, config.allow_write_http_from, headers, config.mesh_enabled
         )
-        self._per_client = config.http_max_conns_per_client
+        self.connections.per_client_max = config.http_max_conns_per_client
         is_limited = config.request_limits == "enforcing"
         self._rates = RequestRateLimit(config.read_rate, config.write_rate) if is_limited else RequestRateLimit(0, 0)
         self._rpc_rate = RpcRateLimit(config.rpc_rate, config.rpc_max_burst)
@@ -142,10 +137,10 @@ class HttpServer:
     def _update_fast_path(self) -> None:
         """Enable or disable the fast path, which answers repeated requests without parsing them.
 
-        The fast path is disabled if the installed aiohttp is incompatible with it, or if a rate limit is set. An access
-        rule that could refuse a KV request disables it for writes only.
+        The fast path is disabled if a rate limit is set. An access rule that could refuse a KV request disables it for
+        writes only.
         """
-        self.fast_reads.enabled = self._fits and self._rates.is_open and self._rpc_rate.is_open
+        self.fast_reads.enabled = self._rates.is_open and self._rpc_rate.is_open
         self.fast_writes.enabled = self.fast_reads.enabled and self._access.is_open
 
     def _clear_fast_path(self) -> None:
@@ -154,15 +149,6 @@ class HttpServer:
         self.fast_writes.clear()
 
     # -- life -----------------------------------------------------------------------------------------------------
-
-    async def start(self) -> None:
-        """Test that aiohttp's internals behave as expected, and disable the fast path if not. Call this once before
-        listening.
-        """
-        self._fits = await aiohttp_is_compatible(self._server)
-        if not self._fits:
-            self._agent.fast_path.report_incompatible()
-        self._update_fast_path()
 
     async def listen_tcp(
         self, host: str, port: int, *, tls: ssl.SSLContext | None = None, sock: Any = None, handshake_s: float = 0.0
@@ -175,15 +161,15 @@ class HttpServer:
 
             sock = sock or tls_port.listen("http", host, port, BACKLOG)
             serving = self._tls_ports.supervise(
-                f"HTTPS on {host}:{port}", lambda: tls_port.serve(sock, tls, self._server, handshake_s)
+                f"HTTPS on {host}:{port}", lambda: tls_port.serve(sock, tls, self._new_connection, handshake_s)
             )
             serving.add_done_callback(lambda _: sock.close())
             bound: tuple[str, int] = sock.getsockname()[:2]
             return bound
         if sock:
-            listener = await loop.create_server(self._server, sock=sock, backlog=BACKLOG)
+            listener = await loop.create_server(self._new_connection, sock=sock, backlog=BACKLOG)
         else:
-            listener = await loop.create_server(self._server, host, port, reuse_address=True, backlog=BACKLOG)
+            listener = await loop.create_server(self._new_connection, host, port, reuse_address=True, backlog=BACKLOG)
             if len(listener.sockets) == 1:
                 systemd.store_socket("http", host, port, listener.sockets[0].fileno())
         self._listeners.append(listener)
@@ -200,7 +186,7 @@ class HttpServer:
                 os.unlink(path)
         before = os.umask(0o777 & ~mode)
         try:
-            listener = await asyncio.get_running_loop().create_unix_server(self._server, path, backlog=BACKLOG)
+            listener = await asyncio.get_running_loop().create_unix_server(self._new_connection, path, backlog=BACKLOG)
         finally:
             os.umask(before)
         if any(owner):
@@ -218,102 +204,57 @@ class HttpServer:
             listener.close()
         await self._tls_ports.stop(timeout_s)
         await self.fast_reads.close()
+        await self.connections.close(timeout_s)
         self._deadlines.stop()
-        self._reaper.stop()
-        self._server.pre_shutdown()
-        await self.fast_writes.close(timeout_s)
-        await self._server.shutdown(timeout_s)
         for path in self._unix_paths:
             with suppress(FileNotFoundError):
                 os.unlink(path)
 
-    # -- one connection -------------------------------------------------------------------------------------------
-
-    def _connection(self, manager: Connections, **options: Any) -> Connection:
-        return Connection(
-            manager,
-            fast_reads=self.fast_reads,
-            fast_writes=self.fast_writes,
-            admit=self.admit,
-            reaper=self._reaper,
-            write_scheduler=self.write_scheduler,
-            plain=not self._fits,
-            **options,
-        )
-
-    def admit(self, transport: asyncio.Transport) -> bool:
-        """Count a new connection. If its client is over the limit, send 429, close it and return False."""
-        peer = transport.get_extra_info("peername")
-        if not isinstance(peer, tuple):
-            return True  # a unix socket: its file's mode is the limit
-        host = peer[0]
-        n = self._clients.get(host, 0)
-        if n >= self._per_client and not self._reaper.evict_half_closed(host):
-            self._agent.metrics.count("http.connections.refused")
-            transport.write(_TOO_MANY)
-            transport.close()
-            asyncio.get_running_loop().call_later(1.0, transport.abort)  # TLS would wait for the client to close
-            return False
-        self._clients[host] = n + 1
-        return True
-
-    def gone(self, transport: asyncio.Transport | None) -> None:
-        peer = transport.get_extra_info("peername") if transport is not None else None
-        if isinstance(peer, tuple):
-            left = self._clients.get(peer[0], 0) - 1
-            if left > 0:
-                self._clients[peer[0]] = left
-            else:
-                self._clients.pop(peer[0], None)
-
     # -- one request ----------------------------------------------------------------------------------------------
 
-    async def handle(self, base: BaseRequest) -> Reply:
-        """Handle one request for aiohttp. Raises only on cancellation or a lost connection."""
+    async def handle(self, connection: Connection, head: RequestHead) -> Response:
+        """Return the response to one request. Raises only on cancellation or a lost connection."""
         started = time.perf_counter()
-        connection = base.protocol
-        assert isinstance(connection, Connection)
-        if connection.others_wait or base.method in READS:  # writes go first under load
-            await get_scheduler().wait_turn()
+        if head.method in READS:  # writes go first under load
+            await connection.scheduler.wait_turn()
         name = "unknown"
-        keep_alive = base.keep_alive
         self._deadlines.begin(REQUEST_S)
         try:
-            response, name = await self._respond(base)
+            response, name = await self._respond(connection, head)
         except asyncio.CancelledError:
             if not self._deadlines.expired():
                 raise
-            response, keep_alive = _failed(TimeoutError(), base.method), False
+            response, head.keep_alive = _failed(TimeoutError(), head.method), False
         except ConnectionError:
             raise
         except Exception as e:
-            response = _failed(e, base.method)
+            response = _failed(e, head.method)
             if isinstance(e, _CloseAfter):
-                keep_alive = False
+                head.keep_alive = False
             elif isinstance(e, TooManyRequests):
                 self._agent.metrics.count("http.requests.refused")
             elif response.status == 403 or isinstance(e, UnknownSecret):
-                path = base.raw_path.partition("?")[0]
-                self._note_refusal(remote_address(base.remote or ""), f"{base.method} {path}", response)
-                if base.remote:
+                self._note_refusal(connection.client, f"{head.method} {head.target.partition('?')[0]}", response)
+                if connection.remote:
                     is_guess = isinstance(e, Denied) and e.message.startswith("ACL not found")
                     is_guess |= isinstance(e, UnknownSecret)
-                    await asyncio.sleep(
-                        (self._unknown_token_throttle if is_guess else self._denied_throttle).wait_s(base.remote)
-                    )
+                    throttle = self._unknown_token_throttle if is_guess else self._denied_throttle
+                    await asyncio.sleep(throttle.wait_s(connection.remote))
         finally:
             self._deadlines.end()
-        if self._access.headers:
-            response.headers = {**response.headers, **self._access.headers}
-        if connection.is_last() or (response.pieces is not None and base.version != (1, 1)):
-            keep_alive = False
-        if response.fast_path is not None and keep_alive and base.version == (1, 1):
-            self._remember(base, response)
+        response.headers = response.headers | self._access.headers
+        if connection.is_ending or (response.pieces is not None and not head.is_http_11):
+            head.keep_alive = False
+        if response.fast_path is not None and head.raw and head.keep_alive and head.is_http_11:
+            if head.method == "PUT":
+                self.fast_writes.remember(head, response)
+            elif head.method == "GET" and head.body_bytes == 0:
+                self.fast_reads.remember(head.raw, response)
         self._histogram(name).add((time.perf_counter() - started) * 1000.0)
-        return Reply(base, response, keep_alive, self.write_scheduler)
+        return response
 
-    async def _respond(self, base: BaseRequest) -> tuple[Response, str]:
-        method, target = base.method, base.raw_path
+    async def _respond(self, connection: Connection, head: RequestHead) -> tuple[Response, str]:
+        method, target = head.method, head.target
         if not target.startswith("/"):
             target = origin_form(target)
         raw_path = target.partition("?")[0]
@@ -322,36 +263,31 @@ class HttpServer:
             clean = clean_path(path)
             if clean != path:
                 return moved(method, clean, target), "redirect"
-        remote = base.remote or ""
+        remote = connection.remote
         self._access.check(method, path, remote)
         match = self._router.find(raw_path)
         if match is None:
             if method == "GET" and path.split("/")[1] in ("", "ui") and self._agent.config.has_web_ui:
-                return await self._static_files.answer(path, base.headers), "ui"
+                return await self._static_files.answer(path, head.headers), "ui"
             return no_endpoint(method, path), "unknown"
         if match.redirect:
             return moved(method, match.redirect, target), "redirect"
         route = match.routes.get(method)
         if route is None:
             return other_method(method, match), "unknown"
-        if "Transfer-Encoding" in base.headers and not base.body_exists:
-            # Other HTTP implementations would read what follows as a body.
-            raise _CloseAfter(400, "400 Bad Request: Transfer-Encoding is empty")
-        # A body that broke before it was read also appears to be at its end.
-        has_body = base.can_read_body or base.content.exception() is not None
         is_streamed = route.streams == "body"
-        body = await self._come(_read_body(base, route)) if has_body and not is_streamed else b""
+        body = b"" if head.body_bytes == 0 or is_streamed else await self._come(_read_body(connection, head, route))
         request = Request(
             method,
             target,
-            headers=base.headers,
+            headers=head.headers,
             body=body,
             params=match.params,
             remote=remote,
             default_token=self._agent.tokens.default,
         )
         if is_streamed:
-            request.pieces = self._pieces(base, route)
+            request.pieces = self._pieces(connection, head, route)
         may_block = request.query and any(request.query.has(name) for name in _BLOCKS)
         if may_block:
             self._deadlines.extend(self._blocking_s)
@@ -361,7 +297,7 @@ class HttpServer:
         agent = await agent_for(request, route, self._agent) if request.query.has("dc") else self._agent
         try:
             if may_block and remote and (request.query.get("index") not in ("", "0") or request.query.get("hash")):
-                with self._blocking_queries.place(request.token, base.protocol):
+                with self._blocking_queries.place(request.token, connection):
                     response = await respond(request, route, agent, self._allowed_answer)
             else:
                 response = await respond(request, route, agent, self._allowed_answer)
@@ -383,7 +319,7 @@ class HttpServer:
         if request.query.has("pretty") and response.headers.get("Content-Type") == JSON_TYPE:
             response = await _pretty(response)
         if len(response.body) >= COMPRESSED_BYTES_MIN and response.pieces is None:
-            await self._compression.apply(response, base.headers.get("Accept-Encoding", ""))
+            await self._compression.apply(response, head.headers.get("Accept-Encoding", ""))
         return response, f"{method} {route.path}"
 
     async def _allowed_answer(self, request: Request, route: Route, agent: Agent) -> Response:
@@ -428,14 +364,14 @@ class HttpServer:
             except HttpError as e:
                 raise Denied(e.message) if e.status == 403 else e from None
 
-    async def _pieces(self, base: BaseRequest, route: Route) -> AsyncIterator[bytes]:
+    async def _pieces(self, connection: Connection, head: RequestHead, route: Route) -> AsyncIterator[bytes]:
         """Yield the request body in chunks as it arrives.
 
         The time limit is `REQUEST_S` seconds per chunk, and `BODY_S` seconds for the whole body.
         """
         until, size = time.monotonic() + BODY_S, 0
-        _expect_body(base, route)
-        while piece := await self._come(_next_piece(base)):
+        _expect_body(connection, head, route)
+        while piece := await self._come(connection.read_body_piece()):
             size += len(piece)
             if size > route.body_bytes_max:
                 raise _too_large(size, route)
@@ -449,8 +385,8 @@ class HttpServer:
         """
         try:
             return await body
-        except PayloadBroken as e:
-            raise _CloseAfter(400, f"400 Bad Request: the body is {e}, nothing was done") from None
+        except MalformedRequest as e:
+            raise _CloseAfter(400, f"400 Bad Request: {e.reason}, nothing was done") from None
         except asyncio.CancelledError:
             if not self._deadlines.expired():
                 raise
@@ -471,19 +407,7 @@ class HttpServer:
         if response.status == 403:
             self._note_refusal(client, "PUT /v1/kv/", response)
         response.headers |= self._access.headers
-        return response_head(response, f"Content-Length: {len(response.body)}\r\n", True, (1, 1)) + response.body
-
-    def _remember(self, base: BaseRequest, response: Response) -> None:
-        raw = key_of(base)
-        if raw is None and base.method != "PUT":
-            return
-        headers = {k: v for k, v in response.headers.items() if k not in _SPLIT_AT}
-        before = f"HTTP/1.1 {response.status} {REASONS[response.status]}\r\n{header_lines(headers)}".encode()
-        after = b"Content-Length: %d\r\n\r\n" % len(response.body)
-        if raw is None:
-            self.fast_writes.remember(base, response.fast_path, before, after + response.body)
-        else:
-            self.fast_reads.remember(raw, CachedResponse(response.fast_path, before, after, response.body, len(raw)))
+        return encode_response(response, keep_alive=True)
 
     def _histogram(self, name: str) -> Histogram:
         found = self._histograms.get(name)
@@ -558,30 +482,18 @@ class Deadlines:
             self._timer = asyncio.get_running_loop().call_later(self.LOOK_S, self._look)
 
 
-def _expect_body(base: BaseRequest, route: Route) -> None:
-    length = base.content_length
-    if length is not None and length > route.body_bytes_max:
-        raise _too_large(length, route)
-    if base.headers.get("Expect", "").lower() == "100-continue" and base.transport is not None:
-        base.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+def _expect_body(connection: Connection, head: RequestHead, route: Route) -> None:
+    if head.body_bytes is not None and head.body_bytes > route.body_bytes_max:
+        raise _too_large(head.body_bytes, route)
+    if head.headers.get("Expect", "").lower() == "100-continue" and not connection.transport.is_closing():
+        connection.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
 
-async def _next_piece(base: BaseRequest) -> bytes:
-    """Return the next chunk of the request body, or b"" at its end. Raises the body's error if it is broken.
-
-    The error is checked again after the read, because aiohttp may wake a waiting reader without raising it.
-    """
-    piece = await base.content.readany()
-    if (broken := base.content.exception()) is not None:
-        raise broken
-    return piece
-
-
-async def _read_body(base: BaseRequest, route: Route) -> bytes:
-    _expect_body(base, route)
+async def _read_body(connection: Connection, head: RequestHead, route: Route) -> bytes:
+    _expect_body(connection, head, route)
     chunks: list[bytes] = []
     size = 0
-    while chunk := await _next_piece(base):
+    while chunk := await connection.read_body_piece():
         size += len(chunk)
         if size > route.body_bytes_max:
             raise _too_large(size, route)

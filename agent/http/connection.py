@@ -1,778 +1,357 @@
-"""One HTTP connection: feeds its input to aiohttp's parser in small pieces, and passes repeated requests to the fast
-path.
+"""One HTTP connection: a task that reads a request, awaits its response, and writes it, one request at a time.
 
-The fast path (`fast_reads.py`, `fast_writes.py`) skips parsing, so it must know where each request begins. To find
-these boundaries without a second parser, the input is cut at the end of each request head. A body is skipped by its
-Content-Length or, if it is chunked, cut at every point where it could end. If aiohttp's parser sees a different
-boundary, the connection stops using the fast path. A connection with much input yields to the event loop between
-pieces, so that it does not starve other connections.
+Input is buffered up to a limit, and parsed only when the task needs it. A connection with much input yields to the
+event loop between pieces, so that it does not starve other connections. While the task waits for the first byte of a
+request, a repeated request goes to the fast path (`fast_reads.py`, `fast_writes.py`) instead.
 
-Only this module uses aiohttp's internals. `aiohttp_is_compatible` tests them at startup; if they do not behave as
-expected, all input goes straight to aiohttp.
+If the client disconnects, the task is cancelled. A client that only closes its sending side still gets its responses.
 """
 
 from __future__ import annotations
 
 import asyncio
-import re
-import select
 import socket
-import time
-from collections import deque
-from collections.abc import Callable, Container
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
-from typing import Any
+from dataclasses import dataclass
+from time import perf_counter
+from typing import cast
 
-from aiohttp.http_exceptions import LineTooLong
-from aiohttp.streams import EMPTY_PAYLOAD, StreamReader
-from aiohttp.web_protocol import RequestHandler, _ErrInfo
-from aiohttp.web_request import BaseRequest
-from aiohttp.web_server import Server
-
-from rostra.agent.http.errors import error_response
 from rostra.agent.http.fast_reads import FastReads
 from rostra.agent.http.fast_writes import FAST_WRITE_PREFIX, FastWrites
-from rostra.agent.http.reply import REASONS, Reply, WriteScheduler
-from rostra.agent.http.routing import TEXT_TYPE, Response, remote_address, text_response
-from rostra.wire.scheduler import Scheduler, get_scheduler
+from rostra.agent.http.open_connections import OpenConnections
+from rostra.agent.http.parser import MalformedRequest, RequestHead, RequestParser
+from rostra.agent.http.reply import REASONS, WriteScheduler, encode_response, write_response
+from rostra.agent.http.routing import Response, remote_address, text_response
+from rostra.runtime.log import get
+from rostra.runtime.metrics import Metrics
+from rostra.wire.scheduler import SLICE_S, get_scheduler
 
-#: Bytes fed to the parser at a time: one-byte chunks and small requests are expensive to parse.
-PIECE_BYTES = 2048
-#: The same for a body of known length, which is cheap to parse.
-BODY_PIECE_BYTES = 64 << 10
-#: Reading pauses at this many buffered chunks, because aiohttp joins them all in one loop step.
-CHUNKS_MAX = 256
-#: A busy connection buffers this much input, and then stops reading.
-HELD_BYTES_MAX = 64 << 10
-LINE_BYTES_MAX = 64 << 10
-HEAD_BYTES_MAX = 256 << 10
-HEADERS_MAX = 2000
-#: Time limit for receiving a request head, from its first byte.
-HEAD_S = 30.0
+log = get("http")
+
+#: A connection stops reading when it has buffered more input than this.
+BUFFER_BYTES_MAX = 64 << 10
+KEEPALIVE_S = 300.0
+#: How long input is discarded after an early response. Closing with unread input would reset the connection, and the
+#: client could lose the response.
+LINGER_S = 2.0
+#: Time limit for a client to read enough of a response that writing can continue.
+WRITE_S = 60.0
 #: TCP keepalive settings, in seconds. A half-closed client answers the probes. A departed one does not, or only while
 #: its kernel remembers the connection: a minute on Linux.
 PROBE_AFTER, PROBE_EVERY, PROBES = 5, 5, 3
 
-_END = b"\r\n\r\n"
-_NOT_ASCII = re.compile(rb"[\x80-\xff]")
+_TOO_MANY = (
+    b"HTTP/1.1 429 Too Many Requests\r\nContent-Type: text/plain\r\nRetry-After: 1\r\nConnection: close\r\n\r\n"
+    b"Your IP is issuing too many concurrent connections, please rate limit your calls\n"
+)
 
 
-def _escaped_target(piece: bytes) -> bytes:
-    """Percent-encode non-ASCII bytes in the request line. Clients send raw UTF-8, which Go's server accepts."""
-    line, newline, rest = piece.partition(b"\n")
-    return _NOT_ASCII.sub(lambda found: b"%%%02X" % found[0][0], line) + newline + rest
+@dataclass(frozen=True, slots=True)
+class ServerParts:
+    """What all connections of a server share.
 
-
-class _RepeatedHeaders:
-    """Renames the duplicates of headers that aiohttp accepts only once, so that the first value applies, as in Go.
-
-    For example, Terraform's provider sends two Content-Type lines. Content-Length, Transfer-Encoding and Host are never
-    renamed: duplicates of these enable request smuggling, so the parser must still reject them. Only request heads pass
-    through this class, never bodies.
+    `handle` returns the response to a request. It clears the head's `keep_alive` if the connection must then close.
     """
 
-    __slots__ = ("_seen", "_tail")
-    _NAME = re.compile(rb"\r\n(content-(?:type|location|range)|etag|max-forwards|server|user-agent):")
-    #: A name may be split across pieces. Its colon is always in the piece that completes it.
-    _TAIL_BYTES = len(b"\r\ncontent-location")
-
-    def __init__(self) -> None:
-        self._seen: set[bytes] = set()
-        self._tail = b""
-
-    def renamed(self, piece: bytes, *, is_first: bool) -> bytes:
-        """Return `piece`, the next part of a request head, with `-Repeated` appended to each duplicate header name."""
-        if is_first:
-            self._seen.clear()
-            self._tail = b""
-        text, before = self._tail + piece.lower(), len(self._tail)
-        self._tail = text[-self._TAIL_BYTES :]
-        parts, done = [], 0
-        for found in self._NAME.finditer(text):
-            colon = found.end(1) - before
-            if colon >= 0 and found[1] in self._seen:
-                parts.append(piece[done:colon])
-                done = colon
-            self._seen.add(found[1])
-        return b"-Repeated".join([*parts, piece[done:]]) if parts else piece
+    handle: Callable[[Connection, RequestHead], Awaitable[Response]]
+    connections: OpenConnections
+    fast_reads: FastReads
+    fast_writes: FastWrites
+    write_scheduler: WriteScheduler
+    metrics: Metrics
 
 
-def _take_cancellation(task: asyncio.Task[None]) -> None:
-    """Retrieve a task's CancelledError, to break the reference cycle through aiohttp's frame."""
-    with suppress(asyncio.CancelledError):
-        task.result()
+class Connection(asyncio.Protocol):
+    transport: asyncio.Transport
 
+    def __init__(self, server: ServerParts) -> None:
+        self._server = server
+        self._loop = asyncio.get_running_loop()
+        self.scheduler = get_scheduler()
+        self.remote = ""  # the client's IP address, or "" on a Unix socket
+        self.client = ""  # the same, but "" for any client on this host
+        self._task: asyncio.Task[None] | None = None
+        # Input.
+        self._buffer, self._at = b"", 0  # the input, and the offset of its first unparsed byte
+        self._is_reading_paused = False
+        self._has_eof = False
+        self._slice_ends = 0.0  # 0 if nothing was parsed since the task last waited
+        self._is_head_late = False
+        # Output.
+        self.is_writing_paused = False
+        # What the task does.
+        self._wakeup: asyncio.Future[None] | None = None
+        self._is_idle = False  # it waits for the first byte of a request
+        self._is_on_fast_path = False  # it must keep waiting until the fast path has responded
+        self._is_shutting_down = False
+        self._last_response_at = self._loop.time()
 
-class PayloadBroken(TimeoutError):
-    """The rest of a request body cannot arrive: it is malformed, or the client has half-closed the connection.
-
-    It is a TimeoutError because aiohttp, when it drains an unread body, logs a traceback for any other error.
-    """
-
-
-@dataclass(eq=False)
-class ConnectionReaper:
-    """Closes stalled connections, checking once a second.
-
-    A connection is stalled if its request head is not complete in time, or if its client half-closed it and then went
-    away.
-    """
-
-    head_s: float = HEAD_S
-    look_s: float = 1.0
-    _heads: dict[Connection, float] = field(default_factory=dict)  # oldest first
-    _half_closed: dict[int, Connection] = field(default_factory=dict)
-    _timer: asyncio.TimerHandle | None = None
-
-    def head_began(self, connection: Connection) -> None:
-        self._heads[connection] = asyncio.get_running_loop().time() + self.head_s
-        self._arm()
-
-    def head_ended(self, connection: Connection) -> None:
-        self._heads.pop(connection, None)
-
-    def half_closed(self, fd: int, connection: Connection) -> None:
-        self._half_closed[fd] = connection
-        self._arm()
-
-    def evict_half_closed(self, host: str) -> bool:
-        """Abort the oldest half-closed connection from `host`, whose client has probably gone.
-
-        Return whether a connection was aborted.
-        """
-        for fd, connection in self._half_closed.items():
-            peer = connection.peername
-            if isinstance(peer, tuple) and peer[0] == host:
-                del self._half_closed[fd]
-                connection.abandon()
-                return True
-        return False
-
-    def evict_half_closed_among(self, connections: Container[object]) -> bool:
-        """Abort the oldest half-closed connection among `connections`. Return whether there was one."""
-        fd = next((fd for fd, connection in self._half_closed.items() if connection in connections), None)
-        if fd is not None:
-            self._half_closed.pop(fd).abandon()
-        return fd is not None
-
-    def gone(self, fd: int, connection: Connection) -> None:
-        self._heads.pop(connection, None)
-        if self._half_closed.get(fd) is connection:
-            del self._half_closed[fd]
-
-    def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-
-    def _arm(self) -> None:
-        if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(self.look_s, self._look)
-
-    def _look(self) -> None:
-        self._timer = None
-        now = asyncio.get_running_loop().time()
-        while self._heads and (oldest := next(iter(self._heads.items())))[1] <= now:
-            del self._heads[oldest[0]]
-            oldest[0].refuse(408, "the request's head did not arrive in time")
-        if self._half_closed:
-            poll = select.poll()
-            for fd in self._half_closed:
-                poll.register(fd, 0)  # POLLHUP and POLLERR come unasked
-            for fd, _ in poll.poll(0):
-                self._half_closed.pop(fd).abandon()
-        if self._heads or self._half_closed:
-            self._arm()
-
-
-class Connection(RequestHandler):
-    """aiohttp's connection handler, extended with parsing in small pieces, the fast path and a per-client connection
-    limit.
-    """
-
-    __slots__ = (
-        "_admit",
-        "_answers",
-        "_reaper",
-        "_body_left",
-        "_broken",
-        "_chunked",
-        "_eof",
-        "_exact",
-        "_fd",
-        "_half_close",
-        "_head_bytes",
-        "_held",
-        "_held_at",
-        "_held_bytes",
-        "_fast_reads",
-        "_fast_writes",
-        "_line_done",
-        "_payload",
-        "_pending",
-        "_plain",
-        "_queued",
-        "_refused",
-        "_repeats",
-        "_seam",
-        "_stopped",
-        "_transport_paused",
-        "_turns",
-        "_write_scheduler",
-        "client",
-    )
-
-    def __init__(
-        self,
-        manager: Server,
-        *,
-        fast_reads: FastReads,
-        fast_writes: FastWrites,
-        admit: Callable[[asyncio.Transport], bool],
-        reaper: ConnectionReaper,
-        write_scheduler: WriteScheduler,
-        plain: bool = False,
-        **kwargs: Any,
-    ) -> None:
-        super().__init__(manager, **kwargs)
-        self._admit = admit
-        self._write_scheduler = write_scheduler
-        self._reaper = reaper
-        self._fast_reads = fast_reads
-        self._fast_writes = fast_writes
-        self._answers = fast_reads.answers
-        self._turns: Scheduler = get_scheduler()
-        self.client = ""  # see `FastPathConnection`
-        self._plain = plain  # aiohttp is incompatible: pass all data straight to it
-        self._refused = False
-        self._fd = -1
-        self._half_close = False  # whether this kind of transport can be closed one way
-        self._eof = False  # the client has closed its sending side
-        self._broken = False  # further input is malformed or unwanted
-        # Where we are in the stream.
-        self._exact = True  # the parser agrees on all boundaries so far; the fast path needs this
-        self._head_bytes = 0  # of a head that has begun
-        self._line_done = False  # its first line has been seen
-        self._seam = b""  # its last bytes, or those of a chunked body: its end may lie across two pieces
-        self._repeats = _RepeatedHeaders()
-        self._body_left = 0
-        self._chunked = False
-        self._payload: StreamReader = EMPTY_PAYLOAD  # the body that came last
-        # Pending work and buffered input.
-        self._pending = False  # a fast-path response is in progress
-        self._held: deque[bytes] = deque()
-        self._held_at = 0  # how much of the first of them has been handled
-        self._held_bytes = 0
-        self._queued = False  # `_go_on` is called when our turn comes
-        self._stopped = False  # aiohttp takes no more for now
-        self._transport_paused = False
-
-    # -- the transport's calls --------------------------------------------------------------------------------------
+    # -- calls from the transport ----------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        assert isinstance(transport, asyncio.Transport) or hasattr(transport, "write")
-        if not self._admit(transport):  # type: ignore[arg-type]
-            self._refused = True
-            return
+        self.transport = cast(asyncio.Transport, transport)
         peer = transport.get_extra_info("peername")
-        self.client = remote_address(peer[0]) if isinstance(peer, tuple) else ""
-        # On TLS there is no half-close: asyncio closes whatever `eof_received` says.
-        self._half_close = not self._plain and transport.get_extra_info("sslcontext") is None
-        super().connection_made(transport)
+        self.remote = peer[0] if isinstance(peer, tuple) else ""
+        self.client = remote_address(self.remote)
+        if peer is None:  # the client has already gone, and must not be taken for one on a Unix socket
+            self.abort()
+        elif not self._server.connections.admit(self):
+            self._server.metrics.count("http.connections.refused")
+            self.transport.write(_TOO_MANY)
+            self.transport.close()
+            self._loop.call_later(1.0, self.transport.abort)  # TLS would wait for the client to close
+        else:
+            self._set_options((socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1), (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1))
+            self._parser = RequestParser()
+            self._idle_timer = self._loop.call_later(KEEPALIVE_S, self._close_if_unused)
+            self._task = self._loop.create_task(self._serve(), name="http connection")
 
-    def connection_lost(self, exc: BaseException | None) -> None:
-        self._drop_held()
-        self._reaper.gone(self._fd, self)
-        # Cycles are collected in one long step, so none may be left (`agent/run.py`). A body holds its connection.
-        if self._task_handler is not None and not self._payload.is_eof():
-            self._task_handler.add_done_callback(_take_cancellation)
-        self._messages.clear()
-        self._payload = EMPTY_PAYLOAD
-        if not self._refused:
-            super().connection_lost(exc)
+    def connection_lost(self, exc: Exception | None) -> None:
+        if self._task is not None:  # leave no reference cycle; see `runtime/tuning.py`
+            self._server.connections.remove(self)
+            self._idle_timer.cancel()
+            self._parser.close()
+            self._task.cancel()
+            self._task = None
+            del self._idle_timer
 
     def data_received(self, data: bytes) -> None:
-        if not data or self._plain:  # no data: aiohttp looks again at what its parser kept
-            if self._feed(data):
-                self._exact = False
-        elif self._pending or self._held or self._stopped:
-            self._hold(data)
-        elif (
-            (answer := self._answers.get(data)) is not None
-            and answer.source.valid
-            and self._idle()
-            and self._at_boundary()
-        ):
-            self._pending = True
-            self._fast_reads.join(self, data, answer)
-        elif (
-            data.startswith(FAST_WRITE_PREFIX)
-            and self._idle()
-            and self._at_boundary()
-            and self._fast_writes.begin(self, data)
-        ):
-            self._pending = True
-        elif len(data) <= PIECE_BYTES:
-            self._take(data)
-        elif self._turns.begin():
-            self._take(data, begun=True)
-        else:
-            self._hold(data)
-            self._queue()
+        if self._is_idle:
+            self._is_idle = False
+            if not self.is_writing_paused and self._take_fast_path(data):
+                return
+        self._buffer, self._at = self._buffer[self._at :] + data, 0
+        if len(self._buffer) > BUFFER_BYTES_MAX and not self._is_reading_paused:
+            self._is_reading_paused = True
+            self.transport.pause_reading()
+        self._wake()
 
-    def eof_received(self) -> bool | None:  # type: ignore[override]
+    def eof_received(self) -> bool:
         """Keep a half-closed connection open while responses are due. TCP keepalive detects a departed client."""
-        if not self._half_close or self._refused or self.transport is None:
+        if self._is_idle or self._task is None or self._is_tls():
             return False
-        self._eof = True
-        if not self._held:
-            self._ended()
-        if self._is_done():
-            return False
-        sock = self.transport.get_extra_info("socket")
-        if sock is not None:
-            if sock.family != socket.AF_UNIX:
-                with suppress(OSError):
-                    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, PROBE_AFTER)
-                    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, PROBE_EVERY)
-                    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, PROBES)
-            self._fd = sock.fileno()
-            self._reaper.half_closed(self._fd, self)
+        self._has_eof = True
+        self._set_options(
+            (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, PROBE_AFTER),
+            (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, PROBE_EVERY),
+            (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, PROBES),
+        )
+        self._server.connections.half_closed(self, self.transport.get_extra_info("socket").fileno())
+        self._wake()
         return True
 
-    # -- hot reads --------------------------------------------------------------------------------------------------
+    def pause_writing(self) -> None:
+        self.is_writing_paused = True
 
-    def fast_path_respond(self, data: bytes) -> None:
-        transport = self.transport
-        self._pending = False
-        if transport is None:
-            return
-        transport.write(data)
-        self._next_keepalive_close_time = self._loop.time() + self._keepalive_timeout
-        if self._held:
-            self._release()
-        elif self._eof:
-            self.force_close()
+    def resume_writing(self) -> None:
+        self.is_writing_paused = False
+        self._wake()
 
-    def fast_path_decline(self, request: bytes) -> None:
-        self._pending = False
-        if self.transport is None or self._manager is None:
-            return
-        self._held.appendleft(request)
-        self._held_bytes += len(request)
-        self._go_on(begun=False)
-
-    def _idle(self) -> bool:
-        waiter = self._waiter
-        return (
-            waiter is not None
-            and not waiter.done()
-            and not self._messages
-            and not self._close
-            and not self._force_close
-            and not self._paused
-            and self._payload_parser is None
-            and not self._upgraded
-        )
-
-    def _at_boundary(self) -> bool:
-        """Return whether the parser is known to expect the first byte of a request."""
-        return self._exact and not (self._head_bytes or self._body_left or self._broken) and self._payload.is_eof()
-
-    def _release(self) -> None:
-        if len(self._held) > 1:
-            self._go_on(begun=False)
-            return
-        data = self._held[0]
-        self._drop_held()
-        self.data_received(data)
-        self._look_for_the_end()
-
-    # -- asked by who handles requests ------------------------------------------------------------------------------
+    # -- calls from the handler and the writer of a response --------------------------------------------------------
 
     @property
-    def others_wait(self) -> bool:
-        """True if more pipelined requests of this connection have been parsed."""
-        return bool(self._messages)
+    def has_input(self) -> bool:
+        return self._at < len(self._buffer)
 
-    def is_last(self) -> bool:
-        """Return whether the current request is the connection's last. If so, the connection closes after it."""
-        if self._eof and not self._messages and not self._held:
-            self._close = True
-        return self._close
+    @property
+    def is_ending(self) -> bool:
+        """True if no request will follow the current one."""
+        return self._is_shutting_down or (self._has_eof and not self.has_input)
 
-    def refuse(self, status: int, text: str) -> None:
-        """Queue an error response behind the responses that are still pending, and ignore further input."""
-        if self._broken or self.transport is None:
-            return
-        self._stop_understanding()
-        self._messages.append((_ErrInfo(status=status, exc=None, message=text), EMPTY_PAYLOAD))  # type: ignore[arg-type]
-        waiter = self._waiter
-        if waiter is not None and not waiter.done():
-            waiter.set_result(None)
+    async def read_body_piece(self) -> bytes:
+        """Return the next part of the request body, or b"" at its end. Raises MalformedRequest."""
+        while self._parser.in_body:
+            if not self.has_input:
+                if not await self._wait_for_input():
+                    raise MalformedRequest("the body is unfinished")
+            elif self._parser.is_chunked:
+                await self._share_loop()
+            piece, self._at = self._parser.feed_body(self._buffer, self._at)
+            if piece:
+                return piece
+        return b""
 
-    def handle_error(  # type: ignore[override]
-        self, request: BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None
-    ) -> Reply:
-        """Return a brief error response and close the connection, after a parse error or a failure outside Rostra's
-        handler.
-        """
-        if isinstance(exc, LineTooLong):
-            status = 431
-        elif message and exc is None:
-            return Reply(
-                request,
-                text_response(f"{status} {REASONS[status]}: {message}", status=status),
-                False,
-                self._write_scheduler,
-            )
-        if status >= 500 and exc is not None and not isinstance(exc, TimeoutError):
-            return Reply(request, error_response(exc), False, self._write_scheduler)
-        text = f"{status} {REASONS.get(status, 'Bad Request')}".encode()
-        return Reply(request, Response(status, text, {"Content-Type": TEXT_TYPE}), False, self._write_scheduler)
-
-    def abandon(self) -> None:
-        """Abort the connection of a client that has gone."""
-        if self.transport is not None:
-            self.transport.abort()
-
-    # -- where messages begin and end -------------------------------------------------------------------------------
-
-    def _take(self, data: bytes, at: int = 0, begun: bool = False) -> None:
-        """Feed `data`, from the offset `at`, to the parser in small pieces.
-
-        When this connection's time slice on the event loop is used up, the remaining input is buffered for later.
-        """
-        end = len(data)
-        at += self._step(data, at)
-        while at < end and not self._stopped:
-            if not (self._turns.has_budget() if begun else self._turns.begin()):
-                break
-            begun = True
-            at += self._step(data, at)
-        if at < end:
-            self._held.appendleft(data)
-            self._held_at = at
-            self._held_bytes += end - at
-            self._settle_reading()
-            if not self._stopped:
-                self._queue()
-
-    def _step(self, data: bytes, at: int) -> int:
-        """Feed the next piece of `data` to the parser, and return its length."""
-        if self._broken or self._close or self._force_close:
-            return len(data) - at
-        if self._body_left:
-            return self._step_in_body(data, at)
-        if self._chunked and self._payload.is_eof():
-            self._chunked = False
-        limit = min(len(data), at + PIECE_BYTES)
-        end = -1
-        if self._seam:
-            near = (self._seam + data[at : at + 3]).find(_END)
-            end = -1 if near < 0 else at + near + 4 - len(self._seam)
-        if end < 0 and (found := data.find(_END, at, limit)) >= 0:
-            end = found + 4
-        piece = data[at:end] if end >= 0 else data[at:limit]
-        if self._chunked:
-            self._feed(piece)
-            self._seam = (self._seam + piece)[-3:] if end < 0 else b""
-        else:
-            self._feed_head(piece, end >= 0)
-            if self._body_left and end < len(data):
-                return len(piece) + self._step_in_body(data, end)
-        return len(piece)
-
-    def _step_in_body(self, data: bytes, at: int) -> int:
-        piece = data[at : at + min(self._body_left, BODY_PIECE_BYTES)]
-        self._body_left -= len(piece)
-        if self._feed(piece):
-            self._stop_understanding()  # a request within a body of another
-        return len(piece)
-
-    def _feed_head(self, piece: bytes, is_end: bool) -> None:
-        if not piece.isascii() and not self._line_done:
-            piece = _escaped_target(piece)
-        piece = self._repeats.renamed(piece, is_first=not self._head_bytes)
-        if not self._feed(piece):
-            if not self._head_bytes:
-                self._reaper.head_began(self)
-            self._head_bytes += len(piece)
-            self._line_done = self._line_done or b"\n" in piece
-            self._seam = b"" if is_end else (self._seam + piece)[-3:]
-            if self._head_bytes > HEAD_BYTES_MAX:
-                self.refuse(431, "the request's head is too large")
-            return
-        if self._head_bytes:
-            self._head_bytes = 0
-            self._line_done = False
-            self._seam = b""
-            self._reaper.head_ended(self)
-        message, payload = self._messages[-1]
-        if isinstance(message, _ErrInfo):
-            return
-        self._payload = payload
-        if message.chunked:
-            self._chunked = True
-            self._exact = False
-            payload._high_water_chunks, payload._low_water_chunks = CHUNKS_MAX, CHUNKS_MAX // 2
-        elif payload is not EMPTY_PAYLOAD:
-            self._body_left = int(message.headers.get("Content-Length", 0))
-        if not is_end:  # the parser saw an end where we saw none
-            self._exact = False
-
-    def _feed(self, data: bytes) -> int:
-        """Pass `data` to aiohttp's parser, and return the number of new requests that the parser found."""
-        before = self._request_count
-        super().data_received(data)
-        began = self._request_count - before
-        if self._upgraded and not self._plain:  # protocol upgrades are not supported
-            assert self._parser is not None
-            self._parser.set_upgraded(False)
-            self._upgraded = False
-        if began and not self._plain and isinstance(error := self._messages[-1][0], _ErrInfo):
-            error.exc.with_traceback(None)  # that holds the frame that holds the error
-            self._stop_understanding()
-            if not self._payload.is_eof():
-                self._break_payload("malformed")
-        return began
-
-    def _break_payload(self, why: str) -> None:
-        payload, error = self._payload, PayloadBroken(why)
-        payload.set_exception(error)
-        payload.feed_eof()
-        self._loop.call_soon(error.with_traceback, None)  # after its reader, whose frame holds the error
-
-    def _stop_understanding(self) -> None:
-        self._broken = True
-        self._exact = False
-        self._body_left = 0
-        self._reaper.head_ended(self)
-
-    # -- what waits -------------------------------------------------------------------------------------------------
-
-    def _hold(self, data: bytes) -> None:
-        self._held.append(data)
-        self._held_bytes += len(data)
-        self._settle_reading()
-
-    def _drop_held(self) -> None:
-        self._held.clear()
-        self._held_at = self._held_bytes = 0
-        self._settle_reading()
-
-    def _queue(self) -> None:
-        if not self._queued:
-            self._queued = True
-            self._turns.queue(self._my_turn)
-
-    def _my_turn(self) -> None:
-        self._queued = False
-        if self._held and not self._pending and not self._stopped:
-            self._go_on(begun=True)
-
-    def _go_on(self, *, begun: bool) -> None:
-        """Process the buffered input. `begun` means that the scheduler has already granted this connection a time
-        slice.
-        """
-        while self._held and not self._stopped and self.transport is not None:
-            data, at = self._held.popleft(), self._held_at
-            self._held_at = 0
-            self._held_bytes -= len(data) - at
-            self._take(data, at, begun)
-            if self._queued:
-                return
-            if self._held and not (self._turns.has_budget() if begun else self._turns.begin()):
-                self._queue()
-                return
-            begun = True
-        if self.transport is None:
-            self._drop_held()
-        self._settle_reading()
-        self._look_for_the_end()
-
-    def _look_for_the_end(self) -> None:
-        if self._eof and not self._held:
-            self._ended()
-            if self._is_done():
-                self.force_close()
-
-    def _ended(self) -> None:
-        """Handle the end of the client's input: fail an incomplete body, and close after the last response."""
-        if not self._payload.is_eof():
-            self._break_payload("unfinished")
-        if self._head_bytes:
-            self._reaper.head_ended(self)
-        if not self._messages and self._in_flight():
-            self._close = True  # after the answer that is on its way
-
-    def _is_done(self) -> bool:
-        return not (self._messages or self._pending or self._held or self._in_flight())
-
-    def _in_flight(self) -> bool:
-        """Return whether aiohttp is handling a request."""
-        return self._waiter is None and self._request_count > 0
-
-    def _settle_reading(self) -> None:
-        pause = self._stopped or self._held_bytes > HELD_BYTES_MAX
-        if pause is self._transport_paused or self._eof:
-            return
-        self._transport_paused = pause
-        if pause:
-            super()._pause_transport_reading()
-        else:
-            super()._resume_transport_reading()
-
-    def _pause_transport_reading(self) -> None:
-        self._stopped = True
-        self._settle_reading()
-
-    def _resume_transport_reading(self) -> None:
-        self._stopped = False
-        if self._held and not self._pending:
-            self._queue()
-        self._settle_reading()
-
-    def _process_keepalive(self) -> None:
-        if self._pending or self._held or self._head_bytes:  # not idle
-            self._next_keepalive_close_time = self._loop.time() + self._keepalive_timeout
-        super()._process_keepalive()
-
-
-class Connections(Server):
-    """aiohttp's server, changed to create `Connection` objects."""
-
-    def __init__(
-        self,
-        handler: Callable[[BaseRequest], Any],
-        make: Callable[..., Connection],
-        gone: Callable[[asyncio.Transport | None], None],
-        *,
-        keepalive_s: float,
-    ) -> None:
-        super().__init__(
-            handler,
-            handler_cancellation=True,
-            keepalive_timeout=keepalive_s,
-            access_log=None,
-            auto_decompress=False,
-            lingering_time=2.0,
-            max_line_size=LINE_BYTES_MAX,
-            max_field_size=LINE_BYTES_MAX,
-            max_headers=HEADERS_MAX,
-        )
-        self._make = make
-        self._gone = gone
-
-    def __call__(self) -> Connection:
-        return self._make(self, loop=self._loop, **self._kwargs)
-
-    def connection_lost(self, handler: Any, exc: BaseException | None = None) -> None:
-        self._gone(self._connections.get(handler))
-        super().connection_lost(handler, exc)
-
-
-class _FakeTransport(asyncio.Transport):
-    def __init__(self) -> None:
-        super().__init__()
-        self.written = bytearray()
-        self.closed = False
-        self.paused = 0
-
-    def write(self, data: Any) -> None:
-        self.written += data
-
-    def close(self) -> None:
-        self.closed = True
-
-    def is_closing(self) -> bool:
-        return self.closed
-
-    def pause_reading(self) -> None:
-        self.paused += 1
-
-    def resume_reading(self) -> None: ...
-
-
-_ASK = b"GET /v1/self-test HTTP/1.1\r\nHost: self-test\r\n\r\n"
-_PUT = b"PUT /v1/self-test HTTP/1.1\r\nHost: self-test\r\n"
-_CHUNKED = _PUT + b"Transfer-Encoding: chunked\r\n\r\n"
-
-
-async def aiohttp_is_compatible(make_connection: Callable[[], Connection]) -> bool:
-    """Return whether aiohttp's internals behave as `Connection` assumes, by running requests on a fake transport."""
-    for trial in (_plain_requests_fit, _bodies_fit, _upgrades_fit, _refusals_fit, _full_queues_fit):
-        transport = _FakeTransport()
-        connection = make_connection()
+    async def drain(self) -> None:
+        """Wait until writing can continue. Raises ConnectionError if the client does not read in time."""
         try:
-            connection._turns = Scheduler(asyncio.get_running_loop().call_soon, turn_s=60, backlog_s=60, slice_s=60)
-            connection.connection_made(transport)
-            if not await _soon(connection._idle) or not await trial(connection, transport):
-                return False
-        except Exception:  # any error means that aiohttp differs
-            return False
+            async with asyncio.timeout(WRITE_S):
+                while self.is_writing_paused:
+                    await self._new_wakeup()
+        except TimeoutError:
+            self.abort()
+            raise ConnectionResetError("the client does not read") from None
+
+    # -- calls from `OpenConnections` -------------------------------------------------------------------------------
+
+    def time_out_head(self) -> None:
+        self._is_head_late = True
+        self._wake()
+
+    def shut_down(self) -> None:
+        """Close the connection after the response that is in flight, if any."""
+        self._is_shutting_down = True
+        self._wake()
+
+    def abort(self) -> None:
+        self.transport.abort()
+
+    # -- the fast path ----------------------------------------------------------------------------------------------
+
+    def _take_fast_path(self, data: bytes) -> bool:
+        """Hand `data` to the fast path if it is one repeated request. The fast path may respond at once."""
+        self._is_on_fast_path = True
+        server = self._server
+        path = server.fast_writes if data.startswith(FAST_WRITE_PREFIX) else server.fast_reads
+        if path.begin(self, data):
+            return True
+        self._is_on_fast_path = False
+        return False
+
+    def fast_path_respond(self, data: bytes) -> None:
+        self._is_on_fast_path = False
+        if self.transport.is_closing():
+            return
+        self.transport.write(data)
+        self._last_response_at = self._loop.time()
+        if self._buffer or self._has_eof or self._is_shutting_down:
+            self._wake()
+        else:
+            self._is_idle = True
+
+    def fast_path_decline(self, request: bytes) -> None:
+        self._is_on_fast_path = False
+        self._buffer = request + self._buffer
+        self._wake()
+
+    # -- the task ---------------------------------------------------------------------------------------------------
+
+    async def _serve(self) -> None:
+        try:
+            await self._serve_requests()
+        except ConnectionError:
+            pass
+        except Exception as error:
+            log.err("a request failed", exc_info=error)
         finally:
-            with suppress(Exception):
-                connection.force_close()
-                connection.connection_lost(None)
-    return True
+            self._is_idle = False
+            self.transport.close()
 
+    async def _serve_requests(self) -> None:
+        server = self._server
+        try:
+            while (head := await self._read_head()) is not None:
+                response = await server.handle(self, head)
+                await write_response(self, head, response, server.write_scheduler)
+                self._last_response_at = self._loop.time()
+                if not head.keep_alive or (self._parser.in_body and not await self._skip_body()):
+                    break
+                del head, response  # an idle connection must not hold them
+        except MalformedRequest as error:
+            text = f"{error.status} {REASONS[error.status]}: {error.reason}"
+            self.transport.write(encode_response(text_response(text, status=error.status), keep_alive=False))
+        else:
+            if not self._parser.in_body and not self.has_input:
+                return
+        await self._linger()
 
-async def _plain_requests_fit(connection: Connection, transport: _FakeTransport) -> bool:
-    fits = connection._request_count == 0 and connection._next_keepalive_close_time > 0
-    connection.data_received(_ASK)
-    fits &= connection._request_count == 1 and not connection._idle() and connection._at_boundary()
-    fits &= await _soon(connection._idle) and transport.written.count(b"\r\n\r\n") == 1
-    connection.data_received(_ASK[:20])
-    fits &= connection._head_bytes == 20 and not connection._at_boundary()
-    connection.data_received(_ASK[20:-2])
-    connection.data_received(_ASK[-2:])
-    fits &= connection._request_count == 2 and connection._at_boundary()
-    return fits and await _soon(lambda: transport.written.count(b"\r\n\r\n") == 2)
+    async def _read_head(self) -> RequestHead | None:
+        """Return the head of the next request, or None if there will be none. Raises MalformedRequest."""
+        parser, connections = self._parser, self._server.connections
+        while not self._is_shutting_down or self.has_input:
+            if self._is_head_late:
+                raise MalformedRequest("the request's head did not arrive in time", 408)
+            if not self.has_input:
+                if self._has_eof:
+                    break
+                self._is_idle = not parser.framing_bytes
+                await self._expect_input()
+                self._is_idle = False
+                continue
+            if self._slice_ends:
+                await self._share_loop()
+            else:
+                self._slice_ends = perf_counter() + SLICE_S
+            is_continued = parser.framing_bytes
+            head, self._at = parser.feed_head(self._buffer, self._at)
+            if head is None:
+                connections.head_began(self)
+                continue
+            if is_continued:
+                connections.head_ended(self)
+            return head
+        return None
 
+    async def _skip_body(self) -> bool:
+        """Discard the rest of a body that the handler did not read. Return False if it does not end in time."""
+        try:
+            async with asyncio.timeout(LINGER_S):
+                while await self.read_body_piece():
+                    pass
+        except (TimeoutError, MalformedRequest):
+            return False
+        return True
 
-async def _bodies_fit(connection: Connection, transport: _FakeTransport) -> bool:
-    connection.data_received(_PUT + b"Content-Length: 0000000000000055\r\n\r\n12345")
-    fits = connection._body_left == 50 and not connection._at_boundary()
-    connection.data_received(b"x" * 50)
-    fits &= connection._at_boundary() and connection._request_count == 1
-    for piece in (_CHUNKED + b"1\r", b"\nx\r\n0\r\n\r", b"\n" + _ASK):
-        fits &= not connection._payload.is_eof() or connection._request_count == 1
-        connection.data_received(piece)
-    fits &= connection._request_count == 3 and connection._payload.is_eof() and not connection._exact
-    connection.data_received(_CHUNKED + b"1\r\nx\r\n" * (CHUNKS_MAX + 1))
-    fits &= connection._stopped
-    connection.data_received(b"0\r\n\r\n")
-    return fits and await _soon(lambda: transport.written.count(b"HTTP/1.1 ") == 4)
+    async def _linger(self) -> None:
+        """Discard input until the client closes the connection, for `LINGER_S` at most."""
+        self._server.connections.head_ended(self)
+        if self._is_tls() or self.transport.is_closing():  # the TLS transport does the same when it is closed
+            return
+        with suppress(OSError):  # includes the timeout
+            self.transport.write_eof()
+            async with asyncio.timeout(LINGER_S):
+                while not self._has_eof and not self._is_shutting_down:
+                    await self._expect_input()
+                    await self.scheduler.wait_after_slice()
 
+    async def _share_loop(self) -> None:
+        """Before parsing a further piece, yield if this connection's time slice or the loop's budget is used up."""
+        if perf_counter() > self._slice_ends or not self.scheduler.begin():
+            await self.scheduler.wait_after_slice()
+            self._slice_ends = perf_counter() + SLICE_S
 
-async def _upgrades_fit(connection: Connection, transport: _FakeTransport) -> bool:
-    for protocol in (b"h2c", b"websocket"):
-        upgrade = b"Connection: Upgrade\r\nUpgrade: %s\r\n" % protocol
-        connection.data_received(_PUT + upgrade + b"Content-Length: 1\r\n\r\nx" + _ASK)
-    fits = connection._request_count == 4
-    return fits and await _soon(lambda: transport.written.count(b"HTTP/1.1 ") == 4)
+    async def _wait_for_input(self) -> bool:
+        """Return True when there is input, or False if the client has closed its sending side."""
+        while not self.has_input and not self._has_eof:
+            await self._expect_input()
+        self._slice_ends = perf_counter() + SLICE_S
+        return self.has_input
 
+    def _expect_input(self) -> asyncio.Future[None]:
+        """Empty the buffer, and return a future for the next event on this connection."""
+        self._buffer, self._at, self._slice_ends = b"", 0, 0.0
+        wakeup = self._new_wakeup()
+        if self._is_reading_paused:
+            self._is_reading_paused = False
+            self.transport.resume_reading()
+        return wakeup
 
-async def _refusals_fit(connection: Connection, transport: _FakeTransport) -> bool:
-    connection.data_received(_CHUNKED)
-    fits = not connection._payload.is_eof()
-    connection.data_received(b"zz\r\n")
-    fits &= connection._broken and connection._payload.is_eof() and connection._payload.exception() is not None
-    return fits and await _soon(lambda: transport.closed)
+    def _new_wakeup(self) -> asyncio.Future[None]:
+        self._wakeup = self._loop.create_future()
+        return self._wakeup
 
+    def _wake(self) -> None:
+        if self._wakeup is not None and not self._is_on_fast_path:
+            wakeup, self._wakeup, self._is_idle = self._wakeup, None, False
+            if not wakeup.done():
+                wakeup.set_result(None)
 
-async def _full_queues_fit(connection: Connection, transport: _FakeTransport) -> bool:
-    connection.data_received(_ASK * 40)
-    fits = connection._stopped and transport.paused == 1 and bool(connection._held)
-    fits &= await _soon(lambda: transport.written.count(b"HTTP/1.1 ") == 40)
-    return fits and not connection._stopped and not connection._held and connection._at_boundary()
+    def _close_if_unused(self) -> None:
+        """Abort the connection `KEEPALIVE_S` after its last response, if it is idle or still cannot finish closing."""
+        left_s = self._last_response_at + KEEPALIVE_S - self._loop.time()
+        if left_s <= 0 and self.transport.is_closing():
+            self.abort()
+            return
+        if left_s <= 0 and self._is_idle:
+            self.shut_down()
+        self._idle_timer = self._loop.call_later(left_s if left_s > 0 else KEEPALIVE_S, self._close_if_unused)
 
+    def _is_tls(self) -> bool:
+        return self.transport.get_extra_info("sslcontext") is not None
 
-async def _soon(done: Callable[[], bool]) -> bool:
-    """Run the event loop until `done()` is true, for two seconds at most. Return `done()`."""
-    deadline = time.monotonic() + 2.0
-    while not done() and time.monotonic() < deadline:
-        await asyncio.sleep(0)
-    return done()
+    def _set_options(self, *options: tuple[int, int, int]) -> None:
+        sock = self.transport.get_extra_info("socket")
+        if self.remote and sock is not None:
+            with suppress(OSError):  # the client has gone
+                for option in options:
+                    sock.setsockopt(*option)

@@ -1,12 +1,12 @@
 """Fast path for reads: a GET that is byte for byte the same as an earlier one is answered from a cache, without
 parsing.
 
-A response's cache key is its request, re-serialized from what aiohttp parsed. The raw bytes received are never stored
-as a key. The ACL token is part of the key. Requests with `index`, `near` or `hash` are never cached here.
+A response's cache key is the complete request as it was received, so it includes the ACL token. Requests with a body,
+`index`, `near` or `hash` are never cached here.
 
 When an idle connection (`connection.py`) receives exactly the bytes of a key, the agent first asks a server which Raft
 index the read must reflect, as it does for any read. The code calls this round trip a "barrier". If the cached response
-is still current at that index, it is sent. Otherwise aiohttp handles the request.
+is still current at that index, it is sent. Otherwise the request takes the normal path.
 
 The response to a `?cached` request comes from one of the agent's watches on the servers. It is valid while that watch
 is unchanged and connected. Such a request needs the round trip only if ACLs are enabled, to learn of changed
@@ -16,16 +16,15 @@ permissions. It is answered even if the round trip fails.
 from __future__ import annotations
 
 import asyncio
-import re
-from collections.abc import Callable
+from collections import OrderedDict
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Literal, Protocol
 
-from aiohttp.web_request import BaseRequest
-
 from rostra.agent.cluster.cache import Results
 from rostra.agent.cluster.interface import Barrier, Mode
+from rostra.agent.http.reply import date_line, start_of_head
+from rostra.agent.http.routing import Response
 from rostra.runtime.metrics import Metrics
 
 if TYPE_CHECKING:
@@ -33,52 +32,43 @@ if TYPE_CHECKING:
 
 #: Answers written per turn of the loop.
 BATCH = 128
-REQUEST_BYTES_MAX = 4096
-
-#: Canonical header lines that announce no body and keep the connection open.
-PLAIN_LINES = (
-    rb"(?:(?!(?i:content-length|transfer-encoding|upgrade|expect|trailer|connection: (?!keep-alive\r)):?)"
-    rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+: (?:[!-~\x80-\xff](?:[\t -~\x80-\xff]*[!-~\x80-\xff])?)?\r\n)*"
-)
-#: The form of a cache key.
-_PLAIN_GET = re.compile(rb"GET /[!-~]* HTTP/1\.1\r\n" + PLAIN_LINES + rb"\r\n")
-
-
-def key_of(request: BaseRequest) -> bytes | None:
-    """Return the request's canonical bytes as a cache key, or None if its response must not be cached."""
-    if request.method != "GET" or request.can_read_body:
-        return None
-    lines = [b"GET %s HTTP/1.1" % request.raw_path.encode("utf-8", "surrogateescape")]
-    lines += [b"%s: %s" % header for header in request.raw_headers]
-    key = b"\r\n".join(lines) + b"\r\n\r\n"
-    return key if len(key) <= REQUEST_BYTES_MAX and _PLAIN_GET.fullmatch(key) else None
+#: The memory of a cached response without its request and body.
+_RESPONSE_BYTES = 900
+_CHANGING_HEADERS = ("X-Consul-KnownLeader", "X-Consul-LastContact")
 
 
 class CachedResponse:
-    """An encoded HTTP response in the fast path's cache.
+    """An HTTP response in the fast path's cache. Its head is encoded on first reuse, which may never come."""
 
-    The response head is stored in two parts, `before` and `after`. Current values of the X-Consul-KnownLeader,
-    X-Consul-LastContact and Date headers are inserted between the parts each time the response is sent.
-    """
+    __slots__ = ("_head", "_response", "cost", "mode", "source")
 
-    __slots__ = ("after", "before", "body", "cost", "mode", "source")
+    def __init__(self, response: Response, request_bytes: int) -> None:
+        read: FastRead = response.fast_path
+        self.source, self.mode = read.source, read.mode
+        self._response = response
+        self._head = b""
+        self.cost = request_bytes + len(response.body) + _RESPONSE_BYTES
 
-    def __init__(self, read: FastRead, before: bytes, after: bytes, body: bytes, request_bytes: int) -> None:
-        self.source = read.source
-        self.mode = read.mode
-        self.before = before
-        self.after = after
-        self.body = body
-        self.cost = request_bytes + len(before) + len(after) + len(body) + 400
+    def encode(self, current_headers: bytes) -> bytes:
+        """Return the response, with the current lines of the headers that change (`_current_headers`)."""
+        response = self._response
+        if not self._head:
+            headers = {name: value for name, value in response.headers.items() if name not in _CHANGING_HEADERS}
+            self._head = start_of_head(response.status, headers | {"Content-Length": str(len(response.body))})
+        return b"".join((self._head, current_headers, response.body))
+
+
+def _current_headers(barrier: Barrier) -> bytes:
+    """Return the end of a response head: the leader's status, the date and the empty line."""
+    known = b"true" if barrier.known_leader else b"false"
+    lines = b"X-Consul-KnownLeader: %s\r\nX-Consul-LastContact: %d\r\n%s\r\n"
+    return lines % (known, barrier.last_contact_ms, date_line())
 
 
 class FastPathConnection(Protocol):
     """The part of a connection that the fast path uses."""
 
     client: str  # its address, "" for one on this host
-
-    @property
-    def transport(self) -> asyncio.BaseTransport | None: ...
 
     def fast_path_respond(self, data: bytes) -> None: ...
 
@@ -94,24 +84,24 @@ class FastReads:
 
     _results: Results
     _metrics: Metrics
-    _date: Callable[[], bytes]
     _inserts_until_sweep: int = field(default=0, init=False)
     bytes_max: int = 16 << 20
     bytes_used: int = 0
     enabled: bool = True
-    answers: dict[bytes, CachedResponse] = field(default_factory=dict)  # oldest first
+    answers: OrderedDict[bytes, CachedResponse] = field(default_factory=OrderedDict)  # oldest first
     _waiting: dict[str | None, list[tuple[FastPathConnection, bytes, CachedResponse]]] = field(default_factory=dict)
     _asked: set[asyncio.Future[Barrier]] = field(default_factory=set)
 
-    def remember(self, request: bytes, answer: CachedResponse) -> None:
+    def remember(self, request: bytes, response: Response) -> None:
+        """Cache the response to `request`, which must be one complete GET without a body."""
         if not self.enabled:
             return
         self._drop_invalid_if_due()
         self.forget(request)
-        self.answers[request] = answer
+        answer = self.answers[request] = CachedResponse(response, len(request))
         self.bytes_used += answer.cost
         while self.bytes_used > self.bytes_max:
-            self.forget(next(iter(self.answers)))
+            self.bytes_used -= self.answers.popitem(last=False)[1].cost
 
     def forget(self, request: bytes) -> None:
         old = self.answers.pop(request, None)
@@ -134,17 +124,26 @@ class FastReads:
         self.answers.clear()
         self.bytes_used = 0
 
-    def join(self, connection: FastPathConnection, request: bytes, answer: CachedResponse) -> None:
-        """Queue a request until a server has confirmed whether its cached `answer` is still current.
+    def begin(self, connection: FastPathConnection, request: bytes) -> bool:
+        """Take over `request` if it has a cached response, and return whether it has one.
 
-        Requests from the same event loop iteration and with the same consistency mode share one round trip to the
-        server.
+        Unless the barrier is known at once, the request waits for a server. Requests from the same event loop iteration
+        and with the same consistency mode share one round trip.
         """
+        answer = self.answers.get(request)
+        if answer is None or not answer.source.valid:
+            return False
+        mode = answer.mode
+        if mode is not None and mode != "rights" and (barrier := self._results.servers.barrier_now(mode)) is not None:
+            connection.fast_path_respond(answer.encode(_current_headers(barrier)))
+            self._metrics.count("http.hot")
+            return True
         batch = self._waiting.get(answer.mode)
         if batch is None:
             batch = self._waiting[answer.mode] = []
             asyncio.get_running_loop().call_soon(self._ask, answer.mode)
         batch.append((connection, request, answer))
+        return True
 
     def _ask(self, mode: Mode | Literal["rights"] | None) -> None:
         if mode is None:
@@ -176,15 +175,11 @@ class FastReads:
             asyncio.get_running_loop().call_soon(self._write_some, barrier, batch[BATCH:])
 
     def _write(self, barrier: Barrier | None, batch: list[tuple[FastPathConnection, bytes, CachedResponse]]) -> None:
-        between = b""
-        if barrier is not None:
-            known = b"true" if barrier.known_leader else b"false"
-            between = b"X-Consul-KnownLeader: %s\r\nX-Consul-LastContact: %d\r\n" % (known, barrier.last_contact_ms)
-        date = self._date()
+        current_headers = b"" if barrier is None else _current_headers(barrier)
         written = 0
         for connection, request, answer in batch:
-            if barrier is not None and answer.source.valid and connection.transport is not None:
-                connection.fast_path_respond(b"".join((answer.before, between, date, answer.after, answer.body)))
+            if barrier is not None and answer.source.valid:
+                connection.fast_path_respond(answer.encode(current_headers))
                 written += 1
             else:
                 self.forget(request)

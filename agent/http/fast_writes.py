@@ -1,30 +1,30 @@
 """Fast path for writes: a `PUT /v1/kv/KEY` whose headers were seen before goes to the servers without HTTP parsing.
 
-When aiohttp parses such a write, its header block is remembered together with the body length, the caller's token and
+When such a write is parsed, its header block is remembered together with the body length, the caller's token and
 the response headers. A later request takes the fast path if an idle connection (`connection.py`) receives the whole
-request in one read, with the same header block and a key that needs no decoding. All other requests go to aiohttp.
+request in one read, with the same header block and a key that needs no decoding. All other requests are parsed.
 """
 
 from __future__ import annotations
 
-import asyncio
 import re
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
-from aiohttp.web_request import BaseRequest
-
 from rostra.agent.cluster.interface import Servers
-from rostra.agent.http.fast_reads import PLAIN_LINES, FastPathConnection
+from rostra.agent.http.fast_reads import FastPathConnection
+from rostra.agent.http.parser import RequestHead
+from rostra.agent.http.reply import date_line, start_of_head
+from rostra.agent.http.routing import Response
 from rostra.runtime.metrics import Histogram
 from rostra.server.state.kv import SetKey
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied
 
 FAST_WRITE_PREFIX = b"PUT /v1/kv/"
-#: Limits on the number and size of remembered header blocks. The oldest are evicted.
-FORMS_MAX, FORM_BYTES_MAX = 4096, 2048
+#: The number of remembered header blocks, each at most one piece of the parser long. The oldest are evicted.
+FORMS_MAX = 4096
 #: Larger requests gain nothing from the fast path.
 REQUEST_BYTES_MAX = 16 << 10
 KEY_BYTES_MAX = 512
@@ -32,7 +32,6 @@ KEY_BYTES_MAX = 512
 _LINE_END, _HEAD_END = b" HTTP/1.1\r\n", b"\r\n\r\n"
 #: Keys that need no decoding or path cleaning, and have no query string.
 _PLAIN_KEY = re.compile(rb"[A-Za-z0-9_~@:=-][A-Za-z0-9_.~@:=-]*(?:/[A-Za-z0-9_~@:=-][A-Za-z0-9_.~@:=-]*)*/?")
-_PLAIN_LINES = re.compile(PLAIN_LINES + rb"(?i:content-length): ([0-9]{1,9})\r\n" + PLAIN_LINES)
 
 
 @dataclass(slots=True, eq=False)
@@ -52,30 +51,30 @@ class Form:
 
 @dataclass(eq=False, repr=False)
 class FastWrites:
-    """The fast path for KV writes: remembers header blocks, and tracks the writes in flight.
+    """The fast path for KV writes: remembers header blocks, and starts the writes that repeat one.
 
     `_refused(error, client)` returns the encoded response to a failed write.
     """
 
     _servers: Servers
-    _date: Callable[[], bytes]
     _refused: Callable[[Exception, str], bytes]
     _durations: Histogram  # in ms
     enabled: bool = True
     _forms: dict[bytes, Form] = field(default_factory=dict)  # by the lines of headers, oldest first
-    under_way: int = 0
 
-    def remember(self, request: BaseRequest, caller: Caller, before: bytes, after: bytes) -> None:
+    def remember(self, request: RequestHead, response: Response) -> None:
         """Remember the request's headers, so that later writes with the same headers take the fast path."""
+        caller: Caller = response.fast_path
         if not self.enabled or caller.trace:  # the headers of a traced request do not come again
             return
-        lines = b"".join(b"%s: %s\r\n" % header for header in request.raw_headers)
-        found = _PLAIN_LINES.fullmatch(lines) if len(lines) <= FORM_BYTES_MAX else None
-        if found is None:
+        if request.body_bytes is None or "Expect" in request.headers:
             return
         if len(self._forms) >= FORMS_MAX:
             del self._forms[next(iter(self._forms))]
-        self._forms[lines] = Form(lines, int(found[1]), replace(caller, address=""), before, after)
+        lines = request.raw.partition(_LINE_END)[2].removesuffix(b"\r\n")
+        before = start_of_head(response.status, response.headers)
+        after = b"Content-Length: %d\r\n\r\n%b" % (len(response.body), response.body)
+        self._forms[lines] = Form(lines, request.body_bytes, replace(caller, address=""), before, after)
 
     def begin(self, connection: FastPathConnection, data: bytes) -> bool:
         """Start the write request in `data` if it qualifies for the fast path, and return whether it was started.
@@ -94,24 +93,12 @@ class FastWrites:
             return False
         command = {"key": key.decode(), "value": data[head_end + 2 :]}
         caller = form.caller if not connection.client else replace(form.caller, address=connection.client)
-        if not self._servers.begin_write(SetKey.kind, command, caller, _Write(self, connection, form)):
-            return False
-        self.under_way += 1
-        return True
+        return self._servers.begin_write(SetKey.kind, command, caller, _Write(self, connection, form))
 
     def clear(self) -> None:
         self._forms.clear()
 
-    async def close(self, timeout_s: float) -> None:
-        """Stop accepting writes, and wait up to `timeout_s` for those in flight."""
-        self.enabled = False
-        self._forms.clear()
-        until = time.monotonic() + timeout_s
-        while self.under_way and time.monotonic() < until:
-            await asyncio.sleep(0.01)
-
     def ended(self, connection: FastPathConnection, began: float, answer: bytes) -> None:
-        self.under_way -= 1
         self._durations.add((time.perf_counter() - began) * 1000.0)
         connection.fast_path_respond(answer)
 
@@ -132,7 +119,7 @@ class _Write:
 
     def set_result(self, result: object) -> None:
         form, writes = self._form, self._writes
-        writes.ended(self._connection, self._began, form.before + writes._date() + form.after)
+        writes.ended(self._connection, self._began, form.before + date_line() + form.after)
 
     def set_exception(self, error: Exception) -> None:
         if isinstance(error, Denied):  # send further refusals the normal way, which throttles them

@@ -10,16 +10,15 @@ from contextlib import aclosing
 from dataclasses import dataclass, field
 from email.utils import formatdate
 from http import HTTPStatus
+from typing import Protocol
 
-from aiohttp.web_request import BaseRequest
-
+from rostra.agent.http.parser import RequestHead
 from rostra.agent.http.routing import Response
 from rostra.runtime.log import get
 from rostra.wire.errors import RostraError
 
 log = get("http")
 
-WRITE_S = 60.0
 WRITE_BYTES = 64 << 10
 TURN_BYTES = 128 << 10
 #: Maximum number of large bodies written concurrently: each writable socket adds work to a loop iteration.
@@ -90,109 +89,105 @@ class WriteScheduler:
             asyncio.get_running_loop().call_soon(self._next_turn)
 
 
-class Reply:
-    """A response being written, with the minimal interface that aiohttp's connection expects."""
+class Output(Protocol):
+    """The part of a connection that a response is written to."""
 
-    __slots__ = ("_base", "_response", "_turns", "keep_alive", "status")
+    transport: asyncio.Transport
+    is_writing_paused: bool
 
-    def __init__(self, base: BaseRequest, response: Response, keep_alive: bool, turns: WriteScheduler) -> None:
-        self._base = base
-        self._response = response
-        self._turns = turns
-        self.keep_alive = keep_alive
-        self.status = response.status
+    async def drain(self) -> None: ...
 
-    async def prepare(self, request: BaseRequest) -> None:
-        """Do nothing: aiohttp calls this, but `write_eof` does all the work."""
 
-    async def write_eof(self, data: bytes = b"") -> None:
-        base, response = self._base, self._response
-        transport = base.transport
-        if transport is None:
-            raise ConnectionResetError("the client has gone")
-        body = response.body
-        if response.pieces is not None:
-            await self._write_pieces(response.pieces, transport)
-            return
-        head = response_head(response, f"Content-Length: {len(body)}\r\n", self.keep_alive, base.version)
-        if base.method == "HEAD" or response.status in (204, 304):
-            body = b""
-        if len(body) <= WRITE_BYTES:
-            transport.write(head + body)
-            if base.protocol.writing_paused:
-                await self._drained()
-            return
-        transport.write(head)
-        await self._write_large(memoryview(body), transport)
+async def write_response(output: Output, request: RequestHead, response: Response, turns: WriteScheduler) -> None:
+    """Write the response to `request`. Raises ConnectionError if it cannot be completed."""
+    if response.pieces is not None:
+        await _write_pieces(output, request, response, response.pieces, turns)
+        return
+    body = response.body
+    head = _response_head(response, f"Content-Length: {len(body)}\r\n", request.keep_alive, request.is_http_11)
+    if request.method == "HEAD" or response.status in (204, 304):
+        body = b""
+    if len(body) > WRITE_BYTES:
+        _write(output, head)
+        await _write_large(output, memoryview(body), turns)
+        return
+    _write(output, head + body)
+    if output.is_writing_paused:
+        await output.drain()
 
-    async def _write_pieces(self, pieces: AsyncGenerator[bytes, None], transport: asyncio.Transport) -> None:
-        """Write a streamed body with chunked encoding. For HTTP 1.0, closing the connection marks the end."""
-        base, response = self._base, self._response
-        is_chunked = base.version == (1, 1)
-        length = "Transfer-Encoding: chunked\r\n" if is_chunked else ""
-        transport.write(response_head(response, length, self.keep_alive, base.version))
-        piece = response.body
-        async with aclosing(pieces):
-            try:
-                while True:
-                    for at in range(0, len(piece), WRITE_BYTES):
-                        await self._turns.take(WRITE_BYTES)
-                        if base.transport is None:
-                            raise ConnectionResetError("the client has gone")
-                        part = piece[at : at + WRITE_BYTES]
-                        transport.write(b"%x\r\n%b\r\n" % (len(part), part) if is_chunked else part)
-                        if base.protocol.writing_paused:
-                            await self._drained()
-                    piece = await anext(pieces)
-            except StopAsyncIteration:
-                transport.write(b"0\r\n\r\n" if is_chunked else b"")
-            except RostraError as e:  # the client sees that the end is missing
-                log.warn("a response was cut off", path=base.path, reason=e.message)
-                raise ConnectionResetError(e.message) from None
 
-    async def _write_large(self, body: memoryview, transport: asyncio.Transport) -> None:
-        base, turns = self._base, self._turns
-        has_place = True
+def encode_response(response: Response, *, keep_alive: bool) -> bytes:
+    """Encode a small response to an HTTP/1.1 request."""
+    return _response_head(response, f"Content-Length: {len(response.body)}\r\n", keep_alive, True) + response.body
 
-        def give_place() -> None:
-            nonlocal has_place
-            if has_place:
-                has_place = False
-                turns.leave()
 
-        await turns.enter()
+def _write(output: Output, data: bytes | memoryview) -> None:
+    if output.transport.is_closing():
+        raise ConnectionResetError("the client has gone")
+    output.transport.write(data)
+
+
+async def _write_pieces(
+    output: Output, request: RequestHead, response: Response, pieces: AsyncGenerator[bytes], turns: WriteScheduler
+) -> None:
+    """Write a streamed body with chunked encoding. For HTTP 1.0, closing the connection marks the end."""
+    is_chunked = request.is_http_11
+    length = "Transfer-Encoding: chunked\r\n" if is_chunked else ""
+    piece = response.body
+    async with aclosing(pieces):
+        _write(output, _response_head(response, length, request.keep_alive, request.is_http_11))
         try:
-            for at in range(0, len(body), WRITE_BYTES):
-                await turns.take(WRITE_BYTES)
-                if base.transport is None:
-                    raise ConnectionResetError("the client has gone")
-                transport.write(body[at : at + WRITE_BYTES])
-                if base.protocol.writing_paused:
-                    patience = asyncio.get_running_loop().call_later(PATIENCE_S, give_place)
-                    try:
-                        await self._drained()
-                    finally:
-                        patience.cancel()
-        finally:
-            give_place()
-
-    async def _drained(self) -> None:
-        try:
-            async with asyncio.timeout(WRITE_S):
-                await self._base.writer.drain()
-        except TimeoutError:
-            if self._base.transport is not None:
-                self._base.transport.abort()
-            raise ConnectionResetError("the client does not read") from None
+            while True:
+                for at in range(0, len(piece), WRITE_BYTES):
+                    await turns.take(WRITE_BYTES)
+                    part = piece[at : at + WRITE_BYTES]
+                    _write(output, b"%x\r\n%b\r\n" % (len(part), part) if is_chunked else part)
+                    if output.is_writing_paused:
+                        await output.drain()
+                piece = await anext(pieces)
+        except StopAsyncIteration:
+            _write(output, b"0\r\n\r\n" if is_chunked else b"")
+        except RostraError as e:  # the client sees that the end is missing
+            log.warn("a response was cut off", path=request.target.partition("?")[0], reason=e.message)
+            raise ConnectionResetError(e.message) from None
 
 
-def response_head(response: Response, length: str, keep_alive: bool, version: tuple[int, int]) -> bytes:
+async def _write_large(output: Output, body: memoryview, turns: WriteScheduler) -> None:
+    has_place = True
+
+    def give_place() -> None:
+        nonlocal has_place
+        if has_place:
+            has_place = False
+            turns.leave()
+
+    await turns.enter()
+    try:
+        for at in range(0, len(body), WRITE_BYTES):
+            await turns.take(WRITE_BYTES)
+            _write(output, body[at : at + WRITE_BYTES])
+            if output.is_writing_paused:
+                patience = asyncio.get_running_loop().call_later(PATIENCE_S, give_place)
+                try:
+                    await output.drain()
+                finally:
+                    patience.cancel()
+    finally:
+        give_place()
+
+
+def _response_head(response: Response, length: str, keep_alive: bool, is_http_11: bool) -> bytes:
     status = response.status
-    connection = "" if keep_alive and version == (1, 1) else _CONNECTION[keep_alive]
+    connection = "" if keep_alive and is_http_11 else _CONNECTION[keep_alive]
     return (
         f"HTTP/1.1 {status} {REASONS.get(status, 'Unknown')}\r\n{header_lines(response.headers)}"
         f"{_date_text()}{length}{connection}\r\n"
     ).encode("latin-1", "replace")
+
+
+def start_of_head(status: int, headers: dict[str, str]) -> bytes:
+    """Encode a status line and headers, to which the fast path appends the headers that change."""
+    return f"HTTP/1.1 {status} {REASONS[status]}\r\n{header_lines(headers)}".encode("latin-1", "replace")
 
 
 _CONNECTION = {True: "Connection: keep-alive\r\n", False: "Connection: close\r\n"}

@@ -4,7 +4,7 @@ A module has `ROUTES = (Route("GET", "/v1/kv/{key}", read, at_servers), …)`, a
 returns a Response.
 
 A placeholder inside a path matches one segment. A final placeholder matches the rest, including slashes, and may be
-empty (see `request.require`). This module depends on neither aiohttp nor the servers.
+empty (see `request.require`). This module depends on neither the connections nor the servers.
 """
 
 from __future__ import annotations
@@ -260,14 +260,14 @@ class Request:
             if not token:
                 scheme, _, rest = self.headers.get("Authorization", "").partition(" ")
                 token = rest.strip() if scheme.lower() == "bearer" else ""
-            self._token = _as_text(token)
+            self._token = token
         return self._token
 
     @property
     def caller(self) -> Caller:
         """The token, trace context and address to send to the servers."""
         if self._caller is None:
-            trace = _as_text(self.headers.get("traceparent", "")[:TRACE_CHARS_MAX])
+            trace = self.headers.get("traceparent", "")[:TRACE_CHARS_MAX]
             self._caller = Caller(self.token, trace, remote_address(self.remote))
         return self._caller
 
@@ -289,11 +289,6 @@ class Request:
         if not isinstance(value, dict | None):
             raise BadRequest("Request decode failed: expected a JSON object")
         return value or {}
-
-
-def _as_text(header: str) -> str:
-    """Replace invalid UTF-8 in a header. aiohttp keeps it as surrogates, which RPC frames cannot carry."""
-    return header if header.isascii() else header.encode(errors="surrogateescape").decode(errors="replace")
 
 
 @dataclass(frozen=True, slots=True)

@@ -115,8 +115,7 @@ def _ask_agent(config: Config, flags: Mapping[str, Any]) -> tuple[AgentStatus | 
         return AgentStatus(client.address, error=str(e)), ()
     api = AgentStatus(client.address, version=str(about.get("Rostra", "")))
     if isinstance(fast_path := about.get("HTTPFastPath"), dict):
-        problem, settings = str(fast_path.get("Problem", "")), tuple(map(str, fast_path.get("DisabledBy") or ()))
-        api = api._replace(fast_path_problem=problem, fast_path_disabled_by=settings)
+        api = api._replace(fast_path_disabled_by=tuple(map(str, fast_path.get("DisabledBy") or ())))
     if isinstance(consul_api := about.get("ConsulAPI"), dict):
         counts = consul_api["Differences"]
         differences = tuple((one["Count"], one["Route"], one["UserAgent"], one["Difference"]) for one in counts)

@@ -54,7 +54,6 @@ async def linked(directory: Path, *with_acls: str, **more: object) -> AsyncItera
             current_config=CurrentConfig(Config(acl_enabled=has_acls, acl_default_policy="deny")),
         )
         http = HttpServer(agent, routes=all_routes())
-        await http.start()
         site = await agent.datacenters.site("dc2")
         try:
             yield sites, Api(*await http.listen_tcp("127.0.0.1", 0), link, agent, http)

@@ -209,7 +209,6 @@ async def refusing(tmp_path: Path) -> AsyncIterator[Refusing]:
             authorize=know_nothing,
         )
         http = HttpServer(agent, routes=all_routes())
-        await http.start()
         api = Api(*await http.listen_tcp("127.0.0.1", 0), servers=session, agent=agent, server=http)  # type: ignore[arg-type]
         server.node._authorize = refuse
         try:
@@ -348,7 +347,6 @@ async def test_denied_watch_responds_instead_of_hanging(tmp_path: Path) -> None:
         results = Results(session)
         agent = partial_agent(session, results, authorize=know_nothing)
         http = HttpServer(agent, routes=all_routes())
-        await http.start()
         api = Api(*await http.listen_tcp("127.0.0.1", 0), servers=session, agent=agent, server=http)  # type: ignore[arg-type]
         try:
             reply = await eventually(lambda: api.get(f"/v1/kv/{MARK}?index=1&wait=1s"))

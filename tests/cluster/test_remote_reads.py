@@ -68,7 +68,6 @@ class Federated:
         """Start an agent at a server of dc1, and return its HTTP port."""
         link, local, datacenters = await self._parts(server)
         http = HttpServer(partial_agent(link, local, datacenters=datacenters), routes=all_routes())
-        await http.start()
         self._stack.push_async_callback(http.close, 1.0)
         return (await http.listen_tcp("127.0.0.1", 0))[1]
 

@@ -47,7 +47,6 @@ async def acl_cluster(directory: Path, agents: int = 1, **settings: Any) -> Asyn
             parts: Any = {"authorize": AgentAuthorizers(link), "proxies": SimpleNamespace(has_envoy=True)}
             agent = partial_agent(link, Results(link), node_name="s1", current_config=current_config, **parts)
             http = HttpServer(agent, routes=all_routes())
-            await http.start()
             stack.push_async_callback(agent.results.close)
             stack.push_async_callback(http.close, 1.0)
             apis.append(Api(*await http.listen_tcp("127.0.0.1", 0), link, agent, http))

@@ -78,7 +78,6 @@ class Following(Sites):
         agent = partial_agent(link, results, node_name="s1", current_config=config, datacenter=datacenter, **parts)
         http = HttpServer(agent, routes=all_routes())
         async with AsyncExitStack() as stack:
-            await http.start()
             stack.push_async_callback(results.close)
             stack.push_async_callback(http.close, 1.0)
             yield Api(*await http.listen_tcp("127.0.0.1", 0), link, agent, http)

@@ -283,16 +283,12 @@ def test_no_import_cycles() -> None:
     assert circles == set()
 
 
-#: It may lean on the insides of aiohttp, for it tries them at start.
-INSIDER = "agent.http.connection"
-
-
-def test_private_names_of_aiohttp_are_in_one_module() -> None:
-    """The others that import aiohttp use no private name but those that they define."""
-    importers = {found.importer for found in imports() if lies_in(found.imported, "aiohttp")}
-    assert INSIDER in importers
+def test_no_private_name_of_the_http_libraries_is_used() -> None:
+    """The modules that import aiohttp or httptools use no private name but those that they define."""
+    importers = {found.importer for found in imports() if found.imported.split(".")[0] in ("aiohttp", "httptools")}
+    assert "agent.http.parser" in importers
     wrong = []
-    for importer in sorted(importers - {INSIDER}):
+    for importer in sorted(importers):
         tree = ast.parse(ROOT.joinpath(*importer.split(".")).with_suffix(".py").read_text())
         own, used = set(), []
         for node in ast.walk(tree):
@@ -307,15 +303,3 @@ def test_private_names_of_aiohttp_are_in_one_module() -> None:
                 used += [(alias.name, node.lineno) for alias in node.names if alias.name.startswith("_")]
         wrong += [f"{importer}:{line} uses {name}" for name, line in used if name not in own]
     assert wrong == []
-
-
-def test_only_one_http_module_imports_aiohttp_internals() -> None:
-    """The rest of the HTTP server needs only `BaseRequest`, which is part of aiohttp's public API."""
-    found = {
-        (path.name, alias.name)
-        for path in (ROOT / "agent/http").glob("*.py")
-        for node in ast.walk(ast.parse(path.read_text()))
-        if isinstance(node, ast.ImportFrom) and lies_in(node.module or "", "aiohttp")
-        for alias in node.names
-    }
-    assert {module for module, name in found if name != "BaseRequest"} == {"connection.py"}

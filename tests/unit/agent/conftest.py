@@ -108,7 +108,6 @@ async def make_api(
     parts = {"results": Results(servers), "node_name": "s1", "local": local, **parts}
     agent = partial_agent(servers, current_config=CurrentConfig(config or Config()), **parts)
     server = HttpServer(agent, routes=all_routes() + (routes or []))
-    await server.start()
     host, port = await server.listen_tcp("127.0.0.1", 0)
     return Api(host, port, servers, agent, server)
 

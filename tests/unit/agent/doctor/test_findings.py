@@ -47,7 +47,7 @@ WELL = Facts(
     listeners=(Listener("tcp", "127.0.0.1", 8500, 10, "rostra"), Listener("tcp", "0.0.0.0", 8300, 11, "rostra")),
     agent=Process(10, 65536),
     server_process=Process(11, 65536),
-    api=AgentStatus("http://127.0.0.1:8500", "", "0.2.0", "10.0.0.1:8300", True, fast_path_problem=""),
+    api=AgentStatus("http://127.0.0.1:8500", "", "0.2.0", "10.0.0.1:8300", True, fast_path_disabled_by=()),
     certificates=(Certificate("/var/lib/rostra/tls/issued.pem", NOW - DAY_S, NOW + DAY_S),),
     servers=(S1, S2, S3),
     joins={},
@@ -108,7 +108,6 @@ CASES: list[tuple[str, str, dict[str, Any]]] = [
     (
 "agent-answers", "process 10 is running but does not respond: timed out", {"api": AgentStatus("", error="timed out")},
 ),
-    ("http-fast-path", "aiohttp 3.14.0", {"api": api(fast_path_problem="aiohttp 3.14.0 differs")}),
     ("agent-version", "runs 0.1.0, but 0.2.0 is installed", {"api": api(version="0.1.0")}),
     ("proxy-tokens", "db is closed", {"api": api(proxy_token_problems=(("db is closed", "register it again"),))}),
     ("envoy", "web-proxy: Envoy refuses", {"api": api(envoy_problems=("web-proxy: Envoy refuses",))}),
@@ -158,7 +157,9 @@ def test_note_says_when_to_choose_the_other_token_secrets(value: str, advice: st
 
 
 def test_every_doctor_test_can_fail() -> None:
-    assert {name for name, _, _ in CASES} | {"configuration", "consul-api", *OF_LINKS} == {test.name for test in TESTS}
+    assert {name for name, _, _ in CASES} | {"configuration", "consul-api", "http-fast-path", *OF_LINKS} == {
+        test.name for test in TESTS
+    }
 
 
 def test_invalid_configuration_skips_the_other_tests() -> None:

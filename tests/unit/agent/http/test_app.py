@@ -211,7 +211,7 @@ async def test_connection_limit_per_client_is_enforced_and_released():
     async with asyncio.timeout(30):
         while (await api.raw(b"GET /v1/status/leader HTTP/1.0\r\n\r\n")).startswith(b"HTTP/1.1 429"):
             await asyncio.sleep(0)
-    assert api.server._clients == {} or sum(api.server._clients.values()) <= 1
+    assert len(api.server.connections.all) <= 1
     await api.server.close(1.0)
 
 

@@ -12,7 +12,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rostra.agent.config import Config
-from rostra.agent.http.connection import HEAD_BYTES_MAX, HELD_BYTES_MAX, PIECE_BYTES, Connection, ConnectionReaper
+from rostra.agent.http.connection import BUFFER_BYTES_MAX
+from rostra.agent.http.parser import HEAD_BYTES_MAX, PIECE_BYTES, RequestParser
 from rostra.agent.http.permissions import anybody
 from rostra.agent.http.routing import Response, Route, text_response
 from rostra.server.state.kv import SetKey
@@ -64,13 +65,13 @@ async def test_a_handler_ends_when_its_client_resets_the_connection():
 
 async def test_a_handler_ends_when_its_client_closes_its_sending_side_and_then_resets():
     api, entered, left = await _with_parked()
-    api.server._reaper = ConnectionReaper(look_s=0.01)
+    api.server.connections.check_s = 0.01
     _, writer = await asyncio.open_connection(api.host, api.port)
     writer.write(PARKED)
     await asyncio.wait_for(entered.wait(), 20)
     writer.write_eof()
     async with asyncio.timeout(20):
-        while not api.server._reaper._half_closed:
+        while not api.server.connections._half_closed:
             await asyncio.sleep(0)
     linger = struct.pack("ii", 1, 0)
     writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
@@ -81,7 +82,7 @@ async def test_a_handler_ends_when_its_client_closes_its_sending_side_and_then_r
 
 async def test_handler_ends_when_its_unix_socket_client_disconnects(tmp_path):
     api, entered, left = await _with_parked()
-    api.server._reaper = ConnectionReaper(look_s=0.01)
+    api.server.connections.check_s = 0.01
     await api.server.listen_unix(str(tmp_path / "s"))
     _, writer = await asyncio.open_unix_connection(str(tmp_path / "s"))
     writer.write(PARKED)
@@ -99,7 +100,7 @@ async def test_client_at_its_limit_reuses_the_slot_of_a_half_closed_connection()
     assert (await api.raw(b"")).startswith(b"HTTP/1.1 429 ")
     writer.close()
     async with asyncio.timeout(20):
-        while not api.server._reaper._half_closed:
+        while not api.server.connections._half_closed:
             await asyncio.sleep(0)
     assert (await api.raw(GET.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n"))).startswith(b"HTTP/1.1 404 ")
     await asyncio.wait_for(left.wait(), 20)
@@ -112,15 +113,14 @@ async def test_client_that_connects_and_disconnects_leaks_nothing(api):
         writer.write(data)
         writer.close()
     async with asyncio.timeout(20):
-        while api.server._clients:
+        while api.server.connections.all:
             await asyncio.sleep(0)
-    assert not api.server._reaper._heads
-    assert not api.server._reaper._half_closed
+    assert not api.server.connections._heads
+    assert not api.server.connections._half_closed
 
 
-@pytest.mark.needs_fast_path
 async def test_slow_request_head_times_out(api):
-    api.server._reaper = ConnectionReaper(head_s=0.2, look_s=0.02)
+    api.server.connections.head_s, api.server.connections.check_s = 0.2, 0.02
     reader, writer = await asyncio.open_connection(api.host, api.port)
 
     async def trickle() -> None:
@@ -138,18 +138,17 @@ async def test_slow_request_head_times_out(api):
 
 async def test_head_timeout_does_not_apply_to_a_complete_head(api):
     api.servers.apply(SetKey("a", b"1"))
-    api.server._reaper = ConnectionReaper(head_s=60.0, look_s=0.01)
+    api.server.connections.check_s = 0.01
     reader, writer = await asyncio.open_connection(api.host, api.port)
     for piece in (GET[:9], GET[9:]):
         writer.write(piece)
         await asyncio.sleep(0.01)
     assert b"200 OK" in await reader.readuntil(b"\r\n\r\n1")
-    assert not api.server._reaper._heads
+    assert not api.server.connections._heads
     writer.close()
 
 
 @pytest.mark.parametrize("end", [b"zz\r\n", b"3\r\nabcd\r\n", b"3\nabc\n0\n\n", b"-1\r\n\r\n"])
-@pytest.mark.needs_fast_path
 async def test_a_malformed_body_is_400_at_once_and_nothing_is_done(api, end):
     async with asyncio.timeout(20):
         got = await api.raw(CHUNKED + b"3\r\nabc\r\n", end)
@@ -170,7 +169,6 @@ async def test_a_malformed_body_that_comes_with_its_head_is_400_and_nothing_is_d
 @pytest.mark.parametrize(
     "head", [CHUNKED + b"3\r\nabc\r\n", CHUNKED.replace(b"Transfer-Encoding: chunked", b"Content-Length: 9") + b"abc"]
 )
-@pytest.mark.needs_fast_path
 async def test_truncated_body_is_400_without_effect(api, head):
     reader, writer = await asyncio.open_connection(api.host, api.port)
     writer.write(head)
@@ -190,7 +188,6 @@ async def test_missing_body_is_408_without_effect(monkeypatch):
     await api.server.close(1.0)
 
 
-@pytest.mark.needs_fast_path
 async def test_request_head_size_is_limited(api):
     lines = b"".join(b"X-%d: %s\r\n" % (i, b"y" * 1000) for i in range(HEAD_BYTES_MAX // 1000 + 2))
     got = await api.raw(b"GET / HTTP/1.1\r\nHost: x\r\n" + lines + b"\r\n")
@@ -202,8 +199,7 @@ async def test_reading_pauses_at_the_connections_buffer_limit():
     _, writer = await asyncio.open_connection(api.host, api.port)
     writer.write(PARKED)
     await asyncio.wait_for(entered.wait(), 20)
-    (connection,) = api.server._server.connections
-    assert isinstance(connection, Connection)
+    (connection,) = api.server.connections.all
     writer.transport.set_write_buffer_limits(high=0)
 
     async def send_for_ever() -> None:
@@ -213,9 +209,8 @@ async def test_reading_pauses_at_the_connections_buffer_limit():
 
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(send_for_ever(), 0.5)
-    assert connection._transport_paused
-    assert connection._held_bytes <= HELD_BYTES_MAX + (256 << 10)
-    assert len(connection._messages) < 100
+    assert not connection.transport.is_reading()
+    assert len(connection._buffer) <= BUFFER_BYTES_MAX + (256 << 10)
     writer.transport.abort()
     await api.server.close(1.0)
 
@@ -233,13 +228,13 @@ def test_one_byte_chunks_and_pipelining_do_not_starve_other_clients(loop: str) -
         flood = head + b"1\r\nx\r\n" * 40_000 + b"0\r\n\r\n" + GET * 500
         reader, writer = await asyncio.open_connection(api.host, api.port)
         fed: list[int] = []
-        real = Connection._feed
+        real = RequestParser._feed
 
-        def feed(self: Connection, data: bytes) -> int:
+        def feed(self: RequestParser, data: bytes) -> None:
             fed.append(len(data))
             return real(self, data)
 
-        Connection._feed = feed  # type: ignore[method-assign]
+        RequestParser._feed = feed  # type: ignore[method-assign]
         try:
             writer.write(flood)
             got = await asyncio.wait_for(reader.readuntil(b"40000"), 30)
@@ -247,7 +242,7 @@ def test_one_byte_chunks_and_pipelining_do_not_starve_other_clients(loop: str) -
                 head = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), 30)
                 assert head.startswith(b"HTTP/1.1 404 ")
         finally:
-            Connection._feed = real  # type: ignore[method-assign]
+            RequestParser._feed = real  # type: ignore[method-assign]
         assert got.startswith(b"HTTP/1.1 200 ")
         assert max(fed) <= PIECE_BYTES
         writer.close()
@@ -261,7 +256,6 @@ def test_one_byte_chunks_and_pipelining_do_not_starve_other_clients(loop: str) -
 @pytest.mark.parametrize(
     "body", [b"\r\n", b"Content-Length: 3\r\n\r\nabc", b"Transfer-Encoding: chunked\r\n\r\n1\r\na\r\n0\r\n\r\n"]
 )
-@pytest.mark.needs_fast_path
 async def test_request_pipelined_after_an_upgrade_request_is_served(api, upgrade, body):
     first = b"GET /v1/status/leader HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: " + upgrade + b"\r\n" + body
     got = await api.raw(first + b"GET /v1/status/peers HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
@@ -269,8 +263,64 @@ async def test_request_pipelined_after_an_upgrade_request_is_served(api, upgrade
     assert got.endswith(b'["127.0.0.1:8300"]')
 
 
-async def test_fallback_serves_requests_if_aiohttp_is_incompatible(api):
-    api.servers.apply(SetKey("a", b"1"))
-    api.server._fits = False
-    got = await api.raw(GET + GET.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n"))
-    assert got.count(b"HTTP/1.1 200 OK") == 2
+async def test_trailers_are_not_headers(serve):
+    async def token(request, agent):
+        return text_response(f"<{request.token}>")
+
+    api = await serve([Route("PUT", "/v1/token", token, anybody)])
+    first = CHUNKED.replace(b"/v1/kv/c", b"/v1/token") + b"1\r\nx\r\n0\r\nX-Consul-Token: t\r\n\r\n"
+    got = await api.raw(first + b"PUT /v1/token HTTP/1.0\r\n\r\n")
+    assert got.count(b"\r\n\r\n<>") == 2
+
+
+@pytest.mark.parametrize("start", [b"1;a=", b"0\r\nX-Trailer: "])
+async def test_chunk_extensions_and_trailers_are_limited(api, start):
+    got = await api.raw(CHUNKED + start + b"a" * (2 * HEAD_BYTES_MAX))
+    assert got.startswith(b"HTTP/1.1 400 ")
+    assert b"too large" in got
+
+
+@pytest.mark.parametrize("coding", [b"", b"identity", b"gzip, chunked"])
+async def test_other_transfer_encodings_are_refused(api, coding):
+    got = await api.raw(CHUNKED.replace(b"chunked", coding) + b"1\r\nx\r\n0\r\n\r\n")
+    assert got.startswith(b"HTTP/1.1 400 ")
+    assert got.count(b"HTTP/1.1 ") == 1
+    assert (await api.get("/v1/kv/c")).status == 404
+
+
+async def test_body_that_no_handler_reads_is_not_taken_for_a_request(api):
+    reader, writer = await asyncio.open_connection(api.host, api.port)
+    writer.write(b"PUT /v1/nowhere HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % len(GET))
+    got = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), 20)
+    writer.write(GET + b"GET /v1/status/peers HTTP/1.0\r\n\r\n")
+    got += await asyncio.wait_for(reader.read(), 20)
+    assert got.count(b"HTTP/1.1 ") == 2
+    assert got.endswith(b'["127.0.0.1:8300"]')
+    writer.close()
+
+
+async def test_idle_connection_is_closed(api, monkeypatch):
+    monkeypatch.setattr("rostra.agent.http.connection.KEEPALIVE_S", 0.05)
+    assert await api.raw(b"") == b""
+
+
+async def test_closing_the_server_ends_idle_and_blocked_connections():
+    api, entered, left = await _with_parked()
+    idle, idle_writer = await asyncio.open_connection(api.host, api.port)
+    _, writer = await asyncio.open_connection(api.host, api.port)
+    writer.write(PARKED)
+    await asyncio.wait_for(entered.wait(), 20)
+    await api.server.close(0.05)
+    await asyncio.wait_for(left.wait(), 20)
+    assert await asyncio.wait_for(idle.read(), 20) == b""
+    idle_writer.close()
+    writer.close()
+
+
+async def test_invalid_utf8_in_a_header_is_replaced(serve):
+    async def token(request, agent):
+        return text_response(request.token)
+
+    api = await serve([Route("GET", "/v1/token", token, anybody)])
+    got = await api.raw(b"GET /v1/token HTTP/1.0\r\nX-Consul-Token: \xc3\xbc\xff \r\n\r\n")
+    assert got.endswith("\r\n\r\nü\ufffd".encode())

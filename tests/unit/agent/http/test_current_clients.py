@@ -23,7 +23,6 @@ NODE = {"Node": "n9", "Address": "10.9.0.1"}
 @pytest.mark.parametrize(
     "name", [b"Content-Type", b"User-Agent", b"ETag", b"Server", b"Max-Forwards", b"Content-Location", b"Content-Range"]
 )
-@pytest.mark.needs_fast_path
 async def test_repeated_header_is_accepted(api, name):
     lines = b"%s: 1\r\nAccept: */*\r\n%s: 2\r\n%s: 3\r\n" % (name, name.lower(), name.upper())
     assert (await api.raw(PUT % (1, lines + CLOSE, b"v"))).startswith(b"HTTP/1.1 200")
@@ -39,7 +38,6 @@ async def test_repeated_framing_header_is_refused(api, lines):
 
 
 @pytest.mark.parametrize("size", [1, 7, 4096])
-@pytest.mark.needs_fast_path
 async def test_repeated_headers_in_any_pieces_leave_the_body_unchanged(api, size):
     body = b"\r\n" + TYPES * 2
     sent = PUT % (len(body), TYPES, body) + PUT % (len(body), TYPES + CLOSE, body)

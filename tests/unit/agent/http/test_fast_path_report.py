@@ -5,16 +5,12 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 
-import aiohttp
 import pytest
 
 from rostra.agent.api.agent import info
 from rostra.agent.config import Config
-from rostra.agent.http import app
 from rostra.agent.http.routing import Request
 from rostra.runtime import log
-
-pytestmark = pytest.mark.needs_fast_path
 
 
 @pytest.fixture
@@ -29,22 +25,9 @@ async def report(api):
     return (await api.get("/v1/agent/version")).json["HTTPFastPath"]
 
 
-async def test_fast_path_is_on_with_the_installed_aiohttp(logged, api):
+async def test_fast_path_is_on_by_default(logged, api):
     assert api.server.fast_reads.enabled
-    assert (await report(api), logged) == ({"Problem": "", "DisabledBy": []}, [])
-
-
-async def test_incompatible_aiohttp_is_reported(logged, serve, monkeypatch):
-    async def differs(make_connection):
-        return False
-
-    monkeypatch.setattr(app, "aiohttp_is_compatible", differs)
-    api = await serve()
-    assert not api.server.fast_reads.enabled
-    assert f"aiohttp {aiohttp.__version__}" in (await report(api))["Problem"]
-    (line,) = logged
-    assert "WARN" in line
-    assert aiohttp.__version__ in line
+    assert (await report(api), logged) == ({"DisabledBy": []}, [])
 
 
 @pytest.mark.parametrize(

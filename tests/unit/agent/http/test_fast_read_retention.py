@@ -3,19 +3,20 @@
 from types import SimpleNamespace
 from unittest.mock import PropertyMock
 
-from rostra.agent.http.fast_reads import CachedResponse, FastReads
+from rostra.agent.http.fast_reads import FastReads
+from rostra.agent.http.routing import Response
 from rostra.runtime.metrics import Metrics
 
 
 def remember(cache: FastReads, request: bytes) -> SimpleNamespace:
     """Cache a response, and return the query result that it was built from."""
     source = SimpleNamespace(valid=True)
-    cache.remember(request, CachedResponse(SimpleNamespace(source=source, mode="default"), b"", b"", b"[]", 10))
+    cache.remember(request, Response(fast_path=SimpleNamespace(source=source, mode="default")))
     return source
 
 
 def test_invalid_responses_are_dropped_although_nobody_requests_them_again():
-    cache = FastReads(SimpleNamespace(), Metrics(), lambda: b"")
+    cache = FastReads(SimpleNamespace(), Metrics())
     remember(cache, b"still valid")
 
     for number in range(1000):
@@ -27,9 +28,9 @@ def test_invalid_responses_are_dropped_although_nobody_requests_them_again():
 
 
 def test_dropping_invalid_responses_does_not_keep_idle_watches_alive():
-    cache, valid = FastReads(SimpleNamespace(), Metrics(), lambda: b""), PropertyMock()
+    cache, valid = FastReads(SimpleNamespace(), Metrics()), PropertyMock()
     watch = type("Moment", (), {"valid": valid})()
-    cache.remember(b"cached", CachedResponse(SimpleNamespace(source=watch, mode="rights"), b"", b"", b"[]", 10))
+    cache.remember(b"cached", Response(fast_path=SimpleNamespace(source=watch, mode="rights")))
 
     for number in range(100):
         remember(cache, b"%d" % number)

@@ -7,15 +7,12 @@ import json
 
 import pytest
 
-from rostra.agent.http.connection import Connection, ConnectionReaper, aiohttp_is_compatible
 from rostra.server.state.catalog import Register
 from rostra.server.state.health import ServiceInstances
 from rostra.server.state.kv import SetKey
 from rostra.wire.errors import Denied
 from tests.support.waiting import eventually
 from tests.unit.agent.conftest import Api
-
-pytestmark = pytest.mark.needs_fast_path
 
 GET = b"GET /v1/kv/a HTTP/1.1\r\nHost: x\r\n\r\n"
 CACHED = GET.replace(b"/v1/kv/a", b"/v1/health/service/web?cached")
@@ -58,10 +55,6 @@ async def client(api):
     client = await Client.connect(api)
     yield client
     client.writer.close()
-
-
-async def test_installed_aiohttp_internals_are_compatible(api):
-    assert api.server.fast_reads.enabled
 
 
 async def test_repeated_get_takes_the_fast_path_with_the_same_response(api, client):
@@ -189,7 +182,7 @@ async def test_cached_response_is_invalidated_when_its_token_is_refused(api, cli
 
 
 async def test_cached_response_is_invalidated_when_its_watch_ends(api, client, watch):
-    api.agent.results._end_one()
+    api.agent.results._end_one(api.agent.results._lives.items())
     await eventually(lambda: not api.servers._watches)
     api.servers.apply(web(81))
     assert b'"Port":81' in (await client.ask(CACHED))[1]
@@ -287,22 +280,3 @@ async def test_disconnect_during_a_barrier_affects_no_other_client(api, client):
     await asyncio.sleep(0.02)
     api.servers.barrier_gate.set()
     assert (await client.answer())[1].endswith(b"}]")
-
-
-async def test_fast_reads_stay_off_if_aiohttp_is_incompatible(api):
-    class Changed(Connection):
-        async def start(self) -> None:
-            await asyncio.Event().wait()
-
-    def make():
-        return Changed(
-            api.server._server,
-            fast_reads=api.server.fast_reads,
-            fast_writes=api.server.fast_writes,
-            admit=lambda t: True,
-            reaper=ConnectionReaper(),
-            write_scheduler=api.server.write_scheduler,
-            loop=asyncio.get_running_loop(),
-        )
-
-    assert await aiohttp_is_compatible(make) is False

@@ -14,8 +14,6 @@ from tests.support.waiting import eventually
 from tests.unit.agent.conftest import Api, make_api
 from tests.unit.agent.http.test_fast_reads import Client, without_date
 
-pytestmark = pytest.mark.needs_fast_path
-
 
 def put(path: str, value: bytes, *lines: str) -> bytes:
     head = [f"PUT /v1/kv/{path} HTTP/1.1", "Host: x", *lines, f"Content-Length: {len(value)}", "", ""]
@@ -98,7 +96,7 @@ async def test_delayed_or_pipelined_body_is_framed_correctly(api, client):
     request = put("a", b"67890")
     client.writer.write(request[:-3])
     await client.writer.drain()
-    await eventually(lambda: any(each._body_left == 3 for each in api.server._server.connections))
+    await eventually(lambda: any(each._parser._body_left == 3 for each in api.server.connections.all))
     client.writer.write(request[-3:] + put("b", b"abcde") + put("c", b"fghij"))
     assert [(await client.answer())[1] for _ in range(3)] == [b"true"] * 3
     assert (value_of(api, "a"), value_of(api, "b"), value_of(api, "c")) == (b"67890", b"abcde", b"fghij")

@@ -158,7 +158,6 @@ def test_token_regains_its_blocking_query_slot_however_the_query_ends() -> None:
     assert not parked._of
 
 
-@pytest.mark.needs_fast_path
 async def test_token_at_its_limit_reuses_the_slot_of_a_disconnected_query(serve) -> None:
     api = await serve(config=Config(watches_per_token=1))
     _, writer = await asyncio.open_connection(api.host, api.port)
@@ -167,6 +166,6 @@ async def test_token_at_its_limit_reuses_the_slot_of_a_disconnected_query(serve)
     assert (await api.get("/v1/kv/a?index=999&wait=1ms")).status == 429
     assert (await api.get("/v1/kv/a?index=0&wait=1ms")).status == 404
     writer.close()
-    await eventually(lambda: api.server._reaper._half_closed)
+    await eventually(lambda: api.server.connections._half_closed)
     assert (await api.get("/v1/kv/a?index=999&wait=1ms")).status == 404
     await eventually(lambda: not api.server._blocking_queries._of)

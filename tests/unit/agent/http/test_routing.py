@@ -95,7 +95,6 @@ def test_malformed_json_is_named_with_its_position():
         ("/x", {"X-Consul-Token": "h", "Authorization": "Bearer b"}, "h"),
         ("/x", {"Authorization": "bearer b "}, "b"),
         ("/x", {"Authorization": "Basic b"}, ""),
-        ("/x", {"X-Consul-Token": "ü\udcc3"}, "ü\ufffd"),
         ("/x", {}, ""),
     ],
 )

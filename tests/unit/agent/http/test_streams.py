@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from rostra.agent.http import app, reply
+from rostra.agent.http import app, connection
 from rostra.agent.http.permissions import anybody
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.wire.errors import Conflict, NoLeader
@@ -129,7 +129,7 @@ async def test_stream_ends_when_its_client_disconnects(api: Api, streams: Stream
 async def test_client_that_does_not_read_is_disconnected(
     api: Api, streams: Streams, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reply, "WRITE_S", 0.2)
+    monkeypatch.setattr(connection, "WRITE_S", 0.2)
     streams.go_on.set()
     _, writer = await asyncio.open_connection(api.host, api.port, limit=1)
     writer.write(b"GET /v1/endless HTTP/1.1\r\nHost: a\r\n\r\n")

@@ -1,0 +1,127 @@
+"""The open HTTP connections: limits their number for each client, and closes stalled ones."""
+
+from __future__ import annotations
+
+import asyncio
+import select
+from collections.abc import Container
+from dataclasses import dataclass, field
+from typing import Protocol
+
+#: Time limit for receiving a request head, from its first byte.
+HEAD_S = 30.0
+
+
+class OpenConnection(Protocol):
+    remote: str  # the client's IP address, or "" on a Unix socket
+
+    def time_out_head(self) -> None: ...
+
+    def shut_down(self) -> None: ...
+
+    def abort(self) -> None: ...
+
+
+@dataclass(eq=False)
+class OpenConnections:
+    """Tracks all connections, and looks for stalled ones every `check_s` seconds.
+
+    A connection is stalled if its request head is not complete in time, or if its client half-closed it and then went
+    away.
+    """
+
+    per_client_max: int = 0
+    head_s: float = HEAD_S
+    check_s: float = 1.0
+    all: set[OpenConnection] = field(default_factory=set)
+    _per_client: dict[str, int] = field(default_factory=dict)
+    _heads: dict[OpenConnection, float] = field(default_factory=dict)  # the deadlines, earliest first
+    _half_closed: dict[OpenConnection, int] = field(default_factory=dict)  # the file descriptors, oldest first
+    _timer: asyncio.TimerHandle | None = None
+    _emptied: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def admit(self, connection: OpenConnection) -> bool:
+        """Add a new connection, unless its client is at the limit. A Unix socket has no limit.
+
+        At the limit, the client's oldest half-closed connection is aborted to make room.
+        """
+        if remote := connection.remote:
+            count = self._per_client.get(remote, 0)
+            if count >= self.per_client_max:
+                own = {other for other in self._half_closed if other.remote == remote}
+                if not self.evict_half_closed_among(own):
+                    return False
+            self._per_client[remote] = count + 1
+        self.all.add(connection)
+        return True
+
+    def remove(self, connection: OpenConnection) -> None:
+        self.all.remove(connection)
+        self._heads.pop(connection, None)
+        self._half_closed.pop(connection, None)
+        if remote := connection.remote:
+            self._per_client[remote] -= 1
+            if not self._per_client[remote]:
+                del self._per_client[remote]
+        if not self.all:
+            self._emptied.set()
+
+    def head_began(self, connection: OpenConnection) -> None:
+        self._heads.setdefault(connection, asyncio.get_running_loop().time() + self.head_s)
+        self._arm()
+
+    def head_ended(self, connection: OpenConnection) -> None:
+        self._heads.pop(connection, None)
+
+    def half_closed(self, connection: OpenConnection, fd: int) -> None:
+        self._half_closed[connection] = fd
+        self._arm()
+
+    def evict_half_closed_among(self, connections: Container[object]) -> bool:
+        """Abort the oldest half-closed one of `connections`, whose client has probably gone. Return False if none."""
+        oldest = next((connection for connection in self._half_closed if connection in connections), None)
+        if oldest is not None:
+            del self._half_closed[oldest]
+            oldest.abort()
+        return oldest is not None
+
+    async def close(self, timeout_s: float) -> None:
+        """Give the responses in flight `timeout_s` to finish, and then abort the remaining connections."""
+        for connection in list(self.all):
+            connection.shut_down()
+        if not await self._wait_until_empty(timeout_s):
+            for connection in list(self.all):
+                connection.abort()
+            await self._wait_until_empty(timeout_s)
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    async def _wait_until_empty(self, timeout_s: float) -> bool:
+        try:
+            async with asyncio.timeout(timeout_s):
+                while self.all:
+                    self._emptied.clear()
+                    await self._emptied.wait()
+        except TimeoutError:
+            return False
+        return True
+
+    def _arm(self) -> None:
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(self.check_s, self._close_stalled)
+
+    def _close_stalled(self) -> None:
+        self._timer = None
+        now = asyncio.get_running_loop().time()
+        while self._heads and (oldest := next(iter(self._heads.items())))[1] <= now:
+            del self._heads[oldest[0]]
+            oldest[0].time_out_head()
+        poll, by_fd = select.poll(), {fd: connection for connection, fd in self._half_closed.items()}
+        for fd in by_fd:
+            poll.register(fd, 0)  # POLLHUP and POLLERR are always reported
+        for fd, _ in poll.poll(0):
+            del self._half_closed[by_fd[fd]]
+            by_fd[fd].abort()
+        if self._heads or self._half_closed:
+            self._arm()
