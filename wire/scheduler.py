@@ -114,13 +114,14 @@ class Scheduler:
             self._turn_ends = 0.0
             self._call_soon(self._next_turn)
 
-    async def wait_turn(self) -> None:
+    async def wait_turn(self, step_s: float | None = None) -> None:
         """Wait until the event loop's time budget allows more work.
 
-        A long computation calls this before each of its steps. A step should take at most `SLICE_S` seconds.
+        A long computation calls this before each of its steps. A step should take at most `SLICE_S` seconds. Give the
+        expected time `step_s` of a much shorter step, so that more of them run in one iteration.
         """
         if not self.begin():
-            await self._in_line()
+            await self._in_line(step_s)
 
     async def wait_after_slice(self) -> None:
         """Wait like a reader that has used its slice and has more input. Such readers are resumed less often."""
@@ -134,12 +135,12 @@ class Scheduler:
         if self._waiting:
             await self._in_line()
 
-    async def _in_line(self, *, of_many: bool = True) -> None:
+    async def _in_line(self, step_s: float | None = None, *, of_many: bool = True) -> None:
         mine: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         def resume() -> None:
             if not mine.done():
-                self._backlog_ends -= self._slice_s  # the task runs a little later, so charge its slice now
+                self._backlog_ends -= step_s or self._slice_s  # the task runs a little later, so charge it now
                 mine.set_result(None)
 
         self.queue(resume, of_many=of_many)

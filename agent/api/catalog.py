@@ -386,7 +386,15 @@ _OF_NODE = read_parameters("explain filter ns peer")
 ROUTES = (
     Route("GET", "/v1/catalog/nodes", nodes, at_servers, query=read_parameters("explain filter near node-meta peer")),
     Route("GET", "/v1/catalog/services", services, at_servers, query=_OF_NAMES, all_datacenters=True),
-    Route("GET", "/v1/catalog/service/{service}", service, at_servers, query=_OF_INSTANCES, all_datacenters=True),
+    Route(
+        "GET",
+        "/v1/catalog/service/{service}",
+        service,
+        at_servers,
+        query=_OF_INSTANCES,
+        all_datacenters=True,
+        shares_responses=True,
+    ),
     Route(
         "GET", "/v1/catalog/connect/{service}", connect, at_servers, query=_OF_INSTANCES - {"tag"}, all_datacenters=True
     ),

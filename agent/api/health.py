@@ -165,7 +165,15 @@ def _instances(passing: bool, tags: tuple[str, ...], metas: tuple[str, ...]) -> 
 _OF_INSTANCES = read_parameters("cached explain filter near passing tag node-meta ns peer merge-central-config")
 _OF_CHECKS = read_parameters("explain filter near node-meta ns peer")
 ROUTES = (
-    Route("GET", "/v1/health/service/{service}", service, at_servers, query=_OF_INSTANCES, all_datacenters=True),
+    Route(
+        "GET",
+        "/v1/health/service/{service}",
+        service,
+        at_servers,
+        query=_OF_INSTANCES,
+        all_datacenters=True,
+        shares_responses=True,
+    ),
     Route(
         "GET", "/v1/health/connect/{service}", connect, at_servers, query=_OF_INSTANCES - {"tag"}, all_datacenters=True
     ),

@@ -29,6 +29,7 @@ _RAW = Shape(
 ).all
 _DIGITS = re.compile(r"[0-9]{1,20}")
 _UUID_LENGTH = 36
+_OF_READS = read_parameters("recurse raw keys separator why ns")
 
 
 async def read(request: Request, agent: Agent) -> Response:
@@ -133,7 +134,7 @@ def locking_session(text: str) -> str:
 
 
 ROUTES = (
-    Route("GET", "/v1/kv/{key}", read, at_servers, query=read_parameters("recurse raw keys separator why ns")),
+    Route("GET", "/v1/kv/{key}", read, at_servers, query=_OF_READS, shares_responses=True),
     Route("PUT", "/v1/kv/{key}", put, at_servers, VALUE_BYTES_MAX, parameters("flags cas acquire release ns")),
     Route("DELETE", "/v1/kv/{key}", delete, at_servers, query=parameters("recurse cas ns")),
 )

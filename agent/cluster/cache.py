@@ -145,6 +145,11 @@ class Results:
         if not read.task.cancelled():
             read.task.exception()  # mark it as retrieved: no waiter may be left
 
+    def may_use(self, entry: Entry[object], token: str) -> bool:
+        """Return whether `token` is known to have the permissions that a valid `entry` requires."""
+        reader = self._token_keys.get(token)
+        return reader is not None and self.entries.may_use(entry, reader)
+
     def _token_key(self, token: str) -> bytes:
         found = self._token_keys.get(token)
         if found is None:

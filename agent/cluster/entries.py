@@ -116,14 +116,17 @@ class Entries:
         """Return a result of `query` that the token with the hash `reader` may use, or None."""
         key: CacheKey = query, None
         entry = self._entries.get(key)
-        if entry is None or not (entry.reader == reader or self._may_share(entry, reader)):
+        if entry is None or not self.may_use(entry, reader):
             key = query, reader
             if (entry := self._entries.get(key)) is None:
                 return None
         self._entries.move_to_end(key)
         return entry
 
-    def _may_share(self, entry: Entry[object], reader: bytes) -> bool:
+    def may_use(self, entry: Entry[object], reader: bytes) -> bool:
+        """Return whether the token with the hash `reader` may use a valid `entry`."""
+        if entry.reader == reader:
+            return True
         can = self._authorizers.get(reader)
         return can is not None and entry.requires is not None and has_permissions(can, entry.requires)
 

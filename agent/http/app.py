@@ -71,6 +71,8 @@ log = get("http")
 
 BACKLOG = 1024
 REQUEST_S = 30.0
+#: The time that a typical read takes until it first waits.
+READ_STEP_S = 0.00005
 #: Refusals are logged at most this often for each address, with a count of those skipped.
 REFUSED_EVERY_S = 1.0
 PATH_SHOWN_MAX = 200
@@ -216,7 +218,7 @@ class HttpServer:
         """Return the response to one request. Raises only on cancellation or a lost connection."""
         started = time.perf_counter()
         if head.method in READS:  # writes go first under load
-            await connection.scheduler.wait_turn()
+            await connection.scheduler.wait_turn(READ_STEP_S)
         name = "unknown"
         self._deadlines.begin(REQUEST_S)
         try:
@@ -311,6 +313,7 @@ class HttpServer:
             response.fast_path = None  # the default token changed during the request
         if agent is not self._agent:
             response.fast_path = None  # the fast path asks only this datacenter's servers
+        response.is_shareable = route.shares_responses and bool(request.own_token)
         if response.pieces is not None:
             assert route.streams == "answer", route.path
             response.body = await anext(response.pieces, b"")

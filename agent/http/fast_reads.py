@@ -2,7 +2,8 @@
 parsing.
 
 A response's cache key is the complete request as it was received, so it includes the ACL token. Requests with a body,
-`index`, `near` or `hash` are never cached here.
+`index`, `near` or `hash` are never cached here. If tokens may share the query's result (`cluster/entries.py`) and the
+route allows it, the key leaves out the `X-Consul-Token` header, and each request's token is checked against the result.
 
 When an idle connection (`connection.py`) receives exactly the bytes of a key, the agent first asks a server which Raft
 index the read must reflect, as it does for any read. The code calls this round trip a "barrier". If the cached response
@@ -22,6 +23,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Literal, Protocol
 
 from rostra.agent.cluster.cache import Results
+from rostra.agent.cluster.entries import Entry
 from rostra.agent.cluster.interface import Barrier, Mode
 from rostra.agent.http.reply import date_line, start_of_head
 from rostra.agent.http.routing import Response
@@ -32,30 +34,37 @@ if TYPE_CHECKING:
 
 #: Answers written per turn of the loop.
 BATCH = 128
-#: The memory of a cached response without its request and body.
-_RESPONSE_BYTES = 900
+#: The memory of a cached response without its request, head and body.
+_RESPONSE_BYTES = 400
 _CHANGING_HEADERS = ("X-Consul-KnownLeader", "X-Consul-LastContact")
+
+#: A whole request, or the parts before and after its token.
+_Key = bytes | tuple[bytes, bytes]
 
 
 class CachedResponse:
-    """An HTTP response in the fast path's cache. Its head is encoded on first reuse, which may never come."""
+    """An encoded HTTP response, without the headers that change (`_current_headers`)."""
 
-    __slots__ = ("_head", "_response", "cost", "mode", "source")
+    __slots__ = ("_body", "_head", "cost", "mode", "source")
 
     def __init__(self, response: Response, request_bytes: int) -> None:
         read: FastRead = response.fast_path
         self.source, self.mode = read.source, read.mode
-        self._response = response
-        self._head = b""
-        self.cost = request_bytes + len(response.body) + _RESPONSE_BYTES
+        headers = response.headers | {"Content-Length": str(len(response.body))}
+        for name in _CHANGING_HEADERS:
+            headers.pop(name, None)
+        self._head, self._body = start_of_head(response.status, headers), response.body
+        self.cost = request_bytes + len(self._head) + len(self._body) + _RESPONSE_BYTES
 
     def encode(self, current_headers: bytes) -> bytes:
-        """Return the response, with the current lines of the headers that change (`_current_headers`)."""
-        response = self._response
-        if not self._head:
-            headers = {name: value for name, value in response.headers.items() if name not in _CHANGING_HEADERS}
-            self._head = start_of_head(response.status, headers | {"Content-Length": str(len(response.body))})
-        return b"".join((self._head, current_headers, response.body))
+        return b"".join((self._head, current_headers, self._body))
+
+
+def _split_token(request: bytes) -> tuple[tuple[bytes, bytes], bytes]:
+    """Return the request's key for shared responses, and its token. The token is empty if there is no such header."""
+    before, _, rest = request.partition(b"\r\nX-Consul-Token: ")
+    token, _, after = rest.partition(b"\r\n")
+    return (before, after), token
 
 
 def _current_headers(barrier: Barrier) -> bytes:
@@ -85,10 +94,10 @@ class FastReads:
     _results: Results
     _metrics: Metrics
     _inserts_until_sweep: int = field(default=0, init=False)
-    bytes_max: int = 16 << 20
+    bytes_max: int = 32 << 20
     bytes_used: int = 0
     enabled: bool = True
-    answers: OrderedDict[bytes, CachedResponse] = field(default_factory=OrderedDict)  # oldest first
+    answers: OrderedDict[_Key, CachedResponse] = field(default_factory=OrderedDict)  # oldest first
     _waiting: dict[str | None, list[tuple[FastPathConnection, bytes, CachedResponse]]] = field(default_factory=dict)
     _asked: set[asyncio.Future[Barrier]] = field(default_factory=set)
 
@@ -97,14 +106,18 @@ class FastReads:
         if not self.enabled:
             return
         self._drop_invalid_if_due()
-        self.forget(request)
-        answer = self.answers[request] = CachedResponse(response, len(request))
+        answer = CachedResponse(response, len(request))
+        shared_key, token = _split_token(request)
+        is_shared = token and response.is_shareable and isinstance(answer.source, Entry) and answer.source.requires
+        key = shared_key if is_shared else request
+        self._forget(key)
+        self.answers[key] = answer
         self.bytes_used += answer.cost
         while self.bytes_used > self.bytes_max:
             self.bytes_used -= self.answers.popitem(last=False)[1].cost
 
-    def forget(self, request: bytes) -> None:
-        old = self.answers.pop(request, None)
+    def _forget(self, key: _Key) -> None:
+        old = self.answers.pop(key, None)
         if old is not None:
             self.bytes_used -= old.cost
 
@@ -115,9 +128,9 @@ class FastReads:
         """
         self._inserts_until_sweep -= 1
         if self._inserts_until_sweep <= 0:
-            for request, answer in list(self.answers.items()):
+            for key, answer in list(self.answers.items()):
                 if answer.mode not in ("rights", None) and not answer.source.valid:
-                    self.forget(request)
+                    self._forget(key)
             self._inserts_until_sweep = max(64, len(self.answers))
 
     def clear(self) -> None:
@@ -132,7 +145,9 @@ class FastReads:
         """
         answer = self.answers.get(request)
         if answer is None or not answer.source.valid:
-            return False
+            answer = self._find_shared(request)
+            if answer is None:
+                return False
         mode = answer.mode
         if mode is not None and mode != "rights" and (barrier := self._results.servers.barrier_now(mode)) is not None:
             connection.fast_path_respond(answer.encode(_current_headers(barrier)))
@@ -144,6 +159,14 @@ class FastReads:
             asyncio.get_running_loop().call_soon(self._ask, answer.mode)
         batch.append((connection, request, answer))
         return True
+
+    def _find_shared(self, request: bytes) -> CachedResponse | None:
+        """Return a valid response to the same request by any token, if this request's token may read its result."""
+        key, token = _split_token(request)
+        answer = self.answers.get(key)
+        if answer is None or not token or not isinstance(result := answer.source, Entry) or not result.valid:
+            return None
+        return answer if self._results.may_use(result, token.decode(errors="replace")) else None
 
     def _ask(self, mode: Mode | Literal["rights"] | None) -> None:
         if mode is None:
@@ -182,7 +205,6 @@ class FastReads:
                 connection.fast_path_respond(answer.encode(current_headers))
                 written += 1
             else:
-                self.forget(request)
                 connection.fast_path_decline(request)
         if written:
             self._metrics.count("http.hot", written)

@@ -63,7 +63,7 @@ class ReadOptions:
         return "stale" if self.cached and results.is_remote else self.mode
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(slots=True, eq=False)
 class FastRead:
     """The condition under which the fast path may send a cached response again.
 

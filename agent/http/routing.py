@@ -54,6 +54,8 @@ class Route:
     - `all_datacenters`: the handler supports `?dc=*`, for which it gets the local agent.
     - `streams`: "body" if the handler streams the request body; "answer" if it streams the response.
     - `if_refused`: a handler that may replace a 403. Anyone can get its response, so it must contain no cluster data.
+    - `shares_responses`: the token affects a response only through the servers' check of its one query. The fast path
+      may then send it to other tokens that pass the same check.
     """
 
     method: str
@@ -67,6 +69,7 @@ class Route:
     if_refused: Callable[[Request, Agent], Awaitable[Response | None]] | None = None
     forwards: bool = True
     all_datacenters: bool = False
+    shares_responses: bool = False
 
 
 def not_forwarded(*routes: Route) -> tuple[Route, ...]:
@@ -86,6 +89,7 @@ class Response:
     body: bytes = b""
     headers: dict[str, str] = field(default_factory=dict)
     fast_path: Any = None
+    is_shareable: bool = False  # see `Route.shares_responses`
     pieces: AsyncGenerator[bytes, None] | None = None
     found_nothing: bool = False  # what was to be deleted did not exist, see consul_api.py
 
@@ -291,7 +295,7 @@ class Request:
         return value or {}
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Match:
     """The routes that match a path, keyed by HTTP method.
 

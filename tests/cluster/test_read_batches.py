@@ -224,3 +224,30 @@ async def test_a_fetch_beyond_the_limits_is_refused(world, reads):
         await client.call("fetch", "default", 0, reads)
     _, answers = await client.call("fetch", "default", 0, [b"", b"\xdc\xff\xff", b"\x94\x01\x02\x03\x04"])
     assert answers == (None, None, None)
+
+
+async def test_the_fast_path_shares_a_response_only_with_tokens_that_may_read_it(world):
+    one, two = await world.token(READ_ALL), await world.token(READ_ALL + 'key "b" { policy = "deny" }')
+
+    async def get(key, token):
+        """Return the status, and whether the fast path answered."""
+        before = world.api.agent.metrics.counter("http.hot")
+        request = f"GET /v1/kv/{key} HTTP/1.1\r\nHost: x\r\nX-Consul-Token: {token}\r\n\r\n"
+        reader, writer = await asyncio.open_connection(world.api.host, world.api.port)
+        await eventually(lambda: any(each._is_idle for each in world.api.server.connections.all))
+        writer.write(request.encode())
+        status = int((await reader.readline()).split()[1])
+        writer.close()
+        await eventually(lambda: not world.api.server.connections.all)
+        return status, world.api.agent.metrics.counter("http.hot") > before
+
+    for key in "abc":
+        await world.put(key)
+    await eventually(lambda: not world.api.server.connections.all)
+    assert [await get(key, one["SecretID"]) for key in "abc"] == [(200, False)] * 3
+    assert await get("a", two["SecretID"]) == (200, False)  # the agent learns this token's rules
+    assert await get("c", two["SecretID"]) == (200, True)
+    assert await get("b", two["SecretID"]) == (403, False)
+    assert [await get("c", token) for token in ("", "unknown")] == [(403, False)] * 2
+    await manage(world.api, "DELETE", f"acl/token/{two['AccessorID']}")
+    assert await get("c", two["SecretID"]) == (403, False)

@@ -157,9 +157,8 @@ def test_note_says_when_to_choose_the_other_token_secrets(value: str, advice: st
 
 
 def test_every_doctor_test_can_fail() -> None:
-    assert {name for name, _, _ in CASES} | {"configuration", "consul-api", "http-fast-path", *OF_LINKS} == {
-        test.name for test in TESTS
-    }
+    others = {"configuration", "consul-api", "http-fast-path", *OF_LINKS}
+    assert {name for name, _, _ in CASES} | others == {test.name for test in TESTS}
 
 
 def test_invalid_configuration_skips_the_other_tests() -> None:
