@@ -16,6 +16,7 @@ import gzip
 import json
 import random
 import re
+import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -25,6 +26,7 @@ from urllib.parse import quote
 
 import psutil
 
+from bench.compare.isolation import is_isolated, isolate
 from rostra.agent.http.parameters import BLOCKING, EVERYWHERE, MODES
 from rostra.agent.http.routing import Route, Router
 from rostra.agent.routes import all_routes
@@ -347,11 +349,19 @@ def tidy(agent: Agent) -> None:
     api.put("/v1/agent/maintenance?enable=false")
 
 
+#: The exit status if the fuzzer cannot run in a network namespace of its own.
+NO_NAMESPACE = 77
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="tests.fuzz.api", description=__doc__.splitlines()[0])
     parser.add_argument("-n", type=int, default=100_000, help="requests")
     parser.add_argument("--seed", type=int, default=time.time_ns() % 2**32)
     args = parser.parse_args()
+    isolate()  # the agent resolves and dials the names in the requests
+    if not is_isolated():
+        print("cannot create a network namespace: run as root, or allow user namespaces", file=sys.stderr)
+        return NO_NAMESPACE
     print(f"seed {args.seed}", flush=True)
     with processes() as started:
         told = fuzz(started.dev("fuzzed"), args.seed, args.n, tell=lambda text: print(text, flush=True))
