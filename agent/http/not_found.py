@@ -19,8 +19,8 @@ def clean_path(path: str) -> str:
 
 def origin_form(target: str) -> str:
     """Reduce an absolute target (`http://host/path`) to `/path`. Any other becomes `/*`, which matches no route."""
-    _, mark, rest = target.partition("://")
-    return "/" + rest.partition("/")[2] if mark else "/*"
+    host, _, path = target.partition("://")[2].partition("/")
+    return "/" + path if host else "/*"
 
 
 def moved(method: str, path: str, target: str) -> Response:

@@ -102,6 +102,7 @@ async def test_no_read_shows_the_old_rows_once_the_token_has_expired(world, monk
     monkeypatch.setattr(node, "own_write", never_write)  # the leader has not removed the token yet
     monkeypatch.setattr(node, "_wall", later)
     monkeypatch.setattr(node._authorize, "_wall", later)
+    monkeypatch.setattr(world.api.agent.servers, "barrier_now", lambda mode: None)  # that reads the real clock
     await removing.wait()
     assert world.accessor in node.tables.tokens.rows
     assert await world.showing() == []
@@ -128,6 +129,7 @@ async def test_cached_reads_go_on_without_a_leader_and_are_checked_again_afterwa
         return await barrier(mode)
 
     monkeypatch.setattr(link, "barrier", stalled)
+    monkeypatch.setattr(link, "barrier_now", lambda mode: None)  # without a leader, shared memory has no barrier
     monkeypatch.setattr(cache, "CHECK_S", 0.01)
     assert await world.showing(cached[:6] * 2) == list(cached[:6] * 2)
     assert len(asked) == 2  # the first read waited, and one barrier waits in the background
