@@ -6,13 +6,13 @@ error on which it closes the other half of the relayed connection. This needs Li
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import os
 import socket
 import struct
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
+from functools import cache
 
 #: A host and a port.
 Address = tuple[str, int]
@@ -22,7 +22,6 @@ Ends = tuple[Address, Address]
 _PIDFD_GETFD = 438  # on every architecture that Envoy supports
 _CREDENTIALS = struct.Struct("iII")
 _UNSPECIFIED = struct.pack("H14x", socket.AF_UNSPEC)
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 def peer_pid(unix_socket: socket.socket) -> int:
@@ -54,7 +53,7 @@ def reset(pid: int, wanted: Collection[Ends]) -> set[Ends]:
             try:
                 if (ends := _ends_of(duplicate)) is not None and ends in wanted:
                     # Unlike shutdown(2), this discards buffered data, and cannot be taken for a half-close.
-                    _checked(_libc.connect(duplicate, _UNSPECIFIED, len(_UNSPECIFIED)))
+                    _call_libc("connect", duplicate, _UNSPECIFIED, len(_UNSPECIFIED))
                     done.add(ends)
             finally:
                 os.close(duplicate)
@@ -78,14 +77,30 @@ def _opened(pid: int) -> Iterator[int]:
 
 def _duplicate(pidfd: int, descriptor: int) -> int | None:
     """Return a duplicate of the process's descriptor, or None if the process has closed it. Raises OSError."""
-    result = _libc.syscall(*map(ctypes.c_long, (_PIDFD_GETFD, pidfd, descriptor, 0)))
-    return None if result < 0 and ctypes.get_errno() == errno.EBADF else _checked(result)
+    try:
+        return _call_libc("syscall", _PIDFD_GETFD, pidfd, descriptor, 0)
+    except OSError as error:
+        if error.errno != errno.EBADF:
+            raise
+    return None
 
 
-def _checked(result: int) -> int:
+def _call_libc(function: str, *arguments: int | bytes) -> int:
+    """Call a function of the C library that sets errno. Raises OSError."""
+    import ctypes  # imported late: most agents do not need it
+
+    converted = [ctypes.c_long(one) if isinstance(one, int) else one for one in arguments]
+    result = _libc_function(function)(*converted)
     if result < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     return result
+
+
+@cache
+def _libc_function(name: str) -> Callable[..., int]:
+    import ctypes
+
+    return ctypes.CDLL(None, use_errno=True)[name]
 
 
 def _ends_of(descriptor: int) -> Ends | None:

@@ -161,7 +161,7 @@ def command_line(server, ca_file):
 def ansible_module(server, ca_file):
     import runpy
 
-    pytest.importorskip("ansible")
+    pytest.importorskip("ansible.module_utils.urls")
     api = runpy.run_path(str(ROOT / "deploy/ansible/plugins/module_utils/api.py"))
     try:
         api["Api"](server.url, ca_file=ca_file, ready_s=0).ask("GET", ["agent", "self"])

@@ -312,10 +312,10 @@ async def test_explaining_many_instances_yields_to_the_event_loop(api, monkeypat
         most = max(most, at_once)
         return make_instance(*args)
 
-    async def next_turn(turns: Scheduler) -> None:
+    async def next_turn(turns: Scheduler, step_s: float | None = None) -> None:
         nonlocal at_once
         at_once = 0
-        await turn(turns)
+        await turn(turns, step_s)
 
     monkeypatch.setattr(dns, "make_instance", counted)
     monkeypatch.setattr(Scheduler, "wait_turn", next_turn)

@@ -211,7 +211,7 @@ async def test_a_client_that_has_too_many_connections_cannot_keep_those_that_are
     api = await make_api(config=Config(http_max_conns_per_client=1))
     address = await api.server.listen_tcp("127.0.0.1", 0, tls=node.server_context())
     with socket.create_connection((api.host, api.port)):
-        await eventually(lambda: api.server._clients)
+        await eventually(lambda: api.server.connections.all)
         with await asyncio.to_thread(node.client_context().wrap_socket, socket.create_connection(address, 60)) as more:
             assert await asyncio.to_thread(more.recv, 12) == b"HTTP/1.1 429"
             await eventually(lambda: not takes_more(more))
