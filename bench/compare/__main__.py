@@ -17,10 +17,10 @@ from pathlib import Path
 from bench.compare import programs, report, rows
 from bench.compare.alternate import Plan, measure
 from bench.compare.cluster import Place
-from bench.compare.isolation import is_isolated, isolate
 from bench.compare.row import Result, Row
 from bench.compare.side import Side
 from bench.processes import DNS, HTTP, ROSTRA, guarded
+from tests.support.isolation import is_isolated, isolate
 
 _TIME_LIMIT_S = 6 * 3600
 

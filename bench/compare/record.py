@@ -26,11 +26,11 @@ from typing import Any
 from bench.compare import programs, recording, vault
 from bench.compare.cluster import PATIENCE_S
 from bench.compare.daemon import daemon
-from bench.compare.isolation import is_isolated, isolate
 from bench.compare.loads import Request, put_json
 from bench.compare.recording import Recorded
 from bench.processes import HTTP, Failure, eventually, guarded
 from tests.programs.nomad import CONTAINED, PREPARE, SECOND, task
+from tests.support.isolation import is_isolated, isolate
 
 HOST, RECORDER_PORT, NOMAD_PORT = "127.0.0.1", 8501, 4646
 _SECRETS, _INSTANCES = 4, 3

@@ -16,11 +16,11 @@ from uuid import uuid4
 from bench.compare import programs, wrk
 from bench.compare.cluster import PATIENCE_S, Place
 from bench.compare.daemon import daemon
-from bench.compare.isolation import is_isolated
 from bench.compare.loads import Items, Load, Request, put_json
 from bench.compare.samples import Run, Sample, Sampler
 from bench.compare.side import Side
 from bench.processes import HTTP, Failure, eventually
+from tests.support.isolation import is_isolated
 
 PORT = 8200
 SECRETS = 1_000

@@ -14,7 +14,8 @@ from contextlib import contextmanager
 
 import pytest
 
-CLONE_NEWNET = 0x40000000
+from tests.support.isolation import CLONE_NEWNET
+
 #: The namespace's one address besides loopback. Nomad does not map ports of loopback addresses into its tasks.
 HOST = "10.213.0.1"
 

@@ -1,4 +1,4 @@
-"""A network namespace with only loopback, for Vault: its cloud libraries may contact metadata services."""
+"""A network namespace with only loopback, for programs that may contact other hosts, such as Vault."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ import socket
 import struct
 from pathlib import Path
 
-from bench.processes import CLONE_NEWNET
-
+CLONE_NEWNET = 0x40000000
 _CLONE_NEWUSER = 0x10000000
 _SIOCSIFFLAGS, _IFF_UP = 0x8914, 1
 
