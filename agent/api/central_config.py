@@ -49,7 +49,8 @@ async def answer_services(
         return service if isinstance(query, NodeServices) else (row[0], service, *row[2:])
 
     def merging(plain: Rendering) -> Rendering:
-        key = (plain.key, "merged", frozenset(indexes.items()))
+        # Tokens share the result and its bodies, but ACLs may hide different entries from each of them.
+        key = (plain.key, "merged", frozenset(indexes.items()), frozenset(entries))
         return Rendering(None, key, lambda key, row: plain.encode(key, rewritten(key, row)), plain.join, plain.keep)
 
     response = await answer(request, agent, query, view, options=replace(options, index=0), adapt=merging)

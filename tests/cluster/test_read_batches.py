@@ -251,3 +251,17 @@ async def test_the_fast_path_shares_a_response_only_with_tokens_that_may_read_it
     assert [await get("c", token) for token in ("", "unknown")] == [(403, False)] * 2
     await manage(world.api, "DELETE", f"acl/token/{two['AccessorID']}")
     assert await get("c", two["SecretID"]) == (403, False)
+
+
+@pytest.mark.parametrize("order", [("read", "deny"), ("deny", "read")])
+async def test_merged_proxy_has_only_the_entries_that_its_reader_may_read(world, order):
+    rules = 'node_prefix "" { policy = "read" }\nservice_prefix "web" { policy = "read" }\n'
+    tokens = {level: await world.secret(f'{rules}service "db" {{ policy = "{level}" }}') for level in order}
+    await manage(world.api, "PUT", "config", {"Kind": "service-defaults", "Name": "db", "Protocol": "grpc"})
+    proxy = {"DestinationServiceName": "web", "Upstreams": [{"DestinationName": "db", "LocalBindPort": 9000}]}
+    service = {"Kind": "connect-proxy", "Service": "web-proxy", "Port": 9001, "Proxy": proxy}
+    await manage(world.api, "PUT", "catalog/register", {"Node": "a", "Address": "192.0.2.1", "Service": service})
+    for level, token in tokens.items():
+        reply = await world.api.get("/v1/catalog/connect/web?merge-central-config", **{"X-Consul-Token": token})
+        (upstream,) = reply.json[0]["ServiceProxy"]["Upstreams"]
+        assert upstream.get("Config") == ({"protocol": "grpc"} if level == "read" else None)
