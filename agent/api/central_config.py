@@ -75,7 +75,8 @@ async def _entries_for(
             wanted |= {ChainEntries(upstream["destination_name"]) for upstream in upstreams_of(proxy)}
     entries: dict[EntryKey, Json] = {}
     indexes = {query: found.index}
-    for one in wanted:
+    # A chain has only some fields of each entry, so whole entries come last and replace those.
+    for one in sorted(wanted, key=lambda one: isinstance(one, ConfigEntries)):
         with suppress(Denied):
             some = await agent.results.fetch(one, mode=mode, token=request.token)
             entries |= entries_in(some.rows)

@@ -134,3 +134,14 @@ async def test_gateway_intentions_are_those_of_its_services(api):
     shown = (await api.get("/v1/internal/ui/gateway-intentions/g")).json
     assert [one["DestinationName"] for one in shown] == ["db", "*"]
     assert (await api.get("/v1/internal/ui/gateway-intentions/other")).json == []
+
+
+async def test_proxy_with_upstreams_gets_all_of_proxy_defaults(api):
+    config = {"protocol": "http", "local_connect_timeout_ms": 1234}
+    assert (await api.put("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": config})).status == 200
+    upstreams = [{"DestinationName": f"db{n}", "LocalBindPort": 9000 + n} for n in range(30)]
+    proxy = {"DestinationServiceName": "shop", "Upstreams": upstreams}
+    service = {"Kind": "connect-proxy", "Service": "shop-proxy", "Port": 8000, "Proxy": proxy}
+    await api.put("/v1/catalog/register", {"Node": "a", "Address": "192.0.2.1", "Service": service})
+    (shown,) = (await api.get("/v1/catalog/connect/shop?merge-central-config")).json
+    assert shown["ServiceProxy"]["Config"] == config
