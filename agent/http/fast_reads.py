@@ -186,9 +186,9 @@ class FastReads:
         self, batch: list[tuple[FastPathConnection, bytes, CachedResponse]], asked: asyncio.Future[Barrier]
     ) -> None:
         self._asked.discard(asked)
-        if not asked.cancelled():
-            # If the barrier failed, the normal path retries the request and reports the error.
-            self._write_some(asked.result() if asked.exception() is None else None, batch)
+        # If the barrier failed, or `close` cancelled it, the normal path retries the request and reports any error.
+        has_failed = asked.cancelled() or asked.exception() is not None
+        self._write_some(None if has_failed else asked.result(), batch)
 
     def _write_some(
         self, barrier: Barrier | None, batch: list[tuple[FastPathConnection, bytes, CachedResponse]]

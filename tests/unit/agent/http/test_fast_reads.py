@@ -280,3 +280,16 @@ async def test_disconnect_during_a_barrier_affects_no_other_client(api, client):
     await asyncio.sleep(0.02)
     api.servers.barrier_gate.set()
     assert (await client.answer())[1].endswith(b"}]")
+
+
+async def test_read_that_waits_for_its_barrier_is_answered_during_shutdown(api, client):
+    _, body = await client.ask(GET)
+    barriers, api.servers.barrier_gate = api.servers.barriers, asyncio.Event()
+    client.writer.write(GET)
+    await eventually(lambda: api.servers.barriers > barriers)
+    (connection,) = api.server.connections.all
+    closing = asyncio.create_task(api.server.close(10.0))
+    await eventually(lambda: connection.is_ending)
+    api.servers.barrier_gate.set()
+    assert (await client.answer())[1] == body
+    await closing
