@@ -494,14 +494,12 @@ def _expect_body(connection: Connection, head: RequestHead, route: Route) -> Non
 
 async def _read_body(connection: Connection, head: RequestHead, route: Route) -> bytes:
     _expect_body(connection, head, route)
-    chunks: list[bytes] = []
-    size = 0
-    while chunk := await connection.read_body_piece():
-        size += len(chunk)
-        if size > route.body_bytes_max:
-            raise _too_large(size, route)
-        chunks.append(chunk)
-    return chunks[0] if len(chunks) == 1 else b"".join(chunks)
+    body = bytearray()  # a list of very short pieces would take many times their size
+    while piece := await connection.read_body_piece():
+        body += piece
+        if len(body) > route.body_bytes_max:
+            raise _too_large(len(body), route)
+    return bytes(body)
 
 
 def _decoded(raw_path: str) -> str:

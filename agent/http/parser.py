@@ -111,6 +111,8 @@ class RequestParser:
         if self._body_left:
             end = min(len(data), at + min(self._body_left, BODY_PIECE_BYTES))
             self._body_left -= end - at
+        elif at >= 2:  # the previous bytes show whether an empty line has begun
+            end = _end_of_empty_line(data, at - 2)
         else:
             end = _next_possible_end(data, at)
         try:
@@ -174,6 +176,11 @@ def _next_possible_end(data: bytes, at: int) -> int:
     """
     if data.startswith((b"\n", b"\r\n"), at):
         return data.index(b"\n", at) + 1
+    return _end_of_empty_line(data, at)
+
+
+def _end_of_empty_line(data: bytes, at: int) -> int:
+    """Return the end of the first empty line after `at`, or of the longest piece if that has none."""
     found = data.find(b"\n\r\n", at, at + PIECE_BYTES)
     return found + 3 if found >= 0 else min(len(data), at + PIECE_BYTES)
 

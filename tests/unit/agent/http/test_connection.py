@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import struct
+import tracemalloc
 
 import pytest
 import uvloop
@@ -324,3 +325,42 @@ async def test_invalid_utf8_in_a_header_is_replaced(serve):
     api = await serve([Route("GET", "/v1/token", token, anybody)])
     got = await api.raw(b"GET /v1/token HTTP/1.0\r\nX-Consul-Token: \xc3\xbc\xff \r\n\r\n")
     assert got.endswith("\r\n\r\nü\ufffd".encode())
+
+
+async def test_chunked_body_of_empty_lines_takes_little_memory(serve):
+    """Each empty line may end a chunked body, so the parser returns it as a piece of its own."""
+
+    async def size(request, agent):
+        return text_response(f"<{len(request.body)}>")
+
+    api = await serve([Route("PUT", "/v1/size", size, anybody)])
+    body = b"\r\n" * 8000
+    request = CHUNKED.replace(b"/v1/kv/c", b"/v1/size") + b"%x\r\n%b\r\n0\r\n\r\n" % (len(body), body)
+    tracemalloc.start()
+    try:
+        got = await api.raw(request, until=b">")
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert got.endswith(b"<%d>" % len(body))
+    assert peak < 768 << 10
+
+
+def test_line_feeds_in_a_chunked_body_are_not_parsed_one_by_one():
+    parser, data = RequestParser(), CHUNKED + b"4000\r\n" + b"\n" * 0x4000 + b"\r\n0\r\n\r\n" + GET
+    _, at = parser.feed_head(data, 0)
+    pieces = 0
+    while parser.in_body:
+        _, at = parser.feed_body(data, at)
+        pieces += 1
+    assert data[at:] == GET
+    assert pieces < 20
+
+
+@pytest.mark.parametrize("size", range(PIECE_BYTES - 16, PIECE_BYTES))
+def test_end_of_a_chunked_body_is_found_across_pieces(size):
+    parser, data = RequestParser(), CHUNKED + b"%x\r\n%b\r\n0\r\n\r\n" % (size, bytes(size)) + GET
+    _, at = parser.feed_head(data, 0)
+    while parser.in_body:
+        _, at = parser.feed_body(data, at)
+    assert data[at:] == GET
