@@ -94,6 +94,7 @@ class Forwarder:
         self._node, self._spawn = node, spawn
         self._loop = asyncio.get_running_loop()
         self._leader_changed = asyncio.Event()
+        self._index_calls: list[asyncio.Future[int]] = []  # at most one for each consistency mode
         self._waiting: dict[Write, None] = {}
         self._retry_task: asyncio.Task[object] | None = None
         self._is_retry_scheduled = False
@@ -107,6 +108,8 @@ class Forwarder:
         """Retry all waiting requests without further delay."""
         self._leader_changed.set()
         self._leader_changed = asyncio.Event()
+        for call in self._index_calls:
+            _abandon(call)
         if self._waiting and not self._is_retry_scheduled:
             self._is_retry_scheduled = True
             self._loop.call_soon(self._retry_writes)
@@ -206,29 +209,20 @@ class Forwarder:
                 async with asyncio.timeout(min(left_s, rule.pause_s)):
                     await self._leader_changed.wait()
 
-    async def _while_leader(self, call: asyncio.Future[T], deadline: float) -> T:
-        """Await the reply to a call that was sent to the leader.
+    async def _while_leader(self, call: asyncio.Future[int], deadline: float) -> int:
+        """Await the leader's reply to a request for its read index.
 
         Raises NoLeader at the deadline. Also raises NoLeader as soon as the leader changes, because the old leader may
         never respond.
         """
-        node = self._node
-        leader_id = node.leader_id
+        timer = self._loop.call_later(max(0.0, deadline - self._node.clock()), _abandon, call)
+        self._index_calls.append(call)
         try:
-            while True:
-                changed = asyncio.ensure_future(self._leader_changed.wait())
-                try:
-                    left_s = max(0.0, deadline - node.clock())
-                    await asyncio.wait((call, changed), timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
-                finally:
-                    changed.cancel()
-                if call.done():
-                    return call.result()
-                if node.leader_id != leader_id or node.clock() >= deadline:
-                    raise NoLeader
+            return await call
         finally:
-            call.cancel()
-            del call  # break the cycle future -> exception -> traceback -> this frame
+            timer.cancel()
+            self._index_calls.remove(call)
+            del call, timer  # break the cycle future -> exception -> traceback -> this frame
 
     # -- writes, which share one task because they are the fast path ------------------------------------------
 
@@ -434,3 +428,8 @@ def on_behalf_of(caller: Caller | None, server: RpcClient) -> tuple[object, ...]
     The result is empty if `server` is below feature level 2 and so does not accept the argument.
     """
     return () if server.level < 2 else (None if caller is None else caller.packed(),)
+
+
+def _abandon(call: asyncio.Future[int]) -> None:
+    if not call.done():
+        call.set_exception(NoLeader())

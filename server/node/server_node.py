@@ -515,13 +515,18 @@ class ServerNode:
 
     async def leader_index(self, mode: str) -> int:
         """Return the Raft index that a read in this consistency mode must see. Raises NoLeader on a follower."""
+        index = self.leader_index_now(mode)
+        return await self._running().read_index() if index is None else index
+
+    def leader_index_now(self, mode: str) -> int | None:
+        """Return the same index as `leader_index`, or None if that takes a round of heartbeats."""
         raft = self._running()
         if not raft.is_leader:
             raise NoLeader
         raft.announce_commit()
         if mode == "default" and raft.lease_valid():
             return raft.commit_index  # not the applied index: a follower may already have served a later one
-        return await raft.read_index()
+        return None
 
     # -- about itself -----------------------------------------------------------------------------------------
 

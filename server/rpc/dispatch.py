@@ -146,7 +146,10 @@ class Dispatcher:
             self._node.append(proposed, origin_in(origin), kind, args, actor, source, caller_of_peer(caller))
         elif verb == "index":
             (mode,) = arguments
-            self._spawn(settle(*_answers(served, request_id), partial(self._node.leader_index, mode)))
+            if (index := self._node.leader_index_now(mode)) is not None:
+                served.reply(request_id, index)
+            else:
+                self._spawn(settle(*_answers(served, request_id), partial(self._node.leader_index, mode)))
         elif verb == "act":
             kind, args, *caller = arguments
             self._call_method(served, request_id, kind, args, caller_of_peer(caller))

@@ -41,7 +41,6 @@ SEEN = {
     ("server.ca.own_certificate", "_certify"): "waited for by the same function",
     ("server.federation.imports.exporter", "_take"): "waited for by the same function",
     ("server.federation.link.dialer", "_race"): "waited for by the same function",
-    ("server.node.forwarding", "_while_leader"): "waited for by the same function",
     ("server.raft.snapshotting", "_start"): "its end is the log's: a failure ends the process",
 }
 

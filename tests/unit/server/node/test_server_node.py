@@ -69,6 +69,9 @@ class Log:
         step = self.steps.pop(0) if len(self.steps) > 1 else self.steps[0]
         step(self, outcome, entry)
 
+    async def wait_applied(self, index: int, timeout_s: float) -> None:
+        self.awaited_index = index
+
 
 class Time:
     def __init__(self) -> None:
@@ -299,6 +302,23 @@ async def test_forwarded_write_continues_locally_after_election() -> None:
     log_of(node).is_leader, log_of(node).leader_id = True, "me"
     node.role_changed(True, "me", 2)
     assert await waiting is True
+
+
+async def test_read_barrier_asks_the_new_leader_without_waiting_for_the_old_one() -> None:
+    silent, elected = Leader(None), Leader(("ok", 42))
+    node = follower(silent)
+    waiting = asyncio.ensure_future(node.barrier("default"))
+    await asked(silent)
+    node.peer, log_of(node).leader_id = {"third": elected.client}.get, "third"
+    node.role_changed(False, "third", 2)
+    await waiting
+    assert log_of(node).awaited_index == 42
+
+
+async def test_read_barrier_fails_if_the_leader_does_not_respond(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rostra.server.node.forwarding.HOLD_S", 0.05)
+    with pytest.raises(NoLeader):
+        await follower(Leader(None)).barrier("default")
 
 
 async def test_malformed_write_is_refused_before_waiting_for_a_leader() -> None:
