@@ -136,6 +136,8 @@ class Entries:
 
     def remember_rules(self, reader: bytes, can: PolicyAuthorizer) -> None:
         """Keep a token's ACL rules, which must be as of the latest barrier, until any permissions change."""
+        if reader in self._authorizers:  # they come with each of its reads in a batch
+            return
         rules = len(can.grants) + 4  # an authorizer without rules takes memory too
         if self._rules + rules > RULES_MAX:
             self._forget_rules()
