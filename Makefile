@@ -117,8 +117,9 @@ sim: venv  ## simulated clusters: SEEDS=n of them, from SEED on; SEED=x alone re
 sim-links: venv  ## the same with two or three linked sites
 	@$(VENV)/bin/python -m tests.sim.links.run $(if $(SEEDS),--seeds $(SEEDS)) $(if $(SEED),--seed $(SEED))
 
-bench: venv  ## Rostra beside the consul on the PATH; takes ROWS, RUNS, DUR and AGAINST (another rostra)
-	@$(VENV)/bin/python -m bench.compare $(ROWS) $(if $(RUNS),--runs $(RUNS)) $(if $(DUR),--dur $(DUR)) $(if $(AGAINST),--against $(AGAINST))
+bench: venv  ## Rostra beside the consul on the PATH; takes ROWS, RUNS, DUR, WARM_UP and AGAINST (another rostra)
+	@$(VENV)/bin/python -m bench.compare $(ROWS) $(if $(RUNS),--runs $(RUNS)) $(if $(DUR),--dur $(DUR)) \
+	  $(if $(WARM_UP),--warm-up $(WARM_UP)) $(if $(AGAINST),--against $(AGAINST))
 
 venv: $(VENV)/.installed
 

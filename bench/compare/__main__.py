@@ -36,7 +36,8 @@ def main() -> int:
     sides = _sides(options)
     _prepare(selected)
     versions = " beside ".join(programs.version(side.program) for side in sides)
-    heading = f"{versions}: {options.runs} runs of {options.dur} s on {os.cpu_count()} cores"
+    runs = f"{options.runs} runs of {options.dur} s after a warm-up of {options.warm_up} s"
+    heading = f"{versions}: {runs}, on {os.cpu_count()} cores"
     print(f"{heading}; load average {os.getloadavg()[0]:.1f}", flush=True)
     options.out.mkdir(parents=True, exist_ok=True)
     results: list[Result] = []
@@ -45,7 +46,7 @@ def main() -> int:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rostra-compare-")))
         for side in sides:
             stack.enter_context(side.stack)
-        plan = Plan(sides, options.runs, options.dur, directory, keeps_files=bool(options.hold))
+        plan = Plan(sides, options.runs, options.dur, options.warm_up, directory, keeps_files=bool(options.hold))
         for row in selected:
             results.append(measure(row, plan))
             print(f"{time.monotonic() - started:4.0f} s  {report.progress(results[-1])}", flush=True)
@@ -67,6 +68,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--list", action="store_true", help="list the rows and exit")
     parser.add_argument("--runs", type=_positive, default=3, help="runs of each row on each side (default 3)")
     parser.add_argument("--dur", type=_positive, default=2, help="seconds per run (default 2)")
+    parser.add_argument("--warm-up", type=_positive, default=1, help="seconds of load before a row's runs (default 1)")
     parser.add_argument("--rostra", type=Path, default=ROSTRA, help="the rostra program to measure")
     other = parser.add_mutually_exclusive_group()
     other.add_argument("--against", type=Path, metavar="ROSTRA", help="compare with this rostra instead of Consul")

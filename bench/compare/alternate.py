@@ -19,7 +19,6 @@ from bench.processes import Failure, OutOfTime, cpu_s, descendants
 
 #: The lowest acceptable ratio to another build of Rostra. Smaller differences are noise.
 REGRESSION_RATIO = 0.85
-_WARM_UP_S = 1
 _QUIET_CORES, _QUIET_STEP_S, _QUIET_STEPS_MAX = 0.5, 0.1, 30
 
 
@@ -30,6 +29,7 @@ class Plan:
     sides: Sequence[Side]
     runs: int
     duration_s: int
+    warm_up_s: int
     directory: Path
     keeps_files: bool = False
 
@@ -59,7 +59,7 @@ def _alternate(result: Result, plan: Plan) -> None:
     with ExitStack() as stack:
         samplers = {name: stack.enter_context(turn) for name, turn in turns.items()}
         for number in range(0 if row.has_warm_up else 1, plan.runs + 1):
-            duration_s = plan.duration_s if number else _WARM_UP_S
+            duration_s = plan.duration_s if number else plan.warm_up_s
             run = Run(number, duration_s, plan.directory / f"{row.name}.{number}")
             run.directory.mkdir()
             for name, sampler in samplers.items():

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import asdict
 from statistics import median
 
+from bench.compare.alternate import REGRESSION_RATIO
 from bench.compare.row import PER_S, Result
 from bench.compare.samples import Sample
 
@@ -50,7 +51,7 @@ def _table(results: Sequence[Result], sides: Sequence[str]) -> str:
 def _cells(result: Result) -> list[str]:
     sides = list(result.samples.values())
     values = [_value(samples, result.row.unit) for samples in sides]
-    if result.ratio is not None:
+    if result.ratio and min(result.ratio, 1 / result.ratio) < REGRESSION_RATIO:
         better = 0 if result.ratio >= 1 else 1
         values[better] = f"**{values[better]}**"
     return [*values, _ratio(result), _target(result), " / ".join(map(_p99, sides)), " / ".join(map(_cpu, sides))]
