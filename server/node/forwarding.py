@@ -260,6 +260,7 @@ class Write:
     __slots__ = (
         "_call",
         "_node",
+        "_reason",
         "_sent_to",
         "actor",
         "args",
@@ -292,6 +293,7 @@ class Write:
         self.actor, self.source, self.caller = actor, source, caller
         self.deadline = node.clock() + hold_s
         self.is_unknown = False  # an earlier attempt may have been applied
+        self._reason = ""  # why the last attempt failed
         self._sent_to: str | None = None  # the id of the server that `_call` went to
         self._call: asyncio.Future[Result] | None = None
 
@@ -367,7 +369,7 @@ class Write:
         The error is Timeout if an earlier attempt may have been applied. Otherwise it is NoLeader, with `reason` as the
         message.
         """
-        node = self._node
+        node, self._reason = self._node, reason
         if node.clock() < self.deadline:
             try:
                 node.forwarder.hold(self)
@@ -390,7 +392,7 @@ class Write:
             self.is_unknown = True
         node.forwarder.release(self)
         if node.clock() >= self.deadline:
-            self.failed(Timeout(UNKNOWN) if self.is_unknown else NoLeader())
+            self.failed(Timeout(UNKNOWN) if self.is_unknown else NoLeader(self._reason))
             return
         try:
             self._attempt()

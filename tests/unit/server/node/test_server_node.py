@@ -19,7 +19,7 @@ from rostra.server.state.session import CreateSession, DestroySession
 from rostra.wire.caller import ANONYMOUS, Caller
 from rostra.wire.codec import encode_value
 from rostra.wire.connection import FrameConnection
-from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError, Timeout, TooLarge
+from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, Overloaded, RostraError, Timeout, TooLarge
 from rostra.wire.feature_level import LEVEL
 from rostra.wire.frames import pack, unpack
 from rostra.wire.outcome import Outcome
@@ -144,6 +144,16 @@ async def test_write_without_a_leader_definitely_fails(has_log: bool) -> None:
 async def test_leaders_reason_for_refusing_writes_is_returned() -> None:
     with pytest.raises(NoLeader, match="waiting for the disk"):
         await write(server(fails(NoLeader("too many writes are waiting for the disk"))), hold_s=0)
+
+
+async def test_write_that_times_out_between_retries_reports_the_overload() -> None:
+    clock = Time()
+    node = server(fails(Overloaded(f"{Overloaded.PREFIX}too many writes")), clock=clock)
+    writing = asyncio.ensure_future(write(node, hold_s=7))
+    await eventually(lambda: log_of(node).proposed)
+    clock.now += 8
+    with pytest.raises(NoLeader, match=f"^{Overloaded.PREFIX}"):
+        await writing
 
 
 async def test_unknown_outcome_survives_a_failed_retry() -> None:
