@@ -443,6 +443,10 @@ class Handshakes:
                 with contextlib.ExitStack() as place:  # closed once, by the timer or at the end
                     place.callback(self._places.release)
                     if self._pace.gives_way:
+                        # In a long queue, each handshake gets its slot just before its timeout, so none would survive
+                        # this wait, which has its own limit.
+                        if accepted in self._pending:
+                            limit.reschedule(None)
                         await yield_to_established(self._pace.give_way_s)
                     if accepted in self._pending:  # time in the queue does not count toward the timeout
                         limit.reschedule(loop.time() + left_s)

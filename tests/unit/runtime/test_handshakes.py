@@ -228,6 +228,29 @@ async def test_agent_is_not_admitted_while_connected_agents_wait_beyond_the_usua
     assert waiting_then == [0]
 
 
+async def test_handshake_that_has_a_slot_does_not_time_out_while_it_yields(tmp_path, monkeypatch):
+    a, b = nodes(tmp_path)
+    loop, started = asyncio.get_running_loop(), []
+
+    async def yield_until_the_queue_timeout_has_passed(_within_s):
+        await eventually(lambda: loop.time() > due + 0.05)
+
+    def context() -> ssl.SSLContext:
+        started.append(True)
+        return a.server_context()
+
+    monkeypatch.setattr("rostra.runtime.tls.contexts.yield_to_established", yield_until_the_queue_timeout_has_passed)
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        theirs.sendall(hello_of(b))
+        handshakes, due = Handshakes(context, pace=OF_AGENTS, timeout_s=1), loop.time() + 1
+        shaking = asyncio.create_task(handshakes.handshake(ours, asyncio.Protocol))
+        await eventually(lambda: started or shaking.done())
+        shaking.cancel()
+        await asyncio.gather(shaking, return_exceptions=True)
+    assert started
+
+
 async def test_a_greeting_that_comes_byte_by_byte_is_understood(tmp_path):
     a, b = nodes(tmp_path)
     async with Listener(a) as listening:
