@@ -825,7 +825,7 @@ class Resolver:
         """Watch the catalog data for `key` and return it, or a `Wait` while it loads. Return None for an unknown
         service.
         """
-        watched = self._watched.get(key)
+        watched = self._watched.pop(key, None)
         if watched is None:
             view = self._view(key)
             if view is None:
@@ -835,8 +835,9 @@ class Resolver:
                 by_use = sorted(self._watched.items(), key=lambda item: item[1].used)
                 for oldest in by_use[: 1 + self._watched_max // 64]:
                     self._unwatch(*oldest)
-            watched = self._watched[key] = _Watched(view)
+            watched = _Watched(view)
             watched.remove = view.on_change(lambda: self._changed(watched))
+        self._watched[key] = watched  # last, so that the next watch of the same answer does not evict it
         watched.used = self._now
         return watched if watched.view.is_ready else Wait(watched.view)
 

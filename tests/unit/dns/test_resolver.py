@@ -527,6 +527,17 @@ def test_an_answer_to_a_prepared_query_is_kept_until_its_service_or_a_query_chan
     assert asker.answers("q.query.consul") == ["www.example.com."]
 
 
+def test_eviction_spares_the_watches_of_the_answer_being_built(web: Any, asking: Any) -> None:
+    web.queries.queries["q"] = FakeQuery("web", "v1")
+    asker = asking(web, watched_max=2)
+    asker.ask("unknown.query.consul")
+    asker.ask("ext.service.consul")
+    assert asker.answers("q.query.consul") == ["10.0.0.1"]
+    web.queries.queries["q"] = FakeQuery("ext")
+    web.queries.changed()
+    assert asker.answers("q.query.consul") == ["www.example.com."]
+
+
 def test_the_order_of_a_prepared_query_is_the_order_of_its_answer(catalog: Any, asking: Any) -> None:
     for n in range(20):
         catalog.add("web", f"n{n}", f"10.0.0.{n}")
