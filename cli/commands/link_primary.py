@@ -55,6 +55,7 @@ def _follow(call: Call) -> int:
         say(f"This datacenter {verb} what {name} lacks or has in another form:", *(f"  {x}" for x in result["Lost"]))
     if any(lost.startswith("token ") for lost in result["Lost"]):
         say("An agent that uses one of these tokens needs a new one: set it with `rostra acl set-agent-token`.")
+        say("A service that was registered with one of them must be registered again, or its sidecar closes.")
     if not result["Done"]:
         say(f"Whatever was deleted here but still exists in {name}, such as a revoked token, would come back.")
         raise Failed(
