@@ -335,7 +335,7 @@ class ServerLink(ServerRequests):
                         known_leader, _ = await client.call("ping")
                 except TimeoutError:
                     await asyncio.sleep(LAST_LOOK_S)
-                    if connection.heard_at > self._loop.time() - timeout_s / 2:
+                    if connection.has_unhandled_input or connection.heard_at > self._loop.time() - timeout_s / 2:
                         continue  # its answer is on the way, behind others that are coming
                     if self._loop.time() - asked > 2 * timeout_s:
                         continue  # it was this process that stood still; the answer may lie unread

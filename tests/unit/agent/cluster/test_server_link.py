@@ -7,6 +7,7 @@ import gc
 import weakref
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -249,6 +250,18 @@ async def test_server_is_kept_while_its_ping_reply_is_queued_behind_other_frames
     _, server = await start(DONE)
     server.is_busy = True
     await eventually(lambda: server.pings_max >= 4)
+
+
+async def test_server_is_kept_while_its_frames_wait_in_the_agents_own_queue(
+    start: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(servers, "LOCAL_PING_TIMEOUT_S", 0.2)
+    session, server = await start(DONE)
+    await eventually(lambda: session.connected)
+    session._connection.turns = SimpleNamespace(begin=lambda: False, queue=lambda resume: None)  # never any budget
+    server.is_busy = True
+    await eventually(lambda: server.pings_max >= 4)
+    assert session.reconnects == 1
 
 
 def test_larger_fleet_waits_longer_for_a_slow_server_but_not_until_nodes_fail() -> None:
