@@ -25,7 +25,7 @@ from rostra.runtime import log as _log
 from rostra.runtime.accept import accept
 from rostra.runtime.networks import OUTSIDE, Networks
 from rostra.runtime.tasks import Tasks
-from rostra.runtime.tls.contexts import Handshakes, explain, peer_key_hash
+from rostra.runtime.tls.contexts import ClosedWithoutData, Handshakes, explain, peer_key_hash
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.liveness_proof import NONCE_BYTES, Prover
 from rostra.wire.address import host_port
@@ -144,6 +144,8 @@ class JoinListener:
             await session.until_idle(self._idle_s)
         except TimeoutError:
             self._reject(host, "no TLS handshake in time")
+        except ClosedWithoutData:
+            pass  # a port check, such as the leader's when it suspects that this node is slow
         except (OSError, ssl.SSLError, ValueError) as e:
             self._reject(host, explain(e))
         except Exception as e:

@@ -12,6 +12,7 @@ import uvloop
 
 from rostra.agent.cluster import join
 from rostra.agent.cluster.join import AgentInfo, JoinListener, ServerHint, discover, parse_address, probe
+from rostra.runtime import log
 from rostra.runtime.tls import contexts
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.secret import Secret
@@ -50,6 +51,16 @@ async def test_discovery_finds_each_known_server_once(tmp_path):
         found = await discover([first, second, first], c, on_agent=agents.__setitem__)
     assert [(s.host, s.key_hash) for s in found] == [("10.0.0.1", "k1"), ("10.0.0.2", "k2"), ("10.0.0.3", "k3")]
     assert {i.name for i in agents.values()} == {"a", "b"}
+
+
+async def test_port_check_is_not_logged_as_a_rejection(tmp_path, request):
+    lines = []
+    request.addfinalizer(log.follow(lines.append, "warn"))
+    async with listening(node(tmp_path, "a")) as (listener, address):
+        with socket.create_connection(parse_address(address)):
+            await eventually(lambda: listener.connections == 1)
+        await eventually(lambda: listener.connections == 0)
+    assert not [line for line in lines if "join port" in line]
 
 
 async def test_address_without_a_port_uses_the_callers_port(tmp_path):
