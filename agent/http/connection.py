@@ -49,7 +49,7 @@ _TOO_MANY = (
 
 @dataclass(frozen=True, slots=True)
 class ServerParts:
-    """What all connections of a server share.
+    """The handler, caches and metrics that all connections of a server share.
 
     `handle` returns the response to a request. It clears the head's `keep_alive` if the connection must then close.
     """

@@ -1,4 +1,4 @@
-"""Which of the connections that Envoy reports are closed, and what `proxy.tcp_engine` changes."""
+"""Closing the denied connections that Envoy reports, and the setting `proxy.tcp_engine`."""
 
 from __future__ import annotations
 
