@@ -29,7 +29,8 @@ from typing import Any
 #:    Imported services, and the trust bundles of linked sites.
 #:    Peerings, and `Peer` in a prepared query's `Failover.Targets`.
 #:    The verb "fetch", a barrier with a batch of reads.
-LEVEL = 5
+#: 6: a site records whether it is independent, and which history of the primary's data it has.
+LEVEL = 6
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2
 
