@@ -35,7 +35,7 @@ def peers() -> Iterator[tuple[Agent, Agent]]:
     with processes() as started:
         east, west = (started.server(name, wait=False) for name in ("e", "w"))
         eventually("both have a leader", lambda: east.is_registered() and west.is_registered(), 30)
-        token = eventually("the feature level is 5", lambda: east.said("peering", "generate-token", "-name=west"))
+        token = eventually("peering is available", lambda: east.said("peering", "generate-token", "-name=west"))
         assert get(east, "peering/west")["State"] == "PENDING"
         west.said("peering", "establish", "-name=east", "-meta=team=a", "-peering-token=-", stdin=token.encode())
         register(east, "Far", "192.0.2.1", "web")

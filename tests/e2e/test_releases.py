@@ -44,7 +44,10 @@ sys.stdout.buffer.write(msgpack.packb([chunk for chunk in store.capture() if chu
 """
 LOAD = """
 import inspect, msgpack, sys
-from rostra.server.state.capture import Loader
+try:
+    from rostra.server.state.snapshot import Loader
+except ImportError:  # before 0.2.0
+    from rostra.server.state.capture import Loader
 from rostra.server.state.store import Store
 from rostra.server.state.tables import Tables
 loader, store = Loader(Tables()) if inspect.signature(Loader).parameters else Loader(), Store()

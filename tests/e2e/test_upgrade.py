@@ -17,7 +17,7 @@ from rostra.wire.feature_level import FIRST_LEVEL, LEVEL
 from tests.e2e.test_mesh import register
 from tests.support.load import Load
 from tests.support.processes import Cluster, EchoServer, Processes, eventually
-from tests.support.releases import VERSIONS, release
+from tests.support.releases import VERSIONS, release, versions_with_long
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(600)]
 
@@ -123,8 +123,9 @@ def test_mixed_versions_work_and_feature_level_rises_with_the_last_server(proces
     fleet.judge()
 
 
-def test_rolling_upgrade_and_rollback_from_the_newest_release_lose_nothing(processes: Processes) -> None:
-    fleet = Fleet(processes, VERSIONS[-1], writes_per_s=40, questions_per_s=80)
+@pytest.mark.parametrize("version", versions_with_long("0.2.0.dev0", among=VERSIONS[1:]))
+def test_rolling_upgrade_and_rollback_lose_nothing(processes: Processes, version: str) -> None:
+    fleet = Fleet(processes, version, writes_per_s=40, questions_per_s=80)
     with fleet.load.running():
         fleet.change(NEW, "c1", "s1")
         fleet.cluster.lead("s1")  # old followers apply what a new leader writes
@@ -135,7 +136,7 @@ def test_rolling_upgrade_and_rollback_from_the_newest_release_lose_nothing(proce
     fleet.judge()
 
 
-@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize("version", versions_with_long("0.1.0", "0.2.0.dev0", VERSIONS[-1]))
 def test_old_and_new_proxies_work_with_both_servers_and_fail_closed_on_l7_rules(
     processes: Processes, version: str
 ) -> None:

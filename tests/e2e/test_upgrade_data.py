@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import time
 from collections.abc import Mapping
 from contextlib import closing
@@ -16,8 +15,20 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from rostra.wire.feature_level import LEVEL
 from tests.e2e.test_mesh import register
-from tests.support.processes import ROSTRA, Agent, Cluster, EchoServer, Ports, Processes, eventually, new_host, run
-from tests.support.releases import LEVEL_1, VERSIONS, release
+from tests.e2e.test_rebuild import secrets_in
+from tests.support.processes import (
+    ROSTRA,
+    Agent,
+    Cluster,
+    Done,
+    EchoServer,
+    Ports,
+    Processes,
+    eventually,
+    new_host,
+    run,
+)
+from tests.support.releases import LEVEL_1, VERSIONS, release, versions_with_long
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(600)]
 
@@ -87,7 +98,7 @@ def restart(processes: Processes, agent: Agent, version: Mapping[str, str]) -> N
 
 def init(
     processes: Processes, name: str, ports: Ports, version: Mapping[str, str], join: str = ""
-) -> tuple[Agent, str]:
+) -> tuple[Agent, Done]:
     """Set up a host with `rostra init` and start its agent. Returns the agent and the output of `init`."""
     host, config, data = new_host(), processes.directory / f"{name}.d", processes.directory / name
     config.mkdir()
@@ -100,7 +111,7 @@ def init(
     argv = ["agent", f"-config-dir={config}"]
     agent = Agent(name, host, ports, processes.start([*ROSTRA, *argv], env=version), argv, data, env)
     eventually(f"{name} knows a leader", agent.answers, 30)
-    return agent, done.out
+    return agent, done
 
 
 def fill_secured(server: Agent, management: str) -> str:
@@ -123,11 +134,12 @@ def fill_secured(server: Agent, management: str) -> str:
     return str(reader["SecretID"])
 
 
-def test_cluster_with_acls_keeps_its_data_and_permissions(processes: Processes) -> None:
-    old = release("0.2.0.dev0", processes.directory)
+@pytest.mark.parametrize("version", versions_with_long("0.2.0.dev0", among=VERSIONS[1:]))
+def test_cluster_with_acls_keeps_its_data_and_permissions(processes: Processes, version: str) -> None:
+    old = release(version, processes.directory)
     ports = Ports.free("127.0.0.1")
     server, printed = init(processes, "s1", ports, old)
-    management, join_token = re.findall(r"^    (\S+)$", printed, re.MULTILINE)[:2]
+    management, join_token = secrets_in(printed)
     client, _ = init(processes, "c1", ports, old, join_token)
     unused_join_token = call(server, "PUT", "operator/join-token", {}, management)["Token"]
     fill(server, management)

@@ -5,24 +5,35 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import tempfile
 import zipfile
+from contextlib import suppress
 from pathlib import Path
+from typing import Any
+
+import pytest
 
 RELEASES = Path(__file__).resolve().parents[1] / "releases"
+#: All tests share one copy of each release, because compiling its modules takes seconds.
+UNPACKED = RELEASES.parents[1] / "build/kept-releases"
 #: The releases that run in one cluster with this version, oldest first, each with its feature level.
-LEVELS = {"0.1.0": 2, "0.2.0.dev0": 3}
+LEVELS = {"0.1.0": 2, "0.2.0.dev0": 3, "0.2.0": 4, "0.3.0.dev0": 5}
 VERSIONS = list(LEVELS)
 #: The build with feature level 1. It also calls itself 0.1.0, so its wheel is in a directory of this name.
 LEVEL_1 = "level-1"
 
 
+def versions_with_long(*in_ci: str, among: list[str] = VERSIONS) -> list[Any]:
+    """Return releases as the parameters of an expensive test. All but those `in_ci` are marked `long`."""
+    return [pytest.param(version, marks=() if version in in_ci else pytest.mark.long) for version in among]
+
+
 def release(version: str, into: Path) -> dict[str, str]:
-    """Unpack a release, once. Returns the environment in which `rostra` and its child processes run that release."""
+    """Install a release in a directory. Returns the environment in which `rostra` and its child processes run it."""
     directory = into / f"rostra-{version}"
     if not directory.exists():
-        (wheel,) = RELEASES.glob(f"{LEVEL_1}/*.whl" if version == LEVEL_1 else f"rostra-{version}-*.whl")
-        with zipfile.ZipFile(wheel) as packed:
-            packed.extractall(directory)
+        into.mkdir(parents=True, exist_ok=True)
+        directory.symlink_to(_unpacked(version))
     # The first process compiles the modules, and all later ones start faster.
     return {"PYTHONPATH": str(directory), "PYTHONDONTWRITEBYTECODE": ""}
 
@@ -33,3 +44,15 @@ def run_in(environment: dict[str, str], script: str, stdin: bytes = b"") -> byte
     done = subprocess.run(command, input=stdin, capture_output=True, env={**os.environ, **environment}, timeout=60)
     assert done.returncode == 0, done.stderr.decode()
     return done.stdout
+
+
+def _unpacked(version: str) -> Path:
+    directory = UNPACKED / version
+    if not directory.exists():
+        (wheel,) = RELEASES.glob(f"{LEVEL_1}/*.whl" if version == LEVEL_1 else f"rostra-{version}-*.whl")
+        UNPACKED.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=UNPACKED) as staging, zipfile.ZipFile(wheel) as packed:
+            packed.extractall(Path(staging, version))
+            with suppress(OSError):  # a parallel test has unpacked it meanwhile
+                Path(staging, version).rename(directory)
+    return directory.resolve(strict=True)
