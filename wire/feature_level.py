@@ -30,6 +30,7 @@ from typing import Any
 #:    Peerings, and `Peer` in a prepared query's `Failover.Targets`.
 #:    The verb "fetch", a barrier with a batch of reads.
 #: 6: a site records whether it is independent, and which history of the primary's data it has.
+#:    The removal of a link withdraws the links that it introduced.
 LEVEL = 6
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.cluster.wan_join import ATTEMPT_S, rpc_address
 from rostra.agent.context import Agent
@@ -71,11 +73,18 @@ async def accept(request: Request, agent: Agent) -> Response:
 
 
 async def remove(request: Request, agent: Agent) -> Response:
-    """Removes a link, even if the other datacenter is unreachable. The link to the followed primary needs `?force`."""
+    """Removes a link, even if the other datacenter is unreachable. The link to the followed primary needs `?force`.
+
+    The links that it introduced are removed too. `X-Rostra-Removed-Links` describes those, and `X-Rostra-Warnings` the
+    links that remain, each as a JSON list.
+    """
     name = request.require("name", "Missing datacenter name")
     force = request.query.has("force") and request.query.get("force") not in ("false", "0")
-    await call_once(agent, LINK_REMOVE, {"name": name, "force": force}, request.caller)
-    return json_response(True)
+    effects = await call_once(agent, LINK_REMOVE, {"name": name, "force": force}, request.caller)
+    if not isinstance(effects, dict):
+        return json_response(True)
+    lists = {"X-Rostra-Removed-Links": effects["removed"], "X-Rostra-Warnings": effects["remaining"]}
+    return json_response(True, headers={header: json.dumps(lines) for header, lines in lists.items() if lines})
 
 
 async def call_once(

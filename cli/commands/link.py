@@ -56,8 +56,14 @@ def _accept(call: Call) -> None:
 def _remove(call: Call) -> None:
     name = _name(call, "remove")
     with failing("Failed to remove the link"):
-        call.client.put(path("link", name), query={"force": "true"} if call["force"] else None, method="DELETE")
+        answer = call.client.put(
+            path("link", name), query={"force": "true"} if call["force"] else None, method="DELETE"
+        )
     say(f"Removed the link to {name}.")
+    for line in json.loads(answer.headers.get("X-Rostra-Removed-Links", "[]")):
+        note(line)
+    for warning in answer.warnings:
+        note(f"Warning: {warning}")
 
 
 def _links(call: Call) -> list[Json]:
@@ -211,6 +217,7 @@ COMMANDS = {
         http_flags="agent",
         max_args=1,
         text="The other datacenter may be unreachable. Once it learns of the removal, it shows the link as terminated."
+        " The links that this one introduced are removed too; the command names them, and those that remain."
         f" retry_join_wan and link_token do not make the link again. {_PERMISSIONS}",
         example="rostra link remove dc2",
     ),

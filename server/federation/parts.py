@@ -79,7 +79,8 @@ class Federation:
         self.table |= self.linking.table
         self.table |= Peering(node, self.linking, self.connections, is_enabled=settings.peering_enabled).table
         self.protocols[LINK_JOIN_PROTOCOL] = self.linking.listener.serve
-        self.tasks["introductions"] = Introductions(node, self.connections, has_acls=settings.acl_enabled).run
+        introductions = Introductions(node, self.connections, self.linking.withdrawals, has_acls=settings.acl_enabled)
+        self.tasks["introductions"] = introductions.run
         self._add_reads(node, settings, peers, authorizers if settings.acl_enabled else None, spawn, directory)
         self.replication = Replication(
             node,

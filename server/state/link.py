@@ -165,6 +165,8 @@ def put_link(tx: Tx, row: LinkRow) -> None:
         modify_index=tx.index,
     )
     tx.put(tables.links, row.name, row)
+    if row.is_datacenter:
+        tx.delete(tables.ended_links, row.cluster_id)
     _changed(tx, row.name)
 
 

@@ -21,6 +21,7 @@ from rostra.server.state.link import (
     LinkRow,
     put_link,
 )
+from rostra.server.state.link_withdrawal import record_end
 from rostra.server.state.primary import followed
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.transaction import ServerCommand, Tables, Tx
@@ -219,6 +220,7 @@ class RemoveLink(ServerCommand):
                 " intention can be changed here: run `rostra link promote` first, or remove the link with -force"
             )
         DeleteLink(self.name).apply(tx)
+        record_end(tx, row)
         forget_token(tx, self.name)
         if row.cluster_id and not row.is_peer:
             origin = origins.get(self.name) or LinkOriginRow(self.name, row.cluster_id, BY_TOKEN)
@@ -234,6 +236,13 @@ def is_removed(tables: Tables, name: str, cluster_id: str) -> bool:
     if row is not None and row.cluster_id == cluster_id:
         return row.state == TERMINATED
     return origin is not None and origin.removed_index > 0 and origin.cluster_id == cluster_id
+
+
+def is_by_wan(tables: Tables, name: str) -> bool:
+    """Return whether the link was made with `encrypt`. A peer may have the name of a removed link that was."""
+    link = tables.links.get(name)
+    origin = tables.link_origins.get(name)
+    return link is not None and not link.is_peer and origin is not None and origin.made_by == BY_WAN
 
 
 def _existing(tables: Tables, name: str) -> LinkRow:

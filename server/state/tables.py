@@ -28,6 +28,7 @@ from rostra.server.state.link import LinkResource
 from rostra.server.state.link_admission import LinkAdmissionResource
 from rostra.server.state.link_identity import LinkIdentityResource
 from rostra.server.state.link_peering import PeeringResource
+from rostra.server.state.link_withdrawal import LinkWithdrawalResource
 from rostra.server.state.local_override import LocalOverrideResource
 from rostra.server.state.lock import LockResource
 from rostra.server.state.mesh_gateway import MeshGatewayResource
@@ -75,6 +76,7 @@ class Tables(
     LinkResource,
     LinkIdentityResource,
     LinkAdmissionResource,
+    LinkWithdrawalResource,
     PeeringResource,
     ExportResource,
     PrimaryResource,

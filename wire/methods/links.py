@@ -55,11 +55,18 @@ class LinkRemoval(TypedDict):
     force: bool  # also if it is the link to the primary that this site follows
 
 
+class RemovalEffects(TypedDict):
+    """Sentences about the other links that a removal takes with it, and about those that it leaves."""
+
+    removed: list[str]
+    remaining: list[str]
+
+
 LINK_TOKEN_CREATE = Method[LinkTokenRequest, NewLinkToken]("link.token")
 LINK_ESTABLISH = Method[GivenLinkToken, LinkAttempt]("link.establish")
 LINK_JOIN = Method[WanAddress, LinkAttempt]("link.join")
 LINK_ACCEPT = Method[LinkName, Done]("link.accept")
-LINK_REMOVE = Method[LinkRemoval, Done]("link.remove")
+LINK_REMOVE = Method[LinkRemoval, RemovalEffects | Done]("link.remove")  # `Done` before feature level 6
 #: For `link_token` and `retry_join_wan`. Only the agent on the server's host may call these, and it needs no ACL token.
 LINK_ESTABLISH_CONFIGURED = Method[GivenLinkToken, LinkAttempt]("link.establish-configured")
 LINK_JOIN_CONFIGURED = Method[WanAddress, LinkAttempt]("link.join-configured")

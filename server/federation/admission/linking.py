@@ -37,7 +37,9 @@ from rostra.server.federation.admission.link_request import (
     Untrusted,
     reach,
 )
+from rostra.server.federation.admission.withdrawals import Withdrawals
 from rostra.server.federation.link.connections import LinkConnections
+from rostra.server.federation.link.ending import record_ending
 from rostra.server.federation.link.site_card import level_problem, link_fields
 from rostra.server.node.forwarding import Spawn
 from rostra.server.node.server_node import ServerNode
@@ -45,7 +47,7 @@ from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import Arguments, by_node_key, handle, method_table, text_in
 from rostra.server.settings import ServerSettings
 from rostra.server.state.cluster_ca import is_trusted
-from rostra.server.state.link import ACCEPTED, ACTIVE, CONFLICT, FAILING, TERMINATED, WAITING, SetLink
+from rostra.server.state.link import ACCEPTED, ACTIVE, CONFLICT, FAILING, WAITING, SetLink
 from rostra.server.state.link_admission import (
     BY_TOKEN,
     BY_WAN,
@@ -58,6 +60,7 @@ from rostra.server.state.link_admission import (
     UseLinkToken,
     is_removed,
 )
+from rostra.server.state.link_withdrawal import AdoptLink, is_introduced
 from rostra.server.state.tables import Tables
 from rostra.wire.bounds import DATACENTER_CHARS_MAX
 from rostra.wire.caller import Caller
@@ -77,6 +80,7 @@ from rostra.wire.methods.links import (
     LinkRemoval,
     LinkTokenRequest,
     NewLinkToken,
+    RemovalEffects,
     WanAddress,
 )
 
@@ -115,6 +119,7 @@ class Linking:
         #: Held while a link is checked and recorded, so that concurrent requests write and log it once.
         self._recording = asyncio.Lock()
         self.listener = HandshakeListener(self._greeter, self._admit, spawn)
+        self.withdrawals = Withdrawals(node, connections)
         #: Decides about requests for peerings. Set by `Peering`.
         self.admit_peer: Callable[[Peer, LinkRequest], Awaitable[LinkReply]]
         self.table = method_table(
@@ -302,8 +307,7 @@ class Linking:
         if reply.state == REMOVED:
             row = node.tables.links.get(name)
             if row is not None and row.cluster_id == server.cluster_id and row.state in ACCEPTED:
-                ended = {"state": TERMINATED, "reason": f"{name} removed the link"}
-                await node.own_write(SetLink(name, ended, exists=True, cas=row.modify_index))
+                await record_ending(node, row, REMOVED)
             return removed
         fields = self._asked_fields(reply, name, server.cluster_id, address)
         hint = f"run `rostra link accept {node.datacenter}` in {name}"
@@ -333,7 +337,12 @@ class Linking:
     async def _record(self, command: AdmitLink) -> str:
         async with self._recording:
             await self._node.barrier("default")
-            return await admit_link(self._node, command)
+            state = await admit_link(self._node, command)
+            await self._node.barrier("default")
+            tables = self._node.tables
+            if command.is_accepted and tables.level >= AdoptLink.since and is_introduced(tables, command.name):
+                await self._node.own_write(AdoptLink(command.name))
+            return state
 
     def _check_name(self, name: str, cluster_id: str) -> None:
         """Raise Conflict if this site would refuse the link, before the other site records it."""
@@ -423,12 +432,13 @@ class Linking:
         await self._node.own_write(AcceptLink(text_in(args, "name", DATACENTER_CHARS_MAX)))
         return ()
 
-    async def remove(self, peer: Peer, args: LinkRemoval, caller: Caller | None) -> Done:
+    async def remove(self, peer: Peer, args: LinkRemoval, caller: Caller | None) -> RemovalEffects | Done:
         name = text_in(args, "name", DATACENTER_CHARS_MAX)
         await self.ready()
+        effects = self.withdrawals.effects_of_removing(name)
         await self._node.own_write(RemoveLink(name, bool(args["force"])))
         log.info("removed a link", datacenter=name)
-        return ()
+        return effects
 
 
 async def admit_link(node: ServerNode, command: AdmitLink) -> str:

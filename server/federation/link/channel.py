@@ -5,6 +5,7 @@ On each connection, one end sends RPC requests and the other serves them. Beside
     [0, "beat", number, is_current, card]   twice a second; `card` is the sender's in msgpack, or nil if unchanged
     [0, "echo", number]                     the response to a beat
     [0, "removed"]                          the sender's site has removed the link
+    [0, "withdrawn"]                        the same for an introduced link, on the word of its sponsor
 
 Each end sends its beats without waiting for the other. So a large transfer in one direction cannot make the other
 direction look silent. The end that dialled sends the first beat, and a connection is *ready* once a card has arrived.
@@ -67,7 +68,7 @@ class ChannelOwner(Protocol):
 
     def channel_lost(self, channel: Channel, reason: str) -> None: ...
 
-    def removed_remotely(self) -> None: ...
+    def removed_remotely(self, ending: str) -> None: ...
 
 
 class Channel:
@@ -118,10 +119,10 @@ class Channel:
         self.connection.send(pack((0, "beat", self._beats, is_current, None if card == self._sent_card else card)))
         self._sent_card = card
 
-    def close(self, reason: str, *, is_removed: bool = False) -> None:
-        """Close the connection. With `is_removed`, first tell the other site that the link was removed."""
-        if is_removed:
-            self.connection.send(pack((0, "removed")))
+    def close(self, reason: str, *, ending: str = "") -> None:
+        """Close the connection. With `ending`, first tell the other site that the link was removed or withdrawn."""
+        if ending:
+            self.connection.send(pack((0, ending)))
             self.connection.close()
         else:
             self.connection.abort(reason)
@@ -168,8 +169,8 @@ class Channel:
                 self._on_beat(number, is_current, card)
             case (0, "echo", int(number), *_):
                 self._on_echo(number)
-            case (0, "removed", *_):
-                self._owner.removed_remotely()
+            case (0, "removed" | "withdrawn" as ending, *_):
+                self._owner.removed_remotely(ending)
                 self.close("the other site has removed the link")
             case (0, str(kind), *_) if kind not in ("beat", "echo"):
                 pass

@@ -15,6 +15,7 @@ from typing import Any
 from rostra.runtime.log import RateLimited, get
 from rostra.server.federation.link.channel import Verb
 from rostra.server.federation.link.dialer import Dialer
+from rostra.server.federation.link.ending import WITHDRAWN, ending_of, record_ending
 from rostra.server.federation.link.handshake import CONFIRM_S, LinkHandshakes
 from rostra.server.federation.link.link_status import LinkStatus
 from rostra.server.federation.link.live_link import LinkHooks, LiveLink, Signal
@@ -27,7 +28,8 @@ from rostra.server.node.server_node import Effects, ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import by_node_key, handle, method_table
 from rostra.server.settings import ServerSettings
-from rostra.server.state.link import ACCEPTED, CONFLICT, PENDING, TERMINATED, WAITING, LinkRow, SetLink
+from rostra.server.state.link import ACCEPTED, CONFLICT, PENDING, WAITING, LinkRow
+from rostra.server.state.link_admission import REMOVED
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied, NotFound, RostraError
 from rostra.wire.frames import pack
@@ -225,15 +227,16 @@ class LinkConnections:
 
     async def _close(self, link: LiveLink) -> None:
         """Close a link's connections. Tell the other site that it was removed, if the leader confirms that."""
-        is_removed = False
+        ending = ""
         try:
             with suppress(RostraError, TimeoutError):
                 async with asyncio.timeout(CONFIRM_S):
                     await self._node.barrier("default")
                 row = self._node.tables.links.get(link.name)
-                is_removed = row is None or row.state == PENDING
+                if row is None or row.state == PENDING:
+                    ending = WITHDRAWN if ending_of(self._node.tables, link.row.cluster_id) == WITHDRAWN else REMOVED
         finally:
-            link.close(is_removed=is_removed)
+            link.close(ending=ending)
 
     # -- the other servers of this site -------------------------------------------------------------------------
 
@@ -276,20 +279,14 @@ class LinkConnections:
                 await asyncio.sleep(CHECK_S)
             await _wait(self._record_due, CHECK_S if self._links or self._site.is_outdated else None)
 
-    def _removed_remotely(self, datacenter: str) -> None:
+    def _removed_remotely(self, datacenter: str, ending: str) -> None:
         link = self._links.get(datacenter)
         if link is not None:
-            self._start(self._terminate(link.row))
+            self._start(self._terminate(link.row, ending))
 
-    async def _terminate(self, row: LinkRow) -> None:
-        """Record that the other site has removed the link, unless the link has changed since `row`."""
-        reason = f"{row.name} has removed the link; run `rostra link remove {row.name}`, or link again"
-        if row.is_peer:
-            reason = f"the peer has deleted the peering; run `rostra peering delete -name {row.name}`, or peer again"
-        command = SetLink(row.name, {"state": TERMINATED, "reason": reason}, exists=True, cas=row.modify_index)
+    async def _terminate(self, row: LinkRow, ending: str) -> None:
         with suppress(RostraError):  # the next refused attempt repeats it
-            if await self._node.own_write(command, hold_s=2):
-                log.warn("link is not active", datacenter=row.name, state=TERMINATED, reason=reason)
+            await record_ending(self._node, row, ending)
 
     # -- cards --------------------------------------------------------------------------------------------------
 

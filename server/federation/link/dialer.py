@@ -37,7 +37,7 @@ _Pair = tuple[Channel, Channel]
 class Dialer:
     """Dials the servers of one link, directly or through the other site's mesh gateways.
 
-    `terminate(row)` is called if the other site confirms that it has removed the link. `prefers_gateways(name)` tells
+    `terminate(row, ending)` is called if the other site confirms that it has no link. `prefers_gateways(name)` tells
     whether this site is configured to dial only gateways.
     """
 
@@ -46,7 +46,7 @@ class Dialer:
         node: ServerNode,
         link: LiveLink,
         handshakes: LinkHandshakes,
-        terminate: Callable[[LinkRow], Awaitable[None]],
+        terminate: Callable[[LinkRow, str], Awaitable[None]],
         prefers_gateways: Callable[[str], bool],
     ) -> None:
         self._prefers_gateways = prefers_gateways
@@ -133,8 +133,8 @@ class Dialer:
             return await self._pair(target)
         except NoLeader as e:
             errors.append(e)
-            if isinstance(e, Refused) and e.is_final and row.state != ESTABLISHING:
-                await self._terminate(row)
+            if isinstance(e, Refused) and e.ending and row.state != ESTABLISHING:
+                await self._terminate(row, e.ending)
             if target == self._worked:
                 self._worked = None
             if not link.problem:

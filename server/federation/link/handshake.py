@@ -16,6 +16,7 @@ from rostra.runtime.log import RateLimited, get
 from rostra.runtime.tls.contexts import explain
 from rostra.runtime.tls.link_ca import server_name, server_name_in
 from rostra.server.federation.link.channel import Channel
+from rostra.server.federation.link.ending import UNKNOWN, WITHDRAWN, ending_of
 from rostra.server.federation.link.live_link import LiveLink
 from rostra.server.federation.link.own_gateways import is_gateway_host
 from rostra.server.federation.link.own_site import OwnSite
@@ -24,6 +25,7 @@ from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer, text_in
 from rostra.server.rpc.endpoint import HELLO_BYTES_MAX, Serve
 from rostra.server.state.link import ACCEPTED, PENDING, TERMINATED, WAITING, LinkRow
+from rostra.server.state.link_admission import REMOVED
 from rostra.wire.address import host_port
 from rostra.wire.bounds import is_node_name
 from rostra.wire.connection import FrameConnection
@@ -47,6 +49,7 @@ _REFUSALS = {
         " `rostra link remove {here}` in {there}, and link again"
     ),
     "terminated": "{there} considers the link removed: run `rostra link remove {here}` there, and link again",
+    WITHDRAWN: "{there} has removed the link, because the datacenter that introduced it is not linked to both sites",
     "other-cluster": "the server at {address} belongs to another cluster than {there}",
     "not-ready": "the server at {address} is not ready",
 }
@@ -57,11 +60,11 @@ Connect = Callable[[FrameConnection, str, str, int, ssl.SSLContext, str], Awaita
 
 
 class Refused(NoLeader):
-    """The other site has refused a connection. With `is_final`, it has confirmed that it has no such link."""
+    """The other site has refused a connection. If it has confirmed that it has no such link, `ending` says why."""
 
-    def __init__(self, message: str, *, is_final: bool = False) -> None:
+    def __init__(self, message: str, *, ending: str = "") -> None:
         super().__init__(message)
-        self.is_final = is_final
+        self.ending = ending
 
 
 async def _connect(
@@ -131,7 +134,7 @@ class LinkHandshakes:
                 text = "{there} has no peering with this cluster: generate a new peering token, and establish it again"
             raise Refused(
                 text.format(here=self._node.datacenter, there=row.name, address=address),
-                is_final=refusal in ("unknown", "duplicate"),
+                ending=_ending_in(refusal, answer),
             )
 
     def _level_problem(self, datacenter: str, message: dict[str, object]) -> str:
@@ -186,17 +189,27 @@ class LinkHandshakes:
             self._refuse(connection, "not-ready")
             return
         links = self._node.tables.links
+        ending = ending_of(self._node.tables, cluster_id)
         if any(row.cluster_id == cluster_id for row in links.rows.values() if row.state != PENDING):
             refusal = "not-ready"
+        elif ending == WITHDRAWN:
+            refusal = WITHDRAWN  # a site below feature level 6 keeps dialling, so a new introduction reconnects it
         else:
             row = links.get(datacenter)
             refusal = "unknown" if row is None or row.state == PENDING or row.is_peer else "duplicate"
         self._logged.info("refused a datacenter that has no link", datacenter=datacenter, peer=peer.address)
-        self._refuse(connection, refusal)
+        self._refuse(connection, refusal, ending=ending)
 
-    def _refuse(self, connection: FrameConnection, refusal: str) -> None:
-        connection.send(self._hello("refused", refusal=refusal))
+    def _refuse(self, connection: FrameConnection, refusal: str, **more: object) -> None:
+        connection.send(self._hello("refused", refusal=refusal, **more))
         connection.close()
+
+
+def _ending_in(refusal: object, answer: dict[str, object]) -> str:
+    """Return why the refusing site has no link, or "" if it may have one."""
+    if refusal in ("unknown", "duplicate"):
+        return REMOVED if answer.get("ending") == REMOVED else UNKNOWN
+    return WITHDRAWN if refusal == WITHDRAWN else ""
 
 
 def _hello_in(payload: bytes, address: str) -> dict[str, object]:

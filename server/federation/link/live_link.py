@@ -57,7 +57,7 @@ class LinkHooks:
     verbs: dict[str, Verb]
     own_card: Callable[[str], bytes]
     on_card: Callable[[str, dict[str, Any]], None]
-    removed_remotely: Callable[[str], None]
+    removed_remotely: Callable[[str, str], None]
     changed: Callable[[], None]
     peer_verbs: set[str]
     peer_card_keys: set[str]
@@ -155,10 +155,10 @@ class LiveLink:
         if any(getattr(row, one) != getattr(before, one) for one in ("servers", "gateways", "addresses", "state")):
             self.signal.fire()
 
-    def close(self, *, is_removed: bool = False) -> None:
+    def close(self, *, ending: str = "") -> None:
         self.is_closed = True
         for channel in list(self.channels):
-            channel.close("the link was closed", is_removed=is_removed)
+            channel.close("the link was closed", ending=ending)
 
     def failed(self, problem: str) -> None:
         """Record why an attempt to connect failed. It is logged only if the site has no other connection."""
@@ -260,5 +260,5 @@ class LiveLink:
             self.problem = f"the connection to {channel.peer.name} was lost: {reason}"
         self.refresh()
 
-    def removed_remotely(self) -> None:
-        self._hooks.removed_remotely(self.name)
+    def removed_remotely(self, ending: str) -> None:
+        self._hooks.removed_remotely(self.name, ending)
