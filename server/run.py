@@ -50,6 +50,7 @@ from rostra.server.leader.health_guard import keep_guard
 from rostra.server.leader.node_health import NodeHealth
 from rostra.server.leader.probing import Probing
 from rostra.server.leader.session_expiry import SessionExpiry
+from rostra.server.leader.startup import Startup
 from rostra.server.members.autopilot import Autopilot
 from rostra.server.members.bootstrap import Bootstrap
 from rostra.server.members.bootstrap_file import FILE_NAME, Membership, ServerInfo, load
@@ -177,6 +178,10 @@ class Server:
             await self._shared_barrier.outlast_previous()
         context, has_server = self._identity.server_context, self._peers.has_server
         self._endpoint.listen_tcp(listener, context, has_server, s.node_networks, s.wan_networks)
+        if s.wan_port:
+            with contextlib.suppress(Conflict):  # the port is optional: the RPC port serves the same
+                wan_listener = listen(s.bind, s.wan_port)
+                self._endpoint.listen_tcp(wan_listener, context, has_server, s.node_networks, s.wan_networks)
         path = socket_path(directory)
         if self._shared_barrier.open(path.with_name(SOCKET_NAME)):
             self._tasks.supervise("share the barrier record", self._shared_barrier.serve)
@@ -255,6 +260,11 @@ class Server:
             ),
             duties=(cluster_ca.care, *((acls.care,) if s.acl_enabled else ())),
         )
+        self._startup = Startup(
+            node,
+            is_prepared=lambda: self._leader.has_prepared and self._mesh_ca.has_tried_first_root,
+            is_enrolled=lambda: self._identity.is_enrolled,
+        )
         self._enrolment = Enrolment(
             node,
             s,
@@ -322,7 +332,7 @@ class Server:
                 **self._member_methods.table,
                 **RaftMethods(node, self._roster, self._autopilot).table,
                 **SessionMethods(node, self._leader).table,
-                **StatusMethods(node, self._servers, self.metrics, self.settings).table,
+                **StatusMethods(node, self._servers, self.metrics, self.settings, self._startup).table,
                 **ReportMethods(node).table,
                 **self._certificates.table,
                 **joining.table,
@@ -543,6 +553,7 @@ class Server:
         self._tasks.supervise("guard", lambda: keep_guard(self.node))
         self._tasks.supervise("audit trail", self._audit.keep)
         self._tasks.supervise("leader duties", self._leader.run)
+        self._tasks.start("wait for the first leader", self._startup.run())
         self._tasks.supervise("autopilot", self._autopilot.run)
         if self._owns_process:
             self._tasks.supervise("garbage collection", tuning.collect_young_objects)

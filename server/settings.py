@@ -24,6 +24,7 @@ class ServerSettings:
     advertise_wan: str = ""  # the address for other datacenters; "" is `advertise`
     rpc_port: int = 8300
     serf_port: int = 8301
+    wan_port: int = 0  # a second RPC port, for `join -wan` between development servers; 0: none
     bootstrap_expect: int = 0
     non_voting_server: bool = False  # a replica of everything that never votes
     candidates: tuple[str, ...] = ()  # host:port of other servers' RPC

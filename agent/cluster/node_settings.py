@@ -20,6 +20,7 @@ from rostra.runtime.tls.secret import (
     resolve_secrets,
 )
 from rostra.wire.address import host_port
+from rostra.wire.errors import BadRequest
 
 #: File in the data directory of a bootstrapping server: the secret that it uses until the cluster CA exists.
 FOUNDING_KEY = "founding.key"
@@ -49,6 +50,7 @@ def server_settings(config: Config) -> dict[str, object]:
         "advertise_wan": config.advertise_wan,
         "rpc_port": config.server_port,
         "serf_port": config.join_port,
+        "wan_port": _wan_port(config),
         "bootstrap_expect": 1 if config.dev or config.bootstrap else config.bootstrap_expect,
         "non_voting_server": config.non_voting_server,
         "candidates": [*(_with_port(host, config.server_port) for host in joins), *_joined(config)],
@@ -83,6 +85,16 @@ def server_settings(config: Config) -> dict[str, object]:
     }
 
 
+def _wan_port(config: Config) -> int:
+    """Return the `ports.serf_wan` on which a development server also serves RPC, or 0.
+
+    Development servers on one address differ only in their ports, so one cannot derive another's server port.
+    """
+    taken = (config.http_port, config.https_port, config.dns_port, config.grpc_port, config.grpc_tls_port)
+    is_wanted = config.dev and config.wan_port > 0 and config.wan_port not in (DEFAULTS["wan_port"], *taken)
+    return config.wan_port if is_wanted else 0
+
+
 def log_outputs(config: Config) -> LogOutputs:
     facility = config.syslog_facility if config.enable_syslog else ""
     return LogOutputs(config.log_file, config.log_rotate_bytes, config.log_rotate_s, config.log_max_files, facility)
@@ -108,7 +120,10 @@ def secrets(config: Config) -> tuple[Secret, ...]:
     addresses = (config.bind_addr, config.advertise_addr or config.bind_addr)
     is_local = all(map(is_loopback, [*addresses, *joins]))
     if config.dev and encrypt is None and not joins and is_local:
-        return (parse_secret(generate_secret()),)  # nobody else joins it: it needs no file of this user's
+        try:
+            return (local_secret(local_secret_path()),)  # so that this user's development servers can link
+        except BadRequest:
+            return (parse_secret(generate_secret()),)  # -dev must start without a home directory, too
     # Keep using this user's local key if it exists: new nodes on this machine identify the cluster only by it.
     founding_key = Path(data_dir(config)) / FOUNDING_KEY
     has_own_key = bool(data_dir(config)) and founding_key.exists()  # `rostra init` creates one on loopback, too

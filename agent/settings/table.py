@@ -298,7 +298,7 @@ class Config:
     retry_interval_wan_s: float = setting(30.0, duration_up_to(86_400, 30), "retry_interval_wan", "retry-interval-wan",
         "Time between attempts to link with other datacenters.")
     wan_port: int = setting(8302, OPTIONAL_PORT, "ports.serf_wan", "serf-wan-port",
-        "Nothing listens on it. In an address of another datacenter, this port stands for ports.server.")
+        "In an address of another datacenter, this port stands for ports.server. Only -dev listens on it.")
     link_token: Secret = reloadable(Secret(), TOKEN, "link_token", "",
         "On a server: tokens from 'rostra link create' to establish links with, separated by commas.")
     translate_wan_addrs: bool = reloadable(False, QUOTABLE_SWITCH, "translate_wan_addrs", "",

@@ -142,6 +142,11 @@ class MeshCa:
 
     # -- by itself ----------------------------------------------------------------------------------------------------
 
+    @property
+    def has_tried_first_root(self) -> bool:
+        """True once the first root exists, or the configured provider has failed to create it."""
+        return bool(self._node.tables.roots.rows or self._renewal_at)
+
     def first_trust_domain(self) -> str:
         return self._trust_domain or f"{self._node.cluster_id}.consul"
 

@@ -80,6 +80,8 @@ class LeaderDuties:
         self._ensure_roots, self._duties = ensure_roots, tuple(duties)
         self._leading = False
         self._prepared = False
+        #: True once this server, as the leader, has written whatever was missing of the initial state.
+        self.has_prepared = False
         self._past = IndexHistory()
         self._staged: tuple[tuple[str, int] | None, float] = (None, 0.0)  # its newest chunk, and when first seen
         self._logged_checkpoint: StateHash | None = None
@@ -140,12 +142,7 @@ class LeaderDuties:
             self._leading = True
             self.health.became_leader(now)
         await node.leader_index("default")  # raises NoLeader unless leadership is established
-        if not self._prepared:
-            await self._ensure_roots()
-            self._prepared = True
-        await node.level.raise_it()
-        for duty in self._duties:
-            await duty()
+        await self._prepare()
         await self.health.check()
         await self.health.remove_restored_nodes(now)
         await self.sessions.expire(now)
@@ -157,6 +154,21 @@ class LeaderDuties:
         await self._log_coordinates(now)
         await self._forget_deletions(expired_index + 1)
         await self._drop_staged(now)
+
+    async def _prepare(self) -> None:
+        """Do the duties on which the writes of clients depend."""
+        node = self._node
+        node.is_initializing = not node.store.cluster_id
+        try:
+            if not self._prepared:
+                await self._ensure_roots()
+                self._prepared = True
+            await node.level.raise_it()
+            for duty in self._duties:
+                await duty()
+        finally:
+            node.is_initializing = False
+        self.has_prepared = True
 
     async def _log_coordinates(self, now: float) -> None:
         if not self._coordinates or now - self._coordinates_at < COORDINATES_EVERY_S:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from rostra.runtime import log as logging
+from rostra.server.leader.startup import Startup
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import anyone, by_node_key, handle, method_table, text_in
@@ -34,7 +35,9 @@ class StatusMethods:
         servers: Callable[[], list[ListedServer]],
         metrics: Callable[[], dict[str, Any]],
         settings: ServerSettings,
+        startup: Startup,
     ) -> None:
+        self._startup = startup
         self._node, self._servers, self._metrics, self._settings = node, servers, metrics, settings
         self.table = method_table(
             handle(PING, self.ping, anyone),
@@ -50,6 +53,8 @@ class StatusMethods:
         return ()
 
     async def leader(self, peer: Peer, args: NoArguments, caller: Caller | None) -> str:
+        if not await self._startup.is_done():
+            return ""
         return next((f"{s['host']}:{s['port']}" for s in self._servers() if s["id"] == self._node.leader_id), "")
 
     async def peers(self, peer: Peer, args: NoArguments, caller: Caller | None) -> list[str]:

@@ -114,6 +114,8 @@ class ServerNode:
         self.peer: Callable[[str], RpcClient | None] = lambda server_id: None
         #: Set while this site follows a primary, to which some writes are sent instead of the Raft log.
         self.divert_write: DivertWrite | None = None
+        #: True while this server, as the first leader, writes the initial state. Writes of clients wait for that.
+        self.is_initializing = False
         self._subscribers: list[Callable[[Effects], None]] = []
         #: Must end the process. Called, after logging why, if this version cannot apply an entry of the Raft log.
         self.on_outdated = on_outdated
@@ -392,6 +394,8 @@ class ServerNode:
         raft, store = self.raft, self.store
         if raft is None or not raft.is_leader or not (store.cluster_id or kind == "cluster.bootstrap"):
             raise NoLeader
+        if self.is_initializing and caller is not None:
+            raise NoLeader("No cluster leader: the new cluster is still being initialized")
         command = COMMAND_VOCABULARY.decode(kind, args)
         can = self.can(caller)
         if can is not EVERYTHING and not command.allowed(can, store.tables):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from tests.support.processes import Agent, Processes, eventually
+from tests.support.processes import Agent, Ports, Processes, eventually
 
 
 def states(agent: Agent) -> dict[str, str]:
@@ -40,3 +40,15 @@ def test_links_are_made_shown_and_removed(processes: Processes) -> None:
     assert dc3.said("join", "-wan", address) == "Successfully joined cluster by contacting 1 nodes.\n"
     eventually("the link is active again", lambda: states(dc3) == {"dc1": "active"})
     assert not [agent.name for agent in (dc1, dc2, dc3) if token.read_text().strip() in agent.process.log]
+
+
+def test_two_development_agents_link_as_soon_as_they_name_a_leader(processes: Processes) -> None:
+    dc1 = processes.agent("a", "-dev")
+    eventually("dc1 has a leader", lambda: dc1.api.get("/v1/status/leader").json(), 30)
+    ports = Ports.free(dc1.host)
+    wan_port = ports.serf  # which -dev does not use otherwise
+    dc2 = processes.agent("b", "-dev", "-datacenter=dc2", f"-serf-wan-port={wan_port}", host=dc1.host, ports=ports)
+    eventually("dc2 has a leader", lambda: dc2.api.get("/v1/status/leader").json(), 30)
+    assert dc2.api.request("PUT", "/v1/config", {"Kind": "service-defaults", "Name": "web"}).status == 200
+    dc1.said("join", "-wan", f"{dc2.host}:{wan_port}")
+    assert dc1.said("config", "list", "-kind=service-defaults", "-datacenter=dc2") == "web\n"
