@@ -330,6 +330,8 @@ def client_for(flags: Mapping[str, Any]) -> Client:
         token = choose_token(os.environ, flags["token"] or "", flags["token-file"] or "")
     except InputError as e:
         raise Failed(str(e)) from None
+    if token.warning:
+        note(f"Warning: {token.warning}")
     tls = {
         "ca_file": flags["ca-file"] or os.environ.get("CONSUL_CACERT", ""),
         "ca_path": flags["ca-path"] or os.environ.get("CONSUL_CAPATH", ""),

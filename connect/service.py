@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import logging
 import os
 import random
 import socket
@@ -63,9 +64,12 @@ class Service:
         self.name = name
         self._address = http_addr or address_from(os.environ) or "127.0.0.1:8500"
         try:
-            self._token = choose_token(os.environ, token, flag="token").secret
+            chosen = choose_token(os.environ, token, flag="token")
         except InputError as error:
             raise Refused(str(error)) from None
+        if chosen.warning:
+            logging.getLogger("rostra.connect").warning(chosen.warning)
+        self._token = chosen.secret
         self._closed = threading.Event()
         self._callers = Callers(lambda uri: self._request(_AUTHORIZE, {"Target": name, "ClientCertURI": uri}))
         self._now = self._fetch(None)

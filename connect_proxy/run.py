@@ -148,7 +148,11 @@ def parse_options(argv: Sequence[str], env: dict[str, str]) -> Options:
     if not options.help:
         # A proxy that the agent supervises has its service's token or none, never one from the agent's environment.
         sources = env if options.lifeline_fd < 0 else {}
-        options.token, options.token_file = choose_token(sources, options.token, options.token_file)
+        token = choose_token(sources, options.token, options.token_file)
+        options.token = token.secret
+        options.token_file = token.file
+        if token.warning:
+            print(escape(f"rostra connect proxy: warning: {token.warning}"), file=sys.stderr)
     return options
 
 

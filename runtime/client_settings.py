@@ -24,6 +24,8 @@ class Token(NamedTuple):
 
     secret: str
     file: str = ""
+    #: Which source was chosen, if a file and a value competed. The caller shows it to the user.
+    warning: str = ""
 
     def __repr__(self) -> str:
         return f"Token(***, {self.file!r})"
@@ -40,19 +42,38 @@ def choose_token(environ: Mapping[str, str], token: str = "", token_file: str = 
     The order is Consul's: flags come before environment variables. Among both flags and variables, a token file comes
     before a literal token. As in Consul, only the first token file is read. If that file is empty, the next literal
     token applies. `flag` is the name by which error messages refer to the `token` argument.
+
+    A file competes with a literal token if both are flags, or both are variables. Then the result has a warning, and
+    the literal token also applies if the file cannot be read.
     """
     sources = [(token_file, token, flag)]
     for variable in (f"{prefix}_HTTP_TOKEN" for prefix in _PREFIXES):
         sources.append((environ.get(f"{variable}_FILE", ""), environ.get(variable, ""), variable))
     first_file = ""
-    for file, value, source in sources:
+    for position, (file, value, source) in enumerate(sources):
         if file and not first_file:
             first_file = file
-            if secret := read_token_file(file):
-                return Token(secret, file)
+            rivals = sources[position:] if position else sources[:1]
+            chosen = _file_or_value(file, {name: text for _, text, name in rivals if text.strip()})
+            if chosen.secret:
+                return chosen
         if secret := clean_secret(value, source):
             return Token(secret)
     return Token("", first_file)
+
+
+def _file_or_value(file: str, values: Mapping[str, str]) -> Token:
+    """Choose between a token file and the first of the literal tokens, which are keyed by their flag or variable."""
+    if not values:
+        return Token(read_token_file(file), file)
+    source, value = next(iter(values.items()))
+    try:
+        secret = read_token_file(file)
+    except InputError as error:
+        return Token(clean_secret(value, source), warning=f"{error}; using the token of {source}")
+    if secret == value.strip():
+        return Token(secret, file)
+    return Token(secret, file, f"using the token file {file}, and ignoring {source}; give only one of them")
 
 
 def read_token_file(file: str) -> str:

@@ -68,9 +68,34 @@ def test_after_an_empty_file_the_next_value_applies_but_no_other_file(tmp_path):
     assert choose_token(environ, "", str(tmp_path / "empty")).secret == "value"
 
 
-def test_a_missing_file_is_an_error_even_if_a_value_is_set():
+@pytest.mark.parametrize("token_of", [of_cli, of_proxy, of_library])
+@pytest.mark.parametrize(
+    ("content", "token", "warning"),
+    [
+        (None, "s3cret", "using the token of CONSUL_HTTP_TOKEN"),
+        ("s3cret-2", "s3cret-2", "ignoring CONSUL_HTTP_TOKEN"),
+        ("s3cret", "s3cret", ""),
+    ],
+)
+def test_choice_between_file_and_value_is_reported(
+    token_of, content, token, warning, tmp_path_factory, monkeypatch, capsys, caplog
+):
+    file = tmp_path_factory.mktemp("token") / "file"
+    if content:
+        file.write_text(content)
+    environ = {"CONSUL_HTTP_TOKEN_FILE": str(file), "CONSUL_HTTP_TOKEN": "s3cret"}
+    for name, value in environ.items():
+        monkeypatch.setenv(name, value)
+    assert token_of([], environ, monkeypatch) == token
+    shown = capsys.readouterr().err + caplog.text
+    assert warning in shown if warning else not shown
+    assert "s3cret" not in shown
+
+
+def test_missing_file_of_a_flag_gives_way_only_to_the_other_flag():
+    assert choose_token({}, "value", "/missing").secret == "value"
     with pytest.raises(InputError, match="cannot read the token file /missing"):
-        choose_token({"CONSUL_HTTP_TOKEN_FILE": "/missing", "CONSUL_HTTP_TOKEN": "value"})
+        choose_token({"CONSUL_HTTP_TOKEN": "value"}, "", "/missing")
 
 
 @pytest.mark.parametrize("own", ["of-service", ""])

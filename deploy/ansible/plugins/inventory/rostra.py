@@ -54,7 +54,7 @@ class InventoryModule(BaseInventoryPlugin, Constructable):
     def parse(self, inventory, loader, path, cache=True):
         super().parse(inventory, loader, path, cache)
         self._read_config_data(path)
-        with asking_with(self.get_option, f"inventory {path}", AnsibleParserError) as api:
+        with asking_with(self.get_option, f"inventory {path}", AnsibleParserError, warn=self.display.warning) as api:
             nodes = {node["Node"]: {**node, "services": []} for node in api.ask("GET", ["catalog", "nodes"]) or ()}
             for name in api.ask("GET", ["catalog", "services"]) or ():
                 for instance in api.ask("GET", ["catalog", "service", name]) or ():

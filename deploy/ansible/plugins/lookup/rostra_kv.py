@@ -50,6 +50,7 @@ import base64
 
 from ansible.errors import AnsibleLookupError
 from ansible.plugins.lookup import LookupBase
+from ansible.utils.display import Display
 from ansible_collections.rostra.rostra.plugins.module_utils.api import asking_with
 
 
@@ -59,7 +60,7 @@ class LookupModule(LookupBase):
         recurse, default = self.get_option("recurse"), self.get_option("default")
         found = []
         for key in terms:
-            with asking_with(self.get_option, f"key {key}", AnsibleLookupError) as api:
+            with asking_with(self.get_option, f"key {key}", AnsibleLookupError, warn=Display().warning) as api:
                 rows = api.ask("GET", ["kv", *key.split("/")], query={"recurse": ""} if recurse else None) or []
             values = {row["Key"]: base64.b64decode(row["Value"] or "").decode(errors="replace") for row in rows}
             if recurse:

@@ -140,15 +140,16 @@ def explained(error):
 
 
 @contextmanager
-def asking_with(option, about, error, ready_s=0, environ=None):
+def asking_with(option, about, error, ready_s=0, environ=None, warn=lambda text: None):
     """Provide an Api configured by `option(name)`. A failed request raises `error` with the cause and advice.
 
-    If no option names a token, it comes from `environ`, by default the process's environment.
+    If no option names a token, it comes from `environ`, by default the process's environment. `warn` is told
+    which source applies if that has both a token and a token file.
     """
     environ = os.environ if environ is None else environ
     address, token, token_file, ca_file = map(option, ("address", "token", "token_file", "ca_file"))
     try:
-        yield Api(address, token if token or token_file else token_in(environ), token_file, ca_file, ready_s)
+        yield Api(address, token if token or token_file else token_in(environ, warn), token_file, ca_file, ready_s)
     except Refused as e:
         raise error(f"{about}, at {address}: {explained(e)}") from None
     except OSError as e:
@@ -239,7 +240,7 @@ def clean_secret(text, source):
     return secret
 
 
-def token_in(environ):
+def token_in(environ, warn=lambda text: None):
     """Return the token that the environment names, or "". The order is that of the `rostra` command. Raises OSError."""
     has_read_file = False
     for variable in TOKEN_VARIABLES:
@@ -247,12 +248,28 @@ def token_in(environ):
         if not variable.endswith("_FILE"):
             secret = clean_secret(value, variable)
         elif value and not has_read_file:
-            secret, has_read_file = read_secret(os.path.expanduser(value), may_be_empty=True), True
+            secret = _token_of_file(os.path.expanduser(value), environ, warn)
+            has_read_file = True
         else:
             continue
         if secret:
             return secret
     return ""
+
+
+def _token_of_file(path, environ, warn):
+    """Return the token in a file, or "" if the file cannot be read and a variable has a token. Raises OSError."""
+    rivals = [name for name in TOKEN_VARIABLES if not name.endswith("_FILE") and environ.get(name, "").strip()]
+    try:
+        secret = read_secret(path, may_be_empty=True)
+    except OSError as e:
+        if not rivals:
+            raise
+        warn(f"cannot read the token file {path}: {e.strerror}; using the token of {rivals[0]}")
+        return ""
+    if secret and rivals and secret != environ[rivals[0]].strip():
+        warn(f"using the token file {path}, and ignoring {rivals[0]}; give only one of them")
+    return secret
 
 
 def cli_environment(token):
