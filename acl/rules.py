@@ -108,9 +108,7 @@ class _Reader:
             elif keyword and entry.value is None:
                 continue  # JSON encoders write null for an empty map
             elif keyword:
-                for block in self._blocks(entry, f'{keyword} takes blocks, such as {keyword} "NAME" {{ policy = … }}'):
-                    for named in _entries(block):
-                        self._read_named(keyword, named)
+                self._read_blocks(keyword, entry)
             else:
                 near = difflib.get_close_matches(entry.key.lower(), _KEYWORDS, 1, 0.6)
                 meant = f": did you mean {near[0]}?" if near else f", which are {', '.join(_KEYWORDS)}"
@@ -124,6 +122,15 @@ class _Reader:
                 self._remark(entries[-1], f'{resource} = "{written}" grants nothing, as in Consul: {hint}')
             else:
                 self.has_loose_spelling = True
+
+    def _read_blocks(self, keyword: str, entry: _Entry) -> None:
+        for block in entry.value if isinstance(entry.value, list) else [entry.value]:
+            if isinstance(block, Mapping | tuple):
+                for named in _entries(block):
+                    self._read_named(keyword, named)
+            else:
+                example = f'{keyword} "NAME" {{ policy = ... }}'
+                self._remark(entry, f"this value neither grants nor denies: {keyword} takes blocks, such as {example}")
 
     def _read_named(self, keyword: str, named: _Entry) -> None:
         resource, name = keyword.removesuffix(PREFIX), named.key

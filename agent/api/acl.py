@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import re
 import time
 import uuid
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
@@ -68,7 +67,9 @@ _NEVER = "0001-01-01T00:00:00Z"
 _TTL_MIN_S, _TTL_MAX_S = 60, 24 * 3600
 #: Minimum length of a secret that a client chooses. Shorter ones can be guessed.
 SECRET_CHARS_MIN = 16
-_UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
+ACCESSOR_CHARS_MAX = 256
+#: A day before the year 10000, which RFC 3339 cannot show. A token's clone may expire slightly later.
+_TIME_MAX_MS = 253_402_214_400_000
 #: Built-in objects have the IDs that begin with this.
 _RESERVED = "00000000-0000-0000-0000-0000000000"
 _NOT_FOUND = "ACL not found"
@@ -343,6 +344,14 @@ def uuid_in(request: Request, what: str) -> str:
     return wanted.lower()
 
 
+async def _token_in_path(request: Request, agent: Agent) -> Row | None:
+    """Return the token that the path names. An AccessorID that is no UUID is an error only if no token has it."""
+    row = await row_of(request, agent, Tokens, request.require("id", "Bad request: Missing token ID").lower())
+    if row is None:
+        uuid_in(request, "token")
+    return row
+
+
 # -- policies ----------------------------------------------------------------------------------------------------------
 
 
@@ -374,7 +383,14 @@ async def set_policy(request: Request, agent: Agent) -> Response:
     """Creates or replaces a policy. A warning names any rules that have no effect."""
     body = decode_body(request, _POLICY, "Policy")
     policy_id = _id(request, body["id"], "Policy")
-    remarks, needs_new_parser = _check_rules(body["rules"])
+    try:
+        remarks, needs_new_parser = _check_rules(body["rules"])
+    except HttpError as error:
+        stored = await row_of(request, agent, Policies, policy_id) if policy_id else None
+        if stored is None or read_row(PolicyRow, stored).rules != body["rules"]:
+            raise
+        remarks = f"the unchanged rules have an error: {error.message!a}"  # an earlier release accepted them
+        needs_new_parser = False
     given = {name: body[name] for name in ("name", "description", "rules")} | {
         "datacenters": tuple(body["datacenters"])
     }
@@ -524,7 +540,7 @@ async def token(request: Request, agent: Agent) -> Response:
     """Reads a token by its AccessorID. Its secret is shown only with `acl.token_secrets = "sealed"`, and only to
     callers with `acl:write`.
     """
-    row = await row_of(request, agent, Tokens, uuid_in(request, "token"))
+    row = await _token_in_path(request, agent)
     if row is None:
         raise HttpError(403, _NOT_FOUND)
     more = await _expansion(request, agent, read_row(TokenRow, row)) if request.query.flag("expanded") else {}
@@ -624,8 +640,9 @@ async def set_token(request: Request, agent: Agent) -> Response:
     accessor = request.params.get("id", "").lower()
     if accessor and body["accessor_id"].lower() not in ("", accessor):
         raise BadRequest("Bad request: Token Accessor ID in URL and payload do not match")
+    warning = ""
     if accessor:
-        await _check_immutable_fields(request, agent, accessor, body)
+        warning = await _check_immutable_fields(request, agent, accessor, body)
     else:
         _check_chosen_ids(body["accessor_id"], body["secret_id"])
     ttl_ms, expires_ms = (0, 0) if accessor else _expiration(body)
@@ -650,14 +667,19 @@ async def set_token(request: Request, agent: Agent) -> Response:
     )
     row = await write(agent.servers, command, request.caller)
     with after_write():
-        return await token_shown(request, agent, row, secret or HIDDEN)
+        return _warning(await token_shown(request, agent, row, secret or HIDDEN), warning)
 
 
 def _check_chosen_ids(accessor: str, secret: str) -> None:
     """Check the AccessorID and SecretID that a client has chosen for a new token. Either may be empty."""
-    if accessor and not _UUID.fullmatch(accessor):
-        raise HttpError(500, "Invalid Token: AccessorID is not a valid UUID")
-    if accessor.startswith(_RESERVED) or secret.startswith(_RESERVED):
+    is_segment = accessor.isprintable() and "/" not in accessor and accessor.lower() not in (".", "..", "self")
+    if not is_segment or len(accessor) > ACCESSOR_CHARS_MAX:
+        raise HttpError(
+            500,
+            "Invalid Token: AccessorID is not a valid UUID, and cannot be part of the URL that deletes the token."
+            f" Use at most {ACCESSOR_CHARS_MAX} printable characters without a slash, and not 'self', '.' or '..'",
+        )
+    if secret.startswith(_RESERVED):
         raise HttpError(500, f'Invalid Token: UUIDs with the prefix "{_RESERVED}" are reserved')
     if 0 < len(secret) < SECRET_CHARS_MIN:
         raise HttpError(
@@ -678,19 +700,20 @@ def _check_chosen_ids(accessor: str, secret: str) -> None:
 def _expiration(body: Json) -> tuple[int, int]:
     """Return a new token's (TTL, ExpirationTime) in milliseconds. Raises HttpError if the body's values are invalid.
 
-    Both are 0 for a token that never expires. If the body sets only a TTL, ExpirationTime is 0.
+    Both are 0 for a token that never expires. If the body sets only a TTL, ExpirationTime is 0. If it sets both, the
+    earlier one applies.
     """
     ttl_ns, expires_ms = body["expiration_ttl"] or 0, _expiration_time_ms(body)
-    if ttl_ns and expires_ms:
-        raise HttpError(500, "Token Expiration TTL and Expiration Time cannot both be set")
-    if expires_ms:
-        ttl_ns = (expires_ms - int(time.time() * 1000)) * MILLISECOND
-        if ttl_ns <= 0:
-            raise HttpError(500, "ExpirationTime cannot be before CreateTime")
     if ttl_ns and not _TTL_MIN_S * SECOND <= ttl_ns <= _TTL_MAX_S * SECOND:
         bound = "less than 1m0s" if ttl_ns < _TTL_MIN_S * SECOND else "more than 24h0m0s"
         raise HttpError(500, f"ExpirationTime cannot be {bound} in the future (was {format_duration(ttl_ns)})")
-    return ttl_ns // MILLISECOND, expires_ms
+    ttl_ms = ttl_ns // MILLISECOND
+    left_ms = expires_ms - int(time.time() * 1000)
+    if not expires_ms or 0 < ttl_ms < left_ms:
+        return ttl_ms, 0
+    if left_ms <= 0:
+        raise HttpError(500, "ExpirationTime cannot be before CreateTime")
+    return left_ms, expires_ms
 
 
 def _expiration_time_ms(body: Json) -> int:
@@ -703,26 +726,36 @@ def _expiration_time_ms(body: Json) -> int:
         at = None
     if at is None or at.tzinfo is None:
         raise BadRequest("Bad request: ExpirationTime must be an RFC 3339 time, such as 2030-01-02T15:04:05Z")
-    return 0 if at.year == 1 else max(1, round(at.timestamp() * 1000))
+    return 0 if at.year == 1 else min(max(1, round(at.timestamp() * 1000)), _TIME_MAX_MS)
 
 
-async def _check_immutable_fields(request: Request, agent: Agent, accessor: str, body: Json) -> None:
-    """Refuse an update that would change the token's secret or expiration time."""
+async def _check_immutable_fields(request: Request, agent: Agent, accessor: str, body: Json) -> str:
+    """Refuse an update that names another secret, or a time that the token would outlive.
+
+    A later expiration has no effect, so that a client can repeat the body that created the token. Return a warning in
+    that case, and otherwise "".
+    """
     secret = "" if body["secret_id"] == HIDDEN else body["secret_id"]
     expires_ms = _expiration_time_ms(body)
     if not (secret or expires_ms or body["expiration_ttl"]):
-        return
+        return ""
     # Only a caller with acl:write may learn whether a secret is right. The servers refuse the update of any other.
     if agent.authorize is not None and not (await agent.authorize(request.caller)).can.acl_write():
-        return
+        return ""
     row = await row_of(request, agent, Tokens, accessor)
     if row is None:
-        return  # the servers will report the unknown token
+        return ""  # the servers will report the unknown token
     if secret and await _accessor_of(agent, secret) != accessor:
         raise HttpError(500, "Changing a token's SecretID is not permitted")
-    # Clients may drop the fraction of a second.
-    if body["expiration_ttl"] or (expires_ms and abs(expires_ms - read_row(TokenRow, row).expires_ms) >= 1000):
+    stored = read_row(TokenRow, row)
+    wanted = [expires_ms] if expires_ms else []
+    if ttl_ns := body["expiration_ttl"]:
+        wanted.append(max(stored.created_ms, int(time.time() * 1000)) + ttl_ns // MILLISECOND)
+    if not wanted or abs(min(wanted) - stored.expires_ms) < 1000:  # clients may drop the fraction of a second
+        return ""
+    if not 0 < stored.expires_ms < min(wanted):
         raise HttpError(500, f"Cannot change expiration time of {accessor}")
+    return f"an update cannot extend a token: it still expires at {_time(stored.expires_ms)}"
 
 
 async def _accessor_of(agent: Agent, secret: str) -> str:
@@ -739,7 +772,7 @@ async def _accessor_of(agent: Agent, secret: str) -> str:
 
 async def clone_token(request: Request, agent: Agent) -> Response:
     """Creates a token with the same permissions and a new secret."""
-    row = await row_of(request, agent, Tokens, uuid_in(request, "token"))
+    row = await _token_in_path(request, agent)
     if row is None:
         raise HttpError(403, _NOT_FOUND)
     old, body = read_row(TokenRow, row), read_body(request, _TOKEN, empty=True)
@@ -760,7 +793,7 @@ async def delete_token(request: Request, agent: Agent) -> Response:
     Beyond Consul: a warning names the followers that do not have the deletion of a global token after a second.
     """
     accessor = request.require("id", "Bad request: Missing token ID")
-    # Earlier versions accepted any text as an AccessorID, and such tokens must stay revocable.
+    # A chosen AccessorID need not be a UUID.
     if len(accessor) != 36 and await row_of(request, agent, Tokens, accessor.lower()) is None:
         raise HttpError(500, "Accessor ID is missing or an invalid UUID")
     row = await row_of(request, agent, Tokens, accessor.lower()) if agent.datacenters.links() else None

@@ -14,7 +14,8 @@ from typing import Any, NamedTuple
 
 import orjson
 
-from rostra.acl.authorizer import DENIED
+from rostra.acl.authorizer import DENIED, Authorizer
+from rostra.acl.intention import split_source
 from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError, UnknownSecret
 from rostra.agent.http.routing import Request, Response, Route, dump_json
@@ -26,7 +27,7 @@ Json = dict[str, Any]
 Outcome = Response | HttpError | RostraError
 
 _NOT_FOUND = "ACL not found"
-#: How long a health query waits to learn the caller's permissions. The servers have filtered its result in any case.
+#: How long a read waits to learn the caller's permissions. The servers have filtered its result in any case.
 _PERMISSIONS_S = 0.5
 
 
@@ -35,7 +36,8 @@ class Difference(NamedTuple):
 
     `request` and `legacy` describe the request and the 1.8 response, for the docs. `status` and `text` are the 1.22
     response. In `text`, {id} is the ID in the path and {kind} is the kind of ACL object. A request to one of `routes`
-    matches if `precondition` is true before its handler runs, and `applies` is true of the handler's result.
+    matches if `precondition` is true before its handler runs, and `applies` is true of the handler's result. With
+    `permits`, a successful request matches if that function is false of the caller's permissions.
     """
 
     name: str
@@ -46,6 +48,7 @@ class Difference(NamedTuple):
     routes: tuple[str, ...] = ()
     applies: Callable[[Request, Outcome], bool] | None = None
     precondition: Callable[[Request, Agent], bool] | None = None
+    permits: Callable[[Authorizer, Request], bool] | None = None
 
 
 def _unknown_service(request: Request, agent: Agent) -> bool:
@@ -86,6 +89,14 @@ def _nothing_deleted(request: Request, outcome: Outcome) -> bool:
     return isinstance(outcome, Response) and outcome.found_nothing
 
 
+def _reads_service(can: Authorizer, request: Request) -> bool:
+    return can.service_read(request.params["service"])
+
+
+def _reads_named_intentions(can: Authorizer, request: Request) -> bool:
+    return all(can.intention_read(split_source(name.removeprefix("default/"))[1]) for name in request.query.all("name"))
+
+
 _NO_SERVICE = 'Unknown service ID "{id}". Ensure that the service ID is passed, not the service name.'
 _NO_CHECK = 'Unknown check ID "{id}". Ensure that the check ID is passed, not the check name.'
 _NO_TOKEN = f"token does not exist: {_NOT_FOUND}"
@@ -93,7 +104,7 @@ _NO_TOKEN = f"token does not exist: {_NOT_FOUND}"
 # fmt: off
 _MESH_HEALTH = Difference(
     "mesh-health-denied", "`health/connect/NAME` or `health/ingress/NAME` without `service:read` on it", "200 `[]`",
-    403, DENIED, ("GET /v1/health/connect/{service}", "GET /v1/health/ingress/{service}"))
+    403, DENIED, ("GET /v1/health/connect/{service}", "GET /v1/health/ingress/{service}"), permits=_reads_service)
 _CHAIN = Difference(
     "chain-ids", "the IDs in a discovery chain", "`web.default.dc1`",
     200, "web.default.default.dc1", ("GET /v1/discovery-chain/{service}", "POST /v1/discovery-chain/{service}"))
@@ -126,6 +137,11 @@ DIFFERENCES = (
     Difference("logout", "`acl/logout` without a known token", "403",
         401, "Supplied token does not exist", ("POST /v1/acl/logout",), _no_known_secret),
     _MESH_HEALTH,
+    Difference("match-denied", "`connect/intentions/match` by source or for several names, without the permission to"
+        " read the intentions of each name", "200 with the readable intentions",
+        403, DENIED, ("GET /v1/connect/intentions/match",), permits=_reads_named_intentions),
+    Difference("read-ca-config", "reading `connect/ca/configuration` with only `operator:read`", "200",
+        403, DENIED, ("GET /v1/connect/ca/configuration",), permits=lambda can, _: can.operator_write()),
     _CHAIN,
 )
 # fmt: on
@@ -153,9 +169,9 @@ async def respond(
     difference = _BY_ROUTE.get(name)
     if difference and difference.precondition and not difference.precondition(request, agent):
         difference = None
-    is_blocking = difference is _MESH_HEALTH and agent.config.consul_api == CURRENT and request.query.has("index")
-    if is_blocking and await _lacks_service_read(request, agent) and is_replaced(_MESH_HEALTH):
-        raise _error(_MESH_HEALTH, request, route, None)  # without waiting for a change first
+    is_blocking = agent.config.consul_api == CURRENT and request.query.has("index")
+    if difference and is_blocking and await _lacks_permission(difference, request, agent) and is_replaced(difference):
+        raise _error(difference, request, route, None)  # without waiting for a change first
     try:
         response = await handle(request, route, agent)
     except (HttpError, RostraError) as error:
@@ -176,8 +192,10 @@ async def respond(
 
 
 async def _applies(difference: Difference, request: Request, agent: Agent, response: Response) -> bool:
-    if difference is _MESH_HEALTH:
-        return response.body == b"[]" and await _lacks_service_read(request, agent)
+    if difference is _MESH_HEALTH and response.body != b"[]":
+        return False
+    if difference.permits is not None:
+        return await _lacks_permission(difference, request, agent)
     return difference.applies is not None and difference.applies(request, response)
 
 
@@ -186,15 +204,15 @@ def _error(difference: Difference, request: Request, route: Route, outcome: Outc
     return (UnknownSecret if isinstance(outcome, Denied) else HttpError)(difference.status, text)
 
 
-async def _lacks_service_read(request: Request, agent: Agent) -> bool:
-    """Return whether the caller lacks `service:read` on the requested service.
+async def _lacks_permission(difference: Difference, request: Request, agent: Agent) -> bool:
+    """Return whether the caller lacks a permission that only Consul 1.22 requires.
 
     Return False if the caller's permissions cannot be determined, because resolving its token fails or times out.
     """
-    if agent.authorize is not None:
+    if agent.authorize is not None and difference.permits is not None:
         with suppress(RostraError, TimeoutError):
             async with asyncio.timeout(_PERMISSIONS_S):
-                return not (await agent.authorize(request.caller)).can.service_read(request.params["service"])
+                return not difference.permits((await agent.authorize(request.caller)).can, request)
     return False
 
 

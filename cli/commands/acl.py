@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any
 
@@ -113,6 +113,8 @@ def _id(call: Call, kind: str) -> str:
         if given == "anonymous" and kind == "token":
             return "00000000-0000-0000-0000-000000000002"
         ids = [row[_IDS[kind]] for row in rows if (row[_IDS[kind]].startswith(given) if given else row["Name"] == name)]
+        if given in ids:  # a chosen AccessorID may be the prefix of another
+            return str(given)
         if len(ids) != 1:
             what = f"No such {kind} " + (f"ID with prefix: {given}" if given else f"with name {name}")
             raise Failed(what if not ids else f"{len(ids)} IDs start with {given}; give more of the ID")
@@ -260,7 +262,30 @@ def _update(call: Call, kind: str) -> None:
             given[name] = _merge(old.get(name) or [], appended.get(name) or given.get(name) or [])
         cleared = _cleared_fields(call, kind)
         kept = {name: value for name, value in old.items() if name not in ("SecretID", "ExpirationTime", *cleared)}
-        _show(call, kind, _written(call, path("acl", kind, found), {**kept, **given}))
+        new = _written(call, path("acl", kind, found), {**kept, **given})
+        _show(call, kind, new)
+    if removed := list(_removed(old, new)):
+        note(f"Warning: removed from the {kind}: {', '.join(removed)}")
+        if kind == "token" and not call["no-merge"] and not merged:
+            note("To add to a list instead of replacing it, use -append-policy-name or another -append-… flag.")
+
+
+def _removed(old: Json, new: Json) -> Iterator[str]:
+    """Name the links and texts that an update has taken from a policy, role or token."""
+    for field, what in (("Policies", "policy"), ("Roles", "role")):
+        remaining = {link["ID"] for link in new.get(field) or ()}
+        yield from (f"{what} {link['Name']}" for link in old.get(field) or () if link["ID"] not in remaining)
+    for field, what, key in (
+        ("ServiceIdentities", "service identity", "ServiceName"),
+        ("NodeIdentities", "node identity", "NodeName"),
+        ("TemplatedPolicies", "templated policy", "TemplateName"),
+    ):
+        for link in old.get(field) or ():
+            if link not in (new.get(field) or ()):
+                variable = (link.get("TemplateVariables") or {}).get("Name", "")
+                where = link.get("Datacenter") or ", ".join(link.get("Datacenters") or ()) or "all datacenters"
+                yield " ".join(filter(None, (what, link[key], variable, f"({where})")))
+    yield from (f"its {field.lower()}" for field in ("Description", "Rules") if old.get(field) and not new.get(field))
 
 
 def _merged_lists(call: Call, kind: str) -> set[str]:

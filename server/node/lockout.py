@@ -13,6 +13,7 @@ from typing import cast
 
 from rostra.server.node.authorizers import granted
 from rostra.server.state.acl import (
+    ANONYMOUS,
     MANAGEMENT,
     DeletePolicy,
     DeleteRole,
@@ -39,7 +40,7 @@ CAN_LOCK_OUT = frozenset(
 
 
 def check_lockout(command: Command[object], accessor: str, tables: Tables, datacenter: str, now_ms: int) -> None:
-    """Raise BadRequest if the command deletes or blocks the caller's token, or leaves no usable token with `acl:write`.
+    """Raise BadRequest if the command blocks the caller's token, or leaves no usable token with `acl:write`.
 
     `accessor` identifies the caller's token. Other tokens are examined only if the command takes `acl:write` away from
     that token.
@@ -47,8 +48,6 @@ def check_lockout(command: Command[object], accessor: str, tables: Tables, datac
     own = tables.tokens.get(accessor)
     if own is None:
         return
-    if isinstance(command, DeleteToken) and command.accessor == accessor and own.hash:
-        raise BadRequest("Deletion of the request's authorization token is not permitted")
     if isinstance(command, BlockToken) and command.accessor == accessor and own.hash:
         raise BadRequest("Blocking the request's authorization token is not permitted: use another management token")
     after = _tables_after(command, tables)
@@ -74,7 +73,7 @@ def _tables_after(command: Command[object], tables: Tables) -> Tables:
     The preview's tables support only `get`.
     """
     changed: dict[str, dict[str, object]] = {"tokens": {}, "roles": {}, "policies": {}}
-    # `apply` refuses changes to global-management itself. A DeleteToken that gets here spares the caller's token.
+    # `apply` refuses changes to global-management itself, and the deletion of the anonymous token.
     match command:
         case SetToken(exists=True) if (old := tables.tokens.get(command.accessor)) is not None:
             row = decode_row(TokenRow, command.token, "token", accessor=command.accessor)
@@ -83,6 +82,8 @@ def _tables_after(command: Command[object], tables: Tables) -> Tables:
             changed["roles"][command.id] = decode_row(RoleRow, command.role, "role", id=command.id)
         case SetPolicy(exists=True) if command.id != MANAGEMENT:
             changed["policies"][command.id] = decode_row(PolicyRow, command.policy, "policy", id=command.id)
+        case DeleteToken() if command.accessor != ANONYMOUS:
+            changed["tokens"][command.accessor] = None
         case DeleteRole():
             changed["roles"][command.id] = None
         case DeletePolicy() if command.id != MANAGEMENT:

@@ -153,10 +153,8 @@ class CaConfig(UnfilteredQuery):
     kind: ClassVar[str] = "ca.config"
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
-        """Require operator:write even to read, as Consul does, because the configuration has the CA provider's
-        settings.
-        """
-        return can.operator_write()
+        """The stored configuration has no secrets: `server/ca/settings.py` removes them."""
+        return can.operator_read()
 
     def keys(self, view: View) -> list[str]:
         view.reads("table:ca")

@@ -192,11 +192,11 @@ def test_token_update_does_not_confirm_a_secret_to_a_caller_without_acl_write(ap
         ("token", {"SecretID": "00000000-0000-0000-0000-000000000007"}, "are reserved"),
         ("token", {"SecretID": "short".ljust(16)}, "an HTTP header cannot carry"),
         ("bootstrap", {"BootstrapSecret": "correct-horse-battery-staple\n"}, "an HTTP header cannot carry"),
-        ("token", {"AccessorID": "x"}, "AccessorID is not a valid UUID"),
+        *(("token", {"AccessorID": one}, "URL that deletes") for one in ("a/b", "..", "Self", "a\n", "x" * 257)),
+        ("token", {"AccessorID": "00000000-0000-0000-0000-000000000002"}, "already in use"),
         ("token", dict.fromkeys(("AccessorID", "SecretID"), str(uuid.UUID(int=1 << 100))), "must differ"),
         ("token", {"ExpirationTime": "2020-01-01T00:00:00Z"}, "cannot be before CreateTime"),
-        ("token", {"ExpirationTime": "9999-01-01T00:00:00Z"}, "cannot be more than 24h"),
-        ("token", {"ExpirationTime": "9999-01-01T00:00:00Z", "ExpirationTTL": "1h"}, "cannot both be set"),
+        ("token", {"ExpirationTTL": "25h"}, "cannot be more than 24h"),
         ("token", {"ExpirationTime": "tomorrow"}, "must be an RFC 3339 time"),
     ],
 )
@@ -231,6 +231,48 @@ def test_expiration_time_is_obeyed_and_cannot_be_changed(api):
     assert "ExpirationTime" not in api.put("token", ExpirationTime="0001-01-01T00:00:00Z")
 
 
+def test_earlier_of_expiration_time_and_ttl_applies(api):
+    far = api.put("token", ExpirationTime="9999-12-31T23:59:59-10:00")
+    assert api.put(f"token/{far['AccessorID']}/clone")["ExpirationTime"].startswith("9999-12-3")
+    assert api("GET", "kv/none?index=1&wait=1ms", token=far["SecretID"])[0] == 403
+    soon = datetime.now(UTC) + timedelta(hours=1)
+    for at, ttl in ((far["ExpirationTime"], "1h"), (soon.isoformat(), "5h")):
+        token = api.put("token", ExpirationTime=at, ExpirationTTL=ttl)
+        assert abs(datetime.fromisoformat(token["ExpirationTime"]) - soon) < timedelta(minutes=10)
+
+
+def test_update_may_name_an_expiration_that_the_token_does_not_outlive(api):
+    token = api.put("token", ExpirationTTL="1h")
+    for ttl in ("1h", "2h"):
+        assert api.put(f"token/{token['AccessorID']}", ExpirationTTL=ttl)["ExpirationTime"] == token["ExpirationTime"]
+    assert api("PUT", f"acl/token/{api.put('token')['AccessorID']}", {"ExpirationTTL": "1h"})[0] == 500
+
+
+@pytest.mark.parametrize("accessor", ["ci-token", "00000000-0000-0000-0000-000000000077"])
+def test_accessor_need_not_be_a_random_uuid(api, acl, accessor):
+    secret = api.put("token", AccessorID=accessor)["SecretID"]
+    api.put("token", AccessorID=f"{accessor}-2")
+    assert links(acl(f"token update -id={accessor} -policy-name=one")) == {"policy one"}
+    assert api("DELETE", f"acl/token/{accessor}") == (200, True)
+    assert api("GET", "acl/token/self", token=secret)[0] == 403
+
+
+@pytest.mark.parametrize(
+    ("flags", "removed"),
+    [
+        ("-policy-name=two", "policy one"),
+        ("-policy-name=one -no-merge", "role two, service identity web (all datacenters)"),
+        ("-append-policy-name=two", ""),
+        ("-description=x", ""),
+    ],
+)
+def test_token_update_says_what_it_removed(api, acl, capsys, flags, removed):
+    token = acl("token create -policy-name=one -role-name=two -service-identity=web")
+    agent = [f"-http-addr={api.host}:{api.port}", f"-token={MANAGEMENT}"]
+    assert main(["acl", "token", "update", f"-id={token['AccessorID']}", *flags.split(), *agent]) == 0
+    assert capsys.readouterr().err.partition("\n")[0] == (removed and f"Warning: removed from the token: {removed}")
+
+
 # -- rules -------------------------------------------------------------------------------------------------------------
 
 
@@ -240,15 +282,29 @@ def test_deny_under_a_repeated_json_key_is_enforced(api):
     assert [api("PUT", f"kv/{key}", "1", token)[0] for key in ("safe/a", "open")] == [403, 200]
 
 
+def test_value_in_place_of_blocks_is_written_with_a_warning(api, capsys):
+    policy = api.policy('key = "deny"\noperator = "read"')
+    agent = [f"-http-addr={api.host}:{api.port}", f"-token={MANAGEMENT}"]
+    assert main(["acl", "policy", "update", f"-id={policy['ID']}", *agent]) == 0
+    assert "rules:1:1: this value neither grants nor denies" in capsys.readouterr().err
+
+
+def test_match_omits_the_intentions_that_the_token_may_not_read(api):
+    for name in ("shown", "hidden"):
+        assert api("PUT", f"connect/intentions/exact?source=a&destination={name}", {"Action": "deny"})[0] == 200
+    secret = api.put("token", Policies=[api.policy('service "shown" { policy = "read" }')])["SecretID"]
+    status, found = api("GET", "connect/intentions/match?by=destination&name=shown&name=hidden", token=secret)
+    assert (status, len(found["shown"]), found["hidden"]) == (200, 1, None)
+
+
 # -- lockouts ----------------------------------------------------------------------------------------------------------
 
 
-def test_token_cannot_delete_itself(api):
+def test_token_can_delete_itself(api):
     token = api.put("token", Policies=[{"Name": "global-management"}])
     path = f"acl/token/{token['AccessorID']}"
-    refused = api("DELETE", path, token=token["SecretID"])
-    assert refused == (500, "Deletion of the request's authorization token is not permitted")
-    assert api("DELETE", path) == (200, True)
+    assert api("DELETE", path, token=token["SecretID"]) == (200, True)
+    assert api("GET", "acl/token/self", token=token["SecretID"])[0] == 403
 
 
 def test_no_write_takes_acl_write_from_the_last_token_that_has_it(processes):
@@ -271,6 +327,7 @@ def test_no_write_takes_acl_write_from_the_last_token_that_has_it(processes):
         ("PUT", f"policy/{policy['ID']}", {**policy, "Rules": 'acl = "read"'}),
         ("PUT", f"policy/{policy['ID']}", {**policy, "Datacenters": ["elsewhere"]}),
         ("PUT", f"policy/{other['ID']}", {**other, "Rules": 'acl = "deny"'}),
+        ("DELETE", f"token/{last['AccessorID']}", None),
         ("DELETE", f"role/{role['ID']}", None),
         ("DELETE", f"policy/{policy['ID']}", None),
         ("DELETE", f"auth-method/{method}", None),

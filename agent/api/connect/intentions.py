@@ -14,7 +14,6 @@ from typing import Any
 
 import orjson
 
-from rostra.acl.authorizer import Authorizer
 from rostra.acl.intention import ANY, Origin, applies, decide, is_local_deny, qualified, split_source
 from rostra.acl.permission import HttpIntention
 from rostra.agent.api.config_entry import as_header, entry_in, warnings_header
@@ -28,7 +27,7 @@ from rostra.agent.definitions.schema import api_name, fields
 from rostra.agent.definitions.types import ENTERPRISE
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.parameters import parameters, read_body, read_parameters
-from rostra.agent.http.permissions import at_servers, check_permissions
+from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.reads import age_headers, answer, read_options
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
 from rostra.agent.views.api_json import INTENTION_FIELDS, Shape, as_array, as_object, intention_json, root_json
@@ -329,8 +328,6 @@ async def match(request: Request, agent: Agent) -> Response:
         name = _name("name", names[0])
         of_source = Intentions(source=split_source(name)[1], with_peers=True)
         asked = IntentionsFor(name, with_peers=True) if by == "destination" else of_source
-    if not isinstance(asked, IntentionsFor):  # servers filter these silently, which would hide denies
-        await check_permissions(request, agent, _reads_named_intentions)
     if by == "destination":
         return await answer(request, agent, asked, _matched(names), cacheable=True)
     sites = {split_source(_name("name", name))[0] for name in names}
@@ -340,10 +337,6 @@ async def match(request: Request, agent: Agent) -> Response:
     if any(sites):
         response.fast_path = None  # the body also depends on the kinds of the links
     return response
-
-
-def _reads_named_intentions(can: Authorizer, request: Request, agent: Agent) -> bool:
-    return all(can.intention_read(split_source(_name("name", name))[1]) for name in request.query.all("name"))
 
 
 def _matched(names: list[str]) -> Rendering:

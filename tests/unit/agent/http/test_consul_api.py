@@ -42,6 +42,7 @@ CASES = [
     ),
     ("POST acl/logout", UNKNOWN, NOT_FOUND, NO_LOGIN),
     ("POST acl/logout", "", (403, "Permission denied"), NO_LOGIN),
+    ("GET connect/intentions/match?by=source&name=web", "", (200, '{"web":null}'), (403, "Permission denied")),
     ("GET health/connect/web", "", (200, "[]"), (403, "Permission denied")),
     ("GET health/ingress/web?index=999999&wait=1ms", "", (200, "[]"), (403, "Permission denied")),
 ]
@@ -87,7 +88,7 @@ async def test_each_value_has_its_responses_and_both_count_them(agent):
             assert await ask(agent, request, token) == expected, (value, request)
     counts = (await agent.get("/v1/agent/version")).json["ConsulAPI"]["Differences"]
     assert sum(one["Count"] for one in counts) == 2 * len(CASES)
-    assert {one["Difference"] for one in counts} == {row.name for row in DIFFERENCES} - {"chain-ids"}
+    assert {one["Difference"] for one in counts} == {row.name for row in DIFFERENCES} - {"chain-ids", "read-ca-config"}
     assert {"Difference": "logout", "Route": "POST /v1/acl/logout", "UserAgent": "app/1", "Count": 4} in counts
 
     policy = await manage(agent, "PUT", "acl/policy", {"Name": "p"})
@@ -99,6 +100,14 @@ async def test_each_value_has_its_responses_and_both_count_them(agent):
     assert await ask(agent, "PUT agent/check/pass/x", "") == NO_CHECK
     refused = await agent.call("GET", "/v1/catalog/nodes", None, {"X-Consul-Partition": "x"})
     assert (refused.status, refused.text.partition(" - ")[0]) == (400, 'Invalid header: "X-Consul-Partition"')
+
+
+async def test_operator_read_shows_the_ca_configuration_by_default(agent):
+    policy = await manage(agent, "PUT", "acl/policy", {"Name": "p", "Rules": 'operator = "read"'})
+    reader = (await manage(agent, "PUT", "acl/token", {"Policies": [{"ID": policy["ID"]}]}))["SecretID"]
+    for value, expected in (("1.8", [403, 200, 200]), ("1.22", [403, 403, 200])):
+        set_mode(agent, value)
+        assert [(await ask(agent, "GET connect/ca/configuration", one))[0] for one in ("", reader, ROOT)] == expected
 
 
 async def manage_empty(api, path, body=None):
