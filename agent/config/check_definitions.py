@@ -15,6 +15,7 @@ from rostra.agent.definitions.definition import Scripts, parse_check, parse_serv
 from rostra.agent.definitions.proxy_limits import refuse_beyond_limits
 from rostra.agent.registration.bounds import refuse_reserved, refuse_too_large, renamed
 from rostra.agent.registration.local_files import is_kept
+from rostra.mesh.gateways import MESH
 from rostra.wire.errors import NotFound, RostraError
 
 if TYPE_CHECKING:
@@ -41,6 +42,8 @@ def problems(
 
     def service(definition: Definition) -> None:
         wanted = parse_service(definition.value, node=node)
+        if wanted.row.kind == MESH and wanted.row.port <= 0:
+            warn(f"{definition.where}: the mesh gateway {wanted.row.id} has no port, so the agent does not run it")
         for part in (wanted, wanted.sidecar):
             if part is not None:
                 known.add(part.row.id)

@@ -133,8 +133,7 @@ def _settle_servers(found: LoadState) -> None:
 def _settle_addresses(found: LoadState) -> None:
     v = found.values
     v["bind_addr"] = v["bind_addr"] or "0.0.0.0"
-    for name in ("node_networks", "wan_networks"):
-        v[name] = tuple(part.strip() for text in v[name] for part in text.split(","))
+    v["node_networks"] = tuple(part.strip() for text in v["node_networks"] for part in text.split(","))
     if v["advertise_addr"] in ANY_ADDRESS:
         found.reject_setting("advertise_addr", "advertise address cannot be 0.0.0.0, :: or [::]")
     elif not v["advertise_addr"] and v["bind_addr"] not in ANY_ADDRESS:
@@ -319,7 +318,7 @@ def _settle_rest(found: LoadState) -> None:
         found.reject_setting("retry_interval_s", "cannot be 0")
     if len(v["check_targets"]) > 256:
         found.reject_setting("check_targets", f"has {len(v['check_targets'])} networks; the limit is 256")
-    for name in ("allow_write_http_from", "check_targets", "dns_trusted_networks", "node_networks", "wan_networks"):
+    for name in ("allow_write_http_from", "check_targets", "dns_trusted_networks", "node_networks"):
         for network in v[name]:
             import ipaddress
 

@@ -20,7 +20,6 @@ from rostra.agent.definitions.location import location_fields
 from rostra.agent.definitions.proxy_limits import refuse_beyond_limits
 from rostra.agent.definitions.schema import CHECK, PROXY, SERVICE
 from rostra.mesh.fields import Json
-from rostra.mesh.gateways import MESH
 from rostra.mesh.merge import has_listener
 from rostra.server.state.normalize import STATUSES
 from rostra.server.state.rows import ServiceRow
@@ -37,14 +36,6 @@ _DURATIONS = tuple(f.name for f in CHECK.by_name.values() if f.type is types.DUR
 #: Maps a definition's duration fields to the spec's fields in seconds.
 _SECONDS = {name: f"{name}_s" for name in _DURATIONS if f"{name}_s" in CheckSpec.__slots__}
 _COUNTS = ("success_before_passing", "failures_before_critical", "failures_before_warning")
-_NOT_OF_MESH_GATEWAY = {
-    "destination_service_name": "DestinationServiceName",
-    "destination_service_id": "DestinationServiceID",
-    "local_service_address": "LocalServiceAddress",
-    "local_service_port": "LocalServicePort",
-    "local_service_socket_path": "LocalServiceSocketPath",
-    "upstreams": "Upstreams",
-}
 _META_PAIRS_MAX = 64
 _META_KEY_MAX = 128
 _META_VALUE_MAX = 512
@@ -323,8 +314,6 @@ def _pair_problem(key: str, value: str, has_consuls: bool) -> str:
 
 
 def _check_proxy(kind: str, port: int, proxy: Json | None, *, is_native: bool, gets_port: bool) -> None:
-    if kind == MESH and (found := list(_mesh_gateway_problems(port, proxy or {}, is_native))):
-        raise _errors(*found)
     if kind != "connect-proxy":
         return
     problems: list[str] = []
@@ -344,16 +333,6 @@ def _check_proxy(kind: str, port: int, proxy: Json | None, *, is_native: bool, g
     problems.extend(_expose_problems(proxy.get("expose", {}).get("paths", ())))
     if problems:
         raise _errors(*problems)
-
-
-def _mesh_gateway_problems(port: int, proxy: Json, is_native: bool) -> Iterator[str]:
-    if port == 0:
-        yield f"Port must be non-zero for a {MESH}"
-    if is_native:
-        yield f"A {MESH} cannot also be Connect Native, only typical services"
-    for key, name in _NOT_OF_MESH_GATEWAY.items():
-        if proxy.get(key):
-            yield f"The Proxy.{name} configuration is invalid for a {MESH}"
 
 
 def _expose_problems(paths: tuple[Json, ...]) -> Iterator[str]:

@@ -37,6 +37,8 @@ class ProxyChoice(NamedTuple):
 def wants_supervision(service: LocalService) -> bool:
     """Return whether the agent runs this proxy's processes. Nomad runs the proxies of its own tasks."""
     row = service.row
+    if row.kind == MESH and row.port <= 0:
+        return False  # nobody could reach it, so it is only an entry in the catalog
     is_proxy = row.kind in (*GATEWAYS, MESH) or (row.kind == SIDECAR and service.sidecar_of)
     is_ours = is_proxy and not row.id.startswith(NOMAD_PREFIX)
     return bool(is_ours) and _config(row.proxy or {}).get("supervise", True) not in (False, "false")

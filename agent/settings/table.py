@@ -36,6 +36,7 @@ from rostra.agent.definitions.values import (
 from rostra.agent.settings.addresses import ADDRESS, ADDRESSES, HOSTS, JOIN_ADDRESS, LISTEN_ADDRESSES, advertised
 from rostra.agent.settings.joins import RETRY_JOINS, START_JOINS, JoinSource
 from rostra.agent.settings.tolerant import (
+    ALLOWED_NETWORKS,
     COMMA_SEPARATED,
     ONE_OR_MORE,
     OPTIONAL_PORT,
@@ -200,7 +201,7 @@ class Config:
         "Address to bind -serf-lan-port to. Default: -bind.")
     node_networks: tuple[str, ...] = setting((), ONE_OR_MORE, "serf_lan_allowed_cidrs", "serf-lan-allowed-cidrs",
         "Networks (CIDR) from which other nodes may connect to the join port and the server port. Repeatable.")
-    wan_networks: tuple[str, ...] = setting((), ONE_OR_MORE, "serf_wan_allowed_cidrs", "serf-wan-allowed-cidrs",
+    wan_networks: tuple[str, ...] = setting((), ALLOWED_NETWORKS, "serf_wan_allowed_cidrs", "serf-wan-allowed-cidrs",
         "Networks (CIDR) from which servers of other datacenters may connect to the server port. Repeatable.")
     sidecar_min_port: int = setting(21000, PORT, "ports.sidecar_min_port", "",
         "Lowest port that is assigned to sidecars.")

@@ -5,7 +5,7 @@ replacement value, which is never less secure than the configured value. The loa
 
 Earlier releases also accepted any value for the keys that they ignored. A malformed value of such a key is ignored with
 a warning, unless the key affects security: the TLS settings of a port, `serf_lan_allowed_cidrs`, `acl_datacenter`,
-`connect.enabled` and `auto_config.enabled`.
+`connect.enabled`, `peering.enabled` and `auto_config.enabled`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ IGNORED_IF_MALFORMED = frozenset(
     tls.internal_rpc tls.internal_rpc.ca_file tls.internal_rpc.ca_path tls.internal_rpc.cert_file
     tls.internal_rpc.key_file -log-rotate-bytes -log-rotate-duration -log-rotate-max-files -serf-lan-bind
     acl.tokens.replication acl_replication_token ports.serf_wan retry_interval_wan translate_wan_addrs
-    retry_join_wan start_join_wan -retry-interval-wan -serf-wan-port
+    retry_join_wan start_join_wan -join-wan -retry-join-wan -retry-interval-wan -serf-wan-port
     primary_gateways connect.enable_mesh_gateway_wan_federation -primary-gateway
     """.split()  # noqa: SIM905
 )
@@ -105,6 +105,24 @@ def _one_or_more(value: object) -> tuple[str, ...]:
     return tuple(TEXTS.read(value))
 
 
+def _allowed_networks(value: object) -> tuple[str, ...]:
+    """Read an allowlist. An invalid item is replaced rather than dropped, because an empty list allows everyone."""
+    import ipaddress
+
+    items = value if isinstance(value, list) else [] if value == "" else [value]
+    networks = [part.strip() for item in items for part in str(item).split(",")]
+    invalid = []
+    for position, network in enumerate(networks):
+        try:
+            ipaddress.ip_network(network, strict=False)
+        except ValueError:
+            invalid.append(network)
+            networks[position] = "0.0.0.0/32"  # no connection comes from this address
+    if invalid:
+        raise Unusable(f'"{invalid[0]}" is not a network such as 10.0.0.0/8, so it allows no address', tuple(networks))
+    return tuple(networks)
+
+
 def _comma_separated(value: object) -> str:
     return ",".join(TEXTS.read(value)) if isinstance(value, list) else str(TEXT.read(value))
 
@@ -124,6 +142,8 @@ QUOTABLE_SWITCH = _maybe_quoted(SWITCH._replace(read=_switch))
 QUOTABLE_PORT = _maybe_quoted(PORT)
 #: A list of strings, or one string.
 ONE_OR_MORE = TEXTS._replace(read=_one_or_more)
+#: Networks in CIDR notation, as a list or separated by commas.
+ALLOWED_NETWORKS = TEXTS._replace(read=_allowed_networks, parse=lambda text: _allowed_networks([text]))
 #: One string with commas, or a list of strings.
 COMMA_SEPARATED = TEXT._replace(read=_comma_separated)
 #: Any negative number disables it.

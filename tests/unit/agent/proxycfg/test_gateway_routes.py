@@ -8,6 +8,8 @@ import pytest
 
 from rostra.agent.definitions.definition import parse_service
 from rostra.agent.proxycfg import gateway_routes
+from rostra.agent.registration.inventory import LocalService
+from rostra.agent.registration.proxy_choice import wants_supervision
 from rostra.connect_proxy.gateway.snapshot import HOST_NAMES_MAX
 from rostra.connect_proxy.snapshot import Endpoint
 from rostra.server.state.catalog import BARE_SERVICE_NAMES
@@ -16,7 +18,6 @@ from rostra.server.state.imported import ImportedGateways
 from rostra.server.state.mesh_gateway import MeshInstances, SiteExports, SiteExportsRow
 from rostra.server.state.rows import CheckRow, ConfigEntryRow, NodeRow, ServiceRow
 from rostra.server.state.site_trust import SiteTrustRow, SiteTrusts
-from rostra.wire.errors import BadRequest
 from tests.support.site_certs import PEER
 
 
@@ -75,15 +76,11 @@ def test_peer_reaches_its_exports_and_their_chains_targets(has_datacenter: bool)
 
 
 @pytest.mark.parametrize(
-    ("fields", "message"),
-    [
-        ({"Port": 0}, "Port must be non-zero for a mesh-gateway"),
-        ({"Proxy": {"Upstreams": [{"DestinationName": "a"}]}}, "The Proxy.Upstreams configuration is invalid for a"),
-    ],
+    ("fields", "is_run"), [({"Port": 0}, False), ({"Proxy": {"Upstreams": [{"DestinationName": "a"}]}}, True)]
 )
-def test_invalid_registration_is_refused(fields: dict[str, Any], message: str) -> None:
-    with pytest.raises(BadRequest, match=message):
-        parse_service({"Kind": "mesh-gateway", "Name": "gateway", "Port": 8443} | fields, node="n")
+def test_registration_is_accepted_but_only_run_with_a_port(fields: dict[str, Any], is_run: bool) -> None:
+    gateway = parse_service({"Kind": "mesh-gateway", "Name": "gateway", "Port": 8443} | fields, node="n")
+    assert wants_supervision(LocalService(gateway.row)) == is_run
 
 
 def test_site_with_very_many_gateways_cannot_fill_the_snapshot() -> None:
