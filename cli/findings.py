@@ -9,6 +9,7 @@ from urllib.parse import quote
 
 from rostra.cli.command import Flag
 from rostra.cli.output import as_json, joined, say
+from rostra.runtime.escape import escape
 
 FORMAT = Flag(
     "format",
@@ -64,4 +65,4 @@ def _junit(findings: Sequence[Finding], tool: str) -> str:
         SubElement(case, "failure", type=finding.rule, message=finding.message)
     if not findings:
         SubElement(suite, "testcase", classname=tool, name="nothing was found")
-    return tostring(suite, encoding="unicode")
+    return escape(tostring(suite, encoding="unicode"))  # XML cannot hold control characters

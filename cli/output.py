@@ -1,15 +1,17 @@
-"""The output layer, which escapes and prints everything that a command writes.
+"""The output layer, which prints everything that a command writes.
 
-Names, tags, keys and error messages are untrusted input. `say` and `note` therefore print each argument as one line,
-with its control characters and line breaks made visible. Text of several lines comes from `columns`, `as_json`,
-`joined` or `block`, which return `Escaped`. No other module of the CLI uses `sys.stdout` or `sys.stderr`. Tables have
-Consul's layout, so that scripts which cut columns keep working.
+Names, tags, keys and error messages are untrusted input. On a terminal and on stderr, each argument of `say` and `note`
+is therefore one line, with its control characters and line breaks made visible. If stdout is a pipe or a file, `say`
+writes text unchanged. Text of several lines comes from `columns`, `as_json`, `joined` or `block`, which return
+`Escaped`. No other module of the CLI uses `sys.stdout` or `sys.stderr`. Tables have Consul's layout, so that scripts
+which cut columns keep working.
 """
 
 from __future__ import annotations
 
 import io
 import os
+import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -29,7 +31,8 @@ class OutputError(Exception):
 class Escaped(str):
     """Text that is safe to print as it is. Any string operation on it gives a plain `str`, which is escaped again."""
 
-    __slots__ = ()
+    #: The text before it was escaped, which a pipe or file gets. None if it is the same.
+    original: str | None = None
 
 
 class _Painted(Escaped):
@@ -41,14 +44,26 @@ class _Painted(Escaped):
 # -- formatting --------------------------------------------------------------------------------------------------------
 
 
+def _with_original(escaped: str, original: str) -> Escaped:
+    text = Escaped(escaped)
+    text.original = original
+    return text
+
+
+def _original(text: str) -> str:
+    return (text.original or text) if isinstance(text, Escaped) else text
+
+
 def joined(lines: Iterable[str], separator: str = "\n") -> Escaped:
     """Escape each item as one line, unless it is `Escaped`, and join them."""
-    return Escaped(separator.join(line if isinstance(line, Escaped) else escape(line) for line in lines))
+    items = list(lines)
+    escaped = separator.join(item if isinstance(item, Escaped) else escape(item) for item in items)
+    return _with_original(escaped, separator.join(map(_original, items)))
 
 
 def block(text: str) -> Escaped:
     """Escape text whose own line breaks and tabs are to be shown, such as ACL rules or a certificate."""
-    return Escaped(escape_block(text))
+    return _with_original(escape_block(text), text)
 
 
 def tabbed(text: str) -> Escaped:
@@ -67,7 +82,7 @@ def paint(text: str, style: str) -> Escaped:
     """
     code, plain = _STYLES[style], escape(text)
     if not is_terminal() or os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb":
-        return Escaped(plain)
+        return _with_original(plain, text)
     painted = _Painted(f"\x1b[{code}m{plain}\x1b[0m")
     painted.width = len(plain)
     return painted
@@ -76,9 +91,13 @@ def paint(text: str, style: str) -> Escaped:
 def columns(rows: Sequence[Sequence[str]]) -> Escaped:
     """Format a table: two spaces between columns, the last one not padded. A cell may come from `paint`."""
     cells = [[cell if isinstance(cell, _Painted) else escape(cell) for cell in row] for row in rows]
+    return _with_original(_aligned(cells), _aligned([list(map(_original, row)) for row in rows]))
+
+
+def _aligned(cells: Sequence[Sequence[str]]) -> str:
     widths = [max(_width(row[i]) for row in cells) for i in range(len(cells[0]))]
-    return Escaped(
-        "\n".join("  ".join([*(c + " " * (w - _width(c)) for c, w in zip(row[:-1], widths)), row[-1]]) for row in cells)
+    return "\n".join(
+        "  ".join([*(c + " " * (w - _width(c)) for c, w in zip(row[:-1], widths)), row[-1]]) for row in cells
     )
 
 
@@ -89,7 +108,7 @@ def _width(cell: str) -> int:
 def wide_columns(rows: Sequence[tuple[str, str]]) -> Escaped:
     """Format two columns with six spaces between them."""
     width = max(len(escape(name)) for name, _value in rows) + 6
-    return joined(joined([escape(name).ljust(width), value], "") for name, value in rows)
+    return joined(joined([name, " " * (width - len(escape(name))), value], "") for name, value in rows)
 
 
 def as_json(value: object, indent: int | str | None = None, *, ensure_ascii: bool = False) -> Escaped:
@@ -119,7 +138,15 @@ def pairs(values: Mapping[str, str], separator: str = ", ") -> str:
 def say(*lines: str) -> None:
     """Print lines of the command's result to stdout. Without arguments, print an empty line."""
     progress("")
-    _to_stdout(sys.stdout.write, f"{joined(lines)}\n")
+    text = joined(lines) if is_terminal() else "\n".join(map(_original, lines))
+    if text.isascii() or not re.search("[\udc80-\udcff]", text):
+        _to_stdout(sys.stdout.write, f"{text}\n")
+        return
+    try:  # these surrogates stand for bytes that are not UTF-8
+        data = text.encode(errors="surrogateescape")
+    except UnicodeEncodeError:  # other surrogates have no encoding
+        data = text.encode(errors="backslashreplace")
+    say_raw(data + b"\n")
 
 
 def note(*lines: str) -> None:

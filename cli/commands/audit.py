@@ -10,6 +10,7 @@ from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import as_json, columns, say
+from rostra.runtime.escape import escape
 from rostra.runtime.inputs import InputError, read_lines
 
 #: How long a server may search its files before it sends the first line.
@@ -36,6 +37,7 @@ def _show(call: Call) -> None:
             say(as_json(one, ensure_ascii=True))
         return
     rows = [[one["At"], one["Actor"], one["Source"], one["Kind"], " ".join(one["On"])] for one in entries]
+    rows = [list(map(escape, row)) for row in rows]  # also in a pipe: the name of a key must not forge an entry
     say(columns([["At", "Actor", "From", "Kind", "On"], *rows]) if rows else "No entries match.")
 
 

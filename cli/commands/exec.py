@@ -17,7 +17,7 @@ from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, failing
 from rostra.cli.jobs.kept_session import TTL_S, WAIT_S, Session
 from rostra.cli.jobs.remote_job import EVENT
-from rostra.cli.output import block, flush, joined, note, progress, say
+from rostra.cli.output import block, flush, is_terminal, joined, note, progress, say
 from rostra.runtime.inputs import STDIN, read_bytes
 
 _AGAIN_S = 0.5
@@ -160,7 +160,8 @@ class _Answers:
         elif rest:
             self._lines[node] = rest
         for line in lines:
-            say(joined([f"    {node}: ", block(line.removesuffix(b"\r").decode(errors="surrogateescape"))], ""))
+            shown = line.removesuffix(b"\r") if is_terminal() else line
+            say(joined([f"    {node}: ", block(shown.decode(errors="surrogateescape"))], ""))
         flush()
 
 

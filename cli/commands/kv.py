@@ -11,7 +11,7 @@ from rostra.cli.arguments import bytes_argument, json_argument, text_argument
 from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, Flag, always
 from rostra.cli.commands.kv_keys import delete_keys, list_keys, read_keys, write_key
 from rostra.cli.errors import Failed, failing
-from rostra.cli.output import block, is_terminal, joined, progress, say, say_raw, tabbed, tabbed_json, wide_columns
+from rostra.cli.output import is_terminal, joined, progress, say, say_raw, tabbed, tabbed_json, wide_columns
 
 #: How much `kv put` reads at most. The agent has its own limit, `limits.kv_max_value_size`.
 VALUE_BYTES_MAX = 16 << 20
@@ -48,8 +48,10 @@ def _get(call: Call) -> int | None:
 
 def _details(row: Mapping[str, object], value: str) -> str:
     head = [(name, str(row[name])) for name in ("CreateIndex", "Flags", "Key", "LockIndex", "ModifyIndex")]
-    table = wide_columns([*head, ("Session", str(row.get("Session") or "-")), ("Value", tabbed(value))])
-    return table if value else block(table.rstrip())
+    head.append(("Session", str(row.get("Session") or "-")))
+    if not row["Value"]:
+        return joined([wide_columns(head), "Value"])
+    return wide_columns([*head, ("Value", tabbed(value))])
 
 
 def _put(call: Call) -> None:

@@ -103,6 +103,7 @@ def _step_of(found: CaStatus) -> str:
 
 
 def _say_plan(found: CaStatus) -> None:
+    _say_roots(found)
     if found["Step"] not in ("", "retiring"):
         say(f"A rotation is already under way. {_step_of(found)}")
         _say_stragglers(found)
@@ -121,6 +122,13 @@ def _say_plan(found: CaStatus) -> None:
 
 
 def _say_status(found: CaStatus) -> None:
+    _say_roots(found)
+    say(_step_of(found))
+    _say_stragglers(found)
+
+
+def _say_roots(found: CaStatus) -> None:
+    """Print the CA's health, its roots, and which nodes hold which of them."""
     say(f"Provider: {found['Provider']}", f"Health:   {found['Health']}")
     if found["Step"]:
         say(f"Step:     {found['Step']}")
@@ -146,8 +154,7 @@ def _say_status(found: CaStatus) -> None:
         )
         for one in found["Bundles"]
     ]
-    say("", columns([("Bundle", "Count", "Nodes"), *bundles]), "", _step_of(found))
-    _say_stragglers(found)
+    say("", columns([("Bundle", "Count", "Nodes"), *bundles]), "")
 
 
 def _say_stragglers(found: CaStatus) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 from rostra.cli.api import Client, path
 from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, did_you_mean
 from rostra.cli.errors import Failed, UsageError
-from rostra.cli.output import columns, say, tabbed_json
+from rostra.cli.output import columns, is_terminal, say, tabbed_json
 
 Json = dict[str, Any]
 
@@ -31,9 +31,8 @@ def of_envoy(what: str, proxy_id: str) -> str:
 def _status(call: Call) -> int:
     found = proxies_of(call.client, *call.args)
     if not call.print_if_json(found):
-        rows = [(one["ID"], one["Service"], _engines(one), _state(one), one["LeafValidBefore"] or "-") for one in found]
         empty = "No proxies that the token may read" if call.client.was_filtered else "No proxies"
-        say(columns([("Proxy", "Service", "Served by", "Envoy", "Certificate expires"), *rows]) if rows else empty)
+        say(_status_table(found) if found else empty)
         for one in found:
             if gateway := one.get("MeshGateway"):
                 sites = ", ".join(f"{site} ({count} healthy gateways)" for site, count in gateway["Sites"].items())
@@ -42,6 +41,15 @@ def _status(call: Call) -> int:
                 for text in one[word + "s"]:
                     say(f"{word} of {one['ID']}: {text}")
     return 2 if any(one["Problems"] for one in found) else 0
+
+
+def _status_table(proxies: list[Json]) -> str:
+    headers = ["Proxy", "Service", "Served by", "Envoy", "Certificate expires"]
+    rows = [[one["ID"], one["Service"], _engines(one), _state(one), one["LeafValidBefore"] or "-"] for one in proxies]
+    if is_terminal():
+        return columns([headers, *rows])
+    # Releases have had two names for the last column, and a script may look for either.
+    return columns([[*headers, "Leaf ends"], *([*row, row[-1]] for row in rows)])
 
 
 def _engines(proxy: Json) -> str:

@@ -181,7 +181,7 @@ def _counts(client: Client, service: str) -> Json | None:
 def _status(call: Call) -> None:
     splitter = _Splitter(call.client, service := _service(call))
     if not splitter.splits:
-        _require_service(call.client, service)
+        _warn_if_unknown(call.client, service)
     before = _counts(call.client, service)
     if splitter.splits and not before:  # agents report once a second, from the first shift on
         time.sleep(2)
@@ -223,7 +223,7 @@ def _fault(call: Call) -> None:
     entry_path = path("config", "fault-injection", service)
     if call["stop"]:
         if client.find(entry_path) is None:
-            _require_service(client, service)
+            _warn_if_unknown(client, service)
         client.put(entry_path, method="DELETE")
         return say(f"No faults are injected into {service}")
     if not (call["delay"] or call["abort"]) or not 1 <= call["for"] <= 7 * 86400:
@@ -253,6 +253,14 @@ def _require_service(client: Client, service: str) -> None:
         client.find(path("config", kind, service)) for kind in ("service-resolver", "service-router")
     ):
         raise Failed(f"no such service: {service}{did_you_mean(service, names)}")
+
+
+def _warn_if_unknown(client: Client, service: str) -> None:
+    """Point out a possible typo. It is no error: a service leaves the catalog with its last instance."""
+    try:
+        _require_service(client, service)
+    except Failed as error:
+        note(f"Warning: {error.message}")
 
 
 def _service(call: Call) -> str:

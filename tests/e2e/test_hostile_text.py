@@ -143,7 +143,9 @@ def as_json(line):
 
 
 @pytest.mark.parametrize("line", PLAIN + WITH_FORMAT)
-def test_text_output_makes_control_characters_visible(output_of, line):
+def test_text_output_makes_control_characters_visible_on_a_terminal(output_of, line, monkeypatch):
+    monkeypatch.setattr("rostra.cli.output.is_terminal", lambda: True)
+    monkeypatch.setenv("NO_COLOR", "1")
     assert_harmless("".join(output_of(line)))
 
 
@@ -156,3 +158,11 @@ def test_json_output_is_harmless_and_keeps_the_value(output_of, line):
 
 def test_the_bare_value_of_a_key_stays_raw(output_of):
     assert output_of("kv get app/value") == (TEXT + "\n", "")
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["catalog services -tags", "kv get -keys app/", "kv get -recurse app/", "maint", "acl role list", "session list"],
+)
+def test_a_pipe_gets_stored_text_unchanged(output_of, line):
+    assert TEXT in output_of(line)[0]

@@ -455,10 +455,12 @@ def test_a_denied_caller_neither_fails_a_canary_nor_hides_its_errors(shop: Shop,
     reaches(shop.web, *(("new",) if is_healthy else ("a", "b")))
 
 
-@pytest.mark.parametrize("command", ["shift apj v2 10%", "status apj", "rollback apj", "fault apj -stop"])
-def test_traffic_commands_refuse_an_unknown_service(running: Shop, command: str) -> None:
+@pytest.mark.parametrize(
+    ("command", "status"), [("shift apj v2 10%", 1), ("status apj", 0), ("rollback apj", 1), ("fault apj -stop", 0)]
+)
+def test_traffic_commands_point_out_an_unknown_service(running: Shop, command: str, status: int) -> None:
     done = running.agent.rostra("traffic", *command.split())
-    assert (done.status, 'no such service: apj; did you mean "api"' in done.err) == (1, True), done
+    assert (done.status, 'no such service: apj; did you mean "api"' in done.err) == (status, True), done
 
 
 def test_failures_from_before_a_shift_do_not_count_against_it(shop: Shop) -> None:

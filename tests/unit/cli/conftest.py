@@ -78,6 +78,13 @@ def agent(monkeypatch: pytest.MonkeyPatch) -> Iterator[Agent]:
     thread.join()
 
 
+@pytest.fixture
+def terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes the output layer treat stdout as a terminal without colour."""
+    monkeypatch.setattr("rostra.cli.output.is_terminal", lambda: True)
+    monkeypatch.setenv("NO_COLOR", "1")
+
+
 class Done(NamedTuple):
     status: int
     out: str

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import rostra.cli
+from rostra.cli.main import main
 from rostra.cli.output import as_json, block, columns, note, say
 
 MODULES = {path.name: ast.parse(path.read_text()) for path in Path(rostra.cli.__file__).parent.rglob("*.py")}
@@ -62,6 +63,7 @@ def test_no_command_passes_a_line_break_or_unformatted_json_as_one_line():
     assert places(lambda node: is_call(node, "say", "note", "Failed", "UsageError") and has_break(node)) == []
 
 
+@pytest.mark.usefixtures("terminal")
 def test_each_argument_is_printed_as_one_line_without_control_characters(capsys):
     say(CONTROLS, "a\nb\x1b[2J\u202e\udcff")
     note(CONTROLS)
@@ -102,6 +104,7 @@ def test_an_error_from_the_agent_cannot_forge_a_message(agent, rostra_cli):
     )
 
 
+@pytest.mark.usefixtures("terminal")
 def test_monitor_escapes_the_log_and_keeps_json_valid(agent, rostra_cli):
     agent.on("GET", "/v1/agent/monitor", '{"a": "\x9b\u202e"}\n'.encode())
     assert rostra_cli("monitor").out == '{"a": "\\x9b\\u202e"}\n'
@@ -139,6 +142,7 @@ def test_json_of_audit_entries_and_auth_methods_is_ascii(agent, rostra_cli):
     assert rostra_cli("acl", "auth-method", "read", "-name=m").out == f"Config:\n{json.dumps(entry, indent=2)}\n"
 
 
+@pytest.mark.usefixtures("terminal")
 def test_listed_kv_values_keep_their_tabs(agent, rostra_cli):
     row = dict.fromkeys(("CreateIndex", "Flags", "LockIndex", "ModifyIndex"), 0)
     agent.on("GET", "/v1/kv/a", [{**row, "Key": "a\t", "Value": base64.b64encode(b"1\t2\n3\x1b\n").decode()}])
@@ -151,3 +155,27 @@ def test_keyring_shows_each_error_of_the_agent_on_its_own_line(agent, rostra_cli
     assert rostra_cli("keyring", "-list").err.startswith(
         "error: Unexpected response code: 500 (2 errors occurred:\n  \t* one\n  \t* two\\x1b)\n"
     )
+
+
+@pytest.mark.parametrize("value", [bytes(range(256)), b"a\r\nb\n", b"\n", CONTROLS.encode()], ids=len)
+def test_a_pipe_gets_listed_kv_values_byte_for_byte(agent, capsysbinary, value):
+    row = dict.fromkeys(("CreateIndex", "Flags", "LockIndex", "ModifyIndex"), 0)
+    agent.on("GET", "/v1/kv/a", [{**row, "Key": "a\t", "Value": base64.b64encode(value).decode()}])
+    main(["kv", "get", "-recurse", "a"])
+    assert capsysbinary.readouterr().out == b"a\t:" + value + b"\n"
+    main(["kv", "get", "-detailed", "a"])
+    assert capsysbinary.readouterr().out.endswith(b"\nValue            " + value + b"\n")
+
+
+def test_a_pipe_gets_lines_blocks_and_cells_unchanged(capsys):
+    say(CONTROLS, block("a\r\n\x1b"), columns([["a\tb", "x"], ["c", "y\n"]]))
+    assert capsys.readouterr().out == f"{CONTROLS}\na\r\n\x1b\na\tb  x\nc    y\n\n"
+
+
+def test_a_pipe_gets_the_expiry_of_a_proxy_under_both_released_headers(agent, rostra_cli):
+    proxy = {"ID": "p", "Service": "web", "Engines": [], "Envoy": None, "LeafValidBefore": "2030"}
+    agent.on("GET", "/v1/agent/connect/proxies", [proxy | {"Problems": [], "Notes": []}])
+    assert rostra_cli("proxy", "status").out.splitlines() == [
+        "Proxy  Service  Served by  Envoy  Certificate expires  Leaf ends",
+        "p      web      -          -      2030                 2030",
+    ]

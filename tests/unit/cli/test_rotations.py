@@ -62,10 +62,14 @@ def test_a_stalled_rotation_names_each_node_once(rotate):
 
 
 def test_the_plan_describes_the_rotation_and_changes_nothing(agent, rostra_cli):
-    more = {"Provider": "consul", "MakesRoots": True, "Bundles": [{"Count": 3}, {"Count": 2}]}
+    more = {"Provider": "consul", "MakesRoots": True, "Health": "passing", "Alarms": []}
+    more["Bundles"] = [{"Count": count, "Roots": [], "Nodes": ["n"]} for count in (3, 2)]
+    more["Roots"] = [root | {"Key": "ec", "IntermediateEnds": "-"} for root in ROOTS]
     agent.on("GET", "/v1/connect/ca/status", mesh_status("", "c1") | more)
     out = rostra_cli("connect", "ca", "rotate", "-plan").out
     assert "Create a new root to replace 11:22:33:44" in out
+    assert "Intermediate ends\naa:bb:cc:dd  former" in out
+    assert "Bundle   Count  Nodes\n" in out
     assert "to 5 node(s)" in out
     assert "A rotation would wait for:\n  c1: its agent is behind\n" in out
     assert [asked.method for asked in agent.asked] == ["GET"]

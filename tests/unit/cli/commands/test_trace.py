@@ -10,7 +10,9 @@ import pytest
 from rostra.cli.main import main
 
 
-def test_cycles_orphans_skew_and_damaged_lines_are_reported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_cycles_orphans_skew_and_damaged_lines_are_reported(
+    terminal, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     spans = [
         {"traceId": "AB", "spanId": own, "parentSpanId": parent, "name": f"{own}\x1b[2J"}
         | {"startTimeUnixNano": str(ms * 10**6), "endTimeUnixNano": 9 * 10**6}
