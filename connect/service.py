@@ -10,11 +10,11 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import logging
 import os
 import random
 import socket
 import ssl
+import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable
@@ -68,7 +68,7 @@ class Service:
         except InputError as error:
             raise Refused(str(error)) from None
         if chosen.warning:
-            logging.getLogger("rostra.connect").warning(chosen.warning)
+            print(f"rostra.connect: warning: {chosen.warning}", file=sys.stderr)
         self._token = chosen.secret
         self._closed = threading.Event()
         self._callers = Callers(lambda uri: self._request(_AUTHORIZE, {"Target": name, "ClientCertURI": uri}))

@@ -27,7 +27,7 @@ from rostra.connect_proxy.serve import Limits, Proxy
 from rostra.connect_proxy.shared import SharedProxies
 from rostra.connect_proxy.source import AgentClient, AgentError, AgentSource, FileSource, Source
 from rostra.runtime import core_dumps, systemd, tuning
-from rostra.runtime.client_settings import address_from, choose_token
+from rostra.runtime.client_settings import Token, address_from, choose_token
 from rostra.runtime.escape import escape
 from rostra.runtime.flags import BOOLEANS, take_flags
 from rostra.runtime.inputs import InputError, read_secret
@@ -148,12 +148,21 @@ def parse_options(argv: Sequence[str], env: dict[str, str]) -> Options:
     if not options.help:
         # A proxy that the agent supervises has its service's token or none, never one from the agent's environment.
         sources = env if options.lifeline_fd < 0 else {}
-        token = choose_token(sources, options.token, options.token_file)
+        token = _choose_token(options, sources)
         options.token = token.secret
         options.token_file = token.file
         if token.warning:
             print(escape(f"rostra connect proxy: warning: {token.warning}"), file=sys.stderr)
     return options
+
+
+def _choose_token(options: Options, env: dict[str, str]) -> Token:
+    """Choose as the CLI does, but let a variable compete with -token-file: a release's proxy preferred the variable."""
+    if options.token_file and not options.token:
+        for variable in ("ROSTRA_HTTP_TOKEN", "CONSUL_HTTP_TOKEN"):
+            if env.get(variable, "").strip():
+                return choose_token({}, env[variable], options.token_file, flag=variable)
+    return choose_token(env, options.token, options.token_file)
 
 
 def _ways(options: Options) -> tuple[str, ...]:

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 from rostra.acl.identity import PART_CHARS_MAX, URI_BYTES_MAX, BadIdentity, ServiceIdentity
 from rostra.agent.definitions.location import PORT_NAME_CHARS_MAX, check_named_ports, socket_path_problem
-from rostra.agent.definitions.proxy_kinds import PROXIES, SIDECAR
+from rostra.agent.definitions.proxy_kinds import PROXIES, SIDECAR, uses_envoy
 from rostra.connect_proxy.snapshot import NAME, UPSTREAMS_MAX, Kind, SnapshotError, Text, Whole
 from rostra.server.state.rows import ServiceRow
 from rostra.wire.address import host_port
@@ -69,8 +69,11 @@ def _problems(row: ServiceRow, bind_address: str) -> Iterator[str]:
     proxy = row.proxy or {}
     config = proxy.get("config") or {}
     upstreams = proxy.get("upstreams", ()) if row.kind == SIDECAR else ()
-    if len(upstreams) > UPSTREAMS_MAX:
-        yield f"Proxy.Upstreams has {len(upstreams)} entries; the limit is {UPSTREAMS_MAX}"
+    if sum(not uses_envoy(proxy, upstream) for upstream in upstreams) > UPSTREAMS_MAX:
+        yield (
+            f"Proxy.Upstreams has {len(upstreams)} entries; the limit is {UPSTREAMS_MAX} for the built-in proxy:"
+            ' for more, set Proxy.Config.engine = "envoy"'
+        )
     try:
         port = int(config.get("bind_port") or 0)
     except (ValueError, TypeError, OverflowError):

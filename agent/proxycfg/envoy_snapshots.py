@@ -19,7 +19,7 @@ from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.cluster.authorizers import Known
 from rostra.agent.cluster.interface import Row
 from rostra.agent.definitions.definition import SIDECAR_SUFFIX, listener_address
-from rostra.agent.definitions.proxy_kinds import SIDECAR
+from rostra.agent.definitions.proxy_kinds import SIDECAR, uses_envoy
 from rostra.agent.proxycfg.gateway_binds import binds_of
 from rostra.agent.proxycfg.locality import Located, by_priority
 from rostra.agent.proxycfg.placement import Step, step_of
@@ -42,7 +42,7 @@ from rostra.agent.proxycfg.upstreams import (
 )
 from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.registration.bounds import ports_of
-from rostra.agent.registration.proxy_choice import settings_of, uses_envoy, with_tcp_engine
+from rostra.agent.registration.proxy_choice import settings_of, with_tcp_engine
 from rostra.agent.registration.registered import LocalService
 from rostra.agent.xds.clusters import targets_of
 from rostra.agent.xds.traffic import Inbound, Linked, Outbound, Priorities, Traffic

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from enum import Enum
 
+from rostra.agent.definitions.proxy_kinds import uses_envoy
 from rostra.agent.proxycfg.upstreams import bind_of, upstreams_of
-from rostra.agent.registration.proxy_choice import uses_envoy
 from rostra.connect_proxy.hot_restart import JOIN, RELEASE, SHARE
 from rostra.mesh.fields import Json
 

@@ -280,7 +280,7 @@ class FollowedProxy:
 
         This starts more watches when a result refers to another service, such as a failover target.
         """
-        # Only a proxy stored by an earlier release can exceed this. Refuse it before opening a watch per upstream.
+        # An upstream meant for Envoy counts here, too. Refuse it before opening a watch per upstream.
         if not self._is_divided and (count := len(upstreams_of(self.row.proxy or {}))) > UPSTREAMS_MAX:
             raise SnapshotError(f"has {count} entries; the limit is {UPSTREAMS_MAX}", "Upstreams")
         proxy = with_tcp_engine(with_defaults(self.row.proxy or {}, self._of_entries), self._owner.tcp_engine)

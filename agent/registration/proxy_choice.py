@@ -9,11 +9,10 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from rostra.agent.definitions.proxy_kinds import SIDECAR
+from rostra.agent.definitions.proxy_kinds import SIDECAR, uses_envoy
 from rostra.agent.registration.registered import LocalService
 from rostra.mesh.fields import Json
 from rostra.mesh.gateways import GATEWAYS, MESH
-from rostra.mesh.kinds.parts import HTTP_PROTOCOLS
 from rostra.mesh.proxy_config import AT_START, PROXY, is_escape_hatch, usable
 from rostra.server.state.rows import ServiceRow
 
@@ -62,17 +61,6 @@ def with_tcp_engine(proxy: Json, tcp_engine: str) -> Json:
     if tcp_engine != "envoy" or _config(proxy).get("engine") == "builtin":
         return proxy
     return proxy | {"config": _config(proxy) | {"engine": "envoy"}}
-
-
-def uses_envoy(proxy: Json, listener: Json) -> bool:
-    """Return whether Envoy, rather than the built-in proxy, serves a listener.
-
-    `proxy` is the registration's `proxy` block merged with the central defaults. `listener` is one of its upstreams, or
-    `proxy` itself for the public listener.
-    """
-    if (engine := _config(proxy).get("engine")) in ("builtin", "envoy"):
-        return bool(engine == "envoy")
-    return proxy.get("mode") == "transparent" or str(_config(listener).get("protocol")).lower() in HTTP_PROTOCOLS
 
 
 def divide(kind: str, proxy: Json, takes_hatches: bool, can_run_envoy: bool = True) -> ProxyChoice:

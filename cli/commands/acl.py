@@ -194,6 +194,9 @@ def _templated_policies(templates: list[str], variables: list[str]) -> list[Json
     from rostra.acl.templates import problem
 
     names, found = [_variable(one) for one in variables], []
+    if len(templates) == 1 and len(names) > 1:
+        note(f"Warning: -var is repeated for one templated policy; name:{names[-1]} applies")
+        del names[:-1]
     for template in templates:
         name, _, datacenters = template.partition(":")
         takes_name = bool(problem(name, ""))

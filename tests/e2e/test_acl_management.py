@@ -154,6 +154,7 @@ def test_each_variable_goes_to_the_next_template_that_takes_a_name(acl):
     templates = "-templated-policy=builtin/node -templated-policy=builtin/dns -templated-policy=builtin/service"
     token = acl(f"token create {templates} -var=name:a -var=name:b")
     assert links(token) == {"builtin/node a", "builtin/dns", "builtin/service b"}
+    assert links(acl("token create -templated-policy=builtin/node -var=name:a -var=name:b")) == {"builtin/node b"}
     assert "unused" in acl(f"token create {templates} -var=name:a -var=name:b -var=name:c")
 
 

@@ -78,7 +78,7 @@ def test_after_an_empty_file_the_next_value_applies_but_no_other_file(tmp_path):
     ],
 )
 def test_choice_between_file_and_value_is_reported(
-    token_of, content, token, warning, tmp_path_factory, monkeypatch, capsys, caplog
+    token_of, content, token, warning, tmp_path_factory, monkeypatch, capsys
 ):
     file = tmp_path_factory.mktemp("token") / "file"
     if content:
@@ -87,7 +87,7 @@ def test_choice_between_file_and_value_is_reported(
     for name, value in environ.items():
         monkeypatch.setenv(name, value)
     assert token_of([], environ, monkeypatch) == token
-    shown = capsys.readouterr().err + caplog.text
+    shown = capsys.readouterr().err
     assert warning in shown if warning else not shown
     assert "s3cret" not in shown
 
@@ -120,3 +120,8 @@ def test_a_file_without_certificates_is_named(tmp_path):
     (tmp_path / "ca").write_text("nothing\n")
     with pytest.raises(InputError, match=f"{tmp_path}/ca: it has no certificates as PEM"):
         tls_context(f"{tmp_path}/ca", "", "", "")
+
+
+def test_proxy_takes_the_variable_if_the_file_of_its_flag_is_missing(capsys):
+    assert parse_options(["-proxy-id=p", "-token-file=/missing"], {"CONSUL_HTTP_TOKEN": "value"}).token == "value"
+    assert "using the token of CONSUL_HTTP_TOKEN" in capsys.readouterr().err

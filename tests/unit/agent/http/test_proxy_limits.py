@@ -131,3 +131,10 @@ async def test_stored_proxy_with_too_many_upstreams_opens_no_watch_for_them():
         with pytest.raises(BadRequest, match="Upstreams has 257 entries; the limit is 256"):
             await a.proxies.wait("p", timeout_s=60)
         assert len(a.results._lives) < 10
+
+
+async def test_upstreams_that_the_registration_gives_to_envoy_are_not_limited():
+    by_engine = {"Proxy": upstreams(257)["Proxy"] | {"Config": {"engine": "envoy"}}}
+    async with agent_api() as a:
+        for part in (by_engine, upstreams(257, Config={"protocol": "http"})):
+            assert await a.put("/v1/agent/service/register", as_sidecar(part)) == (200, "")
