@@ -29,6 +29,8 @@ _TIMEOUT_S = 70.0
 _DATACENTER_CONDITION = re.compile(r'([^\s,="]+)=(?:(\d+);reason=)?"((?:[^"\\]|\\.)*)"')
 _ESCAPE = re.compile(r"\\(.)")
 _TOKEN_HINT = "give a token with -token or CONSUL_HTTP_TOKEN"  # noqa: S105
+#: The part of `X-Rostra-Warning` that names the followers which lack a write. `Client` prints it for every command.
+_REPLICATION_WARNING = "X-Rostra-Replication-Warning"
 #: Size limit of a response that is read into memory.
 RESPONSE_BYTES_MAX = 1 << 30
 
@@ -43,6 +45,12 @@ class HttpReply(NamedTuple):
     @property
     def text(self) -> str:
         return self.body.decode("utf-8", "replace").strip()
+
+    @property
+    def warning(self) -> str:
+        """Return the agent's warning about the request, without the part that `Client` has printed."""
+        printed = self.headers.get(_REPLICATION_WARNING, "")
+        return self.headers.get("X-Rostra-Warning", "").removesuffix(printed).removesuffix("; ")
 
     @property
     def warnings(self) -> list[str]:
@@ -98,6 +106,7 @@ class Client:
         #: Print notes about missing datacenters. A command that reports them in its own way turns this off.
         self.notes_datacenters = True
         self._noted_datacenters: set[tuple[str, str]] = set()
+        self._replication_warning = ""
 
     def with_token(self, token: str) -> Client:
         """Return a client for the same agent that uses another token."""
@@ -215,6 +224,7 @@ class Client:
             response = connection.getresponse()
             self._notice_filtering(response)
             self._notice_datacenters(response)
+            self._notice_replication(response)
             yield sock, response
         except (OSError, HTTPException, ValueError) as e:
             raise Failed(self._unreachable(e)) from e
@@ -249,6 +259,13 @@ class Client:
                 if self.notes_datacenters and (header, name) not in noted:
                     state = f"is as last known {age_s} s ago" if age_s else "is missing"
                     note(f"Warning: datacenter {name} {state}" + (": " + _ESCAPE.sub(r"\1", reason) if reason else ""))
+
+    def _notice_replication(self, response: HTTPResponse) -> None:
+        """Print the warning that a write has not reached a follower, unless it repeats the previous one."""
+        warning = response.getheader(_REPLICATION_WARNING)
+        if warning and warning != self._replication_warning:
+            self._replication_warning = warning
+            note(f"Warning: {warning}")
 
     def _check_status(self, answer: HttpReply) -> HttpReply:
         if answer.status // 100 != 2:

@@ -30,6 +30,7 @@ from rostra.agent.http.errors import HttpError, after_write, write
 from rostra.agent.http.parameters import WARNING_HEADER, parameters, read_body, read_parameters
 from rostra.agent.http.permissions import May, anybody, at_servers, once_read
 from rostra.agent.http.reads import consistency_headers, read_barrier, read_options
+from rostra.agent.http.revocations import SOME_ACCESS, THE_TOKEN, may_have_followers
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response, load_json
 from rostra.mesh.fields import Many, Table
 from rostra.server.state.acl import (
@@ -61,7 +62,6 @@ from rostra.wire.durations import MILLISECOND, SECOND, format_duration
 from rostra.wire.errors import BadRequest, Conflict, Denied, RostraError
 from rostra.wire.hcl import SyntaxProblem, parse_entries, parse_hcl
 from rostra.wire.methods.acl import ACL_EXPLAIN, ACL_SECRETS, ACL_TOKEN, ACL_WHO_CAN, Accessors, Permission
-from rostra.wire.methods.replication import REPLICATION_BEHIND
 
 _NEVER = "0001-01-01T00:00:00Z"
 _TTL_MIN_S, _TTL_MAX_S = 60, 24 * 3600
@@ -401,6 +401,8 @@ async def set_policy(request: Request, agent: Agent) -> Response:
         if needs_new_parser and "needs level" in e.message:
             raise Conflict(f"{e.message}. {_OLD_PARSER}") from None
         raise
+    if command.exists:
+        request.revoked = SOME_ACCESS
     with after_write():
         return _warning(_policy_shown(await row_of(request, agent, Policies, command.id)), remarks)
 
@@ -412,7 +414,10 @@ async def delete_policy(request: Request, agent: Agent) -> Response:
     roles = await rows_of(request, agent, Roles(linked_to=policy_id, limit=_REMARKS_MAX + 1))
     users = [f"role {row[1]}" for row in roles.values() if policy_id in read_row(RoleRow, row).policies]
     users += [f"token {row[0]}" for row in tokens.values() if policy_id in read_row(TokenRow, row).policies]
-    return deleted(await write(agent.servers, DeletePolicy(policy_id, cas=_cas(request)), request.caller), users)
+    existed = await write(agent.servers, DeletePolicy(policy_id, cas=_cas(request)), request.caller)
+    if existed:
+        request.revoked = SOME_ACCESS
+    return deleted(existed, users)
 
 
 def deleted(existed: bool, users: Sequence[str] = ()) -> Response:
@@ -479,6 +484,8 @@ async def set_role(request: Request, agent: Agent) -> Response:
     }
     command = SetRole(role_id or str(uuid.uuid4()), given, exists=bool(role_id), cas=_cas(request))
     await write(agent.servers, command, request.caller)
+    if command.exists:
+        request.revoked = SOME_ACCESS
     with after_write():
         return await _role_shown(request, agent, await row_of(request, agent, Roles, command.id))
 
@@ -488,7 +495,10 @@ async def delete_role(request: Request, agent: Agent) -> Response:
     role_id = uuid_in(request, "role")
     tokens = await rows_of(request, agent, Tokens(linked_to=role_id, limit=_REMARKS_MAX + 1))
     users = [f"token {row[0]}" for row in tokens.values() if role_id in read_row(TokenRow, row).roles]
-    return deleted(await write(agent.servers, DeleteRole(role_id, cas=_cas(request)), request.caller), users)
+    existed = await write(agent.servers, DeleteRole(role_id, cas=_cas(request)), request.caller)
+    if existed:
+        request.revoked = SOME_ACCESS
+    return deleted(existed, users)
 
 
 # -- tokens ------------------------------------------------------------------------------------------------------------
@@ -666,6 +676,8 @@ async def set_token(request: Request, agent: Agent) -> Response:
         cas=_cas(request),
     )
     row = await write(agent.servers, command, request.caller)
+    if command.exists and not read_row(TokenRow, row).is_local:
+        request.revoked = SOME_ACCESS
     with after_write():
         return _warning(await token_shown(request, agent, row, secret or HIDDEN), warning)
 
@@ -796,22 +808,11 @@ async def delete_token(request: Request, agent: Agent) -> Response:
     # A chosen AccessorID need not be a UUID.
     if len(accessor) != 36 and await row_of(request, agent, Tokens, accessor.lower()) is None:
         raise HttpError(500, "Accessor ID is missing or an invalid UUID")
-    row = await row_of(request, agent, Tokens, accessor.lower()) if agent.datacenters.links() else None
-    response = deleted(await write(agent.servers, DeleteToken(accessor.lower(), cas=_cas(request)), request.caller))
-    if row is None or read_row(TokenRow, row).is_local:
-        return response
-    return _warning(response, await _not_revoked_everywhere(request, agent))
-
-
-async def _not_revoked_everywhere(request: Request, agent: Agent) -> str:
-    """Return a warning that names the followers that are behind the primary, or "" if there are none."""
-    try:
-        behind = await agent.servers.call(REPLICATION_BEHIND, {}, caller=request.caller)
-    except RostraError as e:
-        return f"cannot tell whether all datacenters have the deletion: {e.message}"
-    if not behind:
-        return ""
-    return f"the token may still work in {', '.join(behind)}: run `rostra link block` there until replication resumes"
+    row = await row_of(request, agent, Tokens, accessor.lower()) if may_have_followers(agent) else None
+    existed = await write(agent.servers, DeleteToken(accessor.lower(), cas=_cas(request)), request.caller)
+    if existed and (row is None or not read_row(TokenRow, row).is_local):  # a follower may lack a global token
+        request.revoked = THE_TOKEN
+    return deleted(existed)
 
 
 async def bootstrap(request: Request, agent: Agent) -> Response:

@@ -11,9 +11,11 @@ from rostra.agent.definitions.schema import fields
 from rostra.agent.http.errors import HttpError, after_write, write
 from rostra.agent.http.parameters import read_body
 from rostra.agent.http.permissions import anybody, at_servers
+from rostra.agent.http.revocations import SOME_ACCESS, THE_TOKEN, may_have_followers
 from rostra.agent.http.routing import Request, Response, json_response
 from rostra.mesh.fields import Table
 from rostra.runtime.filter import ByName, Fields, Kind, compiled
+from rostra.server.state.acl import TokenRow, Tokens
 from rostra.server.state.auth_method import (
     BindingRow,
     Bindings,
@@ -27,13 +29,14 @@ from rostra.server.state.auth_method import (
 )
 from rostra.server.state.rows import read_row
 from rostra.wire.durations import MILLISECOND, format_duration
-from rostra.wire.errors import BadRequest
+from rostra.wire.errors import BadRequest, RostraError
 from rostra.wire.methods.acl import (
     ACL_CHECK_METHOD,
     ACL_LOGIN,
     ACL_LOGOUT,
     ACL_OIDC_CALLBACK,
     ACL_OIDC_URL,
+    ACL_TOKEN,
     Login,
     OidcCallback,
     OidcStart,
@@ -132,7 +135,22 @@ async def set_method(request: Request, agent: Agent) -> Response:
 
 async def delete_method(request: Request, agent: Agent) -> Response:
     """Deletes an auth method, its binding rules, and all tokens created by its logins."""
-    return deleted(await write(agent.servers, DeleteMethod(request.require("name", _MISSING_NAME)), request.caller))
+    name = request.require("name", _MISSING_NAME)
+    is_replicated = may_have_followers(agent) and await _has_global_tokens(request, agent, name)
+    existed = await write(agent.servers, DeleteMethod(name), request.caller)
+    if existed and is_replicated:
+        request.revoked = SOME_ACCESS
+    return deleted(existed)
+
+
+async def _has_global_tokens(request: Request, agent: Agent, method: str) -> bool:
+    """Return whether logins by an auth method have made global tokens, or True if the tokens cannot be read."""
+    try:
+        rows = await rows_of(request, agent, Tokens())
+    except RostraError:
+        return True
+    tokens = (read_row(TokenRow, row) for row in rows.values())
+    return any(token.method == method and not token.is_local for token in tokens)
 
 
 # -- binding rules -----------------------------------------------------------------------------------------------------
@@ -226,8 +244,20 @@ async def logout(request: Request, agent: Agent) -> Response:
     """Deletes the request's own token, which must have been created by a login."""
     if not request.own_token:  # never log out the agent's default token
         raise HttpError(403, "Permission denied")
+    is_replicated = may_have_followers(agent) and await _is_own_token_global(request, agent)
     await agent.servers.call(ACL_LOGOUT, {}, caller=request.caller)
+    if is_replicated:
+        request.revoked = THE_TOKEN
     return json_response(True)
+
+
+async def _is_own_token_global(request: Request, agent: Agent) -> bool:
+    """Return whether the request's token is global, or True if it cannot be read."""
+    try:
+        found = await agent.servers.call(ACL_TOKEN, {}, caller=request.caller)
+    except RostraError:
+        return True
+    return not read_row(TokenRow, found["token"]).is_local
 
 
 async def auth_url(request: Request, agent: Agent) -> Response:

@@ -28,6 +28,7 @@ from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.parameters import note_unknown, parameters, read_parameters
 from rostra.agent.http.permissions import anybody, at_servers
 from rostra.agent.http.reads import answer, read_options
+from rostra.agent.http.revocations import SOME_ACCESS
 from rostra.agent.http.routing import TEXT_TYPE, Request, Response, Route, dump_json, json_response
 from rostra.agent.proxycfg.upstreams import Subset, entries_in
 from rostra.agent.views.api_json import Shape
@@ -61,6 +62,7 @@ from rostra.server.state.ca import Roots
 from rostra.server.state.config_entry import ALSO, ChainEntries, ChangeEntries, ConfigEntries, has_peer_sources
 from rostra.server.state.health import ConnectInstances
 from rostra.server.state.peer_intention import PeerIntentions
+from rostra.server.state.primary_owned import is_site_entry
 from rostra.server.state.protocols import Query
 from rostra.server.state.rows import ConfigEntryRow, read_row
 from rostra.server.state.site_trust import SiteTrustRow, SiteTrusts
@@ -186,7 +188,10 @@ async def _change(request: Request, agent: Agent, command: ChangeEntries) -> boo
         with suppress(BadRequest):  # the servers are too old to have any
             stored = (await agent.results.fetch(PeerIntentions(), token=request.token)).rows
             has_peers = any("/".join(key) in titles for key in stored)
-    return await write(agent.servers, replace(command, peer_sources=ALSO * has_peers), request.caller)
+    done = await write(agent.servers, replace(command, peer_sources=ALSO * has_peers), request.caller)
+    if done and not all(is_site_entry(named.partition("/")[0]) for named in titles):
+        request.revoked = SOME_ACCESS
+    return done
 
 
 async def changes_in(request: Request) -> ChangeEntries:

@@ -44,11 +44,12 @@ from rostra.agent.http.indent import indented
 from rostra.agent.http.interrupt import blocking_answer, next_piece
 from rostra.agent.http.not_found import clean_path, moved, no_endpoint, origin_form, other_method
 from rostra.agent.http.open_connections import OpenConnections
-from rostra.agent.http.parameters import WARNING_HEADER, check_parameters, warning
+from rostra.agent.http.parameters import add_warning, check_parameters, warning
 from rostra.agent.http.parser import MalformedRequest, RequestHead
 from rostra.agent.http.permissions import May, anybody, at_servers, check_permissions
 from rostra.agent.http.rate_limit import BlockingQueryLimit, RequestRateLimit, RpcRateLimit, TooManyRequests
 from rostra.agent.http.reply import WriteScheduler, encode_response
+from rostra.agent.http.revocations import warn_of_followers
 from rostra.agent.http.routing import (
     JSON_TYPE,
     Request,
@@ -318,7 +319,9 @@ class HttpServer:
             assert route.streams == "answer", route.path
             response.body = await anext(response.pieces, b"")
         if request.ignored:
-            response.headers = {**response.headers, WARNING_HEADER: warning(request.ignored)}
+            add_warning(response, warning(request.ignored))
+        if request.revoked:
+            await warn_of_followers(request, agent, response)
         if request.query.has("pretty") and response.headers.get("Content-Type") == JSON_TYPE:
             response = await _pretty(response)
         if len(response.body) >= COMPRESSED_BYTES_MIN and response.pieces is None:

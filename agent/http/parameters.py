@@ -16,7 +16,7 @@ from typing import Any
 from rostra.agent.definitions.fields import drop_empty_unknown, quoted, read
 from rostra.agent.definitions.types import ENTERPRISE, DecodeError
 from rostra.agent.http.errors import HttpError
-from rostra.agent.http.routing import Request, Route
+from rostra.agent.http.routing import Request, Response, Route
 from rostra.mesh.fields import Table
 from rostra.wire.errors import BadRequest
 
@@ -170,6 +170,12 @@ def _refuse_other_partition(request: Request) -> None:
     else:
         return
     raise HttpError(400, f"Invalid {where} - Partitions are a Consul Enterprise feature")
+
+
+def add_warning(response: Response, text: str) -> None:
+    """Append ASCII text to the response's `X-Rostra-Warning` header."""
+    earlier = response.headers.get(WARNING_HEADER)
+    response.headers = {**response.headers, WARNING_HEADER: f"{earlier}; {text}" if earlier else text}
 
 
 def warning(ignored: list[str]) -> str:

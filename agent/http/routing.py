@@ -243,6 +243,7 @@ class Request:
     can: Authorizer = EVERYTHING
     query: Query = _EMPTY_QUERY
     default_token: str = ""  # the agent's default token, for requests without one
+    revoked: str = ""  # what this write may have taken away, see revocations.py
     _token: str | None = None
     _caller: Caller | None = None
 

@@ -332,7 +332,7 @@ def _written(call: Call, where: str, body: Json) -> Json:
 
 
 def _warn(answer: HttpReply) -> None:
-    if warning := answer.headers.get("X-Rostra-Warning"):
+    if warning := answer.warning:
         note(f"Warning: {warning}")
 
 

@@ -29,6 +29,7 @@ from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.parameters import parameters, read_body, read_parameters
 from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.reads import age_headers, answer, read_options
+from rostra.agent.http.revocations import SOME_ACCESS
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
 from rostra.agent.views.api_json import INTENTION_FIELDS, Shape, as_array, as_object, intention_json, root_json
 from rostra.mesh.entries import INTENTIONS, decode
@@ -197,6 +198,7 @@ async def update_by_id(request: Request, agent: Agent) -> Response:
     if not await _with_id(request, agent, wanted):
         raise HttpError(500, f"Cannot modify non-existent intention: '{wanted}'")
     await _set(request, agent, replace(given, id=wanted))
+    request.revoked = SOME_ACCESS  # even by an allow, which may now name other services
     await _delete_replaced(request, agent, given, await _with_id(request, agent, wanted))
     return json_response({"ID": wanted}, headers=await _warnings(request, agent, given))
 
@@ -307,6 +309,7 @@ async def _delete_replaced(request: Request, agent: Agent, given: SetIntention, 
 async def _delete(request: Request, agent: Agent, pairs: list[tuple[str, str]]) -> Response:
     for pair in pairs:
         await write(agent.servers, DeleteIntention(*pair), request.caller)
+    request.revoked = SOME_ACCESS
     return json_response(True)
 
 
@@ -516,13 +519,16 @@ async def _set(request: Request, agent: Agent, command: SetIntention) -> str:
             if other.id != command.id:
                 raise HttpError(500, duplicate(other))
     try:
-        return str(await agent.servers.write(command, caller=request.caller))
+        intention_id = str(await agent.servers.write(command, caller=request.caller))
     except BadRequest as e:
         raise _refused(e.message) from None
     except Conflict as e:
         if e.message.startswith(DUPLICATE):
             raise HttpError(500, e.message) from None
         raise
+    if command.action != "allow" or command.permissions:
+        request.revoked = SOME_ACCESS
+    return intention_id
 
 
 async def _with_id(request: Request, agent: Agent, wanted: str) -> list[IntentionRow]:
