@@ -18,6 +18,7 @@ from rostra.agent.config.problems import BAD, ConfigErrors, Given, LoadState, de
 from rostra.agent.config.rules import settle, settle_definitions
 from rostra.agent.config.secret_sources import resolve, resolve_blocks, resolve_headers
 from rostra.agent.config.tls import GRPC, HTTPS
+from rostra.agent.config.upgrade import upgrade_warnings
 from rostra.agent.definitions import types
 from rostra.agent.definitions.schema import CHECK, SERVICE, WATCH
 from rostra.agent.definitions.values import SECRET_BLOCKS, SECRET_KEY, SWITCH, TEXT, TOKEN, Kind, update
@@ -323,6 +324,7 @@ class Loading(LoadState):
             warnings=tuple(self.warnings),
             concerns=tuple(self.concerns),
             exposures=tuple(self.exposures),
+            upgrade_warnings=tuple(upgrade_warnings(self)),
             needs_restart=needs_restart,
             writer=self.writer,
             sources=tuple(self.sources.items()),

@@ -518,6 +518,8 @@ class Config:
     concerns: tuple[str, ...] = ()
     #: The concerns that make `rostra doctor` fail, because a protection is missing.
     exposures: tuple[str, ...] = ()
+    #: Further warnings, which only `rostra validate` prints: see `agent/config/upgrade.py`.
+    upgrade_warnings: tuple[str, ...] = field(default=(), compare=False)
     #: Changed settings that take effect only after a restart.
     needs_restart: tuple[str, ...] = ()
     #: If root loaded it with `as_writer`: who else can change its files.

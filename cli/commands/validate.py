@@ -20,6 +20,8 @@ def _validate(call: Call) -> None:
     for warning in found.warnings:
         note(warning)
     if not call["quiet"]:
+        for warning in found.upgrade_warnings:
+            note(f"Warning: {warning}")
         say("Configuration is valid!")
 
 
@@ -32,6 +34,7 @@ COMMANDS = {
             Flag("config-format", "Format of all files, regardless of their extension: hcl or json."),
             Flag("quiet", "Print nothing if the configuration is valid.", "switch"),
         ),
+        text="If the node has data, it also warns of keys that earlier releases ignored, and says what they do now.",
         example="rostra validate /etc/rostra.d",
     )
 }
